@@ -161,6 +161,8 @@ fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
     let secure = listen_address(secure, addresses.ingress_tls, ports.ingress_tls);
     // Without certificates the port serves passthrough alone, so it is opened only if it is configured.
     let is_secure = file.certificates.is_some() || ports.ingress_tls.is_some() || addresses.ingress_tls.is_some();
+    let is_secure = is_secure || file.client_certificates.is_some();
+    let idle_seconds = file.upstream_idle_timeout.and_then(|time| u32::try_from(time.as_secs()).ok());
     let options = IngressOptions {
         secure: is_secure.then_some(Secure { listen: secure, certificates: file.certificates }),
         tcp_ports: file.tcp_ports.unwrap_or_default(),
@@ -174,6 +176,14 @@ fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
         is_health_only: false,
         auth: file.auth.into_iter().map(auth_scheme).collect(),
         external_auth: file.external_auth.into_iter().map(external_auth).collect(),
+        client_certificates: file.client_certificates.map(client_certificates),
+        error_pages: file.error_pages,
+        upstream: agent::UpstreamLimits {
+            dial_timeout: file.dial_timeout.unwrap_or(defaults.upstream.dial_timeout),
+            idle_connections_max: file.max_idle_upstream_connections.unwrap_or(defaults.upstream.idle_connections_max),
+            idle_seconds_max: idle_seconds.unwrap_or(defaults.upstream.idle_seconds_max),
+        },
+        drain_timeout: file.drain_timeout,
         gzip_content_type: file.gzip_content_type,
         sts: file.sts,
         noroute_status: file.noroute_status.unwrap_or(defaults.noroute_status),
@@ -198,6 +208,10 @@ fn auth_scheme((name, scheme): (String, config::AuthScheme)) -> (String, AuthSch
 fn external_auth((name, scheme): (String, config::ExternalAuth)) -> (String, agent::ExternalAuth) {
     let config::ExternalAuth { endpoint, set_auth_headers, append_auth_headers, timeout } = scheme;
     (name, agent::ExternalAuth { endpoint, set_auth_headers, append_auth_headers, timeout })
+}
+
+fn client_certificates(file: config::ClientCertificates) -> agent::ClientCertificates {
+    agent::ClientCertificates { authorities: file.ca_file, hosts: file.hosts, is_required: file.required }
 }
 
 fn matcher(name: &str) -> Matcher {

@@ -49,7 +49,8 @@ pub use agent_http::{ApiState, Reloader, merge_with_server, router, with_metrics
 pub use agent_registry::{DefinitionError, validate_definitions};
 pub use drivers::{DockerOptions, RegistryCredentials};
 pub use ingress::{
-    ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy, Tracing as IngressTracing,
+    ClientCertificates, ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy,
+    Tracing as IngressTracing, UpstreamLimits,
 };
 pub use purge::{PurgeError, check_data, detach, purge, purge_node};
 pub use runtime::{Agent, AgentError, Ended, Stop, hidden_main, run};

@@ -51,6 +51,7 @@ mod telemetry;
 mod tests;
 mod transport;
 mod upstream;
+mod watched_files;
 mod worker;
 
 pub use auth::Scheme;
@@ -61,7 +62,7 @@ pub use daemon::protocol::{
     AllocationRanges, CloseTap, GetReport, NodeState, OverrideList, ReadTap, Report, RouteEntry, TakeTraffic, Update,
 };
 pub use daemon::standby::{AdminSocket, answer_health_check};
-pub use options::{ExternalAuth, LogFormat, Options, Secure, Strategy, Tracing};
+pub use options::{ClientCertificates, ExternalAuth, LogFormat, Options, Secure, Strategy, Tracing, UpstreamLimits};
 pub use route_tags::{Matcher, Sts};
 pub use telemetry::spans::SpanReport;
 pub use telemetry::stats::{RouteStats, StatsByRoute, metric_families};

@@ -43,6 +43,16 @@ pub struct Options {
     /// Forward authentication schemes. No name is also in `auth`.
     #[serde(default)]
     pub external_auth: BTreeMap<String, ExternalAuth>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_certificates: Option<ClientCertificates>,
+    /// Files with HTML for the ingress's own responses, by status.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub error_pages: BTreeMap<u16, PathBuf>,
+    #[serde(default, skip_serializing_if = "UpstreamLimits::is_default")]
+    pub upstream: UpstreamLimits,
+    /// How long requests in progress may take after `shutdown_delay`. `None` for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_timeout: Option<Duration>,
     /// A regular expression for the content types that all routes compress.
     #[serde(default)]
     pub gzip_content_type: Option<String>,
@@ -93,6 +103,28 @@ pub struct ExternalAuth {
     pub append_auth_headers: Vec<String>,
     /// Time limit for the service's answer.
     pub timeout: Duration,
+}
+
+/// Which clients of the TLS port have to show a certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificates {
+    /// A file with the CAs, or a directory of such `.pem` files.
+    pub authorities: PathBuf,
+    /// In lower case; `*.` stands for any labels. Empty for all hosts.
+    pub hosts: Vec<String>,
+    /// Whether a client without a certificate is refused.
+    pub is_required: bool,
+}
+
+/// Limits for the connections to instances.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpstreamLimits {
+    /// For routes without `dial_timeout`.
+    pub dial_timeout: Duration,
+    /// The most idle connections per instance and thread.
+    pub idle_connections_max: usize,
+    /// How long a connection may stay idle in the pool.
+    pub idle_seconds_max: u32,
 }
 
 /// W3C trace context, and spans for an OpenTelemetry collector.
@@ -149,6 +181,10 @@ impl Default for Options {
             proxy_protocol_peers: Vec::new(),
             auth: BTreeMap::new(),
             external_auth: BTreeMap::new(),
+            client_certificates: None,
+            error_pages: BTreeMap::new(),
+            upstream: UpstreamLimits::default(),
+            drain_timeout: None,
             gzip_content_type: None,
             sts: None,
             noroute_status: not_found(),
@@ -161,6 +197,19 @@ impl Default for Options {
             tracing: None,
             shutdown_delay: Duration::from_secs(20),
         }
+    }
+}
+
+impl Default for UpstreamLimits {
+    /// In the same cluster, connecting takes less than a millisecond, or a second if a packet is lost.
+    fn default() -> Self {
+        Self { dial_timeout: Duration::from_secs(2), idle_connections_max: 256, idle_seconds_max: 60 }
+    }
+}
+
+impl UpstreamLimits {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
     }
 }
 
@@ -189,6 +238,7 @@ impl Options {
     pub fn features(&self) -> BTreeMap<String, String> {
         let texts = [
             ("access_log_format", self.access_log.as_ref().map(|_| self.access_log_format.to_string())),
+            ("client_certificates", self.client_certificates.as_ref().map(ClientCertificates::describe)),
             ("gzip_content_type", self.gzip_content_type.clone()),
             ("noroute_status", (self.noroute_status != not_found()).then(|| self.noroute_status.to_string())),
             ("response_timeout", self.response_within.map(|limit| humantime::format_duration(limit).to_string())),
@@ -252,6 +302,21 @@ impl Options {
             return 1;
         }
         std::thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(1)).min(120)
+    }
+}
+
+impl ClientCertificates {
+    /// Whether the settings apply to a server name, or to the value of a `Host` header.
+    pub fn covers(&self, host: &str) -> bool {
+        let name = host.split(':').next().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
+        let matches =
+            |wanted: &String| wanted.strip_prefix('*').map_or(*wanted == name, |suffix| name.ends_with(suffix));
+        self.hosts.is_empty() || self.hosts.iter().any(matches)
+    }
+
+    fn describe(&self) -> String {
+        let hosts = if self.hosts.is_empty() { "all hosts".to_owned() } else { self.hosts.join(", ") };
+        format!("{} for {hosts}", if self.is_required { "required" } else { "optional" })
     }
 }
 

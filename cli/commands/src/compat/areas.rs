@@ -118,6 +118,7 @@ pub(super) const AREAS: &[Area] = &[
              authentication, sticky cookies, routing by header or cookie, timeouts, retry budgets, ejection",
             "retries; instances that refuse connections are skipped",
             "a page for requests without a route; access logs in JSON and in fabio's formats",
+            "client certificates (fabio's `clientca`); pages for 502, 503 and 504",
             "serving while the agent is down, and after its restart without a server",
             "health endpoints for load balancers, for the node and for each service",
         ],
@@ -125,7 +126,7 @@ pub(super) const AREAS: &[Area] = &[
             "`pxyproto=true` for HTTP",
             "`route add` to a host name",
             "rate limits that nodes count together",
-            "client certificates (fabio's `clientca`); ACME with DNS-01 or external account binding",
+            "ACME with DNS-01 or external account binding",
         ],
     },
     Area {

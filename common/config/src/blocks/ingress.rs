@@ -1,5 +1,6 @@
 //! Ingress settings, `ingress {}`: how a node serves HTTP for services with `urlprefix-` tags.
 
+use super::bounded::duration_within;
 use document::Reader;
 use document::Section;
 use ipnet::IpNet;
@@ -33,6 +34,13 @@ pub struct Ingress {
     pub auth: BTreeMap<String, AuthScheme>,
     /// Forward authentication schemes. No name is also in `auth`.
     pub external_auth: BTreeMap<String, ExternalAuth>,
+    pub client_certificates: Option<ClientCertificates>,
+    /// Files with HTML, by status.
+    pub error_pages: BTreeMap<u16, PathBuf>,
+    pub dial_timeout: Option<Duration>,
+    pub upstream_idle_timeout: Option<Duration>,
+    pub max_idle_upstream_connections: Option<usize>,
+    pub drain_timeout: Option<Duration>,
     /// A valid regular expression.
     pub gzip_content_type: Option<String>,
     pub sts: Option<Sts>,
@@ -61,6 +69,14 @@ pub struct ExternalAuth {
     pub set_auth_headers: Vec<String>,
     pub append_auth_headers: Vec<String>,
     pub timeout: Duration,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientCertificates {
+    pub ca_file: PathBuf,
+    /// In lower case. Empty for all hosts.
+    pub hosts: Vec<String>,
+    pub required: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +117,12 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
         proxy_protocol: reader.cidrs(&mut section, "proxy_protocol"),
         auth,
         external_auth,
+        client_certificates: client_certificates(&mut section, reader),
+        error_pages: error_pages(&mut section, reader),
+        dial_timeout: duration_within(reader, &mut section, "dial_timeout", "1ms", "1h"),
+        upstream_idle_timeout: duration_within(reader, &mut section, "upstream_idle_timeout", "1s", "24h"),
+        max_idle_upstream_connections: reader.number(&mut section, "max_idle_upstream_connections", 1, 1_000_000),
+        drain_timeout: duration_within(reader, &mut section, "drain_timeout", "0s", "1h"),
         gzip_content_type: reader.checked(&mut section, "gzip_content_type", regular_expression),
         sts: sts(&mut section, reader),
         noroute_status: noroute_status(&mut section, reader),
@@ -171,6 +193,38 @@ fn header_names(section: &mut Section, reader: &mut Reader<'_>, key: &'static st
         reader.problem(*at, format!("invalid header `{name}` in `{key}`"), is_token(name).then_some(hint));
     }
     names.into_iter().map(|(_, name)| name).collect()
+}
+
+fn client_certificates(parent: &mut Section, reader: &mut Reader<'_>) -> Option<ClientCertificates> {
+    let mut section = reader.section(parent, "client_certificates")?;
+    if !section.has("ca_file") {
+        reader.problem(section.at, "`client_certificates` requires `ca_file`, with the CAs that issue them", None);
+    }
+    let host = |text: &str| match model::validation::is_host_name(text.strip_prefix("*.").unwrap_or(text)) {
+        true => Ok(text.trim_end_matches('.').to_ascii_lowercase()),
+        false => Err(format!("invalid host `{text}`: expected a name such as api.example.com or *.example.com")),
+    };
+    let ca_file = reader.path(&mut section, "ca_file");
+    let hosts = reader.parsed_list(&mut section, "hosts", host).unwrap_or_default();
+    let required = reader.flag(&mut section, "required").unwrap_or(true);
+    reader.finish(section, &[]);
+    Some(ClientCertificates { ca_file: ca_file?, hosts, required })
+}
+
+/// Parses `error_page "503" { file = "/etc/…/503.html" }`.
+fn error_pages(parent: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<u16, PathBuf> {
+    let mut pages = BTreeMap::new();
+    for (label, mut section) in reader.labelled(parent, "error_page") {
+        let status = label.parse().ok().filter(|status| (502..=504).contains(status));
+        if status.is_none() {
+            reader.problem(section.at, format!("invalid error_page \"{label}\": expected 502, 503 or 504"), None);
+        } else if !section.has("file") {
+            reader.problem(section.at, format!("error_page \"{label}\" requires `file`, with the page's HTML"), None);
+        }
+        pages.extend(status.zip(reader.path(&mut section, "file")));
+        reader.finish(section, &[]);
+    }
+    pages
 }
 
 /// Parses `sts { max_age = "8760h" }`.

@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod audit;
 pub(crate) mod aws;
+mod bounded;
 pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod consul_api;

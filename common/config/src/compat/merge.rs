@@ -48,10 +48,16 @@ fn policy(path: &str) -> Policy {
         "client.enabled" | "server.enabled" | "ingress.enabled" => Policy::Prefer("true"),
         "join.local" => Policy::Prefer("false"),
         "ports.http" | "ports.consul" | "ports.dns" => Policy::Avoid("-1"),
-        "server.bootstrap_expect" => Policy::Larger,
-        _ if ["acl.consul.", "consul_api.tls.", "join.certificate.", "ingress.auth."]
-            .iter()
-            .any(|block| path.starts_with(block)) =>
+        "server.bootstrap_expect" | "server.raft_multiplier" => Policy::Larger,
+        _ if [
+            "acl.consul.",
+            "consul_api.tls.",
+            "join.certificate.",
+            "ingress.auth.",
+            "ingress.client_certificates.",
+        ]
+        .iter()
+        .any(|block| path.starts_with(block)) =>
         {
             Policy::Equal
         }

@@ -2,6 +2,7 @@
 //! certificates for listeners.
 
 pub(crate) mod certificates;
+pub mod client_identity;
 pub mod leaf;
 pub(crate) mod trust_store;
 

@@ -93,17 +93,23 @@ impl Sts {
 }
 
 impl Sticky {
+    /// The most instances that one cookie names.
+    pub const IDS_MAX: usize = 8;
+
     /// The target that the request's cookie names, if it still gets requests.
     pub fn find<'a>(&self, targets: &'a [Target], request: &Headers) -> Option<&'a Target> {
-        let id = self.requested_id(request)?;
         let is_sticky = |target: &Target| target.rules.filters.as_ref().is_some_and(|filters| filters.sticky.is_some());
-        targets.iter().find(|target| target.sticky_id == id && target.share > 0.0 && is_sticky(target))
+        let with_id =
+            |id| targets.iter().find(|target| target.sticky_id == id && target.share > 0.0 && is_sticky(target));
+        self.requested_ids(request).find_map(with_id)
     }
 
-    /// The [`Target::sticky_id`] in the request's cookie.
-    pub fn requested_id(&self, request: &Headers) -> Option<u64> {
-        let mut values = cookies(request).filter(|(name, _)| *name == self.cookie.as_bytes());
-        values.find_map(|(_, value)| u64::from_str_radix(str::from_utf8(value).ok()?, 16).ok())
+    /// The [`Target::sticky_id`]s in the request's cookie. It has several, separated by dots, if routes of one host with
+    /// different instances use the same name.
+    pub fn requested_ids(&self, request: &Headers) -> impl Iterator<Item = u64> {
+        let values = cookies(request).filter(|(name, _)| *name == self.cookie.as_bytes());
+        let ids = values.flat_map(|(_, value)| value.split(|byte| *byte == b'.'));
+        ids.filter_map(|id| u64::from_str_radix(str::from_utf8(id).ok()?, 16).ok()).take(Self::IDS_MAX)
     }
 }
 

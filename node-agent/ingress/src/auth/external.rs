@@ -3,7 +3,7 @@
 //! It gets a GET with the request's headers, and the rest of its head in `X-Forwarded-Method`, `-Host` and `-Uri`. A
 //! 2xx admits the request, and any other answer goes to the client. Without a valid answer, nobody is admitted.
 
-use crate::auth::remove_with_aliases;
+use crate::auth::{RenewedCookies, remove_with_aliases};
 use crate::http::reply::Reply;
 use crate::options::ExternalAuth;
 use http_client::{Io, Proxies, Tls, Uri};
@@ -55,7 +55,7 @@ struct IdleConnection {
 }
 
 pub enum AuthDecision {
-    Admitted,
+    Admitted(RenewedCookies),
     Refused(Reply),
     /// The check has failed.
     Unknown,
@@ -158,7 +158,7 @@ impl AuthClient {
         match timeout(limit, self.ask(&question)).await.unwrap_or(Err(CheckError::Timeout(limit))) {
             Ok(answer) if (200..300).contains(&answer.status) => {
                 self.service.copy_headers(&answer.headers, headers);
-                AuthDecision::Admitted
+                AuthDecision::Admitted(RenewedCookies::of(&answer.headers))
             }
             Ok(answer) => AuthDecision::Refused(answer),
             Err(error) => {

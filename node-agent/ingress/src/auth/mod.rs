@@ -1,11 +1,15 @@
 //! Authentication for routes. A route names a scheme in the node's settings, which is either a file with passwords
-//! ([`basic`]) or a service that is asked about each request ([`external`]).
+//! ([`basic`]) or a service that is asked about each request ([`external`]). [`client_certificates`] apply to hosts
+//! instead of routes.
 
 mod basic;
+pub mod client_certificates;
 mod external;
 mod htpasswd;
+mod renewed_cookies;
 
 pub use basic::Scheme;
+pub use renewed_cookies::RenewedCookies;
 
 use crate::http::reply::Reply;
 use crate::options::Options;
@@ -64,14 +68,15 @@ impl Authenticators {
         client: IpAddr,
         request: &RequestHead,
         headers: &mut Headers,
-    ) -> Result<(), AuthError> {
+    ) -> Result<RenewedCookies, AuthError> {
         let Some(external) = self.external.get(scheme) else {
             let authorization = request.headers.get(name::AUTHORIZATION);
-            return self.basic.authenticate(scheme, client, authorization).await.map_err(AuthError::Basic);
+            self.basic.authenticate(scheme, client, authorization).await.map_err(AuthError::Basic)?;
+            return Ok(RenewedCookies::default());
         };
         // Boxed, so that other requests do not pay for the size of this future.
         match Box::pin(external.check(request, headers)).await {
-            AuthDecision::Admitted => Ok(()),
+            AuthDecision::Admitted(cookies) => Ok(cookies),
             AuthDecision::Refused(reply) => Err(AuthError::Refused(reply)),
             AuthDecision::Unknown => Err(AuthError::Unavailable),
         }

@@ -68,7 +68,7 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
     let certificates = options.secure.as_ref().and_then(|secure| secure.certificates.as_deref());
     let certificates = certificates.map(Certificates::read).transpose()?;
     context("open the access log", AccessLog::open(&options).map(drop))?;
-    let filters = context("set up authentication and compression", SharedFilters::new(&options))?;
+    let filters = context("set up authentication, compression and error pages", SharedFilters::new(&options))?;
     let mut handover = Handover::request(directory);
     let sockets = listen(&options, inherited(&mut handover))?;
     let coordinator =
@@ -148,6 +148,7 @@ async fn serve_control(
     let mut maintenance = interval(MAINTENANCE_INTERVAL);
     let mut last_problem = None;
     let mut shutdown = pin!(wait_for_shutdown(coordinator, terminated));
+    let shutdown_limit = coordinator.options.drain_timeout.unwrap_or(SHUTDOWN_DRAIN_TIMEOUT);
     let limit = loop {
         tokio::select! {
             event = events.recv() => match event {
@@ -168,7 +169,7 @@ async fn serve_control(
                 // process.
                 sleep(Duration::from_millis(100)).await;
                 events.close();
-                break Some(SHUTDOWN_DRAIN_TIMEOUT);
+                break Some(shutdown_limit);
             }
             _ = maintenance.tick() => coordinator.maintain(),
             _ = poll.tick() => {
@@ -193,7 +194,7 @@ async fn serve_control(
     let mut drained = pin!(async {
         tokio::select! {
             () = join_workers(&workers, REPLACED_DRAIN_TIMEOUT) => {}
-            () = shutdown => join_workers(&workers, SHUTDOWN_DRAIN_TIMEOUT).await,
+            () = shutdown => join_workers(&workers, shutdown_limit).await,
         }
     });
     while timeout(POLL_INTERVAL, drained.as_mut()).await.is_err() {

@@ -1,5 +1,6 @@
 //! Accepts connections, and decides by their first bytes who serves them.
 
+use crate::auth::client_certificates::ClientProof;
 use crate::downstream::preamble::{self, PendingHandshake};
 use crate::downstream::{http1, passthrough};
 use crate::http::forwarded::{Peer, Trust};
@@ -9,6 +10,7 @@ use crate::telemetry::traffic::Slot;
 use crate::transport::{Connection, Socket, Stream};
 use crate::worker::{Protocol, Worker};
 use route_tags::proxy_protocol::Endpoints;
+use rustls::ServerConfig;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -44,11 +46,12 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protoco
             let opened = if has_preamble {
                 Box::pin(open(&worker, stream, address, protocol)).await
             } else {
-                Opened::Http(Stream::Tcp(Socket::new(stream)), address)
+                Opened::Http(Stream::Tcp(Socket::new(stream)), address, ClientProof::NotRequested)
             };
-            if let Opened::Http(stream, client) = opened {
+            if let Opened::Http(stream, client, proof) = opened {
                 let has_tls = matches!(stream, Stream::Layered(_));
-                let peer = Peer::new(client, Trust::of(&worker.options, client.ip()), has_tls);
+                let mut peer = Peer::new(client, Trust::of(&worker.options, client.ip()), has_tls);
+                peer.proof = proof;
                 http1::serve(&worker, peer, Connection::new(stream)).await;
             }
             drop(permit);
@@ -59,7 +62,7 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protoco
 /// What is left to do for a connection after its preamble.
 enum Opened {
     /// Serve HTTP on this stream, for the client with this address.
-    Http(Stream, SocketAddr),
+    Http(Stream, SocketAddr, ClientProof),
     /// Nothing: the connection was passed through to its end, was refused, or has failed.
     Finished,
 }
@@ -91,7 +94,9 @@ async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, proto
     }
 
     let tls = match protocol {
-        Protocol::Http => return Opened::Http(Stream::Tcp(Socket::new(stream)), endpoints.client),
+        Protocol::Http => {
+            return Opened::Http(Stream::Tcp(Socket::new(stream)), endpoints.client, ClientProof::NotRequested);
+        }
         Protocol::Tls(tls) => tls,
         Protocol::Passthrough(port) => {
             let Some(route) = worker.table.borrow().find_port(port) else {
@@ -113,9 +118,9 @@ async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, proto
             Opened::Finished
         }
         (None, Some(tls)) => {
-            let accepted = timeout_at(deadline, handshake.accept(tls)).await;
+            let accepted = timeout_at(deadline, terminate(worker, handshake, tls)).await;
             match Step::TlsHandshake.check(worker, endpoints.client, accepted) {
-                Some(stream) => Opened::Http(Stream::Layered(Box::new(stream)), endpoints.client),
+                Some((stream, proof)) => Opened::Http(stream, endpoints.client, proof),
                 None => Opened::Finished,
             }
         }
@@ -126,6 +131,24 @@ async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, proto
             Opened::Finished
         }
     }
+}
+
+/// Completes the handshake, and asks for a client certificate if the server name needs one.
+async fn terminate(
+    worker: &Worker,
+    handshake: PendingHandshake,
+    usual: Arc<ServerConfig>,
+) -> io::Result<(Stream, ClientProof)> {
+    let asking = match worker.filters.client_auth() {
+        Some(auth) => {
+            auth.config_for(&handshake.server_name().unwrap_or_default(), &usual).map_err(io::Error::other)?
+        }
+        None => None,
+    };
+    let has_asked = asking.is_some();
+    let stream = handshake.accept(asking.unwrap_or(usual)).await?;
+    let proof = if has_asked { ClientProof::of(stream.get_ref().1) } else { ClientProof::NotRequested };
+    Ok((Stream::Layered(Box::new(stream)), proof))
 }
 
 /// Counts a TLS connection that can be neither passed through nor terminated like a request without a route.

@@ -12,6 +12,7 @@
 
 mod cors;
 mod ejection;
+mod error_pages;
 mod gzip;
 mod headers;
 mod rate_limit;
@@ -21,13 +22,15 @@ mod sticky;
 
 pub use gzip::{Compressor, Flush};
 
-use crate::auth::{AuthError, Authenticators, Schemes};
+use crate::auth::client_certificates::ClientAuth;
+use crate::auth::{AuthError, Authenticators, RenewedCookies, Schemes};
 use crate::http::reply::Reply;
 use crate::log_failure;
 use crate::options::Options;
 use crate::telemetry::record::Cause;
 use crate::telemetry::stats::{Event, Stats};
 use ejection::Outliers;
+use error_pages::ErrorPages;
 use gzip::{Gzip, GzipSettings};
 use http_codec::{Headers, RequestHead, ResponseHead, name};
 use rate_limit::RateLimiter;
@@ -44,6 +47,8 @@ use std::time::{Duration, Instant};
 pub struct SharedFilters {
     started: Instant,
     schemes: Schemes,
+    client_auth: Option<ClientAuth>,
+    error_pages: ErrorPages,
     gzip: GzipSettings,
     limiter: RateLimiter,
     /// By the route's name.
@@ -86,15 +91,21 @@ impl SharedFilters {
         Ok(Self {
             started: Instant::now(),
             schemes: Schemes::new(options)?,
+            client_auth: options.client_certificates.as_ref().map(ClientAuth::new).transpose()?,
+            error_pages: ErrorPages::new(&options.error_pages)?,
             gzip: GzipSettings::new(options.gzip_content_type.as_deref()).map_err(io::Error::other)?,
             limiter: RateLimiter::default(),
             routes: Sharded::default(),
         })
     }
 
-    /// Reads password files that have changed.
+    /// Reads the files of passwords, clients' CAs and error pages that have changed.
     pub fn reload(&self) {
         self.schemes.reload();
+        self.error_pages.reload();
+        if let Some(client_auth) = &self.client_auth {
+            client_auth.reload();
+        }
     }
 
     fn now(&self) -> Duration {
@@ -124,6 +135,15 @@ impl Filters {
         }
     }
 
+    pub fn client_auth(&self) -> Option<&ClientAuth> {
+        self.shared.client_auth.as_ref()
+    }
+
+    /// Gives a reply of the ingress the operator's page for its status.
+    pub fn add_error_page(&self, request: &RequestHead, reply: &mut Reply) {
+        self.shared.error_pages.apply(request, reply);
+    }
+
     /// Whether requests to this target need any of the calls that take a [`Context`].
     #[inline]
     pub fn apply_to(&self, target: &Target) -> bool {
@@ -137,19 +157,20 @@ impl Filters {
 
     /// Admits a request and edits the `headers` that its instance gets, or returns the reply that the client gets
     /// instead.
-    pub async fn on_request(&self, context: Context<'_>, headers: &mut Headers) -> Result<(), Reply> {
+    pub async fn on_request(&self, context: Context<'_>, headers: &mut Headers) -> Result<RenewedCookies, Reply> {
         let rules = &context.target.rules;
         if let Some(filters) = &rules.filters {
             self.admit(context, filters)?;
         }
+        let mut cookies = RenewedCookies::default();
         if let Some(scheme) = &rules.auth {
             let checked = self.authenticators.authenticate(scheme, context.client, context.request, headers).await;
-            checked.map_err(|error| self.refuse_auth(context.route, error))?;
+            cookies = checked.map_err(|error| self.refuse_auth(context.route, error))?;
         }
         if let Some(filters) = &rules.filters {
             headers::edit_request(&filters.request_headers, headers);
         }
-        Ok(())
+        Ok(cookies)
     }
 
     /// Applies the rate limits, and answers CORS preflight requests. The error is the reply that the client gets.
@@ -205,7 +226,7 @@ impl Filters {
         }
         self.add_policies(context, &mut response.headers);
         if let Some(sticky) = route.sticky.as_ref().filter(|_| filters.is_some_and(|own| own.sticky.is_some())) {
-            sticky::set_cookie(sticky, target, &request.headers, is_secure, &mut response.headers);
+            sticky::set_cookie(sticky, &route.targets, target, &request.headers, is_secure, &mut response.headers);
         }
         let compresses = filters.and_then(|filters| filters.gzip).unwrap_or(self.options.gzip_content_type.is_some());
         if compresses { self.gzip.on_response(request, response) } else { None }

@@ -6,16 +6,26 @@
 use http_codec::{Headers, name};
 use route_tags::{Sticky, Target};
 
-/// Names the target that has answered, unless the client's cookie does so already.
-pub fn set_cookie(sticky: &Sticky, target: &Target, request: &Headers, is_secure: bool, response: &mut Headers) {
-    if sticky.requested_id(request) == Some(target.sticky_id) {
+/// Names the target that has answered, unless the client's cookie does so already. It replaces the route's other `targets`
+/// in the cookie, and leaves the instances of other routes there.
+pub fn set_cookie(
+    sticky: &Sticky,
+    targets: &[Target],
+    target: &Target,
+    request: &Headers,
+    is_secure: bool,
+    response: &mut Headers,
+) {
+    if sticky.find(targets, request).is_some_and(|named| named.sticky_id == target.sticky_id) {
         return;
     }
+    let of_others = sticky.requested_ids(request).filter(|id| targets.iter().all(|own| own.sticky_id != *id));
+    let ids = [target.sticky_id].into_iter().chain(of_others).take(Sticky::IDS_MAX);
+    let value = ids.map(|id| format!("{id:016x}")).collect::<Vec<_>>().join(".");
     let max_age = sticky.max_age.map(|age| format!("; Max-Age={}", age.as_secs())).unwrap_or_default();
     let secure = if is_secure { "; Secure" } else { "" };
     let cookie = &sticky.cookie;
-    let id = target.sticky_id;
-    response.append(name::SET_COOKIE, format!("{cookie}={id:016x}; Path=/{max_age}; HttpOnly; SameSite=Lax{secure}"));
+    response.append(name::SET_COOKIE, format!("{cookie}={value}; Path=/{max_age}; HttpOnly; SameSite=Lax{secure}"));
 }
 
 #[cfg(test)]
@@ -56,7 +66,8 @@ mod tests {
         let response = |cookie: &str| {
             let request = Headers::from_iter([("cookie", cookie)]);
             let mut response = Headers::default();
-            set_cookie(&sticky(), &target(0xab, 1.0, Some(sticky())), &request, true, &mut response);
+            let targets = [0xab, 0xcd].map(|id| target(id, 0.5, Some(sticky())));
+            set_cookie(&sticky(), &targets, &targets[0], &request, true, &mut response);
             response
         };
         let expected = "lb=00000000000000ab; Path=/; Max-Age=60; HttpOnly; SameSite=Lax; Secure";

@@ -5,6 +5,7 @@
 //!               └─> answer_locally ────────────────┘
 //! ```
 
+use crate::auth::{RenewedCookies, client_certificates};
 use crate::body::{Data, Progress, StreamError};
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
@@ -139,11 +140,12 @@ impl<'a> Exchange<'a> {
             LocalAnswer::Reply(reply) => (reply, None),
             LocalAnswer::NotFound => (self.no_route_reply().because(Cause::NoRoute), None),
             LocalAnswer::Redirect { reply, route, target } => {
-                let mut reply = match self.authorize_redirect(&route, &target).await {
-                    Ok(()) => reply,
-                    Err(denial) => denial,
+                let (mut reply, cookies) = match self.authorize_redirect(&route, &target).await {
+                    Ok(cookies) => (reply, cookies),
+                    Err(denial) => (denial, RenewedCookies::default()),
                 };
                 self.worker.filters.on_redirect(&target.rules, self.is_secure, &mut reply);
+                cookies.add_to(&mut reply.headers);
                 (reply, Some(route))
             }
         };
@@ -163,15 +165,18 @@ impl<'a> Exchange<'a> {
     }
 
     /// Applies a route's access rules to its redirect, so that only admitted clients learn the location.
-    async fn authorize_redirect(&self, route: &RouteNode, target: &Target) -> Result<(), Reply> {
+    async fn authorize_redirect(&self, route: &RouteNode, target: &Target) -> Result<RenewedCookies, Reply> {
         self.check_access(target)?;
         if target.rules.auth.is_none() {
-            return Ok(());
+            return Ok(RenewedCookies::default());
         }
         // An authentication service must see the request as it would if the request were forwarded.
         let mut request = self.messages.request.clone();
         request.headers.remove_hop_by_hop();
         self.peer.add_forwarding_headers(&mut request.headers, &request.host, self.is_secure);
+        if let Some(settings) = &self.worker.options.client_certificates {
+            client_certificates::set_header(settings, self.peer, &request.host, &mut request.headers);
+        }
         let context = Context { request: &request, ..self.context(route, target) };
         self.worker.filters.on_request(context, &mut request.headers.clone()).await
     }
@@ -235,7 +240,13 @@ impl<'a> Exchange<'a> {
             return Err(Box::new(LocalAnswer::Reply(reply)));
         }
         match table.find(&request) {
-            RouteMatch::Forward(route) => Ok(route),
+            RouteMatch::Forward(route) => {
+                let settings = self.worker.options.client_certificates.as_ref();
+                match settings.and_then(|settings| client_certificates::refusal(settings, self.peer, host)) {
+                    Some(reply) => Err(Box::new(LocalAnswer::Reply(reply))),
+                    None => Ok(route),
+                }
+            }
             RouteMatch::NotFound => Err(Box::new(LocalAnswer::NotFound)),
             RouteMatch::Redirect { status, location, route, rules } => {
                 let reply = Reply::redirect(status, &location, method);
@@ -322,7 +333,11 @@ impl<'a> Exchange<'a> {
         let status = self.worker.options.noroute_status;
         match &self.worker.pages.borrow().no_route {
             Some(page) => Reply::html(status, page.clone()),
-            None => Reply::text(status, "no route\n"),
+            None => {
+                let mut reply = Reply::text(status, "no route\n");
+                self.worker.filters.add_error_page(request, &mut reply);
+                reply
+            }
         }
     }
 

@@ -12,6 +12,7 @@
 //! response. A timeout is never retried. Only requests of the service mesh have a [`Plan`]: they are also retried if an
 //! HTTP/2 instance has not processed them, and as the plan asks.
 
+use crate::auth::{RenewedCookies, client_certificates};
 use crate::body::StreamError;
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
@@ -44,6 +45,7 @@ struct Forwarding<'r> {
     upgrade: Option<Vec<u8>>,
     /// The headers to send to `target`, if they differ from the request's.
     headers: Option<Box<Headers>>,
+    cookies: RenewedCookies,
     /// Whether it is harmless if two instances process the request.
     is_repeatable: bool,
 }
@@ -106,13 +108,24 @@ impl<'r> Forwarding<'r> {
         if !exchange.peer.is_internal() {
             exchange.peer.add_forwarding_headers(&mut request.headers, &request.host, exchange.is_secure);
         }
+        if let Some(settings) = &exchange.worker.options.client_certificates {
+            client_certificates::set_header(settings, exchange.peer, &request.host, &mut request.headers);
+        }
         exchange.worker.add_request_id(&mut request.headers);
         if let Some(span) = &exchange.span {
             span.inject(&mut request.headers);
         }
 
         let is_repeatable = request.framing.is_empty() && request.is_idempotent() && upgrade.is_none();
-        Self { route, target: None, tried: Vec::new(), upgrade, headers: None, is_repeatable }
+        Self {
+            route,
+            target: None,
+            tried: Vec::new(),
+            upgrade,
+            headers: None,
+            cookies: RenewedCookies::default(),
+            is_repeatable,
+        }
     }
 
     /// Makes attempts until the client has a response, or until a failure is not retried.
@@ -150,6 +163,7 @@ impl<'r> Forwarding<'r> {
                 route: self.route,
                 target,
                 headers: self.headers.as_deref(),
+                cookies: &self.cookies,
                 may_upgrade: self.upgrade.is_some(),
                 has_filters,
                 timeout,
@@ -200,7 +214,7 @@ impl<'r> Forwarding<'r> {
     /// Builds the headers for this instance. It works on a copy, because a retry may reach an instance with other
     /// rules.
     async fn headers_for(
-        &self,
+        &mut self,
         exchange: &Exchange<'_>,
         client: &mut Client<'_>,
         target: &Target,
@@ -215,7 +229,7 @@ impl<'r> Forwarding<'r> {
         if filters.apply_to(target) {
             let context = Context { is_retry: !self.tried.is_empty(), ..exchange.context(self.route, target) };
             match client.unless_closed(filters.on_request(context, &mut headers)).await {
-                Some(Ok(())) => {}
+                Some(Ok(cookies)) => self.cookies.replace_unless_empty(cookies),
                 Some(Err(reply)) => return Err(reply.into()),
                 None => return Err(Abort::ClientClosed),
             }
@@ -371,6 +385,8 @@ impl<'r> Forwarding<'r> {
             Some(target) if filters.apply_to(target) => filters.on_reply(exchange.context(self.route, target), reply),
             _ => filters.on_unrouted_reply(exchange.is_secure, reply),
         }
+        filters.add_error_page(&exchange.messages.request, reply);
+        self.cookies.add_to(&mut reply.headers);
     }
 }
 

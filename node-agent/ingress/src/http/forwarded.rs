@@ -3,6 +3,7 @@
 //! Forwarding headers from a client are trusted only if its address is in a range configured for load balancers in
 //! front of this proxy. Any other client could claim any address.
 
+use crate::auth::client_certificates::ClientProof;
 use crate::http::session::{Role, Session};
 use crate::options::Options;
 use http_codec::name::{
@@ -46,6 +47,7 @@ pub struct Peer {
     trust: Trust,
     /// Whether this proxy terminates TLS for the connection.
     pub has_tls: bool,
+    pub proof: ClientProof,
     /// The IP address as text, followed by the peer's element of `Forwarded` for HTTPS. Both are formatted once for all
     /// requests of the connection.
     text: Vec<u8>,
@@ -60,7 +62,15 @@ impl Peer {
         write_address(ip, &mut text);
         let address_length = text.len();
         write_element(ip, "https", &mut text);
-        Self { address: SocketAddr::new(ip, address.port()), session: None, trust, has_tls, text, address_length }
+        Self {
+            address: SocketAddr::new(ip, address.port()),
+            session: None,
+            trust,
+            has_tls,
+            proof: ClientProof::default(),
+            text,
+            address_length,
+        }
     }
 
     /// Whether the client is a program of the cluster, which must notice as little of the proxy as possible.

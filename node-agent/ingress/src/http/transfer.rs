@@ -8,6 +8,7 @@
 //! The client's task does all of this, and owns the instance's connection meanwhile. The upload runs concurrently with
 //! the download, because an instance may answer before it has read the request or, as with gRPC, while it reads it.
 
+use crate::auth::RenewedCookies;
 use crate::body::{
     CopyError, Progress, Replay, Sink, Source, StreamError, copy, copy_compressed, copy_recorded, tunnel,
     wait_for_first_bytes,
@@ -43,6 +44,7 @@ pub struct Attempt<'a> {
     pub target: &'a Target,
     /// The headers to send instead of the request's own.
     pub headers: Option<&'a Headers>,
+    pub cookies: &'a RenewedCookies,
     /// Whether the client has asked to switch protocols, so that the status 101 is a valid answer.
     pub may_upgrade: bool,
     pub has_filters: bool,
@@ -230,6 +232,8 @@ async fn stream_bodies(
             response.framing = Framing::Chunked;
         }
     }
+
+    attempt.cookies.add_to(&mut response.headers);
 
     if response.status == 101 {
         // The rest of the request's body could not be told from the first bytes of the new protocol.

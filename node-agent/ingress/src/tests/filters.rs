@@ -231,6 +231,9 @@ fn auth_service(head: &str, stream: &mut BufReader<TcpStream>) -> Option<String>
     let uri = header(head, "x-forwarded-uri")?;
     Some(match header(head, "cookie") {
         Some("crash") => return None,
+        Some("old") => {
+            "HTTP/1.1 202 OK\r\nSet-Cookie: s=new\r\nSet-Cookie: t=2\r\nContent-Length: 0\r\n\r\n".to_owned()
+        }
         Some("junk") => "200 OK\r\n\r\n".to_owned(),
         Some("short") => "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnone\r\n".to_owned(),
         Some(user) => format!("HTTP/1.1 204 No Content\r\nX-User: {user}\r\nX-Connection: {connection}\r\n\r\n"),
@@ -250,6 +253,55 @@ fn an_external_service_admits_a_request_and_names_the_user() {
     let received = body(&first);
     assert_eq!((header(received, "x-user"), header(received, "x-role"), body(received)), (Some("ann"), None, "data"));
     assert_eq!(header(received, "x-connection").unwrap(), header(body(&second), "x-connection").unwrap());
+}
+
+#[test]
+fn cookies_that_the_external_service_renews_reach_the_client_with_any_response() {
+    let proxy = Proxy::start(external_auth(instance(auth_service)));
+    let logs_out = |_: &str, _: &mut BufReader<TcpStream>| Some("HTTP/1.1 204 OK\r\nSet-Cookie: s=\r\n\r\n".to_owned());
+    proxy.route("/ auth=sso", &[instance(names_itself)]);
+    proxy.route("/down auth=sso", &[refusing()]);
+    proxy.route("/moved auth=sso redirect=302,https://example.com/", &[refusing()]);
+    proxy.route("/logout auth=sso", &[instance(logs_out)]);
+    for (path, status, cookies) in [
+        ("/", 200, ["s=new", "t=2"]),
+        ("/down", 502, ["s=new", "t=2"]),
+        ("/moved", 302, ["s=new", "t=2"]),
+        ("/logout", 204, ["s=", "t=2"]),
+    ] {
+        let response = ask_http2(&proxy, path, &[("cookie", "old")]);
+        assert_eq!(Vec::from_iter(response.headers().get_all("set-cookie")), cookies, "{path}");
+        assert_eq!(response.status(), status);
+        assert_eq!(response.headers()["cache-control"], "private");
+    }
+    assert_eq!(header(&ask(&proxy, "GET /", "Cookie: ann\r\n").1, "cache-control"), None);
+}
+
+#[test]
+fn the_ingress_shows_its_own_errors_as_the_operators_pages() {
+    let dir = tempfile::tempdir().unwrap();
+    let error_pages = [502, 503, 504].map(|status| (status, dir.path().join(status.to_string())));
+    for (status, file) in &error_pages {
+        std::fs::write(file, format!("\u{feff}<p>{status}")).unwrap();
+    }
+    let options = Options { error_pages: error_pages.clone().into(), ..Options::default() };
+    let proxy = Proxy::start(options.clone());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.route("/502", &[refusing()]);
+    proxy.route("/503", &[]);
+    proxy.route("/504 response_timeout=50ms", &[silent.local_addr().unwrap()]);
+    proxy.route("/own", &[instance(fails)]);
+    for status in [502, 503, 504] {
+        let (seen, response) = ask(&proxy, &format!("GET /{status}"), "Accept: text/html,*/*;q=0.8\r\n");
+        assert_eq!((seen, body(&response)), (status, format!("<p>{status}").as_str()));
+        assert_eq!(header(&response, "content-type"), Some("text/html; charset=utf-8"));
+    }
+    assert!(!ask(&proxy, "GET /502", "Accept: application/json\r\n").1.contains("<p>"));
+    assert!(!proxy.get("/own").1.contains("<p>"), "an instance's own error is passed on");
+
+    std::fs::remove_file(&error_pages[0].1).unwrap();
+    let refused = crate::filters::SharedFilters::new(&options).err().unwrap().to_string();
+    assert!(refused.contains("502: No such file"), "{refused}");
 }
 
 #[test]

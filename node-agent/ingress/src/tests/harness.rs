@@ -24,6 +24,7 @@ pub struct Proxy {
     pub lost: watch::Sender<BTreeSet<IpNet>>,
     pub mesh_policy: watch::Sender<u64>,
     pub stats: Stats,
+    pub filters: Arc<SharedFilters>,
     pub ending: watch::Sender<bool>,
     worker: Option<thread::JoinHandle<()>>,
 }
@@ -47,10 +48,11 @@ impl Proxy {
         let lost = watch::Sender::default();
         let pages = watch::Sender::default();
         let mesh_policy = watch::Sender::default();
+        let filters = Arc::new(SharedFilters::new(&options).unwrap());
         let config = WorkerConfig {
             lost_nodes: lost.subscribe(),
             mesh_policy: mesh_policy.subscribe(),
-            filters: Arc::new(SharedFilters::new(&options).unwrap()),
+            filters: Arc::clone(&filters),
             pages: pages.subscribe(),
             options: Arc::new(options),
             listeners: vec![Listener { socket: listener, protocol }],
@@ -60,7 +62,7 @@ impl Proxy {
             stats: stats.clone(),
         };
         let worker = thread::spawn(move || run(config).unwrap());
-        Self { address, table, pages, lost, mesh_policy, stats, ending, worker: Some(worker) }
+        Self { address, table, pages, lost, mesh_policy, stats, filters, ending, worker: Some(worker) }
     }
 
     pub fn route(&self, tag: &str, instances: &[SocketAddr]) {

@@ -1,6 +1,7 @@
 //! What a thread knows about one instance's address: its keep-alive connections, its load, and whether it is ejected.
 
 use crate::clock::now;
+use crate::options::UpstreamLimits;
 use crate::transport::Connection;
 use crate::upstream::pooled::{Channel, Http2Connection};
 use crate::upstream::tls;
@@ -12,10 +13,6 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 use tokio::task::coop::unconstrained;
 
-/// Maximum number of idle connections per instance and thread.
-const IDLE_CONNECTIONS_MAX: usize = 256;
-/// How long a connection may stay idle in the pool.
-pub(super) const IDLE_SECONDS_MAX: u32 = 60;
 /// Requests that cannot be repeated only use connections that were active this recently. Many servers close idle
 /// connections after a few seconds, and the request could be lost.
 pub(super) const FRESH_SECONDS_MAX: u32 = 1;
@@ -52,6 +49,7 @@ pub struct Pool {
     http2: RefCell<Vec<Http2Connection>>,
     /// Whether the pool takes no connections back, so that they close after their current requests.
     is_retired: Cell<bool>,
+    limits: UpstreamLimits,
 }
 
 impl Endpoint {
@@ -78,12 +76,12 @@ impl Endpoint {
     }
 
     /// The pool for connections with these rules, which is created on first use.
-    pub fn pool(&self, rules: &Rules) -> Rc<Pool> {
+    pub fn pool(&self, rules: &Rules, limits: UpstreamLimits) -> Rc<Pool> {
         let mut pools = self.pools.borrow_mut();
         if let Some(pool) = pools.iter().find(|pool| pool.matches(rules)) {
             return Rc::clone(pool);
         }
-        let pool = Rc::new(Pool::new(rules));
+        let pool = Rc::new(Pool::new(rules, limits));
         pools.push(Rc::clone(&pool));
         pool
     }
@@ -150,7 +148,7 @@ impl Drop for Lease {
 }
 
 impl Pool {
-    fn new(rules: &Rules) -> Self {
+    fn new(rules: &Rules, limits: UpstreamLimits) -> Self {
         Self {
             upstream: rules.upstream,
             skip_verify: rules.skip_verify,
@@ -159,6 +157,7 @@ impl Pool {
             idle: RefCell::default(),
             http2: RefCell::default(),
             is_retired: Cell::new(false),
+            limits,
         }
     }
 
@@ -196,7 +195,7 @@ impl Pool {
             return;
         }
         let mut idle = self.idle.borrow_mut();
-        if idle.len() == IDLE_CONNECTIONS_MAX {
+        if idle.len() >= self.limits.idle_connections_max {
             idle.remove(0);
         }
         idle.push((connection, now()));
@@ -212,7 +211,7 @@ impl Pool {
     /// Drops the connections that are closed, or that have been idle for too long.
     fn prune(&self, now: u32) {
         let mut idle = self.idle.borrow_mut();
-        idle.retain_mut(|(connection, since)| now - *since <= IDLE_SECONDS_MAX && is_silent(connection));
+        idle.retain_mut(|(connection, since)| now - *since <= self.limits.idle_seconds_max && is_silent(connection));
 
         // Of the HTTP/2 connections without active requests, only the first is kept for the next request.
         let mut unused_count = 0;

@@ -15,8 +15,9 @@ pub use pooled::{PooledConnection, Receiver};
 
 use crate::clock::now;
 use crate::log_failure;
+use crate::options::UpstreamLimits;
 use crate::transport::{Connection, Socket, Stream, keep_alive};
-use crate::upstream::endpoint::{Endpoint, FRESH_SECONDS_MAX, IDLE_SECONDS_MAX};
+use crate::upstream::endpoint::{Endpoint, FRESH_SECONDS_MAX};
 use crate::upstream::lost_nodes::LostNodes;
 use crate::upstream::pooled::{Channel, Http2Connection};
 use foldhash::HashMap;
@@ -27,11 +28,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Context;
-use std::time::Duration;
 use tokio::time::timeout;
-
-/// Timeout for connecting. In the same cluster it takes less than a millisecond, or a second if a packet is lost.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens connections to instances, in place of plain TCP and TLS.
 pub trait Dialer {
@@ -52,9 +49,15 @@ pub struct Upstreams {
     dialer: Option<Box<dyn Dialer>>,
     /// Whether the connections serve a single client connection, which ends when one of them does.
     is_dedicated: bool,
+    limits: UpstreamLimits,
 }
 
 impl Upstreams {
+    /// The pools of a worker of the ingress.
+    pub fn with_limits(limits: UpstreamLimits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
     /// Pools that many client connections share.
     pub fn shared(dialer: Box<dyn Dialer>) -> Self {
         Self { dialer: Some(dialer), ..Self::default() }
@@ -84,14 +87,14 @@ impl Upstreams {
     pub fn reuse(&self, target: &Target, is_repeatable: bool) -> Option<PooledConnection> {
         let endpoints = self.endpoints.borrow();
         let endpoint = endpoints.get(&target.address)?;
-        let pool = endpoint.pool(&target.rules);
+        let pool = endpoint.pool(&target.rules, self.limits);
 
         // The longer a connection has been idle, the likelier the instance closes it just as the request is sent. A
         // repeatable request survives that. For a dedicated connection, the caller's side has already weighed the risk.
         let idle_seconds_max = if self.is_dedicated {
             u32::MAX
         } else if is_repeatable {
-            IDLE_SECONDS_MAX
+            self.limits.idle_seconds_max
         } else {
             FRESH_SECONDS_MAX
         };
@@ -102,7 +105,7 @@ impl Upstreams {
     /// Opens a new connection for HTTP requests, which the pool gets afterwards.
     pub async fn connect(&self, target: &Target) -> io::Result<PooledConnection> {
         let (stream, lease) = self.open(target).await?;
-        let pool = lease.endpoint().pool(&target.rules);
+        let pool = lease.endpoint().pool(&target.rules, self.limits);
         let channel = if target.rules.upstream.is_http2() {
             pool.share(Http2Connection::handshake(stream).await?)?
         } else {
@@ -114,7 +117,8 @@ impl Upstreams {
     /// Opens a connection outside the pool. If that fails, the instance is ejected for a while.
     pub async fn open(&self, target: &Target) -> io::Result<(Stream, Lease)> {
         let lease = Lease::of(self.endpoints.borrow_mut().entry(target.address).or_default());
-        let limit = target.rules.filters.as_ref().and_then(|filters| filters.dial_timeout).unwrap_or(CONNECT_TIMEOUT);
+        let limit =
+            target.rules.filters.as_ref().and_then(|filters| filters.dial_timeout).unwrap_or(self.limits.dial_timeout);
         let error = match timeout(limit, self.dial(target, lease.endpoint())).await {
             Ok(Ok(stream)) => {
                 lease.endpoint().on_connected();

@@ -15,8 +15,11 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     renamed("proxy", "deregistergraceperiod", "ingress.shutdown_delay"),
     renamed("proxy", "gzip.contenttype", "ingress.gzip_content_type"),
     renamed("proxy", "header.requestid", "ingress.request_id_header"),
-    ignored("proxy", "dialtimeout", "set `dial_timeout=` in a route's tag"),
-    ignored("proxy", "maxconn keepalivetimeout idleconntimeout readtimeout writetimeout shutdownwait timeout localip \
+    renamed("proxy", "dialtimeout", "ingress.dial_timeout"),
+    renamed("proxy", "maxconn", "ingress.max_idle_upstream_connections"),
+    renamed("proxy", "idleconntimeout", "ingress.upstream_idle_timeout"),
+    renamed("proxy", "shutdownwait", "ingress.drain_timeout"),
+    ignored("proxy", "keepalivetimeout readtimeout writetimeout timeout localip \
         grpcmaxrxmsgsize grpcmaxtxmsgsize grpcshutdowntimeout", FIXED),
     ignored("proxy", "flushinterval globalflushinterval", "responses are passed on as they arrive"),
     ignored("proxy", "log.routes", "`meshctl route` shows the routes"),
@@ -76,5 +79,5 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     ignored("runtime", "gogc gomaxprocs", "meshctl has no Go runtime"),
     ignored("profile", "mode path", "meshctl has no Go profiler"),
     accepted("", "insecure"),
-    refused("aws", "apigw.cert.cn", "the ingress verifies no client certificates: remove the key"),
+    refused("aws", "apigw.cert.cn", "only CAs can be trusted for client certificates: remove the key"),
 ];

@@ -29,8 +29,6 @@ enum ListenerError {
     TlsVersion(String),
     #[error("`proxy.cs` has no source `{0}`")]
     UnknownSource(String),
-    #[error("certificate source `{0}`: `clientca` is not supported, so clients would not be authenticated")]
-    ClientCertificates(String),
     #[error("certificate source `{0}` requires `cert`")]
     NoPath(String),
     #[error(
@@ -91,7 +89,10 @@ fn listener(
         ("https" | "grpcs" | "tcp+sni" | "https+tcp+sni", source) => {
             bind(context, &address, at, "ingress_tls", native)?;
             if let Some(name) = source {
-                let options = sources.remove(&name).ok_or_else(|| ListenerError::UnknownSource(name.clone()))?;
+                let mut options = sources.remove(&name).ok_or_else(|| ListenerError::UnknownSource(name.clone()))?;
+                if let Some(path) = options.take("clientca") {
+                    native.insert("ingress.client_certificates.ca_file", Node::new(at, context.host.absolute(&path)));
+                }
                 let directory = certificate_directory(name, options)?;
                 native.insert("ingress.certificates", Node::new(at, context.host.absolute(&directory)));
             }
@@ -139,9 +140,6 @@ fn bind(
 
 /// The directory in which the ingress finds the certificates of a source.
 fn certificate_directory(name: String, mut source: Options) -> Result<String, ListenerError> {
-    if source.take("clientca").is_some() {
-        return Err(ListenerError::ClientCertificates(name));
-    }
     let kind = source.take("type").unwrap_or_default();
     let Some(path) = source.take("cert") else { return Err(ListenerError::NoPath(name)) };
     match kind.as_str() {

@@ -18,9 +18,14 @@ pub(super) fn translate(context: &mut Context<'_>, files: &[usize]) -> Document 
     let mut properties = Properties::read(context, files);
     let mut native = rules::apply(RULES, &mut context.reader, |block, key| properties.take(&join(block, key)));
     native.set("ingress.enabled", true);
-    // In fabio, a timeout of zero is none.
-    if native.text("ingress.response_timeout").is_some_and(|text| matches!(text, "0" | "0s")) {
-        native.take("ingress.response_timeout");
+    // In fabio, zero is no limit or Go's default. Here it selects the default.
+    for key in
+        ["response_timeout", "dial_timeout", "upstream_idle_timeout", "max_idle_upstream_connections", "drain_timeout"]
+    {
+        let path = format!("ingress.{key}");
+        if native.text(&path).is_some_and(|text| matches!(text, "0" | "0s")) {
+            native.take(&path);
+        }
     }
     listeners::translate(context, &mut properties, &mut native);
     auth_schemes(context, &mut properties, &mut native);

@@ -50,7 +50,6 @@ fn what_the_ingress_cannot_do_is_refused() {
         ("proxy.addr = :80,:81", "a second listener"),
         ("proxy.addr = :80;pxyproto=true", "`ingress.proxy_protocol`"),
         ("proxy.addr = :443;cs=a", "has no source `a`"),
-        ("proxy.addr = :443;cs=a\nproxy.cs = cs=a;type=path;cert=/c;clientca=/ca", "`clientca` is not supported"),
         ("proxy.addr = :443;cs=a\nproxy.cs = cs=a;type=file;cert=/a.crt;key=/a.key", "NAME-key.pem"),
         ("proxy.addr = :80;speed=1", "the option `speed`"),
         ("ui.addr = :9998;cs=a", "the option `cs`"),
@@ -60,4 +59,11 @@ fn what_the_ingress_cannot_do_is_refused() {
         let error = refusal(Dialect::Fabio, &[text]);
         assert!(error.contains(expected), "{text}: {error}");
     }
+}
+
+#[test]
+fn clientca_requires_client_certificates() {
+    let text = "proxy.addr = :443;cs=a\nproxy.cs = cs=a;type=path;cert=/c;clientca=/ca";
+    let ingress = format!("{:?}", translated(Dialect::Fabio, &[text]).0.ingress);
+    assert!(ingress.contains("ClientCertificates") && ingress.contains("\"/ca\""), "{ingress}");
 }
