@@ -145,6 +145,8 @@ fn engine(file: &ContainerEngine, defaults: agent::DockerOptions) -> agent::Dock
         images: defaults.images,
         allow_runtimes: file.allow_runtimes.clone(),
         extra_labels: file.extra_labels.clone(),
+        pull_timeout: file.image_pull_timeout.unwrap_or(defaults.pull_timeout),
+        pids_max: file.pids_limit,
         credentials: agent::RegistryCredentials { config: file.auth_config.clone(), helper: file.auth_helper.clone() },
     }
 }

@@ -184,6 +184,7 @@ impl ServerOptions {
         let timing = server::Timing {
             storm_share: storm_share.unwrap_or(defaults.timing.storm_share),
             storm_hold: self.storm_hold.or(file.storm_hold).unwrap_or(defaults.timing.storm_hold),
+            heartbeat_grace: file.heartbeat_grace.unwrap_or(defaults.timing.heartbeat_grace),
             retention: retention(&file.gc, defaults.timing.retention),
             garbage_interval: file.gc.interval.unwrap_or(defaults.timing.garbage_interval),
             ..defaults.timing
@@ -192,6 +193,8 @@ impl ServerOptions {
             cluster_secret: secret_file.as_deref().map(cluster_secret).transpose()?,
             seal_key: self.seal_key.as_deref().map(read_seal_key).transpose()?,
             timing,
+            raft: file.raft,
+            search: file.search,
             node_api: self.node_api.or(file.node_api.as_deref().and_then(NodeApi::parse)).unwrap_or_default(),
             node_keys: self.node_keys.or(file.node_keys),
             acl: acl_config(settings),

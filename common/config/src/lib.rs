@@ -21,8 +21,9 @@ pub use blocks::audit::{Audit, AuditFile, AuditFilter};
 pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{
-    AgentMode, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime, DataPathConfig, DiskLimits,
-    DriverFilter, DynamicVolumes, GcLimits, NetworkRule, NodeConfig, NodeLimits, PressureLimits, Registry, TaskConfig,
+    AgentMode, ArtifactLimits, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime,
+    DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, NetworkRule, NodeConfig, NodeLimits,
+    PressureLimits, Registry, TaskConfig,
 };
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
@@ -33,7 +34,7 @@ pub use blocks::listeners::{Addresses, Listener, Listeners, Ports, UnixSockets};
 pub use blocks::log_sinks::{LogSink, SyslogEndpoint};
 pub use blocks::otlp::{ClientTls, OtlpCollector, Tracing};
 pub use blocks::plugins::{ContainerEngine, Plugins};
-pub use blocks::server::{Autopilot, SchedulerDefaults, Server, ServerGc};
+pub use blocks::server::{Autopilot, RaftTuning, SchedulerDefaults, SearchLimits, Server, ServerGc};
 pub use blocks::snapshots::{SnapshotDestination, Snapshots};
 pub use blocks::tls::Tls;
 pub use blocks::vault::{DefaultIdentity, Vault};

@@ -22,8 +22,6 @@ use std::sync::Arc;
 
 /// Maximum number of results per kind, as in Nomad.
 const PREFIX_RESULTS_MAX: usize = 20;
-const FUZZY_RESULTS_MAX: usize = 100;
-const FUZZY_TEXT_LEN_MIN: usize = 2;
 
 /// The kinds that can be searched by prefix, under the names that clients use.
 const KINDS: [&str; 13] = [
@@ -77,17 +75,19 @@ struct FuzzyRequest {
 
 pub(crate) async fn fuzzy(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let FuzzyRequest { text, context } = read_body(&body)?;
-    if text.chars().count() < FUZZY_TEXT_LEN_MIN {
+    let limits = state.config().search;
+    if text.chars().count() < limits.term_length_min {
         let length = text.chars().count();
         return Err(invalid(
             &options,
-            format!("fuzzy search query must be at least {FUZZY_TEXT_LEN_MIN} characters, got {length}"),
+            format!("fuzzy search query must be at least {} characters, got {length}", limits.term_length_min),
         ));
     }
     let kinds = parse_context(&context, &KINDS).map_err(|error| rejected(&options, error))?;
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let visible = VisibleCatalog { catalog: &catalog, options: &options };
-    let mut found = FuzzyMatches { text: text.to_lowercase(), by_kind: BTreeMap::new() };
+    let mut found =
+        FuzzyMatches { text: text.to_lowercase(), results_max: limits.results_max, by_kind: BTreeMap::new() };
     // Programs written for meshctl do not expect these kinds unless they name them.
     let is_searched = |kind: &&'static str| {
         options.compatibility_mode || *kind == context || !["namespaces", "quotas", "vars"].contains(kind)
@@ -101,7 +101,7 @@ pub(crate) async fn fuzzy(State(state): AppState, options: QueryOptions, body: R
         if options.compatibility_mode {
             found.by_kind.entry(kind).or_default();
         }
-        let ids = visible.ids_with_prefix(kind, &text).take(FUZZY_RESULTS_MAX + 1);
+        let ids = visible.ids_with_prefix(kind, &text).take(limits.results_max + 1);
         ids.for_each(|id| found.add(kind, (0, 0), id, Vec::new()));
     }
     let (matches, mut truncations) = found.into_response();
@@ -319,6 +319,7 @@ type Rank = (usize, usize);
 struct FuzzyMatches {
     /// The text to find, in lower case.
     text: String,
+    results_max: usize,
     /// The best matches first. One more than the limit is kept, to detect truncation.
     by_kind: BTreeMap<&'static str, Vec<(Rank, Value)>>,
 }
@@ -333,18 +334,18 @@ impl FuzzyMatches {
     fn add(&mut self, kind: &'static str, rank: Rank, id: String, scope: Vec<String>) {
         let found = self.by_kind.entry(kind).or_default();
         let position = found.partition_point(|(known, _)| *known <= rank);
-        if position <= FUZZY_RESULTS_MAX {
+        if position <= self.results_max {
             let hit = if scope.is_empty() { json!({ "ID": id }) } else { json!({ "ID": id, "Scope": scope }) };
             found.insert(position, (rank, hit));
-            found.truncate(FUZZY_RESULTS_MAX + 1);
+            found.truncate(self.results_max + 1);
         }
     }
 
     fn into_response(self) -> (Value, BTreeMap<&'static str, bool>) {
         let truncations =
-            self.by_kind.iter().map(|(kind, found)| (*kind, found.len() > FUZZY_RESULTS_MAX)).collect_map();
+            self.by_kind.iter().map(|(kind, found)| (*kind, found.len() > self.results_max)).collect_map();
         let truncated =
-            |found: Vec<(Rank, Value)>| found.into_iter().take(FUZZY_RESULTS_MAX).map(|(_, hit)| hit).collect();
+            |found: Vec<(Rank, Value)>| found.into_iter().take(self.results_max).map(|(_, hit)| hit).collect();
         let matches: BTreeMap<_, Vec<Value>> =
             self.by_kind.into_iter().map(|(kind, found)| (kind, truncated(found))).collect_map();
         (json!(matches), truncations)
@@ -357,17 +358,12 @@ mod tests {
 
     #[test]
     fn best_matches_survive_truncation() {
-        let mut found = FuzzyMatches { text: "web".to_owned(), by_kind: BTreeMap::new() };
-        let names = (0..FUZZY_RESULTS_MAX)
-            .map(|number| format!("a-web-{number}"))
-            .chain(["web-2".to_owned(), "web".to_owned()]);
+        let mut found = FuzzyMatches { text: "web".to_owned(), results_max: 100, by_kind: BTreeMap::new() };
+        let names = (0..100).map(|number| format!("a-web-{number}")).chain(["web-2".to_owned(), "web".to_owned()]);
         names.for_each(|name| found.offer("jobs", &name, &[]));
         let (matches, truncations) = found.into_response();
         let ids: Vec<&Value> = matches["jobs"].as_array().unwrap().iter().map(|hit| &hit["ID"]).collect();
-        assert_eq!(
-            (ids.len(), &ids[..3]),
-            (FUZZY_RESULTS_MAX, &[&json!("web"), &json!("web-2"), &json!("a-web-0")][..])
-        );
+        assert_eq!((ids.len(), &ids[..3]), (100, &[&json!("web"), &json!("web-2"), &json!("a-web-0")][..]));
         assert!(truncations["jobs"]);
     }
 }

@@ -62,6 +62,8 @@ pub struct ServerConfig {
     /// Validity of the certificates that this server issues.
     pub certificate_validity: Duration,
     pub timing: Timing,
+    pub raft: config::RaftTuning,
+    pub search: config::SearchLimits,
     /// Maximum number of commands and reads that wait for the log. Further ones are rejected.
     pub pending_max: usize,
     pub node_api: NodeApi,
@@ -139,6 +141,8 @@ pub struct Timing {
     /// Time from the loss of a node's session (or an election) until the node is considered down, if no peer can say
     /// whether it responds.
     pub node_down_after: Duration,
+    /// The shortest time from the loss of a node until it is considered down, whatever its peers say.
+    pub heartbeat_grace: Duration,
     /// Time from the loss of a node's session until the node is suspect, if no peer can say whether it responds.
     pub session_grace: Duration,
     /// Share of nodes lost at the same time above which the loss counts as a mass failure.
@@ -226,6 +230,8 @@ impl ServerConfig {
             seal_key: None,
             certificate_validity: pki::VALIDITY_DEFAULT,
             timing: Timing::default(),
+            raft: config::RaftTuning::default(),
+            search: config::SearchLimits::default(),
             pending_max: 4096,
             node_api: NodeApi::default(),
             node_keys: None,
@@ -320,6 +326,7 @@ impl Default for Timing {
         Self {
             heartbeat_interval: Duration::from_secs(2),
             node_down_after: Duration::from_secs(30),
+            heartbeat_grace: Duration::ZERO,
             session_grace: Duration::from_secs(5),
             storm_share: 0.35,
             storm_hold: Duration::from_secs(60),

@@ -195,6 +195,7 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
             routing: watch::channel(None).1,
             cluster: None,
             policy: artifact::Policy::default(),
+            template_wait: None,
             vault: None,
         },
         rebooted: None,

@@ -35,11 +35,15 @@ const CHECKSUM_FILE_BYTES_MAX: u64 = 16 << 20;
 /// The node's limits for artifacts.
 #[derive(Clone, Debug)]
 pub struct Policy {
-    /// Applies separately to the download and to the unpacked files.
+    /// The size of the download.
     pub bytes_max: u64,
+    pub unpacked_bytes_max: u64,
     pub files_max: usize,
-    /// Time limit for one artifact from start to end.
+    /// Time limit for one artifact from start to end, unless its source has one of the following.
     pub time_max: Duration,
+    pub git_time_max: Duration,
+    pub s3_time_max: Duration,
+    pub gcs_time_max: Duration,
     /// Directories of the node that `file://` sources may be read from; none by default.
     pub file_roots: Vec<PathBuf>,
     pub proxies: Proxies,
@@ -47,10 +51,15 @@ pub struct Policy {
 
 impl Default for Policy {
     fn default() -> Self {
+        let time_max = Duration::from_secs(30 * 60);
         Self {
             bytes_max: 10 << 30,
+            unpacked_bytes_max: 10 << 30,
             files_max: 100_000,
-            time_max: Duration::from_secs(30 * 60),
+            time_max,
+            git_time_max: time_max,
+            s3_time_max: time_max,
+            gcs_time_max: time_max,
             file_roots: Vec::new(),
             proxies: Proxies::default(),
         }
@@ -148,7 +157,12 @@ pub struct Placed {
 /// Fetches an artifact. Dropping the future aborts it; leftovers are removed by the next attempt.
 pub async fn fetch(request: Request<'_>) -> Result<Placed, ArtifactError> {
     let plan = Plan::of(request.artifact)?;
-    let limit = request.policy.time_max;
+    let limit = match &plan.getter {
+        Getter::Http(_) | Getter::File(_) => request.policy.time_max,
+        Getter::Git(_) => request.policy.git_time_max,
+        Getter::Bucket(location) if location.api == artifact_source::bucket::Api::Gcs => request.policy.gcs_time_max,
+        Getter::Bucket(_) => request.policy.s3_time_max,
+    };
     let fetched = tokio::time::timeout(limit, staged(&request, &plan)).await;
     let cleaned = clear(request.staging);
     let placed = fetched.map_err(|_| ArtifactError::Timeout(limit))??;

@@ -308,7 +308,13 @@ async fn archive_bombs_and_endless_responses_are_bounded() {
         ("/name.tgz", gzip(&tar_of(&[Entry::LongName(&"x".repeat(2 << 20)), Entry::File("x", "", 0o644)]))),
         ("/large", vec![0; 2 << 20]),
     ]);
-    bench.policy = Policy { bytes_max: 1 << 20, files_max: 20, time_max: Duration::from_secs(20), ..Policy::default() };
+    bench.policy = Policy {
+        bytes_max: 1 << 20,
+        unpacked_bytes_max: 1 << 20,
+        files_max: 20,
+        time_max: Duration::from_secs(20),
+        ..Policy::default()
+    };
     for path in ["/bomb.gz", "/bomb.zip", "/bomb.bz2", "/bomb.xz", "/bomb.zst"] {
         bench.check_refused(&bench.artifact(path), "the unpacked content is larger than 1048576").await;
     }

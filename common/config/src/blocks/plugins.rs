@@ -1,5 +1,6 @@
 //! Task drivers: `plugin "NAME" { config { … } }`.
 
+use crate::blocks::bounded::duration_within;
 use document::Reader;
 use document::Section;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,10 @@ pub struct ContainerEngine {
     pub allow_runtimes: Option<BTreeSet<String>>,
     /// Names or patterns of Nomad's optional container labels, such as `job_name` or `task*`.
     pub extra_labels: Vec<String>,
+    /// For tasks that set none.
+    pub image_pull_timeout: Option<Duration>,
+    /// The default of the tasks' `pids_limit`, and the most that they may set.
+    pub pids_limit: Option<u64>,
 }
 
 pub(crate) fn plugins(top: &mut Section, reader: &mut Reader<'_>) -> Plugins {
@@ -81,6 +86,8 @@ fn engine(mut config: Section, reader: &mut Reader<'_>) -> ContainerEngine {
         image_gc_delay: image_gc(&mut config, reader),
         allow_runtimes: reader.strings(&mut config, "allow_runtimes").map(BTreeSet::from_iter),
         extra_labels: reader.strings(&mut config, "extra_labels").unwrap_or_default(),
+        image_pull_timeout: duration_within(reader, &mut config, "image_pull_timeout", "1s", "720h"),
+        pids_limit: reader.number(&mut config, "pids_limit", 0, 1 << 22).filter(|limit| *limit > 0),
     };
     // The name that podman's plugin uses.
     engine.socket = engine.socket.or(reader.parsed(&mut config, "socket_path", "a unix socket", hint, socket));

@@ -1,6 +1,7 @@
 //! Server settings: `server {}`.
 
 use crate::JoinAddress;
+use crate::blocks::bounded::duration_within;
 use crate::blocks::client::retry_join;
 use document::Reader;
 use document::Section;
@@ -41,6 +42,10 @@ pub struct Server {
     /// The mode of services for which nothing else sets one.
     pub mesh_mtls: Option<MtlsMode>,
     pub gc: ServerGc,
+    /// The shortest time from the loss of a node until its allocations are replaced.
+    pub heartbeat_grace: Option<Duration>,
+    pub raft: RaftTuning,
+    pub search: SearchLimits,
     /// The OIDC issuer URL of workload identities.
     pub oidc_issuer: Option<String>,
     pub snapshots: Option<crate::Snapshots>,
@@ -60,6 +65,31 @@ pub struct SchedulerDefaults {
     pub preempt_service: Option<bool>,
     pub reject_job_registration: Option<bool>,
     pub pause_eval_broker: Option<bool>,
+}
+
+/// `None` is Raft's default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RaftTuning {
+    /// A factor for the election timeout.
+    pub multiplier: Option<u8>,
+    /// The number of log entries between two snapshots.
+    pub snapshot_threshold: Option<u64>,
+    /// The number of log entries that are kept behind a snapshot.
+    pub trailing_logs: Option<u64>,
+}
+
+/// `search {}`: the limits of the fuzzy search.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SearchLimits {
+    /// For each kind of object.
+    pub results_max: usize,
+    pub term_length_min: usize,
+}
+
+impl Default for SearchLimits {
+    fn default() -> Self {
+        Self { results_max: 100, term_length_min: 2 }
+    }
 }
 
 /// Garbage collection: how long terminal objects are kept.
@@ -136,6 +166,13 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         snapshots: crate::blocks::snapshots::snapshots(&mut section, reader),
         certificates: crate::blocks::certificates::certificates(&mut section, reader),
         federation: crate::blocks::federation::federation(&mut section, reader),
+        heartbeat_grace: duration_within(reader, &mut section, "heartbeat_grace", "0s", "720h"),
+        raft: RaftTuning {
+            multiplier: reader.number(&mut section, "raft_multiplier", 0, 10).filter(|factor| *factor > 0),
+            snapshot_threshold: reader.number(&mut section, "raft_snapshot_threshold", 0, 1 << 32).filter(|n| *n > 0),
+            trailing_logs: reader.number(&mut section, "raft_trailing_logs", 0, 1 << 32).filter(|n| *n > 0),
+        },
+        search: search_limits(&mut section, reader),
         gc: ServerGc {
             interval: reader.parsed(&mut section, "job_gc_interval", "a duration of at least 1s", None, |text| {
                 usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
@@ -149,6 +186,17 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
     };
     reader.finish(section, &[]);
     Some(server)
+}
+
+fn search_limits(server: &mut Section, reader: &mut Reader<'_>) -> SearchLimits {
+    let default = SearchLimits::default();
+    let Some(mut section) = reader.section(server, "search") else { return default };
+    let limits = SearchLimits {
+        results_max: reader.number(&mut section, "limit_results", 1, 1_000_000).unwrap_or(default.results_max),
+        term_length_min: reader.number(&mut section, "min_term_length", 0, 1000).unwrap_or(default.term_length_min),
+    };
+    reader.finish(section, &[]);
+    limits
 }
 
 fn rpc_aliases(server: &mut Section, reader: &mut Reader<'_>) -> Vec<SocketAddr> {

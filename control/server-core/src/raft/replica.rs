@@ -48,6 +48,7 @@ pub struct Replica {
 pub struct ReplicaOptions {
     pub pending_max: usize,
     pub lease_reads: bool,
+    pub tuning: config::RaftTuning,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +82,14 @@ impl Replica {
         config.proposal_bytes_max = pki::RPC_MESSAGE_BYTES_MAX - (1 << 20);
         config.pending_max = options.pending_max;
         config.lease_reads = options.lease_reads;
+        config.election_ticks *= usize::from(options.tuning.multiplier.unwrap_or(1));
+        config.snapshot_every = options.tuning.snapshot_threshold.unwrap_or(config.snapshot_every);
+        config.trailing = options.tuning.trailing_logs.unwrap_or(config.trailing);
+        // A lease is a part of this server's election timeout, and is safe only if no other server has a shorter one.
+        if config.lease_reads && options.tuning.multiplier.is_some_and(|factor| factor > 1) {
+            tracing::warn!("`lease_reads` has no effect with a `raft_multiplier` above 1");
+            config.lease_reads = false;
+        }
         let raft = Raft::start(config, Arc::clone(&transport) as _, Box::new(machine))?;
         transport.attach(raft.clone());
         Ok(Self {

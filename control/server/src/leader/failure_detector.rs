@@ -43,12 +43,14 @@ pub(super) async fn run(replica: Arc<Replica>, sessions: Arc<Sessions>, timing: 
 }
 
 fn detector_config(timing: &Timing) -> liveness::Config {
+    let default = liveness::Config::default();
     liveness::Config {
         election_grace: timing.session_grace,
-        down_after: timing.node_down_after,
+        down_after: timing.node_down_after.max(timing.heartbeat_grace),
+        disconnected_for: default.disconnected_for.max(timing.heartbeat_grace),
         mass_failure_share: timing.storm_share,
         mass_failure_hold: timing.storm_hold,
-        ..liveness::Config::default()
+        ..default
     }
 }
 

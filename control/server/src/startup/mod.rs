@@ -303,7 +303,8 @@ impl Server {
         let http_address = http_port.address;
         let data_dir = identity.data_dir.clone();
         let callers = Callers::new(&config.acl, &config.datacenter, http_address);
-        let options = ReplicaOptions { pending_max: config.pending_max, lease_reads: config.lease_reads };
+        let options =
+            ReplicaOptions { pending_max: config.pending_max, lease_reads: config.lease_reads, tuning: config.raft };
         let replica = Replica::start(&identity.data_dir, &identity.server, identity.credentials.mtls()?, options)?;
         let clients = Arc::clone(&http_port.clients);
         let state = Arc::new(ServerState::new(config, identity, replica, callers, clients, stopped.clone()));

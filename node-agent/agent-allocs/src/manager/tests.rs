@@ -131,6 +131,7 @@ impl Harness {
                 routing: watch::channel(None).1,
                 cluster: None,
                 policy: artifact::Policy::default(),
+                template_wait: None,
                 vault: None,
             },
             rebooted,

@@ -46,6 +46,8 @@ pub struct Sources {
     /// `None` if there are no servers to ask.
     pub cluster: Option<ServerClient>,
     pub policy: artifact::Policy,
+    /// The node's default for the `wait` of templates.
+    pub template_wait: Option<(std::time::Duration, std::time::Duration)>,
     pub vault: Option<VaultClient>,
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use usertext::one_line;
 
 /// How long data must have been unchanged before templates are rendered again, and how long to wait at
-/// most. Applies unless the template has its own `wait`.
+/// most. Applies unless the template or the node sets a `wait`.
 const DEFAULT_WAIT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
 /// After this delay the task history says what a template is waiting for.
@@ -224,7 +224,7 @@ impl TemplateSet {
             let checksum = stored.get(model.destination.as_str()).copied();
             templates.push(ParsedTemplate {
                 template,
-                spec: model.clone(),
+                spec: model::Template { wait: model.wait.or(sources.template_wait), ..model.clone() },
                 destination,
                 checksum,
                 is_unwritten: false,

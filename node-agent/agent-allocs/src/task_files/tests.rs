@@ -65,7 +65,7 @@ impl Harness {
         let (routing, routes) = channel::channel(None);
         let policy = artifact::Policy { file_roots: vec![dir.path().join("store")], ..artifact::Policy::default() };
         std::fs::create_dir(dir.path().join("store")).unwrap();
-        let sources = Sources { routing: routes, cluster: None, policy, vault: None };
+        let sources = Sources { routing: routes, cluster: None, policy, vault: None, template_wait: None };
         Self { dir, routing, sources, events: RefCell::default() }
     }
 

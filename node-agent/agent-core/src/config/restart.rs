@@ -52,6 +52,8 @@ impl AgentConfig {
             ("dns.xdp, dns.xdp_rate_limit", self.dns.options.xdp_rate_limit != other.dns.options.xdp_rate_limit),
             ("client.max_kill_timeout", self.tasks.kill_timeout_max != other.tasks.kill_timeout_max),
             ("client.artifact", self.tasks.artifact_dirs != other.tasks.artifact_dirs),
+            ("client.artifact (limits)", self.tasks.artifact_limits != other.tasks.artifact_limits),
+            ("client.template", self.tasks.template_wait != other.tasks.template_wait),
             ("client.reserved.cores", self.node.reserved_cores != other.node.reserved_cores),
             ("client.gc_…", self.tasks.gc != other.tasks.gc),
             ("client.disk_limits", self.tasks.disk_limits != other.tasks.disk_limits),

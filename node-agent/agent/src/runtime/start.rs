@@ -297,12 +297,26 @@ impl ClusterHandles {
 
     /// The data sources of templates and artifacts.
     fn sources(&self, config: &AgentConfig, vault: Option<VaultClient>) -> Sources {
+        let limits = config.tasks.artifact_limits;
+        let default = artifact::Policy::default();
         let policy = artifact::Policy {
+            bytes_max: limits.download_bytes.unwrap_or(default.bytes_max),
+            unpacked_bytes_max: limits.unpacked_bytes.unwrap_or(default.unpacked_bytes_max),
+            files_max: limits.files.unwrap_or(default.files_max),
+            time_max: limits.http_timeout.unwrap_or(default.time_max),
+            git_time_max: limits.git_timeout.unwrap_or(default.git_time_max),
+            s3_time_max: limits.s3_timeout.unwrap_or(default.s3_time_max),
+            gcs_time_max: limits.gcs_timeout.unwrap_or(default.gcs_time_max),
             file_roots: config.tasks.artifact_dirs.clone(),
             proxies: http_client::Proxies::from_env(),
-            ..artifact::Policy::default()
         };
-        Sources { routing: self.views.regional.clone(), cluster: Some(self.client.clone()), policy, vault }
+        Sources {
+            routing: self.views.regional.clone(),
+            cluster: Some(self.client.clone()),
+            policy,
+            vault,
+            template_wait: config.tasks.template_wait,
+        }
     }
 }
 

@@ -102,8 +102,8 @@ pub fn check_tree(tree: &Path, policy: &Policy) -> Result<(), ArtifactError> {
             if files > policy.files_max {
                 return Err(ArtifactError::TooManyEntries(policy.files_max));
             }
-            if bytes > policy.bytes_max {
-                return Err(ArtifactError::TooLarge { what: "the unpacked content", bytes: policy.bytes_max });
+            if bytes > policy.unpacked_bytes_max {
+                return Err(ArtifactError::TooLarge { what: "the unpacked content", bytes: policy.unpacked_bytes_max });
             }
             if meta.is_symlink() {
                 let target = fs::read_link(&path).map_err(fail)?;
@@ -217,11 +217,14 @@ impl<'a> Unpacker<'a> {
         let path = self.clear_path(name)?;
         let fail = ArtifactError::io("unpack", name);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(&fail)?;
-        let left = self.policy.bytes_max.saturating_sub(self.bytes);
+        let left = self.policy.unpacked_bytes_max.saturating_sub(self.bytes);
         let written = io::copy(&mut self.cancel.guard(content).take(left.saturating_add(1)), &mut file)
             .map_err(|error| ArtifactError::Archive(format!("{}: {error}", name.display())))?;
         if written > left {
-            return Err(ArtifactError::TooLarge { what: "the unpacked content", bytes: self.policy.bytes_max });
+            return Err(ArtifactError::TooLarge {
+                what: "the unpacked content",
+                bytes: self.policy.unpacked_bytes_max,
+            });
         }
         self.bytes += written;
         attributes.apply(&file).map_err(&fail)

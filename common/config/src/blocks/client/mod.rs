@@ -15,7 +15,9 @@ pub use containers::{ContainerConfig, ContainerRuntime, Registry};
 pub use data_path::{DataPathConfig, NetworkRule};
 pub use mode::AgentMode;
 pub use node::{NodeConfig, NodeLimits};
-pub use tasks::{CniDirectories, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, PressureLimits, TaskConfig};
+pub use tasks::{
+    ArtifactLimits, CniDirectories, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, PressureLimits, TaskConfig,
+};
 
 use super::{drain, log_sinks};
 use crate::{DrainOnShutdown, JoinAddress, LogSink};

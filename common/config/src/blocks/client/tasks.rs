@@ -1,6 +1,7 @@
 //! The keys of `client {}` that say how the node runs tasks, and what it keeps of them.
 
 use super::containers::{ContainerConfig, containers};
+use crate::blocks::bounded::{duration_within, size_limit};
 use document::{Reader, Section};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,6 +21,9 @@ pub struct TaskConfig {
     pub container_disk_limits: bool,
     /// Directories of the node that `file://` artifacts may be read from.
     pub artifact_dirs: Vec<PathBuf>,
+    pub artifact_limits: ArtifactLimits,
+    /// The `wait` of templates that have none: its minimum and maximum.
+    pub template_wait: Option<(Duration, Duration)>,
     pub dynamic_volumes: DynamicVolumes,
     /// Where the networks of mode `cni/NAME` and their plugins are.
     pub cni: CniDirectories,
@@ -37,12 +41,26 @@ impl Default for TaskConfig {
             disk_limits: DiskLimits::Explicit,
             container_disk_limits: false,
             artifact_dirs: Vec::new(),
+            artifact_limits: ArtifactLimits::default(),
+            template_wait: None,
             dynamic_volumes: DynamicVolumes::default(),
             cni: CniDirectories::default(),
             gc: GcLimits::default(),
             pressure: PressureLimits::default(),
         }
     }
+}
+
+/// The limits for one artifact. `None` is the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ArtifactLimits {
+    pub download_bytes: Option<u64>,
+    pub unpacked_bytes: Option<u64>,
+    pub files: Option<usize>,
+    pub http_timeout: Option<Duration>,
+    pub git_timeout: Option<Duration>,
+    pub s3_timeout: Option<Duration>,
+    pub gcs_timeout: Option<Duration>,
 }
 
 /// Which task drivers a node offers.
@@ -127,6 +145,7 @@ pub struct PressureLimits {
 
 pub(super) fn tasks(client: &mut Section, reader: &mut Reader<'_>) -> TaskConfig {
     let default = TaskConfig::default();
+    let (artifact_dirs, artifact_limits) = artifact(client, reader);
     TaskConfig {
         drivers: drivers(client, reader),
         containers: containers(client, reader),
@@ -138,7 +157,9 @@ pub(super) fn tasks(client: &mut Section, reader: &mut Reader<'_>) -> TaskConfig
             None => default.disk_limits,
         },
         container_disk_limits: reader.flag(client, "container_disk_limits").unwrap_or(default.container_disk_limits),
-        artifact_dirs: artifact(client, reader),
+        artifact_dirs,
+        artifact_limits,
+        template_wait: template_wait(client, reader),
         dynamic_volumes: DynamicVolumes {
             volumes_dir: reader.path(client, "host_volumes_dir"),
             plugin_dir: reader.path(client, "host_volume_plugin_dir"),
@@ -194,9 +215,40 @@ fn cni_path(section: &mut Section, reader: &mut Reader<'_>) -> Option<Vec<PathBu
     })
 }
 
-fn artifact(section: &mut Section, reader: &mut Reader<'_>) -> Vec<PathBuf> {
-    let Some(mut section) = reader.section(section, "artifact") else { return Vec::new() };
+/// The directories for `file://` sources, and the limits. As in Nomad, 0 is no limit.
+fn artifact(client: &mut Section, reader: &mut Reader<'_>) -> (Vec<PathBuf>, ArtifactLimits) {
+    let Some(mut section) = reader.section(client, "artifact") else { return Default::default() };
     let dirs = reader.paths(&mut section, "file_dirs");
+    let [http_timeout, git_timeout, s3_timeout, gcs_timeout] =
+        ["http_read_timeout", "git_timeout", "s3_timeout", "gcs_timeout"].map(|key| {
+            reader.duration(&mut section, key).map(|time| if time.is_zero() { Duration::MAX } else { time })
+        });
+    let files = reader.number(&mut section, "decompression_file_count_limit", 0, usize::MAX);
+    let limits = ArtifactLimits {
+        download_bytes: size_limit(reader, &mut section, "http_max_size"),
+        unpacked_bytes: size_limit(reader, &mut section, "decompression_size_limit"),
+        files: files.map(|files| if files == 0 { usize::MAX } else { files }),
+        http_timeout,
+        git_timeout,
+        s3_timeout,
+        gcs_timeout,
+    };
     reader.finish(section, &[]);
-    dirs
+    (dirs, limits)
+}
+
+/// Parses `template { wait { min = "5s", max = "4m" } }`. As in Nomad, `max` defaults to four times `min`.
+fn template_wait(client: &mut Section, reader: &mut Reader<'_>) -> Option<(Duration, Duration)> {
+    let mut template = reader.section(client, "template")?;
+    let wait = reader.section(&mut template, "wait");
+    reader.finish(template, &[]);
+    let mut wait = wait?;
+    let max_at = wait.position_of("max");
+    let min = duration_within(reader, &mut wait, "min", "0s", "24h").unwrap_or_default();
+    let max = duration_within(reader, &mut wait, "max", "0s", "96h").filter(|max| !max.is_zero()).unwrap_or(4 * min);
+    if max < min {
+        reader.problem(max_at, "`max` is shorter than `min`", Some("raise it, or remove it".to_owned()));
+    }
+    reader.finish(wait, &[]);
+    Some((min, max))
 }

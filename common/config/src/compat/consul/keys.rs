@@ -69,8 +69,12 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     refused("", "serf_lan_allowed_cidrs serf_wan_allowed_cidrs", "limit the port with a firewall, and remove the key"),
     ignored("", "peering", "clusters are linked with `meshctl region invite`"),
 
-    ignored("", "raft_protocol raft_boltdb raft_logstore raft_prevote_disabled raft_snapshot_interval \
-        raft_snapshot_threshold raft_trailing_logs performance", "meshctl has its own Raft implementation"),
+    ignored("", "raft_protocol raft_boltdb raft_logstore raft_prevote_disabled", "meshctl has its own Raft log"),
+    ignored("", "raft_snapshot_interval", "a snapshot is taken as soon as `raft_snapshot_threshold` is reached"),
+    moved("", "raft_snapshot_threshold raft_trailing_logs", "server"),
+    moved("performance", "raft_multiplier", "server"),
+    ignored("performance", "leave_drain_time rpc_hold_timeout grpc_keepalive_interval grpc_keepalive_timeout \
+        enable_xds_load_balancing", FIXED),
     moved("autopilot", "cleanup_dead_servers last_contact_threshold max_trailing_logs min_quorum \
         server_stabilization_time", "autopilot"),
     ignored("autopilot", "disable_upgrade_migration redundancy_zone_tag upgrade_version_tag", ENTERPRISE),

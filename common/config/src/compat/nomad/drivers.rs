@@ -64,13 +64,10 @@ fn options(document: &mut Document) {
     }
 }
 
-/// Removes the two blocks that have no native form. Nomad ignores the options that it does not know.
+/// Removes the options, which have no native form. Nomad ignores the options that it does not know.
 pub(super) fn finish(context: &mut Context<'_>, document: &mut Document) {
     for (option, node) in context.take_block(document, "client.options").0 {
         context.reader.warn(node.at, format!("`client.options.{option}` has no effect: unknown option"));
-    }
-    for (key, node) in context.take_block(document, "client.template").0 {
-        context.reader.problem(node.at, format!("unknown key `{key}` in template"), None);
     }
 }
 

@@ -71,13 +71,15 @@ pub(in crate::compat) const RULES: &[Rule] = &[
         "joining is retried until it succeeds"),
     refused("client.server_join", "start_join", "use `retry_join`, as Nomad also requires"),
     ignored("server", "rejoin_after_leave", "a server always rejoins its cluster"),
-    ignored("server", "raft_protocol protocol_version raft_multiplier raft_boltdb raft_logstore raft_snapshot_interval \
-        raft_snapshot_threshold raft_trailing_logs", "meshctl has its own Raft implementation"),
-    ignored("server", "heartbeat_grace min_heartbeat_ttl failover_heartbeat_ttl max_heartbeats_per_second",
-        "nodes are watched through their sessions, with fixed timeouts"),
+    ignored("server", "raft_protocol protocol_version raft_boltdb raft_logstore", "meshctl has its own Raft log"),
+    ignored("server", "raft_snapshot_interval", "a snapshot is taken as soon as `raft_snapshot_threshold` is reached"),
+    ignored("server", "min_heartbeat_ttl failover_heartbeat_ttl max_heartbeats_per_second",
+        "nodes are watched by their peers; `heartbeat_grace` delays the replacement of a lost one"),
     ignored("server", "acl_token_gc_threshold csi_plugin_gc_threshold csi_volume_claim_gc_interval \
-        csi_volume_claim_gc_threshold deploy_query_rate_limit event_buffer_size plan_rejection_tracker search \
+        csi_volume_claim_gc_threshold deploy_query_rate_limit event_buffer_size plan_rejection_tracker \
         start_timeout", FIXED),
+    ignored("server.search", "fuzzy_enabled", "the fuzzy search is always enabled").unless(&["true"]),
+    ignored("server.search", "limit_query", "all objects are searched"),
     ignored("server", "root_key_gc_interval root_key_gc_threshold root_key_rotation_threshold",
         "keys are rotated with `meshctl operator keyring rotate`"),
     ignored("server", "job_max_source_size job_tracked_versions", "the history of jobs has fixed limits"),
@@ -116,15 +118,10 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     refused("client", "reservable_cores", "name the other cores in `reserved.cores` instead"),
     ignored("client.reserved", "iops", "Nomad ignores it too"),
 
-    ignored("client.artifact", "http_read_timeout gcs_timeout git_timeout hg_timeout s3_timeout",
-        "downloads have fixed timeouts"),
+    ignored("client.artifact", "hg_timeout", "Mercurial is not supported"),
     ignored("client.artifact", "disable_artifact_inspection disable_filesystem_isolation \
         filesystem_isolation_extra_paths",
         "downloads are always confined to the task's directory"),
-    refused("client.artifact", "http_max_size decompression_size_limit", "artifacts have fixed limits: remove the key")
-        .unless(&["100GB"]),
-    refused("client.artifact", "decompression_file_count_limit", "artifacts have fixed limits: remove the key")
-        .unless(&["4096"]),
     refused("client.artifact", "set_environment_variables",
         "see docs/reference/artifacts.md for credentials, and remove the key"),
 
@@ -132,7 +129,7 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     refused("client.template", "disable_file_sandbox",
         "templates read only their task's files: give tasks the others with `artifact` or a volume, and remove the key")
         .unless(&["false"]),
-    ignored("client.template", "wait wait_bounds max_stale block_query_wait consul_retry nomad_retry vault_retry \
+    ignored("client.template", "wait_bounds max_stale block_query_wait consul_retry nomad_retry vault_retry \
         use_client_consul_token", "templates use the agent's own copy of the data, and retry until they succeed"),
 
     read("client.options", "driver.raw_exec.enable driver.allowlist driver.whitelist driver.denylist driver.blacklist \
@@ -154,13 +151,12 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     ignored("plugin.docker.config.gc plugin.podman.config.gc", "container dangling_containers",
         "containers of finished tasks are always removed").unless(&["true"]),
     ignored(ENGINES, "infra_image infra_image_pull_timeout", "allocation networks need no pause container"),
-    ignored(ENGINES, "pull_activity_timeout image_pull_timeout", "set `image_pull_timeout` in the task"),
+    ignored(ENGINES, "pull_activity_timeout", "`image_pull_timeout` limits the whole pull"),
     ignored(ENGINES, "client_http_timeout container_exists_attempts oom_score_adj recover_stopped nvidia_runtime \
         windows_allow_insecure_container_admin", FIXED),
     ignored(ENGINES, "disable_log_collection", "logs are always collected").unless(&["false"]),
     refused(ENGINES, "allowed_modes", "sharing the node's namespaces requires `allow_privileged`: remove the key"),
     refused(ENGINES, "dns_servers logging", "set it in the tasks, and remove the key"),
-    refused(ENGINES, "pids_limit", "set `pids_limit` in the tasks, and remove the key").unless(&["0"]),
     refused(ENGINES, "socket tls", "only one local engine is supported: name it in `endpoint`"),
     ignored(EXEC, "no_pivot_root", "tasks always get their own root").unless(&["false"]),
     refused(EXEC, "default_pid_mode default_ipc_mode", "tasks get private namespaces: remove the key")

@@ -38,7 +38,7 @@ fn the_file_of_a_go_test_harness_loads() {
     assert_eq!((server.bootstrap_expect, texts(server.rpc_aliases)), (Some(1), texts(["127.0.0.1:4"])));
     assert_eq!((settings.ports.rpc, settings.ports.consul, settings.ports.consul_https), (Some(6), Some(2), None));
     assert_eq!(settings.consul_api.node_id.as_deref(), Some("11111111-2222-3333-4444-55555555555a"));
-    assert!(settings.join.local);
+    assert!(settings.join.local && server.raft.multiplier == Some(1));
 }
 
 #[test]

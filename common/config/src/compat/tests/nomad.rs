@@ -145,3 +145,23 @@ fn keys_that_matter_are_refused_at_their_position() {
     }
     assert_eq!(nomad(&[CLIENT, "client { chroot_env {} template { disable_file_sandbox = false } }"]).1, [""; 0]);
 }
+
+#[test]
+fn timeouts_and_limits_take_effect() {
+    let text = r#"server { enabled = true heartbeat_grace = "1m" raft_multiplier = 5 search { limit_results = 7 } }
+    client { artifact { http_max_size = "1MB" git_timeout = "0" } template { wait { min = "5s" } } }
+    plugin "docker" { config { pids_limit = 64 } }"#;
+    let (settings, warnings) = nomad(&[CLIENT, text]);
+    assert_eq!(warnings, [""; 0]);
+    let seconds = std::time::Duration::from_secs;
+    let server = settings.server.unwrap();
+    assert_eq!((server.heartbeat_grace, server.raft.multiplier), (Some(seconds(60)), Some(5)));
+    assert_eq!((server.search.results_max, settings.plugins.docker.pids_limit), (7, Some(64)));
+    let tasks = settings.client.unwrap().tasks;
+    assert_eq!(tasks.artifact_limits.download_bytes, Some(1_000_000));
+    assert_eq!(tasks.artifact_limits.git_timeout, Some(std::time::Duration::MAX));
+    assert_eq!(tasks.template_wait, Some((seconds(5), seconds(20))));
+
+    let error = refusal(Dialect::Nomad, &[CLIENT, "client { artifact { http_max_size = \"big\" } }"]);
+    assert!(error.contains("f1:1:") && error.contains("a size such as"), "{error}");
+}

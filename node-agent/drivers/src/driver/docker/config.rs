@@ -25,8 +25,6 @@ const VOLUME_OPTIONS: [&str; 7] = ["ro", "rw", "z", "Z", "consistent", "cached",
 const PATH_OPTIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
 const NAMED_VOLUME_OPTIONS: [&str; 1] = ["nocopy"];
 
-const PULL_TIMEOUT: Duration = Duration::from_secs(300);
-
 /// Nomad's limits for the log that the engine keeps for `docker logs` or `podman logs`, and for collectors.
 const DEFAULT_LOG_OPTIONS: [(&str, &str); 2] = [("max-file", "2"), ("max-size", "2m")];
 
@@ -106,7 +104,7 @@ impl ConfigReader<'_> {
         let timeout = match self.text("image_pull_timeout") {
             Some(text) => positive_duration(&text)
                 .ok_or_else(|| self.invalid("image_pull_timeout", "expected a positive duration such as \"5m\""))?,
-            None => PULL_TIMEOUT,
+            None => self.options.pull_timeout,
         };
         let load = self.text("load").map(|file| self.below_task("load", &file)).transpose()?;
         Ok(Pull {
@@ -587,9 +585,18 @@ impl ConfigReader<'_> {
             cpu_quota: task.cpu_quota.map(|_| cpu_quota(self.launch.node, task.cpu_mhz, period)),
             cpuset: self.text("cpuset_cpus").or(task.cpuset),
             memory_max_bytes: hard.or(task.memory_max_bytes).or(reserved.map(|_| task.memory_bytes)),
-            pids_max: self.count("pids_limit")?.unwrap_or(task.pids_max),
+            pids_max: self.pids_limit()?.unwrap_or(task.pids_max),
             ..task
         })
+    }
+
+    fn pids_limit(&self) -> Read<Option<u64>> {
+        match (self.count("pids_limit")?, self.options.pids_max) {
+            (Some(wanted), Some(max)) if wanted > max => {
+                Err(self.invalid("pids_limit", &format!("exceeds the node's `pids_limit` of {max}; lower it")))
+            }
+            (wanted, max) => Ok(wanted.or(max)),
+        }
     }
 
     fn require_privileged(&self, key: &'static str, requested: bool) -> Read<bool> {

@@ -52,6 +52,10 @@ pub struct DockerOptions {
     pub allow_runtimes: Option<BTreeSet<String>>,
     /// Which of Nomad's optional labels containers get: names such as `job_name`, or patterns with one `*`.
     pub extra_labels: Vec<String>,
+    /// The time limit of a pull, for tasks that set none.
+    pub pull_timeout: Duration,
+    /// The default of the tasks' `pids_limit`, and the most that they may set.
+    pub pids_max: Option<u64>,
 }
 
 impl DockerOptions {
@@ -69,6 +73,8 @@ impl DockerOptions {
             credentials: RegistryCredentials::default(),
             allow_runtimes: None,
             extra_labels: Vec::new(),
+            pull_timeout: Duration::from_secs(300),
+            pids_max: None,
         }
     }
 
