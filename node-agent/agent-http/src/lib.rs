@@ -48,50 +48,6 @@ use model::acl::Api;
 use serde::Serialize;
 use tracing::Instrument;
 
-/// First path segment after `/v1/` of all routes that servers handle.
-const SERVER_ROUTES: [&str; 40] = [
-    "jobs",
-    "job",
-    "validate",
-    "allocations",
-    "allocation",
-    "client",
-    "nodes",
-    "node",
-    "evaluations",
-    "evaluation",
-    "deployments",
-    "deployment",
-    "services",
-    "service",
-    "event",
-    "operator",
-    "agent",
-    "status",
-    "regions",
-    "metrics",
-    "search",
-    "system",
-    "namespaces",
-    "namespace",
-    "vars",
-    "var",
-    "acl",
-    "scaling",
-    "volumes",
-    "volume",
-    "plugins",
-    "plugin",
-    "mesh",
-    "quota",
-    "quotas",
-    "quota-usages",
-    "kv",
-    "session",
-    "txn",
-    "connect",
-];
-
 /// The routes that servers do not have. `meshctl dev` merges them with those of its server.
 pub fn router(agent: ApiState) -> Router {
     let layers = (from_fn(in_request_span), Extension(datapath::BesideServer));
@@ -151,9 +107,10 @@ async fn forward_to_servers(State(agent): State<ApiState>, request: Request) -> 
     http_util::forward(agent.servers.open_http_stream().await?, Request::from_parts(parts, body)).await
 }
 
+/// The servers' route table decides which paths of the API exist, so that a node needs no list of them, and also
+/// forwards the routes of newer servers. What only agents may send has other prefixes.
 fn is_server_route(path: &str) -> bool {
-    let first = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next()).unwrap_or_default();
-    SERVER_ROUTES.contains(&first) || path.starts_with("/.well-known/")
+    path.starts_with("/v1/") || path.starts_with("/.well-known/")
 }
 
 /// Forwards requests for other nodes and their allocations to the servers.
@@ -192,12 +149,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kv_and_sessions_are_server_routes() {
-        for path in ["/v1/kv/", "/v1/kv/app/limit", "/v1/txn", "/v1/session/list", "/v1/jobs", "/.well-known/jwks.json"]
-        {
+    fn only_the_public_api_is_forwarded() {
+        for path in ["/v1/kv/", "/v1/kv/app/limit", "/v1/txn", "/v1/config", "/v1/jobs", "/.well-known/jwks.json"] {
             assert!(is_server_route(path), "{path}");
         }
-        assert!(!is_server_route("/v1/kvs") && !is_server_route("/kv/a"));
+        for path in ["/kv/a", audit::REPORT_PATH, "/consul/v1/internal/agent/self", "/local/v1/acl/bootstrap"] {
+            assert!(!is_server_route(path), "{path}");
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! namespace, and the output of `meshctl route`.
 
 mod clients;
+mod forwarding;
 mod ingress;
 mod reports;
 
@@ -180,6 +181,7 @@ fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     another_ipv6_address(&lab).context("another IPv6 address of a node")?;
     reports::all(&lab).context("what operators see")?;
     clients::all(&lab).context("what people use")?;
+    forwarding::every_route_is_served_or_forwarded(lab.node(1)).context("the API through a node")?;
     ingress::all(&mut lab).context("HTTP routes")?;
     trace_predicts_forwarding(&lab).context("route trace")?;
     drops_are_reported(&lab).context("route drops")?;
