@@ -10,6 +10,8 @@ const PYTHON: &str = "/usr/bin/python3";
 /// The last releases on conda-forge that are under the MPL.
 const NOMAD: &str = "1.6.3";
 const CONSUL: &str = "1.7.3";
+const OPENTOFU: &str = "1.11.5";
+const CONSUL_PROVIDER: &str = "2.23.0";
 
 pub fn run(arguments: &[String]) -> Result<()> {
     setup::run()?;
@@ -18,6 +20,8 @@ pub fn run(arguments: &[String]) -> Result<()> {
     build::lab_programs()?;
     let mut test = setup::as_root(PYTHON);
     with_script(&mut test).arg("--meshctl").arg(meshctl).arg("--nomad").arg(nomad).arg("--consul").arg(consul);
+    test.arg("--tofu").arg(setup::conda_file("opentofu", OPENTOFU, "bin/tofu")?);
+    test.arg("--providers").arg(setup::conda_file("terraform-provider-consul", CONSUL_PROVIDER, "plugins")?);
     call(test.args(arguments))
 }
 

@@ -125,8 +125,13 @@ pub fn cargo_tool(name: &str, version: &str) -> Result<PathBuf> {
 
 /// Installs a program that Debian lacks from conda-forge into target/tools, and returns its path.
 pub fn conda_tool(name: &str, version: &str) -> Result<PathBuf> {
+    conda_file(name, version, &format!("bin/{name}"))
+}
+
+/// Like [`conda_tool`], for any file or directory of a package.
+pub fn conda_file(name: &str, version: &str, file: &str) -> Result<PathBuf> {
     let home = crate::build::root().join("target/tools").join(format!("{name}-{version}"));
-    let program = home.join("bin").join(name);
+    let program = home.join(file);
     if !program.exists() {
         println!("installing {name} {version} into target/tools");
         let mut create = Command::new("micromamba");

@@ -72,6 +72,8 @@ class Client:
     #: The working directory of commands.
     directory: Path
     is_real: bool
+    #: The paths of OpenTofu and of its providers.
+    tools: dict[str, str] = field(default_factory=dict)
     port: int = 0
     #: Sent with every request and command that does not name another.
     token: str = ""

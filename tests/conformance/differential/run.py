@@ -21,6 +21,8 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("filters", nargs="*", help="run only the scenarios whose names contain one of these")
     for program in ("meshctl", "nomad", "consul"):
         parser.add_argument(f"--{program}", type=lambda path: str(Path(path).absolute()), help="the program's path")
+    parser.add_argument("--tofu", help="OpenTofu's absolute path")
+    parser.add_argument("--providers", help="the absolute path of the directory with Terraform's providers")
     parser.add_argument("--own-cli", action="store_true", help="on meshctl's side, use its own commands")
     parser.add_argument("--cache", type=Path, help="keep the real agents' replies here until a scenario's file changes")
     parser.add_argument("--jobs", type=int, default=1, help="scenarios to run at the same time")
@@ -32,6 +34,7 @@ def arguments() -> argparse.Namespace:
 def run_both(scenario: Scenario, options: argparse.Namespace) -> tuple[dict[str, Any], dict[str, Any]]:
     job = {"meshctl": options.meshctl, "own_cli": options.own_cli}
     job["real"] = {"nomad": options.nomad, "consul": options.consul}
+    job["tools"] = {"tofu": options.tofu, "providers": options.providers}
     real = run_real(scenario, job, options.cache) if scenario.compare else {"records": {}, "error": None}
     return real, sandbox.record(scenario, job | {"is_real": False})
 

@@ -160,7 +160,7 @@ def _run_inside(job: dict[str, Any]) -> None:
         (link.parent / name).symlink_to(job["meshctl"])
     program = real[scenario.api] if job["is_real"] else str(link)
     cli = program if job["own_cli"] else real[scenario.api]
-    client = Client(scenario.api, real, cli, job["meshctl"], directory, job["is_real"])
+    client = Client(scenario.api, real, cli, job["meshctl"], directory, job["is_real"], job["tools"])
     error = None
     try:
         with agent(program, scenario, client):

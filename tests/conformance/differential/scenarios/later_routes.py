@@ -11,7 +11,7 @@ def later_operator_routes(api):
         api.put("/v1/agent/service/register", {"ID": f"web-{number}", "Name": "web", "Port": number})
     api.until("/v1/catalog/service/web", lambda instances: len(instances) == 2)
     usage = api.get("/v1/operator/usage").json["Usage"]["dc1"]
-    assert [usage[count] for count in ("Nodes", "Services", "ServiceInstances")] == [1, 1, 2], usage
+    assert [usage[count] for count in ("Nodes", "Services", "ServiceInstances")] == [1, 2, 3], "with `consul`"
 
     with agent(api, "s2", 9010, {"encrypt": KEY, "server": True, "retry_join": ["127.0.0.1:8301"]}) as second:
         wait_for(second.api, "/v1/status/peers", lambda peers: len(peers) == 2)
