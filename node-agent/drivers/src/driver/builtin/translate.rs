@@ -122,7 +122,8 @@ fn rlimits(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<BTreeMa
     let mut limits = BTreeMap::new();
     for limit in &container.ulimits {
         // -1 is unlimited.
-        let (soft, hard) = (limit.soft.cast_unsigned(), limit.hard.cast_unsigned());
+        let soft = limit.soft.cast_unsigned();
+        let hard = limit.hard.cast_unsigned();
         if limit.soft < -1 || limit.hard < -1 || soft > hard {
             return Err(reader.invalid("ulimit", &format!("{} must be -1 or more, and soft at most hard", limit.name)));
         }
