@@ -128,9 +128,10 @@ fn log_config(requested: Option<&Logging>) -> HostConfigLogConfig {
 
 fn networking(spec: &ContainerSpec) -> Option<NetworkingConfig> {
     let Network::Named(name, _) = &spec.network else { return None };
-    let Endpoint { aliases, ipv4, ipv6 } = &spec.endpoint;
+    let Endpoint { aliases, ipv4, ipv6, mac } = &spec.endpoint;
     let settings = EndpointSettings {
         aliases: some(aliases),
+        mac_address: mac.clone(),
         ipam_config: (ipv4.is_some() || ipv6.is_some()).then(|| EndpointIpamConfig {
             ipv4_address: ipv4.clone(),
             ipv6_address: ipv6.clone(),

@@ -105,6 +105,8 @@ pub struct Endpoint {
     pub aliases: Vec<String>,
     pub ipv4: Option<String>,
     pub ipv6: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

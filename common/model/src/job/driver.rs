@@ -148,7 +148,7 @@ const DOCKER: &[ConfigKey] = &[
     key("network_aliases", ConfigKind::TextList),
     key("ipv4_address", ConfigKind::Text),
     key("ipv6_address", ConfigKind::Text),
-    key("mac_address", ConfigKind::Unsupported("is not supported: the container's network assigns it; remove it")),
+    key("mac_address", ConfigKind::Text),
     key("dns_servers", ConfigKind::TextList),
     key("dns_search_domains", ConfigKind::TextList),
     key("dns_options", ConfigKind::TextList),

@@ -170,8 +170,9 @@ impl ConfigReader<'_> {
     /// Name and address settings of a container. They are only supported in user-defined networks.
     fn endpoint(&self, network: &Network) -> Read<Endpoint> {
         let keys = ["network_aliases", "ipv4_address", "ipv6_address"];
+        let mac = self.text("mac_address").filter(|mac| !mac.is_empty());
         let requested = keys.into_iter().find(|key| self.config.config.contains_key(*key));
-        match (requested, network) {
+        match (requested.or(mac.as_ref().map(|_| "mac_address")), network) {
             (Some(key), network) if !matches!(network, Network::Named(..)) => {
                 Err(self.invalid(key, "requires a user-defined network of the engine; set one in `network_mode`"))
             }
@@ -179,6 +180,7 @@ impl ConfigReader<'_> {
                 aliases: self.texts("network_aliases"),
                 ipv4: self.text("ipv4_address"),
                 ipv6: self.text("ipv6_address"),
+                mac,
             }),
         }
     }
