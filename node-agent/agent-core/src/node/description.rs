@@ -115,10 +115,15 @@ impl NodeDescription {
         let mut state = self.state.lock();
         let mut changes = state.changes.clone();
         changes.extend(requested);
-        // Removing a key that the configuration does not have needs no record.
-        changes.retain(|key, value| value.is_some() || state.config.node.meta.contains_key(key));
-        let bytes: usize = changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, String::len)).sum();
-        if changes.len() > META_KEYS_MAX || bytes > META_BYTES_MAX {
+        let is_too_large = |changes: &MetaChanges| {
+            let sizes = changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, String::len));
+            changes.len() > META_KEYS_MAX || sizes.sum::<usize>() > META_BYTES_MAX
+        };
+        // As in Nomad, a removed key stays listed. Unless it hides a configured one, that record is the first to go.
+        if is_too_large(&changes) {
+            changes.retain(|key, value| value.is_some() || state.config.node.meta.contains_key(key));
+        }
+        if is_too_large(&changes) {
             return Err(MetaError::TooLarge);
         }
         self.store.save_meta_changes(&changes)?;
