@@ -61,6 +61,8 @@ pub struct CatalogImage {
     pub autopilot: Autopilot,
     /// The reasons for the nodes' statuses, where there is one.
     pub node_reasons: Vec<(NodeId, String)>,
+    /// Oldest first.
+    pub left_nodes: Vec<crate::LeftNode>,
     pub scheduler: SchedulerSettings,
     /// Only configured pools.
     pub pools: Vec<NodePool>,

@@ -123,6 +123,8 @@ impl Catalog {
                 self.set_node_drain(at, *node_id, *drain, *eligibility, meta)?;
                 self.upsert_evals(at, evals);
             }
+            Command::RecordLeftNode(node) => self.set_left_node(at, &node.name, Some(node)),
+            Command::ForgetLeftNode { name } => self.set_left_node(at, name, None),
             Command::PurgeNode { node_id, evals } => {
                 self.purge_node(at, *node_id)?;
                 self.upsert_evals(at, evals);

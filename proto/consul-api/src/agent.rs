@@ -29,6 +29,9 @@ pub struct AgentMember {
 }
 
 impl AgentMember {
+    /// The status of a member that has left.
+    pub const LEFT: u8 = 3;
+
     /// A node as a member. `port` is the RPC port of the server on its machine, or 0.
     pub fn of_node(node: &model::Node, port: u16, is_server: bool, compatibility_mode: bool) -> Self {
         let mut tags = Self::tags(node.consul_datacenter(), node.consul_id(), port, is_server);

@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod ca;
+pub mod left_node;
 pub mod membership;
 pub mod quota;
 pub mod region;

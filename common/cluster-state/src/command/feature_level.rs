@@ -62,6 +62,7 @@ impl Command {
             Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
             Command::RecordDaemonCrash { .. } => features::DAEMON_CRASHES,
+            Command::RecordLeftNode(_) | Command::ForgetLeftNode { .. } => features::LEFT_NODES,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
             Command::ChangeImports(_) => features::REGION_SERVICES,

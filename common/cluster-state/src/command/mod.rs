@@ -139,6 +139,12 @@ pub enum Command {
         node_id: NodeId,
         evals: Vec<Evaluation>,
     },
+    /// Lists a node that was removed as a member that has left.
+    RecordLeftNode(crate::LeftNode),
+    /// Ends that listing early.
+    ForgetLeftNode {
+        name: String,
+    },
     SetFeatureLevel {
         level: u32,
     },

@@ -108,3 +108,7 @@ pub const PRE_STOP: u32 = 12;
 pub const NAMESPACE_LIST_ORDER: u32 = 12;
 /// A session on a node with an agent may use checks that were registered through the catalog.
 pub const SESSION_CATALOG_CHECKS: u32 = 12;
+/// A node that has left is remembered, so that Consul's API lists it as `left`.
+pub const LEFT_NODES: u32 = 12;
+/// A session's TTL may be as short as one second. Each server's configuration sets the limit for its API.
+pub const SHORT_SESSION_TTLS: u32 = 12;

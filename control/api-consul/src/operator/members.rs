@@ -9,12 +9,12 @@ use api_core::views::cluster::raft_stats;
 use axum::extract::{Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
-use cluster_state::{Command, Garbage, Retention, ServerRecord, Table};
+use cluster_state::{Command, Garbage, LeftNode, Retention, ServerRecord, Table, features};
 use consul_api::AgentMember;
 use futures::future::join_all;
 use model::{Index, Node, NodeStatus};
 use serde_json::json;
-use server::{Mode, ServerState};
+use server::{Mode, ServerState, clock};
 
 pub(crate) async fn list(State(state): AppState, request: OperatorRequest) -> ApiResult {
     if request.options.get("segment").is_some_and(|segment| segment != "_all") && state.compatibility_mode() {
@@ -31,7 +31,13 @@ pub(crate) async fn list(State(state): AppState, request: OperatorRequest) -> Ap
         if has_leader { request.options.wait_for_tables(&state, &[Table::Nodes]).await? } else { state.snapshot() };
     let is_wanted = |node: &Node| request.options.get("dc").is_none_or(|wanted| node.consul_datacenter() == wanted);
     let visible = catalog.nodes().iter_named().filter(|node| is_wanted(node) && request.can_read_node(&node.name));
-    let members: Vec<_> = visible.map(|node| node_member(&state, &catalog, node)).collect();
+    let mut members: Vec<_> = visible.map(|node| node_member(&state, &catalog, node)).collect();
+    for node in catalog.nodes().left(clock::now()) {
+        if request.options.get("dc").is_none_or(|wanted| node.datacenter == wanted) && request.can_read_node(&node.name)
+        {
+            members.push(left_member(&state, node));
+        }
+    }
     Ok(json_response(&state, &request.options, catalog.table_index(Table::Nodes), &members))
 }
 
@@ -64,7 +70,7 @@ pub(crate) async fn describe_caller(State(state): AppState, request: OperatorReq
         "serf_lan": {
             "members": (count(true) + count(false)).to_string(),
             "failed": count(false).to_string(),
-            "left": "0",
+            "left": catalog.nodes().left(clock::now()).count().to_string(),
             "encrypted": "true",
         },
     });
@@ -85,11 +91,13 @@ pub(crate) async fn describe_caller(State(state): AppState, request: OperatorReq
 pub(crate) async fn remove_caller(State(state): AppState, request: OperatorRequest) -> ApiResult {
     if let Some(node) = request.node.filter(|node| !node.runs_tasks()) {
         state.propose(Command::PurgeNode { node_id: node.id, evals: Vec::new() }).await?;
+        list_as_left(&state, &node).await?;
     }
     Ok(().into_response())
 }
 
-/// Removes a failed node, and a failed server of the same name. As in Consul, live ones stay.
+/// Removes a failed node, and a failed server of the same name. As in Consul, live ones stay, and the node
+/// is listed as a member that has left unless the request has `?prune`.
 pub(crate) async fn force_leave(
     State(state): AppState,
     Path(name): Path<String>,
@@ -102,7 +110,8 @@ pub(crate) async fn force_leave(
     let server =
         catalog.cluster().servers().find(|server| server.name == name || Some(server.name.as_str()) == wan_name);
     let node = catalog.nodes().named(&name);
-    if server.is_none() && node.is_none() {
+    let has_left = catalog.nodes().left(clock::now()).any(|node| node.name == name);
+    if server.is_none() && node.is_none() && !has_left {
         return Err(HttpError::internal(format!("agent: No node found with name '{name}'; see `consul members`")));
     }
     if let Some(server) = server {
@@ -110,8 +119,27 @@ pub(crate) async fn force_leave(
     }
     if let Some(node) = node.filter(|node| !matches!(node.status, NodeStatus::Ready | NodeStatus::Initializing)) {
         remove_failed_node(&state, node).await?;
+        list_as_left(&state, node).await?;
+    }
+    let catalog = state.snapshot();
+    if request.options.is_set("prune") && catalog.feature_level() >= features::LEFT_NODES {
+        state.propose(Command::ForgetLeftNode { name }).await?;
     }
     Ok(().into_response())
+}
+
+async fn list_as_left(state: &ServerState, node: &Node) -> Result<(), HttpError> {
+    if state.snapshot().feature_level() >= features::LEFT_NODES {
+        state.propose(Command::RecordLeftNode(LeftNode::new(node, clock::now()))).await?;
+    }
+    Ok(())
+}
+
+fn left_member(state: &ServerState, node: &LeftNode) -> AgentMember {
+    let mut tags = AgentMember::tags(&node.datacenter, node.consul_id.clone(), 0, false);
+    tags.insert("build".to_owned(), consul_version(state, "").to_owned());
+    let member = AgentMember::new(node.name.clone(), node.address.to_string(), 0, tags, false);
+    AgentMember { status: AgentMember::LEFT, ..member }
 }
 
 async fn remove_failed_node(state: &ServerState, node: &Node) -> Result<(), HttpError> {

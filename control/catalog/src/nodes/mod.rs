@@ -3,6 +3,7 @@
 mod address_blocks;
 mod drain;
 mod index;
+mod left;
 mod lifecycle;
 
 use crate::ApplyContext;
@@ -21,6 +22,8 @@ pub struct Nodes {
     by_id: OrdMap<NodeId, Arc<Node>>,
     /// Has entries only for the nodes whose status has a reason.
     status_reasons: OrdMap<NodeId, String>,
+    /// Oldest first, with one entry for each name.
+    left: Arc<[cluster_state::LeftNode]>,
     index: NodeIndex,
 }
 
@@ -125,7 +128,8 @@ impl Nodes {
         for node in by_id.values() {
             index.insert(node);
         }
-        Self { by_id, status_reasons: take(&mut image.node_reasons).into_iter().collect(), index }
+        let status_reasons = take(&mut image.node_reasons).into_iter().collect();
+        Self { by_id, status_reasons, left: take(&mut image.left_nodes).into(), index }
     }
 
     /// Carries the status reasons over a restore, and marks the snapshot's nodes that are expected to rejoin.

@@ -39,6 +39,7 @@ impl Catalog {
 
             nodes: nodes.iter().cloned().collect(),
             node_reasons: nodes.status_reasons().map(|(id, reason)| (id, reason.to_owned())).collect(),
+            left_nodes: nodes.left_records().to_vec(),
 
             jobs: self.jobs.records().cloned().collect(),
             evals: self.evals.iter().cloned().collect(),

@@ -65,3 +65,17 @@ fn purging_a_ready_node_loses_its_allocations_and_frees_its_name() {
     log.refused(Command::PurgeNode { node_id: node_id(1), evals: Vec::new() });
     log.must(Command::RegisterNode(Box::new(node(2, "n1"))));
 }
+
+#[test]
+fn a_node_that_left_is_listed_until_it_returns_or_a_day_has_passed() {
+    let mut log = with_node(Log::ready());
+    let left = cluster_state::LeftNode::new(&node(1, "n1"), Timestamp::from_secs(1 << 32));
+    let listed = |log: &Log, now| log.state.nodes().left(now).count();
+    log.must(Command::RecordLeftNode(left.clone()));
+    assert_eq!(listed(&log, left.left_at), 0, "a node has the name");
+    log.must(Command::PurgeNode { node_id: node_id(1), evals: Vec::new() });
+    assert_eq!(listed(&log, left.left_at), 1);
+    assert_eq!(listed(&log, left.left_at.plus(cluster_state::LeftNode::LISTED_FOR)), 0);
+    log.must(Command::ForgetLeftNode { name: left.name.clone() });
+    assert_eq!(listed(&log, left.left_at), 0);
+}

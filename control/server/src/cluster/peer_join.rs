@@ -61,6 +61,7 @@ pub(crate) fn user_data(catalog: &Catalog) -> Option<&'static str> {
         tokens: Vec::new(),
         nodes: Vec::new(),
         node_reasons: Vec::new(),
+        left_nodes: Vec::new(),
         node_services: Vec::new(),
         node_checks: Vec::new(),
         instances_modified: Vec::new(),

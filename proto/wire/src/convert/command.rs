@@ -113,6 +113,8 @@ impl ToPb<Pb> for Command {
                 };
                 Pb::StopWithoutDelay(pb::StopWithoutDelay { eval: Some(eval.to_pb()), alloc_id, purge })
             }
+            Command::RecordLeftNode(node) => Pb::RecordLeftNode(node.to_pb()),
+            Command::ForgetLeftNode { name } => Pb::ForgetLeftNode(name.clone()),
             Command::PurgeNode { node_id, evals } => {
                 Pb::PurgeNode(pb::PurgeNode { node_id: to_uuid(node_id.0), evals: all(evals) })
             }
@@ -312,6 +314,8 @@ impl ToModel<Command> for Pb {
                 },
                 eval: required(command.eval, "eval")?,
             },
+            Pb::RecordLeftNode(node) => Command::RecordLeftNode(node.to_model()?),
+            Pb::ForgetLeftNode(name) => Command::ForgetLeftNode { name },
             Pb::PurgeNode(command) => {
                 Command::PurgeNode { node_id: uuid(&command.node_id, "node_id")?, evals: list(command.evals, "evals")? }
             }

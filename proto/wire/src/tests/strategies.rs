@@ -148,6 +148,11 @@ fn migration(number: u32) -> MigratePolicy {
     MigratePolicy { max_parallel: 1 + number % 3, min_healthy_time, ..MigratePolicy::default() }
 }
 
+fn left_node(name: String) -> cluster_state::LeftNode {
+    let address = [192, 0, 2, 1].into();
+    cluster_state::LeftNode { name, address, datacenter: "dc1".into(), consul_id: "7".into(), left_at: Timestamp(9) }
+}
+
 fn scaling(count: u32) -> Scaling {
     let policy = r#"{"check":[{"cpu":[{"target":70.5}]}],"cooldown":"1m"}"#.to_owned();
     Scaling { min: count / 2, max: count, enabled: count.is_multiple_of(2), policy, keeps_count: false }
@@ -723,6 +728,8 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|number| Command::ChangeMesh(mesh::change(number))),
         any::<u64>().prop_map(|number| Command::ChangeImports(Box::new(super::federation::change(number)))),
         any::<u64>().prop_map(|number| Command::SetAuditCheckpoint(audit_checkpoint(number))),
+        word().prop_map(|name| Command::RecordLeftNode(left_node(name))),
+        word().prop_map(|name| Command::ForgetLeftNode { name }),
         text().prop_map(|message| Command::RecordDaemonCrash { node_id: NodeId::from_random(1), message }),
         any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
         any::<u64>()
@@ -1385,6 +1392,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             variables: (0..numbers.2 % 3).map(variable).map(Arc::new).collect(),
             autopilot: autopilot([numbers.0; 6]),
             node_reasons: vec![(NodeId(uuid::Uuid::from_u128(7)), "why".to_owned())],
+            left_nodes: vec![left_node("gone".to_owned())],
             scheduler: scheduler_settings(numbers.0 as u32),
             pools: (0..numbers.0 % 3).map(pool).collect(),
             lock_sessions: (0..numbers.0 % 3).map(lock_session).collect(),
@@ -2091,6 +2099,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         signing_keys: Vec::new(),
         pending_restore: None,
         node_reasons: Vec::new(),
+        left_nodes: Vec::new(),
     }
 }
 

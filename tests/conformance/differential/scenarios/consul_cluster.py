@@ -20,7 +20,7 @@ def names(members):
 def wait_until_left(api, name):
     """Consul keeps listing a member that has left, and its catalog may take a minute to follow."""
     left = 3
-    api.until("/v1/agent/members", lambda members: all(m["Name"] != name or m["Status"] == left for m in members))
+    api.until("/v1/agent/members", lambda members: any(m["Name"] == name and m["Status"] == left for m in members))
     assert api.is_real or api.get(f"/v1/catalog/node/{name}", record=False).json is None
 
 

@@ -4,6 +4,7 @@ pub(crate) mod csi;
 pub(crate) mod dynamic_volume;
 mod event;
 pub(crate) mod inventory;
+mod left;
 pub(crate) mod pressure;
 
 use super::scalar::{ip, time, to_ip};
