@@ -78,6 +78,7 @@ fn options(settings: &Settings, listener: &Listener, port: u16, headers: &BTreeM
         more_addresses: more_addresses(listener, port),
         unix_sockets: listener.unix_sockets.iter().map(socket).collect(),
         response_headers: headers.clone().into_iter().collect(),
+        handshake_timeout: settings.limits.https_handshake_timeout,
         ..ListenerOptions::default()
     }
 }

@@ -195,6 +195,8 @@ impl ServerOptions {
             timing,
             raft: file.raft,
             search: file.search,
+            session_ttl_min: file.session_ttl_min,
+            rpc_handshake_timeout: settings.limits.rpc_handshake_timeout,
             node_api: self.node_api.or(file.node_api.as_deref().and_then(NodeApi::parse)).unwrap_or_default(),
             node_keys: self.node_keys.or(file.node_keys),
             acl: acl_config(settings),

@@ -42,6 +42,7 @@ pub use cloud_query::{CloudQuery, CloudQueryError, Provider};
 pub use document::{ConfigError, Problem};
 
 use ipnet::IpNet;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -102,6 +103,12 @@ pub struct Dns {
     /// Queries per second that the uplink's XDP program answers for each client outside the node. `None`: it answers
     /// none.
     pub xdp_rate_limit: Option<u32>,
+    /// How long a nameserver may take to answer a forwarded query.
+    pub recursor_timeout: Option<Duration>,
+    /// TTLs in seconds of instances' records, by a service's name or by a prefix that ends in `*`.
+    pub service_ttls: BTreeMap<String, u32>,
+    /// The TTL of nodes' records, in seconds.
+    pub node_ttl: u32,
 }
 
 impl Default for Dns {
@@ -112,6 +119,9 @@ impl Default for Dns {
             recursors: Vec::new(),
             allow_recursion: Vec::new(),
             xdp_rate_limit: Some(1_000),
+            recursor_timeout: None,
+            service_ttls: BTreeMap::new(),
+            node_ttl: 0,
         }
     }
 }
@@ -142,6 +152,8 @@ pub struct Limits {
     pub http_max_conns_per_client: Option<u32>,
     /// Maximum size of a request's body to a server, in bytes.
     pub http_max_req_len: Option<u32>,
+    pub https_handshake_timeout: Option<Duration>,
+    pub rpc_handshake_timeout: Option<Duration>,
 }
 
 /// A file that gets the log in addition to standard error.

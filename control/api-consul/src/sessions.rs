@@ -15,6 +15,7 @@ use axum::http::StatusCode;
 use catalog::Catalog;
 use cluster_state::store::lock::{
     LOCK_DELAY_DEFAULT, LOCK_DELAY_MAX, LockChange, LockSession, SessionBehavior, SessionDetails, TTL_MAX, TTL_MIN,
+    ttl_floor,
 };
 use cluster_state::{Command, Table};
 use consul_api::{Created, NODE_CHECK_ID, Session, SessionRequest, Style};
@@ -44,7 +45,8 @@ pub(crate) async fn create(
             state.read_barrier().await?;
         }
         let catalog = state.snapshot();
-        let session = parse_session(&body, delay, client, &catalog)?;
+        let ttl_min = state.config().session_ttl_min.unwrap_or(TTL_MIN);
+        let session = parse_session(&body, delay, client, &catalog, ttl_min)?;
         options.require(permission(&catalog, &session, Verb::Write))?;
         check_checks(&catalog, &session)?;
         let id = session.id;
@@ -61,6 +63,7 @@ fn parse_session(
     lock_delay: Duration,
     client: Option<NodeId>,
     catalog: &Catalog,
+    ttl_min: Duration,
 ) -> Result<LockSession, HttpError> {
     if !matches!(body.namespace.as_str(), "" | "default") {
         return Err(HttpError::not_implemented("Namespace of a session is not supported yet; omit it"));
@@ -87,7 +90,7 @@ fn parse_session(
     let is_tied = external_node.is_none() && checks.remove(NODE_CHECK_ID);
     let external_node = external_node.or_else(|| catalog_record_with_checks(catalog, node_id?, &checks));
     let text = body.ttl.clone().unwrap_or_default();
-    let ttl = parse_ttl(&text)?;
+    let ttl = parse_ttl(&text, ttl_min.max(ttl_floor(catalog.feature_level())))?;
     let details = SessionDetails {
         external_node,
         ttl: if text == ttl_text(ttl) { String::new() } else { text },
@@ -146,12 +149,12 @@ fn check_checks(catalog: &Catalog, session: &LockSession) -> Result<(), HttpErro
     })
 }
 
-fn parse_ttl(text: &str) -> Result<Option<Duration>, HttpError> {
+fn parse_ttl(text: &str, min: Duration) -> Result<Option<Duration>, HttpError> {
     let invalid = || HttpError::bad_request(format!("Session TTL '{text}' invalid: {}", invalid_duration(text)));
     let ttl = if text.is_empty() { Duration::ZERO } else { parse_duration(text).ok_or_else(invalid)? };
-    if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+    if !ttl.is_zero() && !(min..=TTL_MAX).contains(&ttl) {
         // Clients that recognize these words and the status retry with a longer TTL.
-        let message = format!("Invalid Session TTL '{}', must be between [10s=24h0m0s]", ttl.as_nanos());
+        let message = format!("Invalid Session TTL '{}', must be between [{min:?}=24h0m0s]", ttl.as_nanos());
         return Err(HttpError::internal(message));
     }
     Ok(Some(ttl).filter(|ttl| !ttl.is_zero()))
@@ -260,7 +263,7 @@ mod tests {
 
     fn read(body: Value) -> Result<LockSession, HttpError> {
         let body: SessionRequest = serde_json::from_value(body).expect("fields");
-        parse_session(&body, lock_delay(body.lock_delay.as_ref())?, None, &Catalog::default())
+        parse_session(&body, lock_delay(body.lock_delay.as_ref())?, None, &Catalog::default(), TTL_MIN)
     }
 
     #[test]

@@ -64,6 +64,9 @@ pub struct ServerConfig {
     pub timing: Timing,
     pub raft: config::RaftTuning,
     pub search: config::SearchLimits,
+    /// `None` is the default, for both.
+    pub session_ttl_min: Option<Duration>,
+    pub rpc_handshake_timeout: Option<Duration>,
     /// Maximum number of commands and reads that wait for the log. Further ones are rejected.
     pub pending_max: usize,
     pub node_api: NodeApi,
@@ -232,6 +235,8 @@ impl ServerConfig {
             timing: Timing::default(),
             raft: config::RaftTuning::default(),
             search: config::SearchLimits::default(),
+            session_ttl_min: None,
+            rpc_handshake_timeout: None,
             pending_max: 4096,
             node_api: NodeApi::default(),
             node_keys: None,

@@ -237,7 +237,7 @@ impl AnswerBuilder<'_> {
             instances.retain(|instance| !is_remote_endpoint(instance));
         }
         shuffle(&mut instances, seed);
-        self.push_instances(&instances, INSTANCE_TTL);
+        self.push_instances(&instances, self.zone.ttls.of_service(instances[0].service_name()));
         Existence::Exists
     }
 
@@ -276,21 +276,22 @@ impl AnswerBuilder<'_> {
     fn fill_node(&mut self, name: &str, datacenter: Option<&str>) -> Existence {
         let here = |node: &NodeEntry| datacenter.is_none_or(|wanted| node.datacenters.iter().any(|own| own == wanted));
         let Some(node) = self.zone.node(name).filter(here) else { return Existence::Unknown };
+        let ttl = self.zone.ttls.node;
         match (&node.address, &node.kind) {
             (Some(NodeAddress::Ip(address)), NodeKind::Agent(_)) => {
-                self.push_address(*address, self.served_families(Families::Both), INSTANCE_TTL);
+                self.push_address(*address, self.served_families(Families::Both), ttl);
             }
             (Some(NodeAddress::Ip(address)), NodeKind::External(_)) => {
-                self.push_address(*address, Families::Ipv4, INSTANCE_TTL);
+                self.push_address(*address, Families::Ipv4, ttl);
             }
             (Some(NodeAddress::Host(host)), _) if self.question.query_type() != RecordType::TXT => {
-                self.answer.answers.push(self.record(RData::CNAME(CNAME(Name::clone(host))), INSTANCE_TTL));
+                self.answer.answers.push(self.record(RData::CNAME(CNAME(Name::clone(host))), ttl));
             }
             _ => {}
         }
         if self.wants(RecordType::TXT) {
             let texts = self.zone.meta_of(&node).map(|(key, value)| RData::TXT(text(key, value)));
-            let records: Vec<Record> = texts.map(|data| self.record(data, INSTANCE_TTL)).collect();
+            let records: Vec<Record> = texts.map(|data| self.record(data, ttl)).collect();
             self.answer.answers.extend(records);
         }
         Existence::Exists

@@ -30,6 +30,7 @@ mod reverse;
 mod scopes;
 #[cfg(test)]
 mod tests;
+mod ttls;
 mod zone;
 
 pub use answer::{Answer, answer};
@@ -39,4 +40,5 @@ pub use kernel_table::{Addresses, NameTable};
 pub use prebuilt::{ConsulFallback, PrebuiltAnswers};
 pub use resolved::Resolved;
 pub use respond::{Transport, respond, unavailable};
+pub use ttls::Ttls;
 pub use zone::{Zone, ZoneError};

@@ -30,6 +30,7 @@ pub struct Zone {
     /// Whether the server's node has an ingress.
     pub(crate) has_ingress: bool,
     pub(crate) has_vips: bool,
+    pub(crate) ttls: Arc<crate::Ttls>,
     pub(crate) routing: RoutingSnapshot,
     /// Names of services with upper-case letters, by their lower-case form.
     mixed_case_names: Arc<BTreeMap<String, String>>,
@@ -67,6 +68,7 @@ impl Zone {
             consul_domain: None,
             server: None,
             has_ingress: true,
+            ttls: Arc::default(),
             has_vips: true,
             routing: RoutingSnapshot::default(),
             mixed_case_names: Arc::default(),
@@ -144,6 +146,15 @@ impl Zone {
     /// Without an ingress on the server's node, its aliases do not exist.
     pub fn with_ingress(mut self, has_ingress: bool) -> Self {
         self.has_ingress = has_ingress;
+        self
+    }
+
+    #[must_use]
+    pub fn with_ttls(mut self, ttls: crate::Ttls) -> Self {
+        if *self.ttls != ttls {
+            self.ttls = Arc::new(ttls);
+            self.layout = Arc::new(());
+        }
         self
     }
 

@@ -111,6 +111,7 @@ pub struct PendingForward {
     query: ForwardedQuery,
     nameservers: Vec<SocketAddr>,
     cache: Arc<Mutex<Cache>>,
+    timeout: Duration,
     _permit: (OwnedSemaphorePermit, ClientPermit),
 }
 
@@ -158,13 +159,24 @@ impl Forwarder {
         if cached.is_none()
             && let Some(_permit) = self.forwarded.try_acquire(client)
         {
-            return Forwarded::Pending(PendingForward { query, nameservers, cache: Arc::clone(&self.cache), _permit });
+            return Forwarded::Pending(PendingForward {
+                query,
+                nameservers,
+                cache: Arc::clone(&self.cache),
+                timeout: UPSTREAM_TIMEOUT,
+                _permit,
+            });
         }
         Forwarded::Ready(query.finish(cached))
     }
 }
 
 impl PendingForward {
+    /// Replaces the default limit for each nameserver, if there is another.
+    pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
+        Self { timeout: timeout.unwrap_or(self.timeout), ..self }
+    }
+
     pub async fn answer(self, transport: Transport, id: u16) -> Vec<u8> {
         let response = self.exchange(transport, id).await;
         if let Some(response) = &response {
@@ -187,7 +199,7 @@ impl PendingForward {
                     Transport::Tcp => query_tcp(&self.query, id, *server).await,
                 }
             };
-            match timeout(UPSTREAM_TIMEOUT, exchange).await {
+            match timeout(self.timeout, exchange).await {
                 Ok(Ok(found)) if is_conclusive(&found) => return Some(found),
                 Ok(Ok(refusal)) => answer = Some(refusal),
                 Ok(Err(error)) => tracing::debug!(%server, %error, "failed to query a nameserver"),

@@ -30,7 +30,7 @@ mod udp;
 pub use egress::ListedNames;
 pub use embedded::{Counters, EmbeddedResolver};
 pub use process::empty_zone;
-pub use protocol::{BindErrors, EgressNames, GetStats, Recursion, Settings, names_frame, snapshot_frame};
+pub use protocol::{BindErrors, EgressNames, GetStats, Recursion, Settings, TtlSettings, names_frame, snapshot_frame};
 pub use stats::Stats;
 
 use daemon::DaemonKind;

@@ -194,6 +194,7 @@ impl Process {
                 }
                 // Programs here may come from the node's address, though the resolver listens on all.
                 let own = settings.addresses.iter().map(SocketAddr::ip).chain([settings.server]).collect();
+                let zone = zone.with_ttls(settings.ttls.clone().into());
                 let served = zone.clone().with_server(settings.server).with_ingress(settings.has_ingress);
                 let state = ResolverState {
                     zone: Arc::new(served.with_vips(self.has_vips)),
@@ -203,6 +204,7 @@ impl Process {
                     consul: settings.without_self(&settings.consul),
                     recursors: settings.without_self(&settings.recursion.servers),
                     recursion_clients: ranges(&settings.recursion.clients),
+                    upstream_timeout: settings.recursion.timeout,
                     egress: self.egress.clone(),
                 };
                 self.state.send_replace(Some(Arc::new(state)));

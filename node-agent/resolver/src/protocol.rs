@@ -42,6 +42,21 @@ pub struct Settings {
     /// Whether the node has an ingress, to which services can give names.
     #[serde(default)]
     pub has_ingress: bool,
+    #[serde(default)]
+    pub ttls: TtlSettings,
+}
+
+/// [`dns::Ttls`] as the agent sends them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TtlSettings {
+    pub services: std::collections::BTreeMap<String, u32>,
+    pub node: u32,
+}
+
+impl From<TtlSettings> for dns::Ttls {
+    fn from(TtlSettings { services, node }: TtlSettings) -> Self {
+        Self { services, node }
+    }
 }
 
 /// Where names outside the cluster are resolved, and for which clients.
@@ -51,6 +66,9 @@ pub struct Recursion {
     pub servers: Vec<SocketAddr>,
     /// Client ranges besides allocations and the machine itself, as address and prefix length.
     pub clients: BTreeSet<(IpAddr, u8)>,
+    /// How long each nameserver may take. `None` is the default.
+    #[serde(default)]
+    pub timeout: Option<std::time::Duration>,
 }
 
 impl Settings {

@@ -30,6 +30,8 @@ pub struct ResolverState {
     pub recursors: Vec<SocketAddr>,
     /// Clients besides allocations and the machine itself that may use the recursors.
     pub recursion_clients: Vec<IpNet>,
+    /// `None` is the default.
+    pub upstream_timeout: Option<std::time::Duration>,
     pub egress: EgressNames,
 }
 
@@ -118,7 +120,9 @@ impl Responder {
         let is_recursive = state.is_recursive_for(client);
         let forward = |query, upstream| match self.forwarder.forward(query, upstream, client, transport) {
             Forwarded::Ready(response) => Some(Reply::Ready(granted(response, state.granter(client)))),
-            Forwarded::Pending(pending) => Some(Reply::Forwarded(pending, state.granter(client))),
+            Forwarded::Pending(pending) => {
+                Some(Reply::Forwarded(pending.with_timeout(state.upstream_timeout), state.granter(client)))
+            }
         };
         if is_recursive && let Some(query) = ForwardedQuery::external(request, zone) {
             return forward(query, Upstream::Recursors(&state.recursors));

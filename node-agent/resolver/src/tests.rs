@@ -31,6 +31,7 @@ fn resolver_state() -> Arc<ResolverState> {
     let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consul_domain("consul"));
     let zone = Arc::new(zone.expect("a zone"));
     Arc::new(ResolverState {
+        upstream_timeout: None,
         zone,
         has_names: true,
         own_addresses: vec![[127, 0, 0, 1].into()],

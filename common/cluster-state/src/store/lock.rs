@@ -10,6 +10,12 @@ use std::time::Duration;
 
 /// The shortest TTL of a session. It is long enough that one slow request does not lose a lock.
 pub const TTL_MIN: Duration = Duration::from_secs(10);
+
+/// The shortest TTL that the catalog accepts. A server's configuration may lower [`TTL_MIN`] this far.
+pub fn ttl_floor(feature_level: u32) -> Duration {
+    if feature_level >= crate::features::SHORT_SESSION_TTLS { Duration::from_secs(1) } else { TTL_MIN }
+}
+
 pub const TTL_MAX: Duration = Duration::from_secs(86_400);
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 pub const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);

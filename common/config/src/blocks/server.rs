@@ -46,6 +46,8 @@ pub struct Server {
     pub heartbeat_grace: Option<Duration>,
     pub raft: RaftTuning,
     pub search: SearchLimits,
+    /// The shortest TTL of a session in Consul's API.
+    pub session_ttl_min: Option<Duration>,
     /// The OIDC issuer URL of workload identities.
     pub oidc_issuer: Option<String>,
     pub snapshots: Option<crate::Snapshots>,
@@ -173,6 +175,7 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
             trailing_logs: reader.number(&mut section, "raft_trailing_logs", 0, 1 << 32).filter(|n| *n > 0),
         },
         search: search_limits(&mut section, reader),
+        session_ttl_min: duration_within(reader, &mut section, "session_ttl_min", "1s", "24h"),
         gc: ServerGc {
             interval: reader.parsed(&mut section, "job_gc_interval", "a duration of at least 1s", None, |text| {
                 usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))

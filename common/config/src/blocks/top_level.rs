@@ -1,9 +1,11 @@
 //! The top level of the configuration, and its small blocks.
 
 use super::{acl, audit, aws, client, consul_api, drain, ingress, join, listeners, plugins, server, tls, vault};
+use crate::blocks::bounded::duration_within;
 use crate::{Advertise, Dns, HostLabel, Limits, LogFile, Settings, Telemetry};
 use document::Reader;
 use document::Section;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -84,6 +86,9 @@ fn dns(top: &mut Section, reader: &mut Reader<'_>) -> Dns {
         recursors: nameservers(&mut section, reader, "recursors"),
         allow_recursion: reader.cidrs(&mut section, "allow_recursion").unwrap_or_default(),
         xdp_rate_limit: xdp_rate_limit(&mut section, reader, default.xdp_rate_limit),
+        recursor_timeout: duration_within(reader, &mut section, "recursor_timeout", "10ms", "30s"),
+        service_ttls: service_ttls(&mut section, reader),
+        node_ttl: duration_within(reader, &mut section, "node_ttl", "0s", "24h").map_or(0, |ttl| ttl.as_secs() as u32),
     };
     if dns.recursors.is_empty() && !dns.allow_recursion.is_empty() {
         let hint = "the host's nameservers may forward to this agent, which would loop: set other `recursors`";
@@ -91,6 +96,23 @@ fn dns(top: &mut Section, reader: &mut Reader<'_>) -> Dns {
     }
     reader.finish(section, &[]);
     dns
+}
+
+fn service_ttls(dns: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
+    const TTL_MAX_SECONDS: u64 = 24 * 3600;
+    let mut ttls = BTreeMap::new();
+    for (service, text) in reader.text_map(dns, "service_ttl") {
+        match usertext::scalar::duration(&text) {
+            Ok(ttl) if ttl.as_secs() <= TTL_MAX_SECONDS => {
+                _ = ttls.insert(service.to_lowercase(), ttl.as_secs() as u32)
+            }
+            _ => {
+                let message = format!("invalid `service_ttl` `{text}` for `{service}`: expected a duration up to 24h");
+                reader.problem(dns.at, message, None);
+            }
+        }
+    }
+    ttls
 }
 
 /// Reads `xdp` and `xdp_rate_limit`. `None` if the former is off.
@@ -117,12 +139,20 @@ fn nameservers(section: &mut Section, reader: &mut Reader<'_>, key: &'static str
     servers
 }
 
+/// In Nomad and Consul, zero means no limit. Here it selects the longest, so that stalled handshakes still end.
+fn handshake_timeout(limits: &mut Section, reader: &mut Reader<'_>, key: &'static str) -> Option<Duration> {
+    let timeout = duration_within(reader, limits, key, "0s", "1h")?;
+    Some(if timeout.is_zero() { Duration::from_secs(3600) } else { timeout })
+}
+
 /// Nomad's `limits` block, plus keys of Consul's.
 fn limits(top: &mut Section, reader: &mut Reader<'_>) -> Limits {
     let Some(mut section) = reader.section(top, "limits") else { return Limits::default() };
     let limits = Limits {
         http_max_conns_per_client: reader.number(&mut section, "http_max_conns_per_client", 0, u32::MAX),
         http_max_req_len: reader.number(&mut section, "http_max_req_len", 0, u32::MAX),
+        https_handshake_timeout: handshake_timeout(&mut section, reader, "https_handshake_timeout"),
+        rpc_handshake_timeout: handshake_timeout(&mut section, reader, "rpc_handshake_timeout"),
     };
     reader.finish(section, &[]);
     limits

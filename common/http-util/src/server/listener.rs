@@ -254,7 +254,10 @@ impl Server {
             accepts_any_host: self.accepts_any_host,
         };
         let transport = match &self.tls {
-            Some(tls) => Box::pin(tls.accept(tcp, peer.ip(), is_loopback && !self.options.require_tls)).await,
+            Some(tls) => {
+                let allows_plain = is_loopback && !self.options.require_tls;
+                Box::pin(tls.accept(tcp, peer.ip(), allows_plain, self.options.handshake_timeout)).await
+            }
             None => Some(Transport::Plain(tcp)),
         };
         let is_http2 = match &transport {

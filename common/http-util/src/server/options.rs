@@ -18,6 +18,8 @@ pub struct ListenerOptions {
     pub require_tls: bool,
     /// Added to every response.
     pub response_headers: Vec<(String, String)>,
+    /// `None` is the default.
+    pub handshake_timeout: Option<std::time::Duration>,
 }
 
 impl ListenerOptions {

@@ -163,20 +163,30 @@ impl Tls {
     }
 
     /// Returns `None` if the client sent nothing.
-    pub(crate) async fn accept(&self, mut tcp: TcpStream, peer: IpAddr, allows_plain: bool) -> Option<Transport> {
+    pub(crate) async fn accept(
+        &self,
+        mut tcp: TcpStream,
+        peer: IpAddr,
+        allows_plain: bool,
+        handshake_timeout: Option<Duration>,
+    ) -> Option<Transport> {
         let mut first = [0];
         if tokio::time::timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await.ok()?.ok()? == 0 {
             return None;
         }
         if first == [HANDSHAKE] {
             let acceptor = self.acceptor.read().acceptor.clone();
-            return Some(match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
+            let limit = handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
+            return Some(match tokio::time::timeout(limit, acceptor.accept(tcp)).await {
                 Ok(Ok(stream)) => Transport::Tls(Box::new(stream)),
                 Ok(Err(error)) => {
                     tracing::debug!(%peer, %error, "TLS handshake failed");
                     Transport::Rejected
                 }
-                Err(_) => Transport::Rejected,
+                Err(_) => {
+                    tracing::debug!(%peer, "TLS handshake timed out");
+                    Transport::Rejected
+                }
             });
         }
         if allows_plain {

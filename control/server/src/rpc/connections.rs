@@ -94,6 +94,7 @@ pub(crate) fn incoming(
     tls: Arc<ServerConfig>,
     phase: ServerPhase,
     rejections: Arc<Rejections>,
+    handshake_timeout: Option<Duration>,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
     let listener_state = Listener {
         sockets,
@@ -107,6 +108,7 @@ pub(crate) fn incoming(
         nodes: KeyedLimit::new(CONNECTIONS_PER_NODE_MAX),
         warned_at: None,
         handshake_log: Arc::default(),
+        handshake_timeout: handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT),
         rejections,
     };
     futures::stream::unfold(listener_state, |mut listener_state| async move {
@@ -126,6 +128,7 @@ struct Listener {
     nodes: KeyedLimit<NodeId>,
     warned_at: Option<Instant>,
     handshake_log: Arc<HandshakeLog>,
+    handshake_timeout: Duration,
     rejections: Arc<Rejections>,
 }
 
@@ -157,11 +160,12 @@ impl Listener {
         let (tls, handshaking) = (Arc::clone(&self.tls), self.handshaking.clone());
         let (anonymous, nodes, rejections) = (self.anonymous.clone(), self.nodes.clone(), Arc::clone(&self.rejections));
         let (log, phase) = (Arc::clone(&self.handshake_log), self.phase);
+        let limit = self.handshake_timeout;
         self.handshakes.spawn(async move {
             let _permit = permit;
             let _ = tcp.set_nodelay(true);
             let handshake = handshake((tls, phase), tcp, address, &handshaking, evicted, &log);
-            let entered = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            let entered = match tokio::time::timeout(limit, handshake).await {
                 Ok(Ok(tls)) => classify(tls, address, &anonymous, &nodes),
                 Ok(Err(rejection)) => Err(rejection),
                 Err(_) => Err(Rejection::HandshakeTimeout),
@@ -497,6 +501,7 @@ mod tests {
             own.server_config().unwrap(),
             ServerPhase::Member,
             Arc::clone(&rejections),
+            None,
         ));
         let [node, other] = [1, 2].map(|number| pki::Subject::Agent(NodeId::from_random(number)));
         let [node, other] = [node, other].map(|subject| credentials(&ca, subject).client_config().unwrap());
@@ -549,7 +554,8 @@ mod tests {
         let own = credentials(&ca, pki::Subject::Server(model::ServerId(1)));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let incoming = incoming([listener].into(), own.server_config().unwrap(), ServerPhase::Member, Arc::default());
+        let incoming =
+            incoming([listener].into(), own.server_config().unwrap(), ServerPhase::Member, Arc::default(), None);
         let serving = tokio::spawn(incoming.for_each(|connection| async { drop(connection) }));
         let client = pki::anonymous_client_config(ca.certificate_der()).unwrap();
         let mut stalled = Vec::new();

@@ -64,8 +64,13 @@ pub(crate) async fn serve(
     stop: tokio::sync::watch::Receiver<bool>,
 ) {
     let tls = Arc::clone(&state.replica().peers().tls().server);
-    let incoming =
-        connections::incoming(sockets, tls, connections::ServerPhase::Member, Arc::clone(state.rejections()));
+    let incoming = connections::incoming(
+        sockets,
+        tls,
+        connections::ServerPhase::Member,
+        Arc::clone(state.rejections()),
+        state.config().rpc_handshake_timeout,
+    );
     let service = Service::new(Arc::clone(&state), http);
     let services = regions::region_services(services(service.clone()), &service);
     let serve = |connections, flow: FlowControl| {

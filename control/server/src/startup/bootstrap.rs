@@ -104,7 +104,7 @@ pub(crate) async fn run(
     let served = tonic::transport::Server::builder()
         .add_service(JoinServer::new(BootstrapService(Arc::clone(&bootstrap))))
         .serve_with_incoming_shutdown(
-            connections::incoming(sockets, tls, ServerPhase::Bootstrapping, Arc::default()),
+            connections::incoming(sockets, tls, ServerPhase::Bootstrapping, Arc::default(), None),
             util::stopped(stopped),
         );
     tracing::info!(name = config.name, expect, "forming a cluster: waiting for the other servers");

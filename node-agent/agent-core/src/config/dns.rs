@@ -1,6 +1,6 @@
 //! The configuration of the node's DNS server.
 
-use resolver::Recursion;
+use resolver::{Recursion, TtlSettings};
 use std::net::SocketAddr;
 
 /// The `dns` block, with the addresses that the binary has resolved for it. By default, DNS listens only at port 53 of
@@ -25,6 +25,14 @@ impl DnsServerConfig {
     /// Where names outside the cluster are looked up, and for whom besides allocations.
     pub fn recursion(&self) -> Recursion {
         let clients = self.options.allow_recursion.iter().map(|range| (range.addr(), range.prefix_len()));
-        Recursion { servers: self.options.recursors.clone(), clients: clients.collect() }
+        Recursion {
+            servers: self.options.recursors.clone(),
+            clients: clients.collect(),
+            timeout: self.options.recursor_timeout,
+        }
+    }
+
+    pub fn ttls(&self) -> TtlSettings {
+        TtlSettings { services: self.options.service_ttls.clone(), node: self.options.node_ttl }
     }
 }

@@ -183,7 +183,17 @@ mod tests {
         let mut sync = DaemonSync::open(&DaemonClient::new(DAEMON, daemon_dir.clone())).await.expect("opens");
         let (addresses, allocs, consul) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let recursion = Default::default();
-        let settings = Settings { domain, datacenter, server, addresses, allocs, consul, recursion, has_ingress: true };
+        let settings = Settings {
+            domain,
+            datacenter,
+            server,
+            addresses,
+            allocs,
+            consul,
+            recursion,
+            has_ingress: true,
+            ttls: Default::default(),
+        };
         sync.send_settings(&settings).await.expect("settles");
         timeout(Duration::from_millis(100), sync.connection.closed()).await.expect_err("it has not ended");
         DAEMON.stop(&daemon_dir.directory, None).expect("ends");

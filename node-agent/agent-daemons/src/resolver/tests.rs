@@ -22,6 +22,7 @@ fn settings() -> Settings {
         consul: Vec::new(),
         recursion: Recursion::default(),
         has_ingress: true,
+        ttls: Default::default(),
     }
 }
 

@@ -215,6 +215,7 @@ async fn start_resolver(config: &NetConfig, network: &Network) -> Result<Resolve
         consul: config.dns.consul_servers.clone(),
         recursion: config.dns.recursion(),
         has_ingress: config.has_ingress,
+        ttls: config.dns.ttls(),
     };
     let (resolver, bind_errors) =
         Resolver::start(config.resolver.clone(), settings).await.map_err(NetError::Resolver)?;
@@ -298,7 +299,9 @@ impl Stack {
             sites: sites::RemoteSites::new(config.node_id),
             mesh: MeshPublisher::adopt(&datapath)?,
             dns_names: DnsNameWriter::new(
-                resolver::empty_zone(&config.dns.options.domain, &config.datacenter)?.with_ingress(config.has_ingress),
+                resolver::empty_zone(&config.dns.options.domain, &config.datacenter)?
+                    .with_ingress(config.has_ingress)
+                    .with_ttls(config.dns.ttls().into()),
             ),
             config,
             network,

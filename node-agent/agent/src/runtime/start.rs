@@ -369,6 +369,7 @@ fn dns_settings(config: &AgentConfig) -> resolver::Settings {
         consul: config.dns.consul_servers.clone(),
         recursion: config.dns.recursion(),
         has_ingress: false,
+        ttls: config.dns.ttls(),
     }
 }
 

@@ -81,10 +81,10 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     ignored("", "cache rpc use_streaming_backend discovery_max_stale default_query_time max_query_time \
         check_update_interval check_output_max_size discard_check_output disable_http_unprintable_char_filter \
         disable_kv_key_validation", FIXED),
-    ignored("", "session_ttl_min", "the shortest TTL of a session is 10s").unless(&["10s"]),
+    moved("", "session_ttl_min", "server"),
 
-    moved("limits", "http_max_conns_per_client", "limits"),
-    ignored("limits", "https_handshake_timeout rpc_handshake_timeout rpc_client_timeout", "these timeouts are fixed"),
+    moved("limits", "http_max_conns_per_client https_handshake_timeout rpc_handshake_timeout", "limits"),
+    ignored("limits", "rpc_client_timeout", "a request to the servers ends when its connection fails"),
     ignored("limits", "rpc_max_conns_per_client rpc_rate rpc_max_burst", "an agent has one connection to the servers"),
     refused("limits", "kv_max_value_size txn_max_req_len", "a value may have 512 KiB: remove the key")
         .unless(&["524288"]),
@@ -100,12 +100,14 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     read("", "domain alt_domain recursor recursors"),
     refused("dns_config", "only_passing", "DNS also returns instances with a warning: remove the key")
         .unless(&["false"]),
-    ignored("", "dns_config", "agents answer from their own copy of the catalog, with fixed TTLs and limits"),
+    moved("dns_config", "service_ttl node_ttl recursor_timeout", "dns"),
+    ignored("", "dns_config", "agents answer from their own copy of the catalog, and need no other tuning"),
 
     read("", "service services check checks enable_script_checks enable_local_script_checks"),
     refused("", "enable_agent_tls_for_checks", "checks present no client certificate: remove the key")
         .unless(&["false"]),
 
+    ignored("connect.ca_config", "cluster_id", "the trust domain is derived from the cluster's first CA"),
     ignored("", "connect enable_central_service_config xds enable_xds_load_balancing", ENVOY),
     read("config_entries", "bootstrap"),
     refused("", "default_intention_policy", "create an intention from `*` to `*` instead, and remove the key"),

@@ -34,7 +34,6 @@ pub(in crate::compat) const RULES: &[Rule] = &[
 
     ignored("autopilot", "disable_upgrade_migration enable_custom_upgrades enable_redundancy_zones", ENTERPRISE),
 
-    ignored("limits", "https_handshake_timeout rpc_handshake_timeout", "handshakes have fixed timeouts"),
     ignored("limits", "rpc_max_conns_per_client", "an agent has one connection to the servers"),
 
     accepted("telemetry", "collection_interval"),
