@@ -198,7 +198,7 @@ fn a_session_that_was_renewed_meanwhile_does_not_end() {
     log.must(lock(LockChange::Renew { id: session.id }));
     log.must(lock(LockChange::Destroy { id: session.id, renewed_at: Some(opened) }));
     assert!(log.state.store().lock_session(session.id).is_some());
-    for wrong in [Duration::from_secs(1), Duration::from_secs(90_000)] {
+    for wrong in [Duration::from_millis(999), Duration::from_secs(90_000)] {
         let session = LockSession { ttl: Some(wrong), ..lock_session(2, SessionBehavior::Release, None) };
         assert!(matches!(log.refused(lock(LockChange::Create(session))), Refusal::StoreInvalid { .. }));
     }

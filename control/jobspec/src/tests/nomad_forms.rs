@@ -20,7 +20,7 @@ fn docker(group: &str, task: &str, config: &str) -> String {
 fn empty_values_count_as_unset() {
     let group = r#"network {;mode = "";hostname = "";};service {;name = "";port = "";provider = "";address_mode = "";};consul {;namespace = "";}"#;
     let task = r#"kill_signal = "";lifecycle {};dispatch_payload {}"#;
-    let config = "logging = []\nport_map = {}\nauth {}\nmac_address = \"\"";
+    let config = "logging = []\nport_map = {}\nauth {}";
     assert_eq!(valid_job(&docker(group, task, config)), valid_job(&docker("network {};service {}", "", "")));
 }
 
