@@ -2,7 +2,7 @@
 
 use crate::names::duplicate;
 use crate::paths::task_or_alloc_path;
-use crate::{analysis, connect, egress};
+use crate::{analysis, autoscaling, connect, egress};
 use model::interpolation::{has_references, with_datacenter};
 use model::job::driver::validation::ulimit;
 use model::service::steering;
@@ -23,6 +23,7 @@ const HOST_MOUNTED_DIRS: [&str; 11] =
 pub fn tasks(group: &TaskGroup) -> Rule {
     group.network.as_ref().map_or(Ok(()), |network| self::network(network, &group.tasks))?;
     analysis::canaries_get_traffic(group)?;
+    autoscaling::group(group)?;
     let starts_first = group.update.is_some_and(|update| update.order == UpdateOrder::StartFirst);
     if starts_first && (group.disk_sticky || group.disk_migrate) {
         let reason = "order \"start-first\" cannot be combined with a sticky or migrating ephemeral_disk: the old \

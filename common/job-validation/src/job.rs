@@ -22,6 +22,7 @@ pub fn job(job: &Job) -> Rule {
     if let Some(multiregion) = &job.multiregion {
         multiregion::multiregion(job, multiregion)?;
     }
+    crate::autoscaling::job(job)?;
     let service_like = !job.kind.is_batch();
     let checks = [
         (job.periodic.is_none() || !service_like, "only batch and sysbatch jobs can be periodic"),
@@ -97,6 +98,9 @@ pub fn scaling(scaling: &Scaling, count: u32) -> Rule {
     }
     if !(min..=max).contains(&&count) {
         return invalid(format!("the group's count ({count}) must be between {min} and {max}"));
+    }
+    if let Some(auto) = &scaling.auto {
+        crate::autoscaling::settings(scaling, auto)?;
     }
     scaling_policy(policy)
 }

@@ -4,6 +4,7 @@
 //! rules of this crate, so that they accept the same jobs. Rules that nodes apply as well are in `model`.
 
 mod analysis;
+mod autoscaling;
 mod connect;
 mod egress;
 mod group;
@@ -18,6 +19,7 @@ mod shared_values;
 mod volume;
 
 pub use analysis::{analysis, percent};
+pub use autoscaling::scaling_schedule;
 pub use group::{identity, plugin, private_namespace, tasks};
 pub use job::{
     affinity_weight, alloc_total, constraint, job, max_run_duration, migrate, reschedule, restart, scaling, spread,

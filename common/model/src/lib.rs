@@ -60,6 +60,7 @@ pub use ids::{
     LockSessionId, NodeId, QueryId, RoleId, ServerId,
 };
 pub use job::analysis::{AnalysisPolicy, Percent};
+pub use job::autoscaling::{Autoscaling, ScalingMetric, ScalingSchedule};
 pub use job::csi::{CsiRole, CsiService};
 pub use job::deployment::DeploymentStatus;
 pub use job::driver::{ConfigKey, ConfigKind, ExecConfig, InvalidConfig, Plugin, PluginConfig, TaskDriver};
@@ -104,6 +105,7 @@ pub use node::{
 pub use role::Role;
 pub use routing::mapped_ipv6::MappedIpv6Prefix;
 pub use routing::node::{RoutedNode, overlay_address};
+pub use routing::scaling::{ServiceScaling, Standby};
 pub use routing::{
     RoutedAllocs, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,
     ServiceDelta, VipPort,

@@ -145,6 +145,7 @@ impl Catalog {
             }
             Command::RestartJob { job_id, eval } => self.restart_job(at, job_id, eval)?,
             Command::ScaleJob { job_id, event, eval } => self.scale_job(at, job_id, event, eval)?,
+            Command::Autoscale { job_id, version, event, eval } => self.autoscale(at, job_id, *version, event, eval)?,
             Command::SetTakeover { job_id, shares, eval } => self.set_takeover(at, job_id, shares, eval)?,
             Command::MarkStable { job_id, version, stable } => self.mark_version(at, job_id, *version, *stable)?,
             Command::TagJobVersion { job_id, change } => self.tag_version(at, job_id, change)?,

@@ -28,6 +28,10 @@ const MAPS: &str = "canary_meta env headers meta tagged_addresses";
 pub(crate) fn key_type(block: &str, key: &str) -> KeyType {
     match (block, key) {
         ("wait", "min" | "max") | ("analysis", "window" | "latency_margin") | ("takeover", _) => KeyType::Duration,
+        ("auto", "scale_down_delay" | "idle_timeout" | "wake_timeout") => KeyType::Duration,
+        ("auto", "dry_run") => KeyType::Bool,
+        ("auto", _) => KeyType::Integer,
+        ("schedule", "days") => KeyType::List,
         ("analysis", "min_requests" | "latency_percentile") => KeyType::Integer,
         ("identity" | "template" | "vault", "env") | ("identity", "file") => KeyType::Bool,
         ("artifact", "options") | ("cni", "args") => KeyType::Map,

@@ -1,4 +1,5 @@
 mod analysis;
+mod autoscaling;
 mod connect;
 mod constructs;
 mod cost;

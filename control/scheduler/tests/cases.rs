@@ -534,7 +534,8 @@ fn set_group(group: &mut TaskGroup, key: &str, value: &str) {
         "scaling" => {
             let (min, max) = value.split_once('-').unwrap();
             let (min, max) = (min.parse().unwrap(), max.parse().unwrap());
-            group.scaling = Some(Scaling { min, max, enabled: true, policy: "{}".to_owned(), keeps_count: true });
+            group.scaling =
+                Some(Scaling { min, max, enabled: true, policy: "{}".to_owned(), keeps_count: true, auto: None });
         }
         "lost_after" => group.disconnect.lost_after = seconds(value),
         "replace" => group.disconnect.replace = value != "no",

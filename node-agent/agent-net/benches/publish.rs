@@ -197,6 +197,7 @@ fn change(snapshot: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
         removed: vec![],
         is_full: false,
         ports: service.ports.clone(),
+        scaling: model::ServiceScaling::Fixed,
     };
     let delta = RoutingDelta {
         base: snapshot.generation,
@@ -227,6 +228,7 @@ fn add_or_remove(snapshot: &mut RoutingSnapshot, visitor: u32) -> Vec<u8> {
             removed: vec![],
             is_full: false,
             ports: Vec::new(),
+            scaling: model::ServiceScaling::Fixed,
         });
     }
     snapshot.apply(delta.clone());

@@ -68,10 +68,17 @@ impl QuotaUsage {
     /// holds its resources: otherwise it would block its own replacement.
     pub fn of(alloc: &Allocation) -> Self {
         let group = alloc.task_group().filter(|_| alloc.is_live() && alloc.desired == DesiredStatus::Run);
-        let Some(resources) = group.map(|group| group.resources()) else { return Self::default() };
+        let Some(group) = group else { return Self::default() };
+        let usage = Self::of_group(group);
         let of_cores = alloc.grants.as_ref().map_or(0, |grants| grants.cpu_mhz);
+        Self { cpu_mhz: usage.cpu_mhz.saturating_add(of_cores), ..usage }
+    }
+
+    /// The usage of one allocation of the group, without the speed of its cores, which depends on its node.
+    pub fn of_group(group: &model::TaskGroup) -> Self {
+        let resources = group.resources();
         Self {
-            cpu_mhz: resources.cpu_mhz.saturating_add(of_cores),
+            cpu_mhz: resources.cpu_mhz,
             cores: resources.cores.into(),
             memory_mb: resources.memory_mb,
             memory_max_mb: resources.memory_max_mb.min(UNLIMITED_MB),

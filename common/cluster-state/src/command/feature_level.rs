@@ -59,6 +59,7 @@ impl Command {
             {
                 features::ROUTE_OWNERS
             }
+            Command::Autoscale { .. } => features::AUTOSCALING,
             Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
             Command::RecordDaemonCrash { .. } => features::DAEMON_CRASHES,

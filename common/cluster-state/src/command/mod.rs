@@ -254,6 +254,14 @@ pub enum Command {
         /// Added only if the count changes.
         eval: Evaluation,
     },
+    /// A decision of the built-in autoscaler. It changes the count within the job's version, and is refused if the job
+    /// has another version by now, or the group another count than the event's `previous_count`.
+    Autoscale {
+        job_id: JobId,
+        version: u64,
+        event: ScalingEvent,
+        eval: Evaluation,
+    },
     /// Sets how many allocations of a multiregion job run here in place of other regions, by region.
     SetTakeover {
         job_id: JobId,

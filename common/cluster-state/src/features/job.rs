@@ -15,6 +15,8 @@ pub fn job_level(job: &Job) -> u32 {
         features::DISRUPTION_GATE
     } else if job.groups.iter().flat_map(|group| &group.tasks).any(|task| task.pre_stop.is_some()) {
         features::PRE_STOP
+    } else if job.groups.iter().any(|group| group.scaling.as_ref().is_some_and(|scaling| scaling.auto.is_some())) {
+        features::AUTOSCALING
     } else if job.multiregion.is_some() {
         features::MULTIREGION_JOBS
     } else if services(job).any(|one| [&one.meta, &one.canary_meta].into_iter().any(RegionPolicy::is_in)) {

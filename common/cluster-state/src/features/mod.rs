@@ -112,3 +112,5 @@ pub const SESSION_CATALOG_CHECKS: u32 = 12;
 pub const LEFT_NODES: u32 = 12;
 /// A session's TTL may be as short as one second. Each server's configuration sets the limit for its API.
 pub const SHORT_SESSION_TTLS: u32 = 12;
+/// A `scaling` block may have `auto`, and the autoscaler changes counts without a new version of the job.
+pub const AUTOSCALING: u32 = 12;

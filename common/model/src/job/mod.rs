@@ -1,6 +1,7 @@
 //! Job specifications: job > group > task, with Nomad's defaults.
 
 pub mod analysis;
+pub mod autoscaling;
 pub mod csi;
 pub mod deployment;
 pub mod driver;

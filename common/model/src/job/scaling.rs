@@ -1,6 +1,8 @@
 //! The bounds within which a group's count or a task's resources may be changed.
 
-/// Nomad's `scaling` block of a group. Its policy is for an external autoscaler.
+use crate::job::autoscaling::Autoscaling;
+
+/// Nomad's `scaling` block of a group. Its `policy` is for an external autoscaler, and `auto` for the built-in one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scaling {
     pub min: u32,
@@ -12,6 +14,26 @@ pub struct Scaling {
     pub policy: String,
     /// The job file has no count, so the current one stays when the job is registered again.
     pub keeps_count: bool,
+    /// Never together with a `policy`.
+    pub auto: Option<Box<Autoscaling>>,
+}
+
+impl Scaling {
+    /// The settings of the built-in autoscaler, if it is to decide for the group. That includes a dry run.
+    pub fn enabled_auto(&self) -> Option<&Autoscaling> {
+        self.auto.as_deref().filter(|_| self.enabled)
+    }
+
+    /// Whether the built-in autoscaler owns the group's count.
+    pub fn is_automatic(&self) -> bool {
+        self.enabled_auto().is_some_and(|auto| !auto.dry_run)
+    }
+
+    /// The count of a new group whose job file has none. A group that scales to zero starts with one instance, so that
+    /// its first deployment shows whether it works.
+    pub fn initial_count(&self) -> u32 {
+        if self.auto.is_some() { self.min.max(1) } else { self.min }
+    }
 }
 
 /// Nomad's `scaling` block of a task. It is only stored, for an autoscaler that changes the job's resources.

@@ -3,6 +3,7 @@
 
 pub mod mapped_ipv6;
 pub mod node;
+pub mod scaling;
 
 use crate::diff::changed;
 use crate::discovery::builtin::RoutedServers;
@@ -15,6 +16,7 @@ use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
 use crate::routing::mapped_ipv6::MappedIpv6Prefix;
 use crate::routing::node::RoutedNode;
+use crate::routing::scaling::ServiceScaling;
 use crate::service::instance::Instance;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -61,6 +63,7 @@ pub struct RoutedService {
     pub instances: Vec<Arc<Instance>>,
     /// The ports that jobs declare, even if no instance has them.
     pub ports: Vec<VipPort>,
+    pub scaling: ServiceScaling,
 }
 
 /// A port of a service's virtual address.
@@ -114,13 +117,14 @@ pub struct ServiceDelta {
     pub is_full: bool,
     /// All ports that jobs declare.
     pub ports: Vec<VipPort>,
+    pub scaling: ServiceScaling,
 }
 
 impl RoutedService {
     /// `instances` must be sorted already.
     pub fn new(name: impl Into<String>, vip: impl Into<IpAddr>, instances: impl IntoIterator<Item = Instance>) -> Self {
         let instances = instances.into_iter().map(Arc::new).collect();
-        Self { name: name.into(), vip: vip.into(), instances, ports: Vec::new() }
+        Self { name: name.into(), vip: vip.into(), instances, ports: Vec::new(), scaling: ServiceScaling::Fixed }
     }
 
     pub fn by_name(services: impl IntoIterator<Item = Self>) -> RoutedServices {
@@ -137,13 +141,16 @@ impl RoutedService {
             removed: removed.filter(|id| instances_of(&self.instances, *id).is_empty()).collect(),
             is_full: false,
             ports: self.ports.clone(),
+            scaling: self.scaling.clone(),
         }
     }
 
     fn apply(&mut self, delta: ServiceDelta) {
         let changed: BTreeSet<AllocId> =
             delta.instances.iter().map(|instance| instance.alloc_id).chain(delta.removed).collect();
-        (self.vip, self.ports) = (delta.vip, delta.ports);
+        self.vip = delta.vip;
+        self.ports = delta.ports;
+        self.scaling = delta.scaling;
         let mut new = delta.instances;
         new.sort_by_key(|instance| (instance.alloc_id, instance.port));
         let current = if delta.is_full { Vec::new() } else { std::mem::take(&mut self.instances) };
@@ -325,7 +332,15 @@ mod tests {
     fn delta(base: u64, instances: Vec<Arc<Instance>>, removed: &[u128]) -> RoutingDelta {
         let removed = removed.iter().map(|alloc| AllocId::from_random(*alloc)).collect();
         let ports = vec![VipPort { port: 80, accepts_udp: base == 0 }];
-        let web = ServiceDelta { name: "web".to_owned(), vip: VIP, instances, removed, is_full: false, ports };
+        let web = ServiceDelta {
+            name: "web".to_owned(),
+            vip: VIP,
+            instances,
+            removed,
+            is_full: false,
+            ports,
+            scaling: crate::ServiceScaling::Fixed,
+        };
         let generation = Generation(base + 1);
         let base = Generation(base);
         RoutingDelta { base, generation, services: vec![web], ..RoutingDelta::default() }

@@ -243,9 +243,13 @@ impl Catalog {
         if before != declared_services(stored.newest(), rules) || self.changes_region_policies(stored.newest()) {
             self.indexes.touch_routed(Table::Services, at);
         }
+        let scaled_before = self.scaled_services(&id);
         self.jobs.insert(Arc::new(stored));
         self.indexes.touch(Table::Jobs, at);
         self.update_claims_of_job(at, &id);
+        if scaled_before != self.scaled_services(&id) {
+            self.indexes.touch_routed(Table::Services, at);
+        }
     }
 
     /// Removes a job with its allocations, deployments and evaluations.

@@ -1,5 +1,6 @@
 //! Jobs: registration and versions, dispatched and periodic children, restarting, stopping and purging.
 
+mod autoscaling;
 mod history;
 mod lifecycle;
 mod multiregion;
@@ -28,6 +29,8 @@ pub struct Jobs {
     periodic: OrdSet<JobId>,
     /// The running jobs that have sidecars or gateways.
     with_connect: OrdSet<JobId>,
+    /// The running jobs with a group for which the autoscaler decides.
+    autoscaled: OrdSet<JobId>,
 }
 
 impl Jobs {
@@ -146,6 +149,7 @@ impl Jobs {
             }
         }
         self.index_connect_job(job);
+        self.index_autoscaled_job(job);
         self.by_id.insert(id, stored);
     }
 
@@ -161,6 +165,7 @@ impl Jobs {
     fn remove(&mut self, id: &JobId) -> Option<JobId> {
         self.periodic.remove(id);
         self.with_connect.remove(id);
+        self.autoscaled.remove(id);
         let parent = self.by_id.remove(id)?.newest().parent.clone()?;
         remove_member(&mut self.children, &parent, id.clone());
         Some(parent)

@@ -19,7 +19,8 @@ impl Jobs {
     pub(super) fn with_scaled_counts<'j>(&self, requested: &'j Job) -> Cow<'j, Job> {
         let existing = self.get(&requested.id).filter(|existing| !existing.stopped);
         let scaled = |group: &TaskGroup| {
-            let scaling = group.scaling.as_ref().filter(|scaling| scaling.keeps_count && scaling.min <= scaling.max)?;
+            let scaling = group.scaling.as_ref().filter(|scaling| scaling.keeps_count || scaling.is_automatic());
+            let scaling = scaling.filter(|scaling| scaling.min <= scaling.max)?;
             existing?.group(&group.name).map(|existing| existing.count.clamp(scaling.min, scaling.max))
         };
         let mut job = Cow::Borrowed(requested);
@@ -77,7 +78,7 @@ impl Catalog {
 }
 
 /// Checks the bounds. The error texts are those that autoscalers know.
-fn within_bounds(group: &TaskGroup, count: u32) -> Result<(), ValidationError> {
+pub(super) fn within_bounds(group: &TaskGroup, count: u32) -> Result<(), ValidationError> {
     match &group.scaling {
         Some(scaling) if count > scaling.max => Err(ValidationError::new(format!(
             "group count was greater than scaling policy maximum: {count} > {}",
@@ -91,7 +92,7 @@ fn within_bounds(group: &TaskGroup, count: u32) -> Result<(), ValidationError> {
     }
 }
 
-fn with_count(job: &Job, group: &str, count: u32) -> Job {
+pub(super) fn with_count(job: &Job, group: &str, count: u32) -> Job {
     let mut scaled = job.clone();
     for existing in scaled.groups.iter_mut().filter(|existing| existing.name == group) {
         existing.count = count;
@@ -99,7 +100,7 @@ fn with_count(job: &Job, group: &str, count: u32) -> Job {
     scaled
 }
 
-fn prune_events(events: &mut Vec<ScalingEvent>, group: &str) {
+pub(super) fn prune_events(events: &mut Vec<ScalingEvent>, group: &str) {
     let mut seen = 0;
     events.retain(|event| {
         seen += usize::from(event.group == group);

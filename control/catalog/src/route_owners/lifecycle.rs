@@ -103,6 +103,23 @@ impl Catalog {
         }
         let holders = self.route_owners.by_holder.iter().map(|(holder, _)| holder.clone()).collect();
         self.release_unused_claims(at, holders);
+        // The routes of services without instances depend on the owners, too.
+        if self.jobs.autoscaled().next().is_some() {
+            self.indexes.touch_routed(cluster_state::Table::Services, at);
+        }
+    }
+
+    /// Whether the tag is no route, or one whose host or port the job holds.
+    pub(crate) fn holds_claim_of(&self, id: &JobId, tag: &str) -> bool {
+        Claim::of(tag, "").is_none_or(|claim| self.route_owners.by_claim.contains(&(claim, job_holder(id))))
+    }
+
+    /// The jobs that have got or lost a host or port since `older`.
+    pub(crate) fn jobs_with_changed_claims(&self, older: &Catalog) -> Vec<JobId> {
+        use imbl::ordset::DiffItem;
+        let changes = older.route_owners.by_claim.diff(&self.route_owners.by_claim);
+        let holders = changes.map(|(DiffItem::Add((_, holder)) | DiffItem::Remove((_, holder)))| holder);
+        holders.filter(|holder| holder.is_job).map(|holder| JobId::new(&holder.namespace, &holder.name)).collect()
     }
 
     fn claim_for_job(&mut self, id: &JobId) {

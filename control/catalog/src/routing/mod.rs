@@ -2,6 +2,7 @@
 //! on what changed. Only the first update reads the whole catalog.
 
 mod regions;
+mod scaling;
 
 use crate::mesh::intention_key;
 use crate::services::vip_ports;
@@ -28,6 +29,7 @@ pub struct Routing {
     seen: Catalog,
     declared: DeclaringJobs,
     regions: RegionRouting,
+    scaled: scaling::ScaledServices,
 }
 
 impl Catalog {
@@ -219,6 +221,9 @@ impl Routing {
     /// Services that may have changed, each with the allocations whose instances changed.
     fn affected_services(&mut self, catalog: &Catalog) -> BTreeMap<String, BTreeSet<AllocId>> {
         let mut affected = self.redeclared_services(catalog);
+        for name in self.scaled.update(&self.seen, catalog) {
+            affected.entry(name).or_default();
+        }
         let addresses = self.seen.services.vip_table().diff(catalog.services.vip_table());
         for name in addresses.map(|change| match change {
             DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
@@ -278,12 +283,18 @@ impl Routing {
         let declared = self.declared.get(&name).into_iter().flat_map(|jobs| jobs.values());
         let ports: BTreeSet<VipPort> = declared.flatten().copied().collect();
         let ports = Vec::from_iter(ports);
+        let scaling = self.scaled.of(&name);
         match self.state.services.get(&name) {
-            Some(known) if known.vip == vip && known.ports == ports && allocs.is_empty() => return None,
+            Some(known)
+                if known.vip == vip && known.ports == ports && known.scaling == scaling && allocs.is_empty() =>
+            {
+                return None;
+            }
             Some(_) => {}
             None => allocs = catalog.services.instances_of(&name).map(|instance| instance.alloc_id).collect(),
         }
-        let mut delta = ServiceDelta { name, vip, instances: Vec::new(), removed: Vec::new(), is_full: false, ports };
+        let mut delta =
+            ServiceDelta { name, vip, instances: Vec::new(), removed: Vec::new(), is_full: false, ports, scaling };
         for id in allocs {
             let instances =
                 catalog.services.instances_of_alloc(id).iter().filter(|instance| instance.service == delta.name);

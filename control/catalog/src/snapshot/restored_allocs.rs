@@ -65,5 +65,15 @@ fn with_current_state(restored: &Allocation, current: Option<&Allocation>) -> Al
 
 /// A job that was purged and registered again uses its version numbers a second time.
 fn is_same_version(a: &Job, b: &Job) -> bool {
-    a.version == b.version && a.same_specification(b)
+    if a.version != b.version {
+        return false;
+    }
+    // The autoscaler changes counts within a version.
+    let mut b = std::borrow::Cow::Borrowed(b);
+    for (position, group) in a.groups.iter().enumerate().filter(|(_, group)| group.scales_itself()) {
+        if let Some(other) = b.to_mut().groups.get_mut(position) {
+            other.count = group.count;
+        }
+    }
+    a.same_specification(&b)
 }

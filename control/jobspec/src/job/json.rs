@@ -12,7 +12,7 @@ use std::time::Duration;
 type Object = Map<String, Value>;
 
 /// Keys and blocks whose field is not their name in PascalCase: the block that has them (empty: any), name and field.
-const FIELDS: [(&str, &str, &str); 52] = [
+const FIELDS: [(&str, &str, &str); 53] = [
     ("", "id", "ID"),
     ("", "port", "PortLabel"),
     ("", "task", "TaskName"),
@@ -25,6 +25,7 @@ const FIELDS: [(&str, &str, &str); 52] = [
     ("artifact", "mode", "GetterMode"),
     ("artifact", "options", "GetterOptions"),
     ("artifact", "source", "GetterSource"),
+    ("auto", "cpu_percent", "CPUPercent"),
     ("check", "grpc_service", "GRPCService"),
     ("check", "grpc_use_tls", "GRPCUseTLS"),
     ("check", "tls_server_name", "TLSServerName"),
@@ -179,6 +180,7 @@ impl Reader<'_, '_, '_> {
                 );
                 Some("ScalingPolicies")
             }
+            ("auto", "schedule") => Some("Schedules"),
             (_, "volume") => {
                 let label = self.label(block);
                 inner.insert("Name".to_owned(), label.as_str().into());

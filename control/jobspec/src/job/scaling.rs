@@ -4,15 +4,41 @@ use super::Reader;
 use crate::functions::to_json;
 use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::{Block, Body, Structure};
-use model::{ScaledResource, Scaling, TaskScaling};
+use model::{Autoscaling, ScaledResource, Scaling, ScalingMetric, ScalingSchedule, TaskScaling};
 use serde_json::{Map, Value};
 
 pub(crate) const SCALING: BlockSchema = BlockSchema {
     name: "scaling",
     keys: &["min", "max", "enabled"],
-    blocks: &["policy"],
+    blocks: &["policy", "auto"],
     unsupported: &[],
     default_only: &[("type", "horizontal")],
+};
+
+pub(crate) const AUTO: BlockSchema = BlockSchema {
+    name: "auto",
+    keys: &[
+        "requests_per_second",
+        "requests_in_flight",
+        "connections",
+        "cpu_percent",
+        "memory_percent",
+        "scale_down_delay",
+        "idle_timeout",
+        "wake_timeout",
+        "dry_run",
+    ],
+    blocks: &["schedule"],
+    unsupported: &[],
+    default_only: &[],
+};
+
+pub(crate) const SCHEDULE: BlockSchema = BlockSchema {
+    name: "schedule",
+    keys: &["start", "end", "days", "time_zone", "min"],
+    blocks: &[],
+    unsupported: &[],
+    default_only: &[],
 };
 
 impl Reader<'_, '_, '_> {
@@ -36,9 +62,47 @@ impl Reader<'_, '_, '_> {
             enabled: self.flag(inner.get("enabled"), true),
             policy: Value::Object(policy).to_string(),
             keeps_count: explicit_count.is_none(),
+            auto: inner.one("auto", self.source).map(|auto| Box::new(self.autoscaling(auto))),
         };
+        let count = if explicit_count.is_none() { scaling.initial_count() } else { count };
         self.check_rule(&block.ident, "scaling:", job_validation::scaling(&scaling, count));
         (count, Some(scaling))
+    }
+
+    fn autoscaling(&mut self, block: &Block) -> Autoscaling {
+        let section = self.section(&block.body, &AUTO);
+        let default = Autoscaling::default();
+        let mut auto = Autoscaling {
+            schedules: section.all("schedule").filter_map(|block| self.scaling_schedule(block)).collect(),
+            scale_down_delay: self.duration(section.get("scale_down_delay"), default.scale_down_delay),
+            idle_timeout: self.duration(section.get("idle_timeout"), default.idle_timeout),
+            wake_timeout: self.duration(section.get("wake_timeout"), default.wake_timeout),
+            dry_run: self.flag(section.get("dry_run"), false),
+            ..default
+        };
+        for metric in ScalingMetric::ALL {
+            if let Some(target) = section.get(metric.key()) {
+                let (min, max) = Autoscaling::TARGETS.into_inner();
+                auto.targets.insert(metric, self.number(Some(target), min.into(), max.into(), min));
+            }
+        }
+        auto
+    }
+
+    fn scaling_schedule(&mut self, block: &Block) -> Option<ScalingSchedule> {
+        let section = self.section(&block.body, &SCHEDULE);
+        if let Some(key) = ["start", "end", "min"].into_iter().find(|key| section.get(key).is_none()) {
+            self.source.problem(&block.ident, format!("`schedule` needs `{key}`"));
+            return None;
+        }
+        let start = self.text(section.get("start"))?;
+        let end = self.text(section.get("end"))?;
+        let days = self.texts(section.get("days"));
+        let time_zone = self.nonempty(section.get("time_zone")).unwrap_or_else(|| "UTC".to_owned());
+        let min = self.number(section.get("min"), 1, job_validation::ALLOCS_PER_JOB_MAX.into(), 1);
+        let schedule = job_validation::scaling_schedule(&start, &end, &days, &time_zone, min);
+        self.check_rule(&block.ident, "schedule:", schedule.as_ref().map(drop));
+        schedule.ok()
     }
 
     pub(super) fn task_scaling(&mut self, task: &Section<'_>) -> Vec<TaskScaling> {
@@ -48,6 +112,9 @@ impl Reader<'_, '_, '_> {
 
     fn resource_scaling(&mut self, block: &Block) -> Option<TaskScaling> {
         let section = self.section(&block.body, &SCALING);
+        if let Some(auto) = section.one("auto", self.source) {
+            self.source.problem(&auto.ident, "`auto` belongs in the `scaling` block of a group");
+        }
         let policy = section.one("policy", self.source).map_or_else(Map::new, |policy| self.fields(&policy.body));
         let scaling = TaskScaling {
             resource: self.scaled_resource(block)?,

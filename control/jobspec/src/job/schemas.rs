@@ -6,7 +6,7 @@ use super::{
 use crate::section::BlockSchema;
 use crate::{dynamic, variables};
 
-pub(crate) const SCHEMAS: [&BlockSchema; 65] = [
+pub(crate) const SCHEMAS: [&BlockSchema; 67] = [
     &FILE,
     &JOB,
     &group::GROUP,
@@ -54,6 +54,8 @@ pub(crate) const SCHEMAS: [&BlockSchema; 65] = [
     &multiregion::TAKEOVER,
     &multiregion::REGION,
     &scaling::SCALING,
+    &scaling::AUTO,
+    &scaling::SCHEDULE,
     &group::DISK,
     &files::VOLUME,
     &files::VOLUME_MOUNT,

@@ -459,12 +459,12 @@ impl<'a> Reconciler<'_, 'a> {
         let empty = slots.filter(|(number, slot)| slot.is_empty() || lacks_old(number, slot)).map(|(number, _)| number);
         for slot in empty.collect::<Vec<u32>>() {
             let last = established.get(&slot).copied();
-            let of_takeover = self.job_for_takeover(group, slot, update);
-            if last.is_none() && of_takeover.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
+            let of_added = self.job_for_added_slot(group, slot, update);
+            if last.is_none() && of_added.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
                 // An empty slot without history could only run the version that is being tested or paused.
                 continue;
             }
-            let job = of_takeover.unwrap_or_else(|| self.job_to_refill(slot, last, update));
+            let job = of_added.unwrap_or_else(|| self.job_to_refill(slot, last, update));
             match self.history.refill(slot, last, &job) {
                 Refill::Now(empty) => {
                     self.changes(&group.name).place += 1;

@@ -75,9 +75,11 @@ impl Reconciler<'_, '_> {
         self.regional.is_held && self.versions.first().is_some_and(|newest| newest.version != self.job.version)
     }
 
-    /// The version for a slot in place of another region, while the newest one is being tested, is paused or has failed.
-    pub(super) fn job_for_takeover(&self, group: &TaskGroup, slot: u32, update: &GroupUpdate) -> Option<Arc<Job>> {
-        if slot < group.count || update.stage == Stage::Rolling {
+    /// The version for a slot that was added, in place of another region or by the autoscaler, while the newest version
+    /// is being tested, is paused or has failed.
+    pub(super) fn job_for_added_slot(&self, group: &TaskGroup, slot: u32, update: &GroupUpdate) -> Option<Arc<Job>> {
+        let may_be_added = slot >= group.count || group.scales_itself();
+        if !may_be_added || update.stage == Stage::Rolling {
             return None;
         }
         let is_proven = |job: &&Arc<Job>| job.stable && job.version <= self.job.version && !job.stopped;

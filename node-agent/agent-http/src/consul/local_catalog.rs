@@ -221,7 +221,13 @@ mod tests {
         let remote = Instance { alloc_id: AllocId::from_random(2), ..own.clone() };
         let draining = Instance { port: 8081, draining: true, ..own.clone() };
         let (id, instances) = (own.id(), [own, remote, draining].map(Arc::new).into());
-        let web = RoutedService { name: "web".to_owned(), vip: [10, 96, 0, 1].into(), instances, ports: Vec::new() };
+        let web = RoutedService {
+            name: "web".to_owned(),
+            vip: [10, 96, 0, 1].into(),
+            instances,
+            ports: Vec::new(),
+            scaling: model::ServiceScaling::Fixed,
+        };
         let mut routing = RoutingSnapshot::default();
         routing.services.insert("web".to_owned(), Arc::new(web));
 

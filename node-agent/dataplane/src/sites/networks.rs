@@ -64,7 +64,8 @@ pub(super) fn near_weights(instances: &[&Instance]) -> Vec<u16> {
 }
 
 pub(super) fn with_instances(service: &RoutedService, instances: Vec<Arc<Instance>>) -> RoutedService {
-    RoutedService { name: service.name.clone(), vip: service.vip, instances, ports: service.ports.clone() }
+    let RoutedService { name, vip, ports, scaling, .. } = service;
+    RoutedService { name: name.clone(), vip: *vip, instances, ports: ports.clone(), scaling: scaling.clone() }
 }
 
 /// Overlay addresses are unique in the region, and nodes' own addresses are not.

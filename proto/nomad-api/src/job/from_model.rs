@@ -159,6 +159,39 @@ impl From<&model::Scaling> for ScalingPolicy {
             max: int(u64::from(scaling.max)),
             enabled: Some(scaling.enabled),
             policy: Some(serde_json::from_str(&scaling.policy).unwrap_or_default()),
+            auto: scaling.auto.as_deref().map(super::AutoscalingPolicy::from),
+            others: UnknownFields::new(),
+        }
+    }
+}
+
+impl From<&model::Autoscaling> for super::AutoscalingPolicy {
+    fn from(auto: &model::Autoscaling) -> Self {
+        let target = |metric| auto.targets.get(&metric).copied().map(i64::from);
+        Self {
+            requests_per_second: target(model::ScalingMetric::RequestsPerSecond),
+            requests_in_flight: target(model::ScalingMetric::RequestsInFlight),
+            connections: target(model::ScalingMetric::Connections),
+            cpu_percent: target(model::ScalingMetric::Cpu),
+            memory_percent: target(model::ScalingMetric::Memory),
+            scale_down_delay: nanos(auto.scale_down_delay),
+            idle_timeout: nanos(auto.idle_timeout),
+            wake_timeout: nanos(auto.wake_timeout),
+            dry_run: Some(auto.dry_run),
+            schedules: each(&auto.schedules),
+            others: UnknownFields::new(),
+        }
+    }
+}
+
+impl From<&model::ScalingSchedule> for super::AutoscalingSchedule {
+    fn from(schedule: &model::ScalingSchedule) -> Self {
+        Self {
+            start: Some(model::ScalingSchedule::time_text(schedule.start)),
+            end: Some(model::ScalingSchedule::time_text(schedule.end)),
+            days: Some(schedule.day_names()),
+            time_zone: Some(schedule.time_zone.clone()),
+            min: Some(schedule.min.into()),
             others: UnknownFields::new(),
         }
     }
@@ -172,6 +205,7 @@ impl From<&model::TaskScaling> for ScalingPolicy {
             max: Some(scaling.max.map_or(-1, i64::from)),
             enabled: Some(scaling.enabled),
             policy: Some(serde_json::from_str(&scaling.policy).unwrap_or_default()),
+            auto: None,
             others: UnknownFields::new(),
         }
     }

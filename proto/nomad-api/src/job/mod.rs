@@ -128,7 +128,29 @@ nomad_struct!(ScalingPolicy {
     max: i64,
     enabled: bool,
     policy: Map<String, Value>,
+    /// Not in Nomad.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    auto: AutoscalingPolicy,
 });
+
+nomad_struct!(
+    /// The settings of the built-in autoscaler.
+    AutoscalingPolicy {
+        requests_per_second: i64,
+        requests_in_flight: i64,
+        connections: i64,
+        #[serde(rename = "CPUPercent")]
+        cpu_percent: i64,
+        memory_percent: i64,
+        scale_down_delay: i64,
+        idle_timeout: i64,
+        wake_timeout: i64,
+        dry_run: bool,
+        schedules: Vec<AutoscalingSchedule>,
+    }
+);
+
+nomad_struct!(AutoscalingSchedule { start: String, end: String, days: Vec<String>, time_zone: String, min: i64 });
 
 nomad_struct!(UpdateStrategy {
     stagger: i64,

@@ -96,6 +96,12 @@ impl ToPb<Pb> for Command {
                 event: Some(event.to_pb()),
                 eval: Some(eval.to_pb()),
             }),
+            Command::Autoscale { job_id, version, event, eval } => Pb::Autoscale(pb::Autoscale {
+                job_id: job_id.to_text(),
+                version: *version,
+                event: Some(event.to_pb()),
+                eval: Some(eval.to_pb()),
+            }),
             Command::SetTakeover { job_id, shares, eval } => Pb::SetTakeover(pb::SetTakeover {
                 job_id: job_id.to_text(),
                 shares: shares.clone(),
@@ -291,6 +297,12 @@ impl ToModel<Command> for Pb {
                 job_id: JobId::from_text(command.job_id),
                 version: command.version,
                 stable: command.stable,
+            },
+            Pb::Autoscale(command) => Command::Autoscale {
+                job_id: JobId::from_text(command.job_id),
+                version: command.version,
+                event: required(command.event, "event")?,
+                eval: required(command.eval, "eval")?,
             },
             Pb::ScaleJob(command) => Command::ScaleJob {
                 job_id: JobId::from_text(command.job_id),

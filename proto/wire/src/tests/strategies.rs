@@ -155,7 +155,7 @@ fn left_node(name: String) -> cluster_state::LeftNode {
 
 fn scaling(count: u32) -> Scaling {
     let policy = r#"{"check":[{"cpu":[{"target":70.5}]}],"cooldown":"1m"}"#.to_owned();
-    Scaling { min: count / 2, max: count, enabled: count.is_multiple_of(2), policy, keeps_count: false }
+    Scaling { min: count / 2, max: count, enabled: count.is_multiple_of(2), policy, keeps_count: false, auto: None }
 }
 
 fn scaling_event() -> impl Strategy<Value = ScalingEvent> {
@@ -729,6 +729,12 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|number| Command::ChangeImports(Box::new(super::federation::change(number)))),
         any::<u64>().prop_map(|number| Command::SetAuditCheckpoint(audit_checkpoint(number))),
         word().prop_map(|name| Command::RecordLeftNode(left_node(name))),
+        (word(), scaling_event(), eval()).prop_map(|(id, event, eval)| Command::Autoscale {
+            job_id: JobId::from_text(id),
+            version: 3,
+            event,
+            eval
+        }),
         word().prop_map(|name| Command::ForgetLeftNode { name }),
         text().prop_map(|message| Command::RecordDaemonCrash { node_id: NodeId::from_random(1), message }),
         any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
@@ -1619,7 +1625,17 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
                 .into_iter()
                 .map(|(port, takes_datagrams)| VipPort { port, accepts_udp: takes_datagrams })
                 .collect();
-            RoutedService { name, vip, instances, ports }
+            let standby = model::Standby {
+                tags: vec![name.clone()],
+                allow: vec![vip.into()],
+                wake_timeout: Duration::from_secs(60),
+            };
+            let scaling = match instances.len() {
+                0 => model::ServiceScaling::ToZero(Arc::new(standby)),
+                1 => model::ServiceScaling::ByLoad,
+                _ => model::ServiceScaling::Fixed,
+            };
+            RoutedService { name, vip, instances, ports, scaling }
         },
     );
     (any::<u64>(), vec(node, 0..2), vec(service, 0..2), vec(routed_alloc(), 0..2)).prop_map(
@@ -1652,9 +1668,9 @@ fn routed_alloc() -> impl Strategy<Value = RoutedAlloc> {
 }
 
 fn service_delta(service: &RoutedService) -> ServiceDelta {
-    let RoutedService { name, vip, instances, ports } = service.clone();
+    let RoutedService { name, vip, instances, ports, scaling } = service.clone();
     let gone = instances.iter().map(|instance| instance.alloc_id).collect();
-    ServiceDelta { is_full: name.len() % 2 == 0, name, vip, instances, removed: gone, ports }
+    ServiceDelta { is_full: name.len() % 2 == 0, name, vip, instances, removed: gone, ports, scaling }
 }
 
 pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {

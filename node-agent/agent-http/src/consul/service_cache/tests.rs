@@ -82,7 +82,13 @@ fn routed_db() -> RoutedService {
         Arc::new(model::Instance { draining: port == 3, ..service.instance(&node, health, Index(4)) })
     };
     let instances = [(1, Health::Passing), (2, Health::Critical), (3, Health::Passing)].map(instance).into();
-    RoutedService { name: "db".to_owned(), vip: [10, 43, 0, 1].into(), instances, ports: Vec::new() }
+    RoutedService {
+        name: "db".to_owned(),
+        vip: [10, 43, 0, 1].into(),
+        instances,
+        ports: Vec::new(),
+        scaling: model::ServiceScaling::Fixed,
+    }
 }
 
 async fn respond(mut cluster: watch::Receiver<Cluster>, request: Request) -> Response {

@@ -1,5 +1,6 @@
 //! Converts a JSON job to `model::Job`: fills in defaults, and reports every problem with its path.
 
+mod autoscaling;
 mod files;
 mod placement;
 mod policy;
@@ -217,7 +218,9 @@ impl Reader {
             enabled: policy.enabled.unwrap_or(true),
             policy: Value::Object(policy.policy.unwrap_or_default()).to_string(),
             keeps_count: count.is_none(),
+            auto: policy.auto.map(|auto| Box::new(self.autoscaling(auto, &format!("{path}.Auto")))),
         };
+        let number = if count.is_none() { scaling.initial_count() } else { number };
         self.rule(&path, job_validation::scaling(&scaling, number));
         (number, Some(scaling))
     }
@@ -228,6 +231,9 @@ impl Reader {
             self.invalid(&format!("{path}.Type"), "expected \"vertical_cpu\" or \"vertical_mem\"");
             return None;
         };
+        if policy.auto.is_some() {
+            self.invalid(&format!("{path}.Auto"), "only a group can scale itself");
+        }
         let mut bound = |value, field| self.number(value, 0, 0, i64::from(u32::MAX), &format!("{path}.{field}"));
         let scaling = model::TaskScaling {
             resource,

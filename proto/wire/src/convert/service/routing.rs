@@ -8,13 +8,14 @@ use crate::pb;
 use model::discovery::builtin::RoutedServers;
 use model::{
     ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode,
-    RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
+    RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling, Standby, VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
 impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
     fn to_pb(&self) -> pb::RoutingSnapshot {
@@ -114,13 +115,14 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
     fn to_model(self) -> Result<RoutingDelta> {
         let mut services: Vec<ServiceDelta> = list(self.steps, "steps")?;
         let full = list::<_, RoutedService>(self.services, "services")?.into_iter();
-        services.extend(full.map(|RoutedService { name, vip, instances, ports }| ServiceDelta {
+        services.extend(full.map(|RoutedService { name, vip, instances, ports, scaling }| ServiceDelta {
             name,
             vip,
             instances,
             removed: Vec::new(),
             is_full: true,
             ports,
+            scaling,
         }));
         Ok(RoutingDelta {
             base: Generation(self.base),
@@ -156,6 +158,7 @@ impl ToPb<pb::ServiceDelta> for ServiceDelta {
             gone: self.removed.iter().map(|id| to_uuid(id.0)).collect(),
             is_whole: self.is_full,
             ports: all(&self.ports),
+            scaling: to_scaling(&self.scaling),
         }
     }
 }
@@ -169,6 +172,7 @@ impl ToModel<ServiceDelta> for pb::ServiceDelta {
             removed: self.gone.iter().map(|id| uuid(id, "gone")).collect::<Result<_>>()?,
             is_full: self.is_whole,
             ports: list(self.ports, "ports")?,
+            scaling: scaling(self.scaling)?,
         })
     }
 }
@@ -212,6 +216,7 @@ impl ToPb<pb::RoutedService> for RoutedService {
             vip: to_ip(self.vip),
             instances: to_instances(&self.instances),
             ports: all(&self.ports),
+            scaling: to_scaling(&self.scaling),
         }
     }
 }
@@ -223,6 +228,7 @@ impl ToModel<RoutedService> for pb::RoutedService {
             vip: ip(&self.vip, "vip")?,
             instances: list(self.instances, "instances")?,
             ports: list(self.ports, "ports")?,
+            scaling: scaling(self.scaling)?,
         })
     }
 }
@@ -271,6 +277,26 @@ impl ToModel<VipPort> for pb::VipPort {
     fn to_model(self) -> Result<VipPort> {
         Ok(VipPort { port: port(self.port, "port")?, accepts_udp: self.accepts_udp })
     }
+}
+
+fn to_scaling(scaling: &ServiceScaling) -> Option<pb::ServiceScaling> {
+    let standby = match scaling {
+        ServiceScaling::Fixed => return None,
+        ServiceScaling::ByLoad => None,
+        ServiceScaling::ToZero(standby) => Some(pb::Standby {
+            tags: standby.tags.clone(),
+            allow: all(&standby.allow),
+            wake_timeout_ms: standby.wake_timeout.as_millis() as u64,
+        }),
+    };
+    Some(pb::ServiceScaling { standby })
+}
+
+fn scaling(message: Option<pb::ServiceScaling>) -> Result<ServiceScaling> {
+    let Some(message) = message else { return Ok(ServiceScaling::Fixed) };
+    let Some(pb::Standby { tags, allow, wake_timeout_ms }) = message.standby else { return Ok(ServiceScaling::ByLoad) };
+    let standby = Standby { tags, allow: list(allow, "allow")?, wake_timeout: Duration::from_millis(wake_timeout_ms) };
+    Ok(ServiceScaling::ToZero(Arc::new(standby)))
 }
 
 fn to_instances(instances: &[Arc<Instance>]) -> Vec<Bytes> {

@@ -1,0 +1,92 @@
+//! Applies the decisions of the built-in autoscaler.
+//!
+//! Unlike scaling by hand, they create no version of the job. A day's decisions would push the versions that people
+//! made out of the history, and each would start a deployment or cancel one.
+
+use super::Jobs;
+use super::scaling::{prune_events, with_count, within_bounds};
+use super::validation::{check_eval, check_job};
+use crate::watch::changes::diff_rows;
+use crate::{ApplyContext, Catalog};
+use cluster_state::{Deployment, Evaluation, JobRecord, Refusal, ScalingEvent};
+use model::{Job, JobId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl Jobs {
+    /// The jobs that are not stopped and have a group for which the autoscaler decides.
+    pub fn autoscaled(&self) -> impl Iterator<Item = &JobId> {
+        self.autoscaled.iter()
+    }
+
+    pub(super) fn index_autoscaled_job(&mut self, job: &Job) {
+        let is_autoscaled = !job.stopped && job.groups.iter().any(|group| group.autoscaling().is_some());
+        match (self.autoscaled.contains(&job.id), is_autoscaled) {
+            (false, true) => _ = self.autoscaled.insert(job.id.clone()),
+            (true, false) => _ = self.autoscaled.remove(&job.id),
+            _ => {}
+        }
+    }
+}
+
+impl Catalog {
+    /// The jobs whose record, allocations or deployments differ from those in `older`.
+    pub fn jobs_changed_since(&self, older: &Catalog) -> BTreeSet<JobId> {
+        let mut ids = BTreeSet::new();
+        diff_rows(older.jobs.table(), self.jobs.table(), |row| {
+            ids.extend(row.after.or(row.before).map(|record| record.newest().id.clone()));
+        });
+        diff_rows(older.allocs.table(), self.allocs.table(), |row| {
+            ids.extend(row.after.or(row.before).map(|alloc| alloc.job_id().clone()));
+        });
+        diff_rows(older.deployments.table(), self.deployments.table(), |row| {
+            ids.extend(row.after.or(row.before).map(|deployment| deployment.job_id.clone()));
+        });
+        ids
+    }
+
+    pub(crate) fn autoscale(
+        &mut self,
+        at: ApplyContext,
+        id: &JobId,
+        version: u64,
+        event: &ScalingEvent,
+        eval: &Evaluation,
+    ) -> Result<(), Refusal> {
+        check_eval(id, eval)?;
+        let mut stored = JobRecord::clone(self.jobs.existing(id)?);
+        let refusal = |reason: &str| Refusal::JobInvalid { id: id.clone(), reason: reason.to_owned() };
+        let newest = Arc::clone(stored.newest());
+        let group = newest.group(&event.group).filter(|group| group.scales_itself());
+        let is_current = newest.version == version && !newest.stopped;
+        let Some(group) = group.filter(|group| is_current && group.count == event.previous_count) else {
+            return Err(refusal("the job has changed since the autoscaler's decision"));
+        };
+        let count = event.count.ok_or_else(|| refusal("the autoscaler's decision has no count"))?;
+        within_bounds(group, count).map_err(|error| refusal(error.as_str()))?;
+
+        // Older versions follow, so that a revert keeps the count, and versions differ only in what people changed.
+        for job in &mut stored.versions {
+            let scaling = job.group(&event.group).and_then(|group| group.scaling.as_ref());
+            if let Some(scaling) = scaling.filter(|scaling| scaling.is_automatic()) {
+                *job = Arc::new(with_count(job, &event.group, count.min(scaling.max).max(scaling.min)));
+            }
+        }
+        check_job(stored.newest())?;
+        let recorded = ScalingEvent { eval_id: Some(eval.id), at: at.time, index: at.index, ..event.clone() };
+        stored.scaling_events.insert(0, recorded);
+        prune_events(&mut stored.scaling_events, &event.group);
+        self.put_job(at, stored);
+
+        // A deployment is complete only when the new version is healthy in all slots that the group has now.
+        let active = self.deployments.active(id).filter(|active| active.job_version == version);
+        if let Some(mut deployment) = active.map(|active| Deployment::clone(active))
+            && let Some(deployed) = deployment.groups.get_mut(&event.group)
+        {
+            deployed.desired_total = count;
+            self.put_deployment(at, deployment);
+        }
+        self.upsert_eval(at, eval);
+        Ok(())
+    }
+}

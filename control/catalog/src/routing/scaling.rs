@@ -1,0 +1,85 @@
+//! Tells nodes which services are scaled by their traffic, and which routes stay while they have no instance.
+
+use crate::Catalog;
+use crate::watch::changes::diff_rows;
+use model::interpolation::has_references;
+use model::{Autoscaling, JobId, Service, ServiceScaling, Standby, Steering, namespace};
+use route_tags::claim::REFUSED_PREFIX;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// What each autoscaled job declares, by service.
+#[derive(Default)]
+pub(super) struct ScaledServices {
+    by_service: BTreeMap<String, BTreeMap<JobId, ServiceScaling>>,
+}
+
+impl ScaledServices {
+    /// Follows the catalog, and returns the services whose declarations have changed.
+    pub fn update(&mut self, seen: &Catalog, catalog: &Catalog) -> BTreeSet<String> {
+        let mut changed = BTreeSet::new();
+        if self.by_service.is_empty() && catalog.jobs.autoscaled().next().is_none() {
+            return changed;
+        }
+        let mut jobs: BTreeSet<JobId> = catalog.jobs_with_changed_claims(seen).into_iter().collect();
+        diff_rows(seen.jobs.table(), catalog.jobs.table(), |row| {
+            jobs.extend(row.after.or(row.before).map(|record| record.newest().id.clone()));
+        });
+        for id in jobs {
+            let before = seen.scaled_services(&id);
+            let after = catalog.scaled_services(&id);
+            for name in before.keys().chain(after.keys()).filter(|name| before.get(*name) != after.get(*name)) {
+                let declared = self.by_service.entry(name.clone()).or_default();
+                match after.get(name) {
+                    Some(scaling) => declared.insert(id.clone(), scaling.clone()),
+                    None => declared.remove(&id),
+                };
+                if declared.is_empty() {
+                    self.by_service.remove(name);
+                }
+                changed.insert(name.clone());
+            }
+        }
+        changed
+    }
+
+    /// If several jobs declare the service, the first one that scales to zero provides the routes.
+    pub fn of(&self, service: &str) -> ServiceScaling {
+        let mut declared = self.by_service.get(service).into_iter().flat_map(BTreeMap::values);
+        let to_zero = declared.clone().find(|scaling| matches!(scaling, ServiceScaling::ToZero(_)));
+        to_zero.or_else(|| declared.next()).cloned().unwrap_or_default()
+    }
+}
+
+impl Catalog {
+    /// The job's services whose traffic the autoscaler needs, by their cluster-wide names.
+    pub(crate) fn scaled_services(&self, id: &JobId) -> BTreeMap<String, ServiceScaling> {
+        let mut services = BTreeMap::new();
+        let Some(job) = self.jobs.get(id).filter(|job| !job.stopped) else { return services };
+        for group in job.groups.iter().filter(|group| group.scales_by_calls()) {
+            let to_zero = group.autoscaling().filter(|_| group.scales_itself() && group.stops_when_idle());
+            for service in group.services_with_port() {
+                let name = namespace::key(id.namespace(), &service.name).into_owned();
+                let scaling = services.entry(name).or_insert(ServiceScaling::ByLoad);
+                let Some(auto) = to_zero else { continue };
+                let standby = self.standby(id, service, auto);
+                match scaling {
+                    // The job declares the service again, with another port.
+                    ServiceScaling::ToZero(known) => Arc::make_mut(known).tags.extend(standby.tags),
+                    _ => *scaling = ServiceScaling::ToZero(Arc::new(standby)),
+                }
+            }
+        }
+        services
+    }
+
+    fn standby(&self, id: &JobId, service: &Service, auto: &Autoscaling) -> Standby {
+        let marked =
+            |tag: &String| if self.holds_claim_of(id, tag) { tag.clone() } else { format!("{REFUSED_PREFIX}{tag}") };
+        Standby {
+            tags: service.tags.iter().filter(|tag| !has_references(tag)).map(marked).collect(),
+            allow: Steering::parse(&service.meta).unwrap_or_default().allow,
+            wake_timeout: auto.wake_timeout,
+        }
+    }
+}
