@@ -15,6 +15,7 @@ const PURE: &[&str] = &[
     "mesh-config",
     "traffic",
     "job-health",
+    "autoscaler",
     "exports",
     "audit",
     "multiregion",

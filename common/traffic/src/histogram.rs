@@ -83,6 +83,13 @@ impl Histogram {
         self.counts.iter().map(|(bucket, count)| (usize::from(*bucket), *count))
     }
 
+    /// The sum of all durations, each taken to be in the middle of its bucket.
+    pub fn sum(&self) -> Duration {
+        let middle = |bucket| u64::midpoint(lower_bound_micros(bucket), lower_bound_micros(bucket + 1));
+        let sums = self.buckets().map(|(bucket, count)| middle(bucket).saturating_mul(count));
+        Duration::from_micros(sums.fold(0, u64::saturating_add))
+    }
+
     /// The duration that the share `quantile` (0 to 1) of all did not exceed, interpolated within its bucket.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let mut rank = quantile.clamp(0.0, 1.0) * self.count() as f64;

@@ -9,6 +9,7 @@
 pub mod api;
 mod histogram;
 mod key;
+mod load;
 mod pacer;
 mod refusal;
 mod report;
@@ -20,6 +21,7 @@ mod view;
 
 pub use histogram::Histogram;
 pub use key::{Family, PathKey, SeriesKey};
+pub use load::{AllocLoad, IDLE_LOAD_INTERVAL, LOAD_INTERVAL, LoadReport, ServiceLoad, Wake};
 pub use pacer::Pacer;
 pub use refusal::{MeshRefusal, RefusalEntry, RefusalLog};
 pub use report::{Caller, FLOWS_MAX, FlowKey, NAME_BYTES_MAX, NO_SERVICE, OTHER, REPORT_INTERVAL, Report, Source};

@@ -12,6 +12,7 @@
 //!
 //! As in `server-core`, long-running tasks return a `BoxFuture`, so that they are compiled in this crate.
 
+pub mod autoscaling;
 pub mod certificates;
 pub mod nodes;
 pub mod scheduling;

@@ -30,6 +30,7 @@ use server_core::state::watch::Watches;
 use server_core::stats::duties::DutyStats;
 use server_core::stats::rejections::Rejections;
 use server_core::util;
+use server_workloads::autoscaling::Autoscaling;
 use server_workloads::certificates::CertificateManager;
 use server_workloads::certificates::feed::CertificateFeed;
 use server_workloads::nodes::coordinates::Coordinates;
@@ -69,6 +70,7 @@ pub struct ServerState {
     snapshots: Option<Arc<SnapshotSaver>>,
     certificates: Arc<CertificateManager>,
     traffic: Arc<Traffic>,
+    autoscaling: Arc<Autoscaling>,
     audit_log: Arc<AuditLog>,
     config: ServerConfig,
     started_at: model::Timestamp,
@@ -132,6 +134,7 @@ impl ServerState {
             callers: Arc::new(callers),
             certificates: Arc::new(certificates),
             traffic: Arc::new(Traffic::new(replica.clone())),
+            autoscaling: Arc::new(Autoscaling::new(replica.clone())),
             audit_log: Arc::new(AuditLog::new(config.audit.clone(), &config.name, &config.data_dir, &seal)),
             workload_keys,
             acl_replication: Arc::new(AclReplication::new(replica.clone(), regions.clone())),
@@ -188,6 +191,8 @@ impl ServerState {
             snapshots: self.snapshots.clone(),
             certificates: self.certificates.clone(),
             traffic: self.traffic.clone(),
+            autoscaling: self.autoscaling.clone(),
+            callers: self.callers.clone(),
         }
     }
 
@@ -267,6 +272,10 @@ impl ServerState {
 
     pub fn traffic(&self) -> &Arc<Traffic> {
         &self.traffic
+    }
+
+    pub fn autoscaling(&self) -> &Arc<Autoscaling> {
+        &self.autoscaling
     }
 
     pub fn rejections(&self) -> &Arc<Rejections> {

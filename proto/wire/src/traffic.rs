@@ -9,9 +9,10 @@ use crate::pb::traffic_key::Key;
 use model::{AllocId, JobId};
 use prost::Message;
 use std::sync::Arc;
+use std::time::Duration;
 use traffic::{
-    Block, BlockSummary, Caller, Counters, FLOWS_MAX, FlowKey, Inventory, PathKey, Report, SeriesId, SeriesKey, Source,
-    Span, Stats, Tier, Transfer, Transport, Usage,
+    AllocLoad, Block, BlockSummary, Caller, Counters, FLOWS_MAX, FlowKey, Inventory, LoadReport, PathKey, Report,
+    SeriesId, SeriesKey, ServiceLoad, Source, Span, Stats, Tier, Transfer, Transport, Usage, Wake,
 };
 
 /// Maximum size of an encoded report. One with the most flows has about half of that.
@@ -58,6 +59,52 @@ pub fn decode_report(message: &pb::TrafficReport) -> Result<Report> {
         Ok(())
     })?;
     Ok(report)
+}
+
+pub fn encode_load(report: &LoadReport) -> pb::LoadReport {
+    let services = report.services.iter().map(|load| pb::ServiceLoad {
+        service: load.service.to_string(),
+        calls: load.calls,
+        busy_us: load.busy.as_micros() as u64,
+    });
+    let to_usage = |Usage { cpu_mhz, memory_bytes }| pb::TrafficUsage { alloc: Vec::new(), cpu_mhz, memory_bytes };
+    let allocs = report.allocs.iter().map(|load| pb::AllocLoad {
+        alloc: to_uuid(load.id.0),
+        usage: load.usage.map(to_usage),
+        connections: load.connections,
+        is_active: load.is_active,
+    });
+    let span_us = report.span.as_micros() as u64;
+    pb::LoadReport { span_us, services: to_sequence(services), allocs: to_sequence(allocs) }
+}
+
+pub fn decode_load(message: &pb::LoadReport) -> Result<LoadReport> {
+    let mut report = LoadReport { span: Duration::from_micros(message.span_us), ..LoadReport::default() };
+    for_each_in(&message.services, "services", |pb::ServiceLoad { service, calls, busy_us }| {
+        report.services.push(ServiceLoad { service: service.into(), calls, busy: Duration::from_micros(busy_us) });
+        Ok(())
+    })?;
+    for_each_in(&message.allocs, "allocs", |pb::AllocLoad { alloc, usage, connections, is_active }| {
+        let usage = usage.map(|usage| Usage { cpu_mhz: usage.cpu_mhz, memory_bytes: usage.memory_bytes });
+        report.allocs.push(AllocLoad { id: uuid(&alloc, "alloc")?, usage, connections, is_active });
+        Ok(())
+    })?;
+    Ok(report)
+}
+
+pub fn encode_wakes<'a>(wakes: impl Iterator<Item = &'a Wake>) -> pb::WakeRequests {
+    let flows = wakes.map(|wake| FlowKey::new(Source::Kernel, wake.caller.clone(), Arc::clone(&wake.service)));
+    pb::WakeRequests { paths: to_sequence(flows.map(|flow| to_path(&flow.path()))) }
+}
+
+pub fn decode_wakes(message: &pb::WakeRequests) -> Result<Vec<Wake>> {
+    let mut wakes = Vec::new();
+    for_each_in(&message.paths, "paths", |path: pb::TrafficPath| {
+        let PathKey { caller, service, .. } = path.to_model()?;
+        wakes.push(Wake { service, caller });
+        Ok(())
+    })?;
+    Ok(wakes)
 }
 
 pub fn encode_inventory(inventory: &Inventory) -> pb::TrafficInventory {

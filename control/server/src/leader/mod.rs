@@ -27,10 +27,12 @@ use ca_rotation::CaRotator;
 use cluster_state::Autopilot;
 use consensus::Role;
 use futures::future::BoxFuture;
+use server_core::auth::acl::Callers;
 use server_core::clock::WallClock;
 use server_core::housekeeping;
 use server_core::raft::Replica;
 use server_core::snapshot::SnapshotSaver;
+use server_workloads::autoscaling::Autoscaling;
 use server_workloads::certificates::CertificateManager;
 use server_workloads::nodes::routing::{self, RoutingFeed};
 use server_workloads::nodes::sessions::Sessions;
@@ -48,6 +50,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Leader {
     pub replica: Arc<Replica>,
     pub traffic: Arc<Traffic>,
+    pub autoscaling: Arc<Autoscaling>,
+    pub callers: Arc<Callers>,
     pub clock: Arc<WallClock>,
     pub timing: Timing,
     pub membership: Arc<Membership>,
@@ -120,6 +124,7 @@ impl Duties {
             deployments_and_drains::run(leader.replica.clone(), leader.clock.clone())
         });
         duties.spawn("canary analysis", |leader| canary_analysis::run(leader.replica.clone(), leader.traffic.clone()));
+        duties.spawn("autoscaling", |leader| leader.autoscaling.clone().run(leader.callers.clone()));
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
         duties.spawn("failure detection", |leader| {
             failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)

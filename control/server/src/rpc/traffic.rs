@@ -17,6 +17,31 @@ impl pb::traffic_server::Traffic for Service {
             }
         }
     }
+
+    async fn report_load(&self, request: Request<pb::LoadReport>) -> Result<Response<pb::TrafficReportReply>, Status> {
+        let node_id = self.require_node(&request)?;
+        self.require_autoscaler()?;
+        let report = wire::traffic::decode_load(request.get_ref()).map_err(invalid)?;
+        self.state.autoscaling().on_report(node_id, report);
+        Ok(Response::new(pb::TrafficReportReply {}))
+    }
+
+    async fn wake(&self, request: Request<pb::WakeRequests>) -> Result<Response<pb::TrafficReportReply>, Status> {
+        self.require_node(&request)?;
+        self.require_autoscaler()?;
+        self.state.autoscaling().on_wakes(wire::traffic::decode_wakes(request.get_ref()).map_err(invalid)?);
+        Ok(Response::new(pb::TrafficReportReply {}))
+    }
+}
+
+impl Service {
+    fn require_autoscaler(&self) -> Result<(), Status> {
+        if self.state.is_leader() { Ok(()) } else { Err(Status::unavailable(ReportError::NotLeader.to_string())) }
+    }
+}
+
+fn invalid(error: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(error.to_string())
 }
 
 #[tonic::async_trait]
