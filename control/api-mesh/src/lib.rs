@@ -2,6 +2,7 @@
 //! and the web interface. [`routes`] says which path each of them serves, and what it requires of the caller.
 
 mod audit_log;
+mod autoscaling;
 mod cluster_routes;
 mod external_services;
 mod health;

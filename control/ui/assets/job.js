@@ -9,6 +9,7 @@ import { JobState } from "./components/job-state.js";
 import { Section } from "./components/page.js";
 import { Loaded } from "./components/states.js";
 import { Table } from "./components/table.js";
+import { Autoscaling } from "./job/autoscaling.js";
 import { Causes } from "./job/causes.js";
 import { DeploymentStatus } from "./job/deployment-status.js";
 import { Rollout, isActive } from "./job/rollout.js";
@@ -63,6 +64,8 @@ function Details({ job, summary, deployment, health, runs, act }) {
         <a href="/ui/deployments/${deployment.ID}"><${DeploymentStatus} of=${deployment} /></a>`],
     ]} />
     ${!runs && html`<${Charts} title="Traffic and usage" scope=${scope} />`}
+    ${job.TaskGroups.some((group) => group.Scaling?.Auto) &&
+      html`<${Autoscaling} job=${job.ID} namespace=${job.Namespace} />`}
     <${Section} title="Groups">
       <${Table} label="Groups" rows=${job.TaskGroups} rowKey=${(group) => group.Name} columns=${[
         { title: "Group", value: (group) => group.Name },

@@ -1,6 +1,7 @@
 //! `meshctl job`: registers, inspects, changes and stops jobs.
 
 mod action;
+mod autoscaling;
 mod dispatch;
 pub mod file;
 mod history;

@@ -162,6 +162,14 @@ fn show(endpoint: &Endpoint, id: &str, options: &Options) -> Result<()> {
         return Ok(());
     }
     println!("Summary\n{}\n", summary_table(&summary));
+    if job
+        .task_groups
+        .iter()
+        .flatten()
+        .any(|group| group.scaling.as_ref().is_some_and(|scaling| scaling.auto.is_some()))
+    {
+        println!("{}\n", super::autoscaling::describe(endpoint, id)?);
+    }
     let evals: Vec<Evaluation> = endpoint.get(&job_path(id, "/evaluations"))?;
     if options.evals {
         println!("Evaluations\n{}\n", eval::table_of_job(&evals));

@@ -24,7 +24,7 @@ pub async fn to_server(state: &ServerState, id: ServerId, request: Request) -> A
 pub async fn ask_leader<T: DeserializeOwned>(
     state: &ServerState,
     path: &str,
-    own: fn(&ServerState) -> T,
+    own: impl FnOnce(&ServerState) -> T,
 ) -> Result<T, HttpError> {
     let leader = state.leader().ok_or_else(|| HttpError::internal("no leader is elected"))?;
     if leader == state.id() {

@@ -21,6 +21,9 @@ pub fn status(catalog: &Catalog, job: &Job) -> &'static str {
         "running"
     } else if catalog.evals().of_job(&job.id).any(|eval| is_waiting(eval.status)) || waits_for_regions(catalog, job) {
         "pending"
+    } else if job.groups.iter().any(|group| group.count == 0 && group.scales_itself()) {
+        // The job is at zero, and starts again by itself.
+        "running"
     } else {
         "dead"
     }

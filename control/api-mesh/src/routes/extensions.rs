@@ -1,8 +1,8 @@
 //! The routes under `/v1/mesh/`, which neither Nomad nor Consul has.
 
 use crate::{
-    audit_log, cluster_routes, external_services, health, imports, join_tokens, lists, mtls, nodes, placement, regions,
-    traffic,
+    audit_log, autoscaling, cluster_routes, external_services, health, imports, join_tokens, lists, mtls, nodes,
+    placement, regions, traffic,
 };
 use acl::Capability::{ListJobs, ReadJob, ReadLogs};
 use acl::Kind;
@@ -22,6 +22,10 @@ pub static SECTIONS: &[Section] = sections! {
             "Returns a job's `State`, `Desired`, `Healthy`, `Causes`, `OmittedCauses`, and the `Analyses` of its \
              canaries. A cause has `Kind`, `Severity`, `Message`, `Hint`, `Group`, `Task`, `Count`, `AllocID`, \
              `NodeName`, `JobVersion`, `Time` and `HasLogs`. Takes `?namespace`.";
+        GET "/v1/mesh/job/{id}/autoscaling" => autoscaling::job, Namespace(ReadJob),
+            "Returns the job's `Groups` that scale themselves, each with `Name`, `Count`, `Min`, `Max`, `DryRun`, \
+             `Status`, its `Decisions` (`Time`, `Message`) and the `History` of the last hour (`Time`, `Load`, \
+             `Count`). Takes `?namespace`.";
         GET "/v1/mesh/deployment/{id}/health" => health::deployment, Deployment(ReadJob),
             "Returns what holds a deployment up or made it fail: `Causes`, `OmittedCauses` and `Analyses`. An analysis \
              has `Group`, `Verdict`, `Message`, and the metrics of `Canary` and `Stable`.";

@@ -14,6 +14,7 @@ use nomad_api::routes::FAILING_CHECKS_PATH;
 /// What one server asks of another. The asking server has authorized the request.
 pub static FOR_SERVERS: &[InternalRoute] = &[
     InternalRoute::get(lag::LEADER_PATH, handler!(lag::answer_server)),
+    InternalRoute::get(crate::autoscaling::LEADER_PATH, handler!(crate::autoscaling::answer_server)),
     InternalRoute::get(mtls::LEADER_PATH, handler!(mtls::answer_server)),
     InternalRoute::get(regions::LEADER_PATH, handler!(regions::answer_server)),
     InternalRoute::get(access::LEADER_PATH, handler!(access::answer_server)),

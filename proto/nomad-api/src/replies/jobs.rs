@@ -147,3 +147,44 @@ reply! {
         task: Option<String>,
     }
 }
+
+reply! {
+    /// `GET /v1/mesh/job/<id>/autoscaling`: the groups that have an `auto` block.
+    JobAutoscaling {
+        groups: Vec<GroupAutoscaling>,
+    }
+}
+
+reply! {
+    GroupAutoscaling {
+        name: String,
+        count: u32,
+        min: u32,
+        max: u32,
+        dry_run: bool,
+        /// Why the count is what it is now.
+        status: String,
+        /// Newest first.
+        decisions: Vec<AutoscalingDecision>,
+        /// Oldest first, and only since the leader was elected.
+        history: Vec<AutoscalingPoint>,
+    }
+}
+
+reply! {
+    AutoscalingDecision {
+        /// In nanoseconds since the epoch.
+        time: u64,
+        message: String,
+    }
+}
+
+reply! {
+    AutoscalingPoint {
+        /// In seconds since the epoch.
+        time: u64,
+        /// The load as a multiple of one instance's target.
+        load: f32,
+        count: u32,
+    }
+}
