@@ -90,6 +90,9 @@ pub const VIP_CLUSTER_IP: u16 = 128;
 /// [`VipValue::flags`]: an instance in this node's own network namespace listens at this very address and
 /// port. The node's own sockets are not redirected, so that its health checks reach that instance.
 pub const VIP_HOST_LISTENER: u16 = 256;
+/// [`VipValue::flags`]: the service scales to zero. While it has no backend, a new flow is not refused: it is recorded in
+/// [`maps::WAKE_REQUESTS`] and dropped, so that its retransmission finds an instance.
+pub const VIP_WAKES: u16 = 512;
 
 /// [`Policy::flags`]: replies go from the backend's node directly to the client (direct server return).
 pub const POLICY_DSR: u32 = 1;
@@ -921,6 +924,8 @@ pub mod maps {
         TRAFFIC "traffic" Hash<TrafficKey, TrafficCounters> TRAFFIC_MAX = 8_192;
         /// `0 -> TrafficCounters` of the edges that found no room in `traffic`.
         OTHER_TRAFFIC "other_traffic" Array<TrafficCounters> OTHER_TRAFFIC_MAX = 1;
+        /// `TrafficKey -> 0`: the callers that wait for a service without a backend. The agent empties it.
+        WAKE_REQUESTS "wake_requests" LruHash<TrafficKey, u32> WAKE_REQUESTS_MAX = 4_096;
         /// The edge of a socket: socket storage, freed together with the socket.
         SOCKET_TRAFFIC "socket_traffic" SkStorage<SocketTraffic> SOCKET_TRAFFIC_MAX = 0;
         /// `prefix, MeshPortKey -> MeshPort`. Not preallocated, like the next one.

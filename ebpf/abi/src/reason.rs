@@ -181,4 +181,6 @@ reasons! {
     EgressDenied = 50, "egress_denied", Dropped;
     /// A tunnelled packet arrived unencrypted at a node that requires WireGuard.
     TunnelUnencrypted = 51, "tunnel_unencrypted", Dropped;
+    /// The first packet of a flow has woken a service that was scaled to zero; its retransmission gets through.
+    AwaitingInstance = 52, "awaiting_instance", Dropped;
 }

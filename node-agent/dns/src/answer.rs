@@ -157,6 +157,9 @@ impl AnswerBuilder<'_> {
             Target::Server => self.fill_server(),
             Target::Vip(service) => self.fill_vip(service, seed),
             Target::Service(lookup) => match zone.service(&lookup.name) {
+                Some(service) if service.standby().is_some() => {
+                    self.fill_instances(zone.standby_instances(service, lookup).iter().collect(), seed)
+                }
                 Some(service) => self.fill_instances(matching(self.zone, service, lookup).collect(), seed),
                 None => self.fill_ingress(zone.ingress_named(&lookup.name), lookup),
             },

@@ -28,6 +28,7 @@ mod resolved;
 mod respond;
 mod reverse;
 mod scopes;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod ttls;

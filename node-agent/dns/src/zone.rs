@@ -24,7 +24,7 @@ pub struct Zone {
     /// Consul's domain, if the zone answers for it as well, in the way that Consul's clients expect.
     consul_domain: Option<Name>,
     /// The DNS server's own datacenter, in lower case.
-    datacenter: String,
+    pub(crate) datacenter: String,
     /// The server's address, to which the name `ns` resolves.
     pub(crate) server: Option<IpAddr>,
     /// Whether the server's node has an ingress.

@@ -9,6 +9,7 @@ use crate::shared::{
     flow_table::{Client, ClientFlow},
     maps::TAIL_CALL_STATE,
     telemetry::edges,
+    wake,
 };
 use abi::{Be32, Reason, TailCallState, VipKey};
 use packet::{TCP_RST, Transport};
@@ -114,6 +115,10 @@ fn reset_reason(l4: &Transport, reason: Reason) -> Option<Reason> {
 /// dropped. `client` is zero for an IPv6 client.
 #[inline(always)]
 pub fn reject_flow(client: Be32, original_dst: &VipKey, l4: &Transport, reason: Reason) -> Result<Reason, Reason> {
+    let opens_flow = !l4.is_tcp() || l4.is_syn();
+    if reason == Reason::NoBackend && opens_flow && wake::request_for_packet(client, original_dst) {
+        return Err(Reason::AwaitingInstance);
+    }
     let reset = reset_reason(l4, reason);
     // A client's own reset is not counted, because the client has given up the connection anyway.
     if l4.flags & TCP_RST == 0 {

@@ -143,6 +143,8 @@ pub static EVENTS: RingBuf<(), { size::EVENTS_BYTES as usize }> = RingBuf::new()
 pub static TRAFFIC: HashMap<TrafficKey, TrafficCounters, { size::TRAFFIC_MAX as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "other_traffic")]
 pub static OTHER_TRAFFIC: Array<TrafficCounters, { size::OTHER_TRAFFIC_MAX as usize }> = Array::new();
+#[btf_map(name = "wake_requests")]
+pub static WAKE_REQUESTS: LruHashMap<TrafficKey, u32, { size::WAKE_REQUESTS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "socket_traffic")]
 pub static SOCKET_TRAFFIC: SkStorage<SocketTraffic> = SkStorage::new();
 

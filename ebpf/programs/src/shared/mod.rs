@@ -16,4 +16,5 @@ pub mod mtu;
 pub mod policy;
 pub mod snat;
 pub mod telemetry;
+pub mod wake;
 pub mod wireguard;

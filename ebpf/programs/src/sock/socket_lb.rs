@@ -18,6 +18,7 @@ use crate::{
             edges::{self, Edge, add},
             events, metrics,
         },
+        wake,
     },
     sock::{
         intentions,
@@ -26,8 +27,8 @@ use crate::{
     },
 };
 use abi::{
-    Be16, Be32, Ip6, PROTO_TCP, PROTO_UDP, Peer, PeerKey, Peers, Reason, TrafficKey, VIP_HOST_LISTENER,
-    VIP_NO_SOCKET_LB, VipKey, VipValue,
+    Be16, Be32, Ip6, PROTO_TCP, PROTO_UDP, Peer, PeerKey, Peers, Reason, TrafficKey, VIP_CLUSTER_IP, VIP_HOST_LISTENER,
+    VIP_NO_SOCKET_LB, VIP_WAKES, VipKey, VipValue,
 };
 use aya_ebpf::{
     EbpfContext,
@@ -96,6 +97,13 @@ impl Service {
     #[inline(always)]
     fn edge(&self, ctx: &SockAddrContext, backend: Be32, backend_port: Be16) -> TrafficKey {
         traffic::from_process(ctx, self.source, edges::target(&self.key, Some(self.vip), backend, backend_port))
+    }
+
+    /// Whether untranslated packets reach a program that balances them. Those from the node's own
+    /// network to its own address do not.
+    #[inline(always)]
+    fn passes_veth(&self) -> bool {
+        lookup::uplink().is_some_and(|uplink| uplink.addr != self.source || self.vip.flags & VIP_CLUSTER_IP != 0)
     }
 }
 
@@ -469,10 +477,19 @@ pub fn translate<N: SockAddr>(
     }
 
     // The service has no backend, or none for this client.
+    let key = service.edge(ctx, Be32::default(), Be16::default());
+    if chosen == Err(Reason::NoBackend) && service.vip.flags & VIP_WAKES != 0 {
+        wake::request(&key);
+        // The socket keeps its destination. A veth drops its packets until there is a backend, and
+        // balances them from then on.
+        if service.passes_veth() {
+            return ALLOW;
+        }
+    }
     metrics::reason(Reason::ConnectRefused);
     metrics::no_backend(&service.vip);
     if edges::is_enabled()
-        && let Some(edge) = Edge::of(&service.edge(ctx, Be32::default(), Be16::default()))
+        && let Some(edge) = Edge::of(&key)
     {
         if chosen == Err(Reason::SourceDenied) { add!(edge, denied, 1) } else { add!(edge, no_backend, 1) }
     }

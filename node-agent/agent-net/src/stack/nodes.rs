@@ -6,6 +6,7 @@ use crate::host::loopback;
 use crate::overlay::source_check::{Origin, ipv4};
 use crate::uplink::Change;
 use agent_core::datapath::NetError;
+use ipnet::IpNet;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
 use ordered::SharedSort;
 use std::collections::BTreeSet;
@@ -26,6 +27,9 @@ impl Stack {
         self.prepare_egress();
         let same_nodes =
             |current: &RoutingSnapshot| current.nodes == routing.nodes && current.ipv6_prefix == routing.ipv6_prefix;
+        let has_new_sleepers = self.routing.as_ref().is_some_and(|current| {
+            current.services_changed(&routing).any(|(old, new)| old.and_then(waking_vip) != new.and_then(waking_vip))
+        });
         let has_new_nodes = !self.routing.as_ref().is_some_and(same_nodes);
         match &self.routing {
             Some(current) => self.publisher.changed.services.extend(services_changed(current, &routing)),
@@ -49,6 +53,8 @@ impl Stack {
         }
         if has_new_nodes {
             self.on_nodes(&routing).await;
+        } else if has_new_sleepers {
+            self.route_overlay(&routing).await;
         }
         self.publish_zone();
         self.routing = Some(routing);
@@ -105,10 +111,11 @@ impl Stack {
         self.create_pending().await;
     }
 
-    /// Updates the routes to other nodes' allocations, for the node's own processes.
+    /// Updates the routes to other nodes' allocations and to services that scale to zero, for the node's own processes.
     async fn route_overlay(&self, routing: &RoutingSnapshot) {
         let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
-        let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).collect();
+        let vips = routing.services.values().filter_map(|service| waking_vip(service)).map(IpNet::from);
+        let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).chain(vips).collect();
         if let Err(error) = self.overlay.route(&self.network, &blocks).await {
             tracing::error!(
                 error = one_line(&error),
@@ -287,6 +294,12 @@ impl Stack {
             self.firewall.save_state(&self.network);
         }
     }
+}
+
+/// The virtual address of a service that scales to zero. A socket that waits for it keeps this destination, so its
+/// packets have to reach the programs.
+fn waking_vip(service: &RoutedService) -> Option<IpAddr> {
+    service.scales_to_zero().then_some(service.vip)
 }
 
 /// Names of services that were added, changed or removed.

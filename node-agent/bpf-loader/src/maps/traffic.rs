@@ -15,6 +15,7 @@ use crate::{KernelError, datapath::pins::Pins, error::on_map, maps::removed};
 pub struct TrafficTable {
     entries: HashMap<MapData, TrafficKey, TrafficCounters>,
     other: Array<MapData, TrafficCounters>,
+    wake_requests: HashMap<MapData, TrafficKey, u32>,
     external_backends: HashMap<MapData, Be32, Ip6>,
 }
 
@@ -64,6 +65,7 @@ impl TrafficTable {
         Ok(Self {
             entries: pinned(pins, name::TRAFFIC)?,
             other: pinned(pins, name::OTHER_TRAFFIC)?,
+            wake_requests: pinned(pins, name::WAKE_REQUESTS)?,
             external_backends: pinned(pins, name::EXTERNAL_BACKENDS)?,
         })
     }
@@ -85,6 +87,17 @@ impl TrafficTable {
     /// Makes room. Open connections create their entry again with their next bytes.
     pub fn remove(&mut self, key: &TrafficKey) -> Result<(), KernelError> {
         removed(name::TRAFFIC, self.entries.remove(key))
+    }
+
+    /// Removes and returns the callers that have found a service scaled to zero.
+    pub fn take_wake_requests(&mut self) -> Result<Vec<TrafficEnds>, KernelError> {
+        // The iteration begins again if the kernel evicts its current key.
+        let keys = self.wake_requests.keys().take(name::WAKE_REQUESTS_MAX as usize);
+        let keys: Vec<TrafficKey> = keys.collect::<Result<_, _>>().map_err(on_map(name::WAKE_REQUESTS))?;
+        for key in &keys {
+            removed(name::WAKE_REQUESTS, self.wake_requests.remove(key))?;
+        }
+        Ok(keys.iter().map(|key| self.ends(key)).collect())
     }
 
     fn ends(&self, key: &TrafficKey) -> TrafficEnds {

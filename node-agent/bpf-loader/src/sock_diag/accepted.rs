@@ -58,7 +58,8 @@ impl AcceptedSocket {
 }
 
 /// The connections on which an instance may still send, at its IPv4 address or the overlay's IPv6 address that ends
-/// with it. The kernel searches its table of all sockets on the machine, which takes a millisecond or more.
+/// with it. The unspecified address stands for all. The kernel searches its table of all sockets on the machine, which
+/// takes a millisecond or more.
 pub fn accepted_sockets(netns: &Path, instance: SocketAddrV4) -> Result<Vec<AcceptedSocket>, InterfaceError> {
     let list = || -> io::Result<Vec<AcceptedSocket>> {
         let (diag, mut found, mut sockid) = (open_sock_diag()?, Vec::new(), [0; SOCKID_LEN]);
@@ -94,7 +95,8 @@ fn read(socket: &[u8], instance: SocketAddrV4) -> Option<AcceptedSocket> {
         IpAddr::V4(address) => address,
         IpAddr::V6(address) => Ipv4Addr::from_bits(address.to_bits() as u32),
     };
-    if SocketAddrV4::new(local, u16::from_be_bytes(chunk(&identity, 0)?)) != instance {
+    let is_at_address = instance.ip().is_unspecified() || local == *instance.ip();
+    if !is_at_address || u16::from_be_bytes(chunk(&identity, 0)?) != instance.port() {
         return None;
     }
     let info = find(socket.get(DIAG_MSG_LEN..)?, INFO)?;

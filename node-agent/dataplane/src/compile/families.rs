@@ -59,7 +59,10 @@ impl Compiler<'_> {
         settings: &Steering,
         source: FrontendSource,
     ) -> Option<FrontendRoute> {
-        let members = self.ring_members(service, &frontend_key, &eligible(backends.iter().copied()), settings);
+        // The last instance of a service that scales to zero is about to stop. New flows wait for the next one.
+        let eligible = if service.standby().is_some() { Vec::new() } else { eligible(backends.iter().copied()) };
+        let flags = flags | if service.scales_to_zero() { abi::VIP_WAKES } else { 0 };
+        let members = self.ring_members(service, &frontend_key, &eligible, settings);
         self.check_weights(service, frontend_key.port.get(), &members);
         let added = self.add_frontend(&service.name, frontend_key, flags | policy_flag(settings), members, source);
         let frontend = self.or_report(&service.name, added)?;

@@ -124,8 +124,9 @@ impl<'a> Compiler<'a> {
 
     /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
     fn kernel_port_routes(&mut self, service: &'a RoutedService) -> BTreeMap<KernelPortRoute, BTreeSet<&'a str>> {
-        let tags: BTreeSet<&str> =
-            service.instances.iter().flat_map(|instance| &instance.tags).map(|t| t.as_str()).collect();
+        let of_instances = service.instances.iter().flat_map(|instance| &instance.tags);
+        let declared = service.standby().into_iter().flat_map(|standby| &standby.tags);
+        let tags: BTreeSet<&str> = of_instances.chain(declared).map(String::as_str).collect();
         let mut routes: BTreeMap<KernelPortRoute, BTreeSet<&str>> = BTreeMap::new();
         for tag in tags {
             match tags::parse(tag) {

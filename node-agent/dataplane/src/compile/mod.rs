@@ -433,6 +433,9 @@ fn eligible<'p, 'a: 'p>(placed: impl Iterator<Item = &'p Placed<'a>>) -> Vec<&'p
 fn steering(service: &RoutedService) -> Steering {
     let requested = service.instances.iter().map(|instance| instance.steering.clone()).reduce(Steering::merge);
     let mut requested = requested.unwrap_or_default();
+    if let Some(standby) = service.standby() {
+        requested.allow.clone_from(&standby.allow);
+    }
     if service.instances.iter().any(|instance| instance.vip_port == Some(EVERY_PORT)) {
         requested.affinity = requested.affinity.max(ALL_PORTS_AFFINITY);
     }

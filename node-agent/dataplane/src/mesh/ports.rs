@@ -159,9 +159,12 @@ impl Planner<'_> {
         // A service with instances in the cluster is reached directly.
         let is_outside = service.instances.iter().all(|one| one.network == InstanceNetwork::External || one.port == 0);
         let has_gateway = is_outside && self.input.config.has_gateway(&service.name);
-        let redirected =
-            flag(uses_sites || has_gateway || self.input.config.needs_proxy(&service.name), PORT_NEEDS_PROXY)
-                | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
+        // A connection that waits for an instance must be encrypted once there is one, so the mesh proxy holds it.
+        let is_held = service.standby().is_some() && self.input.routing.mesh.policy.stage(&service.name).encrypts();
+        let redirected = flag(
+            is_held || uses_sites || has_gateway || self.input.config.needs_proxy(&service.name),
+            PORT_NEEDS_PROXY,
+        ) | flag(is_strict && service.instances.iter().any(|one| has_whole_node(one)), PORT_TUNNEL);
         if let Some(vip) = be32(service.vip).filter(|_| redirected != 0) {
             let strict = flag(is_strict || has_only_sites, PORT_STRICT);
             claims.push((range_prefix(vip, 32), Claim::with(redirected | PORT_VIRTUAL | strict)));
