@@ -41,4 +41,4 @@ pub use redirect::Redirect;
 pub use route::{FORMS, HostHeader, Route, Rules, TagProblem, Upstream};
 pub use service_tags::{Instance, ServiceTags};
 pub use summary::{RedirectSummary, RouteSummary, TargetSummary};
-pub use table::{Matcher, RouteMatch, RouteNode, RouteRequest, Table, Target, host_conflicts};
+pub use table::{Matcher, RouteMatch, RouteNode, RouteRequest, Sleeping, Table, Target, host_conflicts};

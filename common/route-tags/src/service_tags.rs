@@ -25,6 +25,9 @@ pub struct ServiceTags {
     /// The override commands that have changed `tags`, by the name of the route. They are only displayed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub overrides: BTreeMap<String, Vec<String>>,
+    /// Set while the service is scaled to zero: how long a request waits for an instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wake_timeout: Option<std::time::Duration>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,18 +59,36 @@ impl ServiceTags {
     ) -> Option<Self> {
         let instances = service.into_iter().flat_map(|service| &service.instances);
         let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance, loopback_node)).collect();
+        let standby = service.and_then(RoutedService::standby);
+        if let Some(standby) = standby {
+            let declared = standby.tags.iter().filter(|tag| is_relevant(tag));
+            let entry =
+                |tag: &String| Entry { tag: tag.trim().to_owned(), instance: None, labels: standby.tags.clone() };
+            entries.extend(declared.map(entry));
+        }
         let overrides = overrides.apply(name, &mut entries);
         let mut tags: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
         for Entry { tag, instance, .. } in entries {
             tags.entry(tag).or_default().extend(instance);
         }
         let steering = service.into_iter().flat_map(|service| &service.instances).map(|one| one.steering.clone());
-        let allow = steering.reduce(Steering::merge).unwrap_or_default().allow;
+        let allow = match standby {
+            Some(standby) => standby.allow.clone(),
+            None => steering.reduce(Steering::merge).unwrap_or_default().allow,
+        };
+        let wake_timeout = standby.map(|standby| standby.wake_timeout);
         let is_sticky = tags.keys().any(|tag| tag.contains("sticky="));
         let salted = service.into_iter().filter(|_| is_sticky).flat_map(|service| &service.instances);
         let salts = salted.filter(|one| one.is_active()).map(|one| ((one.address, one.port).into(), one.alloc_id));
         let sticky_salts = salts.map(|(address, alloc_id)| (address, alloc_id.to_string())).collect();
-        (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow, sticky_salts, overrides })
+        (!tags.is_empty()).then(|| Self {
+            service: name.to_owned(),
+            tags,
+            allow,
+            sticky_salts,
+            overrides,
+            wake_timeout,
+        })
     }
 
     /// The value of the sticky cookie for an instance, which is the same on all nodes. Without the salt, clients could
@@ -122,10 +143,7 @@ fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl It
     let is_foreign_loopback = instance.address.is_loopback() && loopback_node != Some(instance.node_id);
     let has_address = !instance.address.is_unspecified() && !is_foreign_loopback;
     let is_routable = instance.is_active() && instance.port != 0 && has_address;
-    // Refused tags make no route, and are kept only to be reported.
-    let is_relevant =
-        |tag: &&String| Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()) || refused_tag(tag).is_some();
-    let tags = instance.tags.iter().filter(is_relevant);
+    let tags = instance.tags.iter().filter(|tag| is_relevant(tag));
     // A repeated tag does not increase the instance's share.
     let tags: BTreeSet<String> = tags.map(|tag| expand_datacenter(tag.trim(), &instance.datacenter)).collect();
     tags.into_iter().map(move |tag| Entry {
@@ -133,6 +151,11 @@ fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl It
         instance: is_routable.then_some(Instance { address, weight: instance.weight }),
         labels: instance.tags.clone(),
     })
+}
+
+/// Refused tags make no route, and are kept only to be reported.
+fn is_relevant(tag: &str) -> bool {
+    Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()) || refused_tag(tag).is_some()
 }
 
 /// Replaces fabio's variables `$DC` and `${DC}` in hosts and paths.

@@ -18,7 +18,7 @@ pub use hostnames::{ResolvedRegistration, check_service_address};
 pub use recent::RecentChanges;
 pub use request::RequestError;
 
-use agent_core::checks::{CheckPool, CheckResult, CheckTracker, NO_RESULT_YET};
+use agent_core::checks::{CheckPool, CheckResult, CheckTracker, FirstProbe, NO_RESULT_YET};
 use agent_core::node::store::{Store, StoreError};
 use agent_core::util::clock::now;
 use axum::http::StatusCode;
@@ -360,7 +360,7 @@ impl Registry {
         // Multiples of the golden ratio spread any number of checks evenly.
         let stagger = (table.checks().len() as f64 * 0.618_034).fract();
         let (existing, results) = (run.state.health, self.results.0.clone());
-        let watch = || self.pool.watch(spec.plan.clone(), existing, None, stagger, results);
+        let watch = || self.pool.watch(spec.plan.clone(), existing, None, FirstProbe::Staggered(stagger), results);
         let running = (spec.kind != ALIAS).then(watch);
         let latest = run.state.output.clone();
         let is_remote =

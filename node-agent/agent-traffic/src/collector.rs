@@ -1,6 +1,8 @@
 //! Reads all sources at a steady interval, and passes what they have counted on.
 
 use super::kernel::{KernelTraffic, Names, Reading};
+use super::load::wakes::{self, Waker};
+use super::load::{self, LoadMeter};
 use super::observation::Observation;
 use super::redirected::Redirected;
 use super::reporter::{self, Delivery};
@@ -26,13 +28,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::Instrument;
-use traffic::{REPORT_INTERVAL, Report};
+use traffic::{REPORT_INTERVAL, Report, Wake};
 use usertext::one_line;
 
 /// How long a daemon or the data path may take to answer.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A report that covers more time than this would be a spike in the servers' series.
 const REPORT_SPAN_MAX: Duration = REPORT_INTERVAL.saturating_mul(3);
+
+/// Failed calls that wait to be turned into wake requests. Callers that go on failing are reported again.
+const FAILED_CALLS_MAX: usize = 256;
 
 /// The handles that collecting needs.
 pub struct Collector {
@@ -46,6 +51,12 @@ pub struct Collector {
     pub session: watch::Receiver<SessionStatus>,
     pub totals: TrafficTotals,
     pub live: LiveTotals,
+}
+
+/// What the autoscaler gets of each reading.
+struct LoadSinks {
+    meter: LoadMeter,
+    failed_calls: mpsc::Sender<Wake>,
 }
 
 /// The kernel's table, and what has been read of it.
@@ -66,6 +77,7 @@ impl Collector {
             let (reports, queue) = mpsc::channel(1);
             let reporter = reporter::run(queue, self.servers.clone(), self.session.clone(), self.totals.clone());
             tasks.spawn(reporter.in_current_span());
+            let mut load = self.start_load_reports(&workloads, &mut tasks);
 
             let (mut kernel, mut redirected) = (self.open_kernel().await, Redirected::default());
             // What the daemons have counted while no agent ran.
@@ -78,17 +90,23 @@ impl Collector {
             for has_usage in [true, false].into_iter().cycle() {
                 let mut observations = Vec::new();
                 loop {
-                    tokio::select! {
+                    let is_load_due = tokio::select! {
                         biased;
                         _ = ticks.tick() => break,
-                        () = self.live.wanted() => {}
-                    }
+                        () = load.meter.due() => true,
+                        () = self.live.wanted() => false,
+                    };
                     let workloads = Arc::clone(&workloads.borrow());
-                    observations.extend(self.observe(&mut kernel, &mut redirected, &workloads).await);
+                    let read_at = Instant::now();
+                    observations.extend(self.observe(&mut kernel, &mut redirected, &workloads, &mut load).await);
+                    if is_load_due {
+                        let node = Arc::clone(&self.node.borrow());
+                        load.meter.report(node, read_at).await;
+                    }
                 }
                 let is_late = std::mem::replace(&mut last_tick, Instant::now()).elapsed() > REPORT_SPAN_MAX;
                 let workloads = Arc::clone(&workloads.borrow());
-                observations.extend(self.observe(&mut kernel, &mut redirected, &workloads).await);
+                observations.extend(self.observe(&mut kernel, &mut redirected, &workloads, &mut load).await);
                 self.totals.add(&observations, last_tick.into_std());
                 let mut report = if has_usage { self.sample_usage(&meter, workloads).await } else { Report::default() };
                 observations.into_iter().for_each(|observed| report.record(observed.key, &observed.stats));
@@ -97,6 +115,27 @@ impl Collector {
                 }
             }
         })
+    }
+
+    fn start_load_reports(&self, workloads: &watch::Receiver<Arc<Workloads>>, tasks: &mut JoinSet<()>) -> LoadSinks {
+        let (scaled_tx, scaled) = watch::channel(Default::default());
+        tasks.spawn(load::follow(self.routing.clone(), scaled_tx).in_current_span());
+        let (reports, queue) = mpsc::channel(1);
+        tasks.spawn(load::send_reports(queue, self.servers.clone()).in_current_span());
+        let (failed_calls_tx, failed_calls) = mpsc::channel(FAILED_CALLS_MAX);
+        let waker = Waker {
+            node: self.node.borrow().id,
+            data_path: Arc::clone(&self.data_path),
+            ingress: self.ingress.clone(),
+            service_mesh: self.service_mesh.clone(),
+            servers: self.servers.clone(),
+            routing: self.routing.clone(),
+            workloads: workloads.clone(),
+            scaled: scaled.clone(),
+            failed_calls,
+        };
+        tasks.spawn(waker.run().in_current_span());
+        LoadSinks { meter: LoadMeter::new(scaled, workloads.clone(), reports), failed_calls: failed_calls_tx }
     }
 
     /// `None` on a node without a data path.
@@ -120,12 +159,17 @@ impl Collector {
         kernel: &mut Option<Kernel>,
         redirected: &mut Redirected,
         workloads: &Arc<Workloads>,
+        load: &mut LoadSinks,
     ) -> Vec<Observation> {
         let (mut observations, of_proxies) =
             tokio::join!(self.observe_kernel(kernel, workloads), self.observe_proxies(workloads));
         observations.extend(of_proxies);
         redirected.reconcile(&mut observations, Instant::now().into_std());
         self.live.add(&observations);
+        load.meter.add(&observations, &self.routing());
+        for wake in observations.iter().filter_map(wakes::of_failed_call) {
+            let _ = load.failed_calls.try_send(wake);
+        }
         observations
     }
 

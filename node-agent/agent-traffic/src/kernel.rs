@@ -14,7 +14,7 @@ use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use traffic::{Caller, Counters, FlowKey, OTHER, Source, Stats, Transport};
+use traffic::{Caller, Counters, FlowKey, OTHER, Source, Stats, Transport, Wake};
 
 /// An entry is removed after this many readings without a change. What is counted between that reading and the removal
 /// is lost.
@@ -160,6 +160,16 @@ impl Tracked {
             region: None,
         })
     }
+}
+
+/// Gives names to the kernel's wake requests.
+pub fn wakes(requests: &[TrafficEnds], names: &Names<'_>) -> Vec<Wake> {
+    let directory = Directory::new(names.routing, requests.iter().flat_map(addresses));
+    let named = requests.iter().filter_map(|ends| {
+        let service = target(ends, names.kernel_ports, &directory)?.service;
+        Some(Wake { service, caller: caller(ends.caller, names.callers, &directory).unwrap_or(Caller::Other) })
+    });
+    named.collect()
 }
 
 fn addresses(ends: &TrafficEnds) -> impl Iterator<Item = IpAddr> + use<> {

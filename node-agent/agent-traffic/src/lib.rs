@@ -9,6 +9,8 @@
 //! `redirected` reconciles the sources' counts of connections that went through the mesh proxy, and `refusals` keeps what
 //! `meshctl route drops` and `trace` say about refused ones.
 //!
+//! `load` reports to the autoscaler, and wakes services that are scaled to zero.
+//!
 //! `live` has it read more often for `meshctl route top`. `workloads` follows this node's allocations, and `directory` looks addresses up in the routing, so that callers and
 //! instances get their names. Nothing waits for any of this. A report that cannot be sent is lost, and counted: sent
 //! later, it would show as a spike.
@@ -19,6 +21,7 @@ mod directory;
 mod fixtures;
 mod kernel;
 mod live;
+mod load;
 mod observation;
 mod proxies;
 mod redirected;

@@ -23,16 +23,21 @@ type TaskSample = (RunId, Duration, u64);
 impl UsageMeter {
     /// Reads files, and so blocks. The report has nothing but the usage.
     pub fn sample(&mut self, node: &Node, tasks: &[Arc<RunningTask>], now: Timestamp) -> Report {
+        let mut report = Report::default();
+        report.alloc_usage = self.sample_tasks(node, tasks, now);
+        let (busy, memory_bytes) = self.node.sample();
+        report.node_usage = Some(Usage { cpu_mhz: (busy * node.resources.cpu_mhz as f64) as u64, memory_bytes });
+        report
+    }
+
+    /// The usage of the tasks' allocations. Reads files, and so blocks.
+    pub fn sample_tasks(&mut self, node: &Node, tasks: &[Arc<RunningTask>], now: Timestamp) -> Vec<(AllocId, Usage)> {
         let processes = LazyCell::new(Process::all);
         let read = |task: &Arc<RunningTask>| {
             let (cpu, memory_bytes) = agent_allocs::Usage::cpu_and_memory(&task.state, || &processes[..]);
             (task.id.clone(), cpu, memory_bytes)
         };
-        let mut report = Report::default();
-        report.alloc_usage = self.by_alloc(tasks.iter().map(read), host_stats::core_mhz(node), now);
-        let (busy, memory_bytes) = self.node.sample();
-        report.node_usage = Some(Usage { cpu_mhz: (busy * node.resources.cpu_mhz as f64) as u64, memory_bytes });
-        report
+        self.by_alloc(tasks.iter().map(read), host_stats::core_mhz(node), now)
     }
 
     /// A task's first sample has its mean since its start, which may be long ago if it was adopted.

@@ -32,6 +32,8 @@ pub type Callers = BTreeMap<KernelCaller, Caller>;
 pub struct Workloads {
     pub callers: Callers,
     pub tasks: Vec<Arc<RunningTask>>,
+    /// The allocations for whose groups the autoscaler decides.
+    pub autoscaled: Vec<Arc<Allocation>>,
 }
 
 /// One run of a task.
@@ -66,6 +68,7 @@ struct Tracker {
     /// The allocations on the node.
     by_alloc: BTreeMap<AllocId, Caller>,
     listed_at: Option<Instant>,
+    autoscaled: Vec<Arc<Allocation>>,
     running: BTreeMap<RunId, Arc<RunningTask>>,
     /// With the time at which each was last seen to run.
     callers: BTreeMap<KernelCaller, (Caller, Instant)>,
@@ -83,6 +86,10 @@ impl Tracker {
             self.listed_at = Some(Instant::now());
             let listed = allocs.list().await;
             self.by_alloc = listed.iter().map(|one| (one.alloc.id, caller_of(&one.alloc, node))).collect_map();
+            let is_autoscaled =
+                |alloc: &Allocation| alloc.task_group().is_some_and(|group| group.autoscaling().is_some());
+            self.autoscaled =
+                listed.iter().filter(|one| is_autoscaled(&one.alloc)).map(|one| Arc::new(one.alloc.clone())).collect();
         }
         for id in &runs {
             if !self.running.contains_key(id)
@@ -107,7 +114,9 @@ impl Tracker {
 
     fn workloads(&self) -> Workloads {
         let callers = self.callers.iter().map(|(seen, (caller, _))| (*seen, caller.clone())).collect_map();
-        Workloads { callers, tasks: self.running.values().cloned().collect() }
+        let runs = |alloc: &&Arc<Allocation>| self.running.keys().any(|(id, ..)| *id == alloc.id);
+        let autoscaled = self.autoscaled.iter().filter(runs).cloned().collect();
+        Workloads { callers, tasks: self.running.values().cloned().collect(), autoscaled }
     }
 }
 

@@ -66,9 +66,9 @@ pub use http::protocol::{
     ExposedPath, External, GatewayListener, GatewayService, HttpEvents, HttpInstance, HttpService, HttpUpdate,
 };
 pub use protocol::{
-    AllocListeners, Backup, Changes, ConnectionStats, Endpoint, Exposed, HOST, HostListeners, Inbound, Instance, Mode,
-    Node, Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT, TakeBackup, TakeRefusals, TakeTraffic,
-    Target, TrafficCounts, TrafficEntry, Update,
+    AllocListeners, Backup, Changes, ConnectionStats, Endpoint, Exposed, HOST, HostListeners, Inbound, Instance,
+    ListWaiting, Mode, Node, Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT, TakeBackup, TakeRefusals,
+    TakeTraffic, Target, TrafficCounts, TrafficEntry, Update,
 };
 pub use stats::metric_families;
 

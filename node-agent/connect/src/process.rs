@@ -5,8 +5,8 @@ use crate::http::{self, HttpState};
 use crate::listeners::{self, Inherited, Listeners};
 use crate::net::{Host, Netns, OpenRedirectHooks, open_pinned};
 use crate::protocol::{
-    AllocListeners, Backup, Endpoint, HOST, HostListeners, STATE, Status, TAKE_BACKUP, TAKE_REFUSALS, TAKE_TRAFFIC,
-    TakeBackup, TrafficEntry, UPDATE, Update,
+    AllocListeners, Backup, Endpoint, HOST, HostListeners, LIST_WAITING, STATE, Status, TAKE_BACKUP, TAKE_REFUSALS,
+    TAKE_TRAFFIC, TakeBackup, TrafficEntry, UPDATE, Update,
 };
 use crate::revocation::Revocations;
 use crate::shared::Shared;
@@ -150,6 +150,7 @@ impl Process {
         match kind {
             UPDATE => json_frame(kind, &self.apply(serde_json::from_slice(body)?)),
             TAKE_TRAFFIC => json_frame(kind, &self.take_traffic()),
+            LIST_WAITING => json_frame(kind, &ingress::waiting::WAITING.list()),
             TAKE_REFUSALS => json_frame(kind, &self.shared.refusals.lock().take()),
             TAKE_BACKUP => {
                 let TakeBackup { keys_only } = serde_json::from_slice(body)?;

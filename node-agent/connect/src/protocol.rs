@@ -17,6 +17,7 @@ pub const UPDATE: u8 = 1;
 pub const STATE: u8 = 5;
 /// [`TakeTraffic`]. An older daemon closes the connection instead of answering.
 pub const TAKE_TRAFFIC: u8 = 6;
+pub const LIST_WAITING: u8 = 9;
 /// [`TakeRefusals`]. An older daemon closes the connection instead of answering.
 pub const TAKE_REFUSALS: u8 = 7;
 /// [`TakeBackup`]. An older daemon closes the connection instead of answering.
@@ -111,6 +112,9 @@ pub struct Service {
     pub audit: bool,
     /// Open connections end when intentions no longer allow them.
     pub close_denied: bool,
+    /// Set while the service is scaled to zero: how long a connection or request waits for an instance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wake_timeout: Option<std::time::Duration>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -345,6 +349,22 @@ pub struct TrafficCounts {
     /// Plain bytes to the instance, and from it.
     pub bytes_in: u64,
     pub bytes_out: u64,
+}
+
+/// Lists who waits for a service that is scaled to zero.
+#[derive(Clone, Copy, Debug)]
+pub struct ListWaiting;
+
+impl Request for ListWaiting {
+    type Response = Vec<ingress::waiting::Waiter>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(LIST_WAITING, &())
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
+        Ok(serde_json::from_slice(body)?)
+    }
 }
 
 impl Request for TakeTraffic {

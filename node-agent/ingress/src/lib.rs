@@ -51,6 +51,7 @@ mod telemetry;
 mod tests;
 mod transport;
 mod upstream;
+pub mod waiting;
 mod watched_files;
 mod worker;
 
@@ -59,7 +60,8 @@ pub use daemon::certificates::{CertificateReport, CertificateStatus, Certificate
 pub use daemon::health::{ServiceHealth, Unhealthy};
 pub use daemon::pages::Pages;
 pub use daemon::protocol::{
-    AllocationRanges, CloseTap, GetReport, NodeState, OverrideList, ReadTap, Report, RouteEntry, TakeTraffic, Update,
+    AllocationRanges, CloseTap, GetReport, ListWaiting, NodeState, OverrideList, ReadTap, Report, RouteEntry,
+    TakeTraffic, Update,
 };
 pub use daemon::standby::{AdminSocket, answer_health_check};
 pub use options::{ClientCertificates, ExternalAuth, LogFormat, Options, Secure, Strategy, Tracing, UpstreamLimits};

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, LocalOptions};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -49,6 +49,8 @@ const SPARE_MESSAGES_MAX: usize = 1024;
 pub struct Worker {
     pub options: Arc<Options>,
     pub table: RefCell<Table>,
+    /// Tells the requests that wait for an instance of a new `table`.
+    pub table_changed: Notify,
     pub pages: watch::Receiver<Arc<Pages>>,
     pub upstreams: Upstreams,
     pub filters: Filters,
@@ -146,6 +148,7 @@ async fn watch_routes(
         // In this order, the table that goes with a loss is in place before any request is aborted.
         worker.upstreams.lost.update(&lost.borrow_and_update());
         *worker.table.borrow_mut() = tables.borrow_and_update().clone();
+        worker.table_changed.notify_waiters();
         tokio::select! {
             Ok(()) = tables.changed() => {}
             Ok(()) = lost.changed() => {}
@@ -228,6 +231,7 @@ impl Worker {
             upstreams: Upstreams::with_limits(options.upstream),
             options,
             table: RefCell::default(),
+            table_changed: Notify::new(),
             pages: watch::channel(Arc::default()).1,
             stats,
             no_route: "".into(),

@@ -15,7 +15,7 @@ mod node;
 mod trie;
 
 pub(crate) use candidates::{Candidate, Obstacle};
-pub use node::{RouteNode, Target};
+pub use node::{RouteNode, Sleeping, Target};
 
 use crate::access::Access;
 use crate::glob;
@@ -276,6 +276,7 @@ impl Table {
                 sticky_ids: BTreeMap::new(),
                 overrides: tags.overrides.get(&route.name()).cloned().unwrap_or_default(),
                 problem: None,
+                wake_timeout: tags.wake_timeout,
             });
             if let Err(problem) = &route.rules {
                 member.problem.get_or_insert_with(|| problem.clone());

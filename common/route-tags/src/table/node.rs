@@ -17,6 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A host and path, with the services behind it.
 #[derive(Clone, Debug)]
@@ -27,6 +28,8 @@ pub struct RouteNode {
     pub host: String,
     pub path: String,
     pub targets: Vec<Target>,
+    /// Set if there is no target because a service is scaled to zero.
+    pub sleeping: Option<Box<Sleeping>>,
     /// That of the first target with a sticky cookie.
     pub sticky: Option<Sticky>,
     /// Whether any target has filters.
@@ -63,6 +66,15 @@ pub struct Target {
     pub sticky_id: u64,
 }
 
+/// A service that a route's requests wake.
+#[derive(Clone, Debug)]
+pub struct Sleeping {
+    /// It has no address. Its rules decide which requests may wake the service.
+    pub target: Target,
+    /// How long a request waits.
+    pub timeout: Duration,
+}
+
 /// A service's tags for one route.
 #[derive(Debug)]
 pub(super) struct Member {
@@ -79,6 +91,8 @@ pub(super) struct Member {
     pub overrides: Vec<String>,
     /// Why the first invalid tag is invalid.
     pub problem: Option<TagProblem>,
+    /// See [`crate::ServiceTags::wake_timeout`].
+    pub wake_timeout: Option<Duration>,
 }
 
 /// A tag with its service.
@@ -108,6 +122,7 @@ impl RouteNode {
             sticky_ids: BTreeMap::new(),
             overrides: Vec::new(),
             problem: None,
+            wake_timeout: None,
         };
         Self::of(&member, &[], &[(&member, member.tags[0].as_ref())])
     }
@@ -214,7 +229,7 @@ impl RouteNode {
                     });
                 }
             }
-            if !route.bounds.is_empty() {
+            if !route.bounds.is_empty() || route.sleeping.is_some() {
                 return Some(RouteMatch::Forward(route));
             }
             unavailable = unavailable.or(route.forwards.then_some(route));
@@ -250,6 +265,7 @@ impl RouteNode {
             is_plain: redirects.is_empty(),
             forwards: redirects.len() < tags.len(),
             is_grpc: rules().any(|(_, rules)| rules.upstream.is_http2()),
+            sleeping: if targets.is_empty() { tags.iter().find_map(sleeping) } else { None },
             targets,
             bounds,
             redirects,
@@ -260,6 +276,19 @@ impl RouteNode {
             members: Vec::new(),
         }
     }
+}
+
+fn sleeping((member, tag): &MemberTag<'_>) -> Option<Box<Sleeping>> {
+    let timeout = member.wake_timeout?;
+    let (rules, _) = tag.filter(|(rules, _)| rules.redirect.is_none())?;
+    let target = Target {
+        service: Arc::clone(&member.service),
+        address: (std::net::Ipv4Addr::UNSPECIFIED, 0).into(),
+        rules: Arc::clone(rules),
+        share: 0.0,
+        sticky_id: 0,
+    };
+    Some(Box::new(Sleeping { target, timeout }))
 }
 
 /// The targets, and the bounds for picking one.

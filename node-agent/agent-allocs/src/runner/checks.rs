@@ -2,8 +2,8 @@
 
 use super::Runner;
 use crate::state_machine::Event;
-use agent_core::checks::{CheckPlan, CheckResult};
-use model::{CheckState, Health};
+use agent_core::checks::{CheckPlan, CheckResult, FirstProbe};
+use model::{CheckState, Health, TaskGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -22,11 +22,13 @@ impl Runner {
             if self.checks.contains_key(&id) {
                 continue;
             }
-            let stagger = self.jitter.fraction();
+            let is_awaited = self.machine.alloc().task_group().is_some_and(TaskGroup::stops_when_idle);
+            let first_probe =
+                if is_awaited { FirstProbe::Eager } else { FirstProbe::Staggered(self.jitter.fraction()) };
             let task_handle = plan.task.as_ref().and_then(|task| self.handles.get(task)).cloned();
             let last_health = self.machine.health(&id);
             let results = self.check_results_tx.clone();
-            let running = self.context.checks.watch(plan, last_health, task_handle, stagger, results);
+            let running = self.context.checks.watch(plan, last_health, task_handle, first_probe, results);
             self.checks.insert(id, running);
         }
     }

@@ -38,6 +38,19 @@ const PROBES_MAX: usize = 256;
 /// as it is up.
 const UNHEALTHY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
+/// The pause before the first probe of [`FirstProbe::Eager`]. Each further one is half as long again.
+const EAGER_PAUSE: Duration = Duration::from_millis(10);
+
+/// When a check is first probed.
+#[derive(Clone, Copy, Debug)]
+pub enum FirstProbe {
+    /// A number in 0.0..1.0 spreads the first probes over the interval, or over a second if that is shorter.
+    Staggered(f64),
+    /// Clients may be waiting for the task, so it is probed often during its first seconds. These additional probes
+    /// report no failures, which would count towards `check_restart`.
+    Eager,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeResult {
     pub health: Health,
@@ -81,6 +94,8 @@ struct Entry {
     /// When the check is due next. Heap entries with other times are outdated.
     due: Instant,
     pace: Pace,
+    /// The pause before the latest probe, while the probes are eager.
+    eager_pause: Option<Duration>,
 }
 
 /// Determines how often a check is repeated.
@@ -108,23 +123,25 @@ impl CheckPool {
         Self { commands, runs: Arc::default() }
     }
 
-    /// Registers a check. `stagger` in 0.0..1.0 spreads the first probes
-    /// over the interval, or over a second if that is shorter.
+    /// Registers a check.
     pub fn watch(
         &self,
         plan: CheckPlan,
         last_health: Health,
         task: Option<TaskHandle>,
-        stagger: f64,
+        first_probe: FirstProbe,
         results: mpsc::Sender<Box<CheckResult>>,
     ) -> RunningCheck {
         let run = self.runs.fetch_add(1, Ordering::Relaxed) + 1;
-        let first = match plan.check.kind {
-            CheckKind::Ttl => plan.check.interval,
-            _ => plan.check.interval.min(UNHEALTHY_INTERVAL_MAX).mul_f64(stagger.clamp(0.0, 1.0) / 2.0),
+        let (first, eager_pause) = match first_probe {
+            _ if plan.check.kind == CheckKind::Ttl => (plan.check.interval, None),
+            FirstProbe::Eager => (EAGER_PAUSE, Some(EAGER_PAUSE)),
+            FirstProbe::Staggered(stagger) => {
+                (plan.check.interval.min(UNHEALTHY_INTERVAL_MAX).mul_f64(stagger.clamp(0.0, 1.0) / 2.0), None)
+            }
         };
-        let entry =
-            Box::new(Entry { plan: plan.clone(), task, results, due: Instant::now(), pace: Pace::new(last_health) });
+        let pace = Pace::new(last_health);
+        let entry = Box::new(Entry { plan: plan.clone(), task, results, due: Instant::now(), pace, eager_pause });
         let _ = self.commands.send(Command::Watch { run, entry, first });
         RunningCheck { plan, run, commands: self.commands.clone() }
     }
@@ -219,11 +236,14 @@ impl Pool {
             let Some(run) = self.ready.pop_front() else { return };
             let Some(entry) = self.entries.get(&run) else { continue };
             let (plan, task, results) = (entry.plan.clone(), entry.task.clone(), entry.results.clone());
+            let is_eager = entry.eager_pause.is_some();
             self.probes.spawn(async move {
                 let outcome = probe(&plan, task.as_ref()).await;
                 let health = outcome.health;
-                // The check may have been dropped meanwhile.
-                let _ = results.send(Box::new(CheckResult { id: plan.id, run, outcome })).await;
+                if !is_eager || health != Health::Critical {
+                    // The check may have been dropped meanwhile.
+                    let _ = results.send(Box::new(CheckResult { id: plan.id, run, outcome })).await;
+                }
                 (run, health)
             });
         }
@@ -231,6 +251,11 @@ impl Pool {
 
     fn on_probed(&mut self, run: u64, health: Health) {
         if let Some(entry) = self.entries.get_mut(&run) {
+            if let Some(pause) = entry.eager_pause.take().filter(|_| health == Health::Critical) {
+                let next = pause * 3 / 2;
+                entry.eager_pause = (next < UNHEALTHY_INTERVAL_MAX).then_some(next);
+                return self.schedule(run, next);
+            }
             let delay = match entry.plan.protocol {
                 // A node's scripts may be expensive, and are often meant to run only now and then.
                 CheckProtocol::Command(_) => entry.plan.check.interval,

@@ -216,7 +216,7 @@ async fn thousands_of_checks_share_one_pool_and_stop_when_dropped() {
     let (results, mut received) = mpsc::channel(4096);
     let watch = |number: usize| {
         let plan = CheckPlan { id: format!("web/{number}"), ..plan(CheckKind::Tcp, Some(address)) };
-        pool.watch(plan, Health::Critical, None, number as f64 / 2000.0, results.clone())
+        pool.watch(plan, Health::Critical, None, FirstProbe::Staggered(number as f64 / 2000.0), results.clone())
     };
     let running: Vec<RunningCheck> = (0..2000).map(watch).collect();
     let mut seen = std::collections::BTreeSet::new();
@@ -236,7 +236,7 @@ async fn thousands_of_checks_share_one_pool_and_stop_when_dropped() {
 async fn a_ttl_check_holds_for_an_interval_and_fails_then() {
     let pool = CheckPool::start();
     let (results, mut received) = mpsc::channel(16);
-    let check = pool.watch(plan(CheckKind::Ttl, None), Health::Critical, None, 0.0, results);
+    let check = pool.watch(plan(CheckKind::Ttl, None), Health::Critical, None, FirstProbe::Staggered(0.0), results);
     let began = Instant::now();
     check.set(Health::Passing, "fine".into());
     assert_eq!(received.recv().await.unwrap().outcome, ProbeResult::passing("fine"));

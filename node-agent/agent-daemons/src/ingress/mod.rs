@@ -207,6 +207,12 @@ impl Ingress {
         daemon.client().query(&TakeTraffic).await.unwrap_or_default()
     }
 
+    /// Who waits for a service that is scaled to zero.
+    pub async fn waiting(&self) -> Vec<ingress::waiting::Waiter> {
+        let Some(daemon) = &self.daemon else { return Vec::new() };
+        daemon.client().query(&ingress::ListWaiting).await.unwrap_or_default()
+    }
+
     /// Follows finished requests until the result is dropped.
     pub fn tap(&self, filter: TapFilter) -> Tap {
         Tap::start(self.daemon.as_ref().map(IngressDaemon::client), filter)

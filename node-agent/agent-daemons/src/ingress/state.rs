@@ -139,7 +139,9 @@ impl IngressState {
             .map(Arc::as_ref)
             .filter(|instance| instance.is_active() && instance.weight > 0)
             .collect();
-        Some(ServiceHealth { has_healthy_instance: !healthy.is_empty(), probes: self.probes(&healthy) })
+        // A load balancer must go on sending the requests that wake a service.
+        let has_healthy_instance = !healthy.is_empty() || service.standby().is_some();
+        Some(ServiceHealth { has_healthy_instance, probes: self.probes(&healthy) })
     }
 
     /// One address on each of a few nodes, this one first. Only the overlay is probed: outside it, firewalls commonly

@@ -132,6 +132,12 @@ impl ServiceMesh {
         self.progress.subscribe()
     }
 
+    /// Who waits for a service that is scaled to zero.
+    pub async fn waiting(&self) -> Vec<ingress::waiting::Waiter> {
+        let Some(link) = &self.link else { return Vec::new() };
+        link.daemon.query(&connect::ListWaiting).await.unwrap_or_default()
+    }
+
     /// The outbound traffic since the last call. Empty if the process is not running, or is of an older release.
     pub async fn take_traffic(&self) -> Vec<TrafficEntry> {
         let Some(link) = &self.link else { return Vec::new() };

@@ -58,6 +58,10 @@ impl<'a> Directory<'a> {
         });
         let of_other_ports: Vec<_> = of_other_ports.collect();
         instances.extend(of_other_ports);
+        // A resolver may have found instances elsewhere.
+        let standby = self.routing.services.get(name).and_then(|service| service.standby());
+        let has_candidates = instances.iter().any(|instance| instance.weight > 0);
+        let wake_timeout = standby.filter(|_| !has_candidates).map(|standby| standby.wake_timeout);
         let is_linked = chosen.iter().any(|backend| backend.is_gateway);
         connect::Service {
             mode: if is_linked { Mode::Strict } else { self.mode_of(name).max(self.mode_of(&resolved)) },
@@ -65,6 +69,7 @@ impl<'a> Directory<'a> {
             instances,
             audit: policy.audits(name),
             close_denied: policy.closes_revoked,
+            wake_timeout,
         }
     }
 

@@ -61,8 +61,11 @@ impl HttpEngine {
         let datacenter = caller.datacenter.clone();
         let options = caller.settings.clone();
         let pool = self.pool(&caller, &identity);
+        let waiter = ingress::waiting::Waiter { service: Arc::clone(&service), caller: Arc::clone(&identity) };
         let source = Source { identity, address: peer.ip(), vip_port, datacenter, options };
-        let router = Box::new(ChainRouter::new(service, source, self.dialer.shared.tables.subscribe()));
+        let tables = &self.dialer.shared.tables;
+        let chain = ChainRouter::new(service, source, tables.subscribe());
+        let router = Box::new(crate::outbound::wake::WakingRouter::new(chain, waiter, tables.subscribe()));
         self.engine().serve_client(Accepted { stream: client.into(), peer, router }, pool).await;
     }
 

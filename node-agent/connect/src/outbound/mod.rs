@@ -12,6 +12,7 @@ mod dialer;
 mod error;
 mod pool;
 mod route;
+pub(crate) mod wake;
 
 pub use balancer::weighted_order;
 pub use client::Client;
@@ -32,6 +33,7 @@ use bpf_loader::Redirected;
 use dialer::{Attempt, Origin};
 use ingress::embed::Io;
 use ingress::log_failure;
+use ingress::waiting::Waiter;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -101,6 +103,7 @@ pub async fn serve_upstream(worker: &Worker, accepted: Accepted<'_>, service: &s
     if worker.http.routes(&caller, service) {
         return Box::pin(worker.http.serve_outbound(client, caller, service.into(), None)).await;
     }
+    wait_if_sleeping(worker, &caller, service).await;
     let candidates = upstream_candidates(worker, &caller, service);
     let call = Call { worker, caller: &caller, service: service.into(), origin: Origin::default(), redirect: None };
     call.serve(Client::Connected(client), connection, candidates).await;
@@ -109,6 +112,7 @@ pub async fn serve_upstream(worker: &Worker, accepted: Accepted<'_>, service: &s
 /// Like [`serve_upstream`], for a client whose TLS an ingress gateway has terminated.
 pub async fn serve_layered(worker: &Worker, caller: &Caller, service: &str, client: impl Io) {
     let call = Call { worker, caller, service: service.into(), origin: Origin::default(), redirect: None };
+    wait_if_sleeping(worker, caller, service).await;
     let candidates = upstream_candidates(worker, caller, service);
     let Ok(Connected { upstream, counter, .. }) = call.dial(candidates).await else { return };
     match worker.dialer.stream(upstream) {
@@ -165,6 +169,8 @@ pub async fn serve_redirected(
         return call(&entry.name).serve(client, connection, [Arc::clone(&remote.destination)]).await;
     }
 
+    let entry = wait_if_sleeping(worker, &caller, &entry.name).await.unwrap_or(entry);
+
     // Try the kernel's choice first, unless a service resolver applies: the kernel knows nothing of its subsets and
     // redirects. The alternatives are put in order lazily, because the first choice nearly always accepts.
     let first_choice = kernel_choice.filter(|_| is_unlisted_port || !redirect.needs_proxy);
@@ -203,6 +209,16 @@ pub async fn connect_on_behalf(
         is_pooled: call.is_pooled,
     };
     worker.dialer.connect(&Attempt { caller: &caller, source, destination, origin, as_gateway: Some(&gateway) }).await
+}
+
+/// Waits for an instance if the service is scaled to zero, and returns the service as it is then. After a timeout it
+/// has no candidates, so the call fails like any other without an instance.
+async fn wait_if_sleeping(worker: &Worker, caller: &Caller, service: &str) -> Option<Arc<ServiceEntry>> {
+    let find = || worker.shared.tables.borrow().services.get(service).cloned();
+    let name = Arc::clone(&find().filter(|entry| entry.service.wake_timeout.is_some())?.name);
+    let waiter = Waiter { service: name, caller: worker.dialer.identity(caller, service) };
+    Box::pin(wake::until_awake(worker.shared.tables.subscribe(), waiter, 0)).await;
+    find()
 }
 
 /// Finds out what the original destination stands for, and waits a moment for new tables if it is unknown.

@@ -26,6 +26,7 @@ pub const TAKE_TRAFFIC: u8 = 6;
 pub const ADD_TRAFFIC: u8 = 7;
 pub const READ_TAP: u8 = 8;
 pub const CLOSE_TAP: u8 = 9;
+pub const LIST_WAITING: u8 = 10;
 
 /// An update of services' routes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -133,6 +134,10 @@ pub struct GetReport;
 #[derive(Clone, Copy, Debug)]
 pub struct TakeTraffic;
 
+/// Lists who waits for a service that is scaled to zero.
+#[derive(Clone, Copy, Debug)]
+pub struct ListWaiting;
+
 /// Passes the traffic of a replaced process to its successor.
 #[derive(Clone, Debug)]
 pub(crate) struct AddTraffic(pub Vec<TrafficEntry>);
@@ -156,6 +161,18 @@ impl Request for TakeTraffic {
 
     fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
         decode(TAKE_TRAFFIC, kind, body)
+    }
+}
+
+impl Request for ListWaiting {
+    type Response = Vec<crate::waiting::Waiter>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(frame(LIST_WAITING, &[]))
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
+        decode(LIST_WAITING, kind, body)
     }
 }
 

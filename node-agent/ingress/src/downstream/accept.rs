@@ -103,7 +103,8 @@ async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, proto
                 log_failure!("closed a connection from {}: port {port} has no route", endpoints.client);
                 return Opened::Finished;
             };
-            passthrough::serve(worker, &route, endpoints, Connection::new(Stream::Tcp(Socket::new(stream)))).await;
+            let client = Connection::new(Stream::Tcp(Socket::new(stream)));
+            passthrough::serve(worker, &route, &|table| table.find_port(port), endpoints, client).await;
             return Opened::Finished;
         }
     };
@@ -114,7 +115,9 @@ async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, proto
     let passthrough_route = handshake.server_name().and_then(|name| worker.table.borrow().find_passthrough(&name));
     match (passthrough_route, tls) {
         (Some(route), _) => {
-            passthrough::serve(worker, &route, endpoints, handshake.into_passthrough()).await;
+            let name = handshake.server_name().unwrap_or_default().to_owned();
+            let find = |table: &route_tags::Table| table.find_passthrough(&name);
+            passthrough::serve(worker, &route, &find, endpoints, handshake.into_passthrough()).await;
             Opened::Finished
         }
         (None, Some(tls)) => {

@@ -2,6 +2,7 @@
 //! directions.
 
 use crate::body::{Progress, tunnel};
+use crate::http::hold;
 use crate::log_failure;
 use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
@@ -12,10 +13,13 @@ use crate::upstream::Lease;
 use crate::upstream::balancer::{RetryLimit, SameInstance};
 use crate::worker::Worker;
 use route_tags::proxy_protocol::Endpoints;
-use route_tags::{RouteNode, Target};
+use route_tags::{RouteNode, Table, Target};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Instant;
+
+type Find<'a> = &'a dyn Fn(&Table) -> Option<Arc<RouteNode>>;
 
 /// Why no instance has got the connection.
 struct Unforwarded<'r> {
@@ -26,8 +30,8 @@ struct Unforwarded<'r> {
 }
 
 /// Connects the client to an instance, and returns when both have finished. In the metrics and the access log, the
-/// connection appears as a request with the equivalent status.
-pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut client: Connection) {
+/// connection appears as a request with the equivalent status. `find` looks the route up again in a newer table.
+pub async fn serve(worker: &Worker, route: &RouteNode, find: Find<'_>, endpoints: Endpoints, mut client: Connection) {
     let started = Instant::now();
     let peer = SocketAddr::new(endpoints.client.ip().to_canonical(), endpoints.client.port());
     let uploaded = Progress::default();
@@ -36,8 +40,15 @@ pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut
 
     // The permit is held until the connection ends.
     let permit = worker.passthrough_permits.try_acquire();
+    let woken;
     let connected = if permit.is_ok() {
-        connect(worker, route, peer.ip(), &mut retries).await
+        match wake(worker, route, peer.ip(), find).await {
+            Ok(found) => {
+                woken = found;
+                connect(worker, woken.as_deref().unwrap_or(route), peer.ip(), &mut retries).await
+            }
+            Err(unforwarded) => Err(unforwarded),
+        }
     } else {
         log_failure!("closed a connection from {peer}: passthrough connections have used up their share of the limit");
         let edge = worker.own_edge(Some(route), peer.ip());
@@ -84,6 +95,25 @@ pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut
         took: started.elapsed(),
         span: None,
     });
+}
+
+/// Waits for an instance if the route's service is scaled to zero, and returns the route as it is then.
+async fn wake<'r>(
+    worker: &'r Worker,
+    route: &'r RouteNode,
+    client: IpAddr,
+    find: Find<'_>,
+) -> Result<Option<Arc<RouteNode>>, Unforwarded<'r>> {
+    let Some(sleeping) = &route.sleeping else { return Ok(None) };
+    let edge = worker.own_edge(Some(route), client);
+    if !sleeping.target.rules.allows(client, std::iter::empty()) {
+        return Err(Unforwarded { status: 403, cause: Cause::AccessDenied, edge });
+    }
+    let awake = || match find(&worker.table.borrow()) {
+        Some(found) if found.sleeping.is_some() => None,
+        found => Some(found),
+    };
+    hold::until_awake(worker, sleeping, 0, awake).await.map_err(|cause| Unforwarded { status: 503, cause, edge })
 }
 
 /// Tries the route's instances until one accepts a connection. Nothing has been sent yet, so every retry is safe.

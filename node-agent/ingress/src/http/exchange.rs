@@ -11,6 +11,7 @@ use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
 use crate::http::forward::{forward, take_upgrade};
 use crate::http::forwarded::{Peer, read_hops};
+use crate::http::hold;
 use crate::http::plan::Plan;
 use crate::http::reply::Reply;
 use crate::http::session::{Decision, Session};
@@ -23,7 +24,7 @@ use crate::transport::StallTimer;
 use crate::upstream::balancer::Balancer;
 use crate::worker::Worker;
 use http_codec::{Framing, Headers, ParseError, RequestHead, ResponseHead, Version, name};
-use route_tags::{RouteMatch, RouteNode, RouteRequest, Target};
+use route_tags::{RouteMatch, RouteNode, RouteRequest, Sleeping, Target};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -37,6 +38,9 @@ const GRPC_UNKNOWN: u8 = 2;
 const ACME_CHALLENGES: &str = "/.well-known/acme-challenge/";
 /// [`Messages`] that have grown beyond this are freed instead of reused.
 const REUSED_BYTES_MAX: usize = 4096;
+
+/// The route whose instances get a request, or what becomes of it instead.
+type Routed = Result<Arc<RouteNode>, Box<LocalAnswer>>;
 
 /// The heads of a request and its response. A worker reuses their memory, so that a typical request allocates none.
 #[derive(Default)]
@@ -118,7 +122,13 @@ impl<'a> Exchange<'a> {
     pub async fn run(&mut self, client: &mut Client<'_>) -> Disposition {
         let _in_flight = InFlight::begin();
         let routed = match &self.peer.session {
-            None => self.route_by_table(),
+            None => match self.route_by_table() {
+                Ok(route) if route.sleeping.is_some() => Box::pin(self.route_when_awake(client, route)).await,
+                routed => routed,
+            },
+            Some(session) if session.router.is_sleeping() => {
+                Box::pin(self.route_by_session_when_awake(session, client)).await
+            }
             Some(session) => self.route_by_session(session, client),
         };
         self.span = self.worker.begin_span(&self.messages.request.headers);
@@ -138,9 +148,14 @@ impl<'a> Exchange<'a> {
     async fn answer_locally(&mut self, client: &mut Client<'_>, answer: LocalAnswer) -> Disposition {
         let (mut reply, route) = match answer {
             LocalAnswer::Reply(reply) => (reply, None),
+            LocalAnswer::Unwoken { reply, route } => (reply, Some(route)),
+            LocalAnswer::ClientClosed => {
+                self.record(None, None);
+                return Disposition::Close;
+            }
             LocalAnswer::NotFound => (self.no_route_reply().because(Cause::NoRoute), None),
             LocalAnswer::Redirect { reply, route, target } => {
-                let (mut reply, cookies) = match self.authorize_redirect(&route, &target).await {
+                let (mut reply, cookies) = match self.authorize(&route, &target).await {
                     Ok(cookies) => (reply, cookies),
                     Err(denial) => (denial, RenewedCookies::default()),
                 };
@@ -164,8 +179,42 @@ impl<'a> Exchange<'a> {
         disposition
     }
 
-    /// Applies a route's access rules to its redirect, so that only admitted clients learn the location.
-    async fn authorize_redirect(&self, route: &RouteNode, target: &Target) -> Result<RenewedCookies, Reply> {
+    /// Holds a request whose service is scaled to zero, and routes it again once there is an instance.
+    async fn route_when_awake(&mut self, client: &mut Client<'_>, route: Arc<RouteNode>) -> Routed {
+        let Some(sleeping) = route.sleeping.as_deref() else { return Ok(route) };
+        read_hops(&self.messages.request.headers, &mut self.messages.hops);
+        let mut reply = match client.unless_closed(self.wake(&route, sleeping)).await {
+            Some(Ok(routed)) => return routed,
+            Some(Err(reply)) => reply,
+            None => return Err(Box::new(LocalAnswer::ClientClosed)),
+        };
+        self.worker.filters.on_redirect(&sleeping.target.rules, self.is_secure, &mut reply);
+        Err(Box::new(LocalAnswer::Unwoken { reply, route }))
+    }
+
+    /// Only a client that the route admits may wake its service.
+    async fn wake(&self, route: &RouteNode, sleeping: &Sleeping) -> Result<Routed, Reply> {
+        let request = &self.messages.request;
+        self.authorize(route, &sleeping.target).await?;
+        let awake =
+            || Some(self.route_by_table()).filter(|routed| !matches!(routed, Ok(new) if new.sleeping.is_some()));
+        hold::until_awake(self.worker, sleeping, hold::request_bytes(request), awake)
+            .await
+            .map_err(hold::still_starting)
+    }
+
+    async fn route_by_session_when_awake(&mut self, session: &Session, client: &mut Client<'_>) -> Routed {
+        let bytes = hold::request_bytes(&self.messages.request);
+        match client.unless_closed(session.router.until_awake(bytes)).await {
+            Some(true) => self.route_by_session(session, client),
+            Some(false) => Err(Box::new(LocalAnswer::Reply(hold::still_starting(Cause::WakeTimeout)))),
+            None => Err(Box::new(LocalAnswer::ClientClosed)),
+        }
+    }
+
+    /// Applies a route's access rules to a request that no instance gets yet. So only admitted clients learn the
+    /// location of a redirect, or wake a service.
+    async fn authorize(&self, route: &RouteNode, target: &Target) -> Result<RenewedCookies, Reply> {
         self.check_access(target)?;
         if target.rules.auth.is_none() {
             return Ok(RenewedCookies::default());
@@ -177,7 +226,8 @@ impl<'a> Exchange<'a> {
         if let Some(settings) = &self.worker.options.client_certificates {
             client_certificates::set_header(settings, self.peer, &request.host, &mut request.headers);
         }
-        let context = Context { request: &request, ..self.context(route, target) };
+        // A held request is charged to its rate limit when it is forwarded.
+        let context = Context { request: &request, is_retry: route.sleeping.is_some(), ..self.context(route, target) };
         self.worker.filters.on_request(context, &mut request.headers.clone()).await
     }
 
@@ -225,7 +275,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Routes a request of the ingress, by the worker's routing table.
-    fn route_by_table(&self) -> Result<Arc<RouteNode>, Box<LocalAnswer>> {
+    fn route_by_table(&self) -> Routed {
         let RequestHead { host, headers, method, .. } = &self.messages.request;
         let (path, query) = self.messages.request.path_and_query();
         if let Some(reply) = self.reply_for_server(path) {
@@ -259,11 +309,7 @@ impl<'a> Exchange<'a> {
 
     /// Routes a request of the service mesh, by the session's router, and sets the request's plan.
     #[inline(never)]
-    fn route_by_session(
-        &mut self,
-        session: &Session,
-        client: &mut Client<'_>,
-    ) -> Result<Arc<RouteNode>, Box<LocalAnswer>> {
+    fn route_by_session(&mut self, session: &Session, client: &mut Client<'_>) -> Routed {
         let request = &mut self.messages.request;
         if request.method == "CONNECT" {
             return Err(Box::new(LocalAnswer::Reply(connect_not_supported())));
@@ -428,6 +474,13 @@ impl<'a> Exchange<'a> {
 
 /// How the proxy answers a request that routing does not send to an instance.
 enum LocalAnswer {
+    /// The route's service is scaled to zero, and the request was refused or has waited in vain.
+    Unwoken {
+        reply: Reply,
+        route: Arc<RouteNode>,
+    },
+    /// The client has left while its request waited.
+    ClientClosed,
     Reply(Reply),
     NotFound,
     /// `target` has no address. It only carries the redirect's rules to the filters.

@@ -5,6 +5,7 @@ use crate::http::reply::Reply;
 use crate::upstream::Upstreams;
 use http_codec::RequestHead;
 use route_tags::RouteNode;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -35,6 +36,16 @@ pub trait Router {
     /// Whether the connection is to close between two requests, because a new one would be served differently.
     fn is_obsolete(&self) -> bool {
         false
+    }
+
+    /// Whether the connection's service is scaled to zero, so that a request has to wait before it is routed.
+    fn is_sleeping(&self) -> bool {
+        false
+    }
+
+    /// Resolves to whether the service has got an instance in time. `bytes` is the memory that the request holds.
+    fn until_awake(&self, _bytes: usize) -> Pin<Box<dyn Future<Output = bool> + '_>> {
+        Box::pin(async { true })
     }
 }
 

@@ -61,6 +61,9 @@ pub enum Cause {
     /// A tunnel or passthrough connection was reset by either side.
     Reset,
     PassthroughLimit,
+    /// A service that was scaled to zero has got no instance within its `wake_timeout`.
+    WakeTimeout,
+    TooManyWaiting,
 }
 
 impl Record<'_> {
@@ -120,6 +123,8 @@ impl fmt::Display for Cause {
             Self::ResponseTimeout => "timed out waiting for the instance",
             Self::Reset => "the connection was reset",
             Self::PassthroughLimit => "too many passthrough connections",
+            Self::WakeTimeout => "timed out waiting for the service to start",
+            Self::TooManyWaiting => "too many requests wait for the service to start",
             Self::Event(Event::MalformedRequest) => "malformed request",
             Self::Event(Event::RequestTooLarge) => "the request is too large",
             Self::Event(Event::SlowClient) => "timed out waiting for the client",
