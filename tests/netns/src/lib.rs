@@ -14,6 +14,7 @@
 pub mod alb;
 pub mod app;
 pub mod artifacts;
+pub mod autoscaling;
 pub mod background;
 pub mod browser;
 pub mod chaos;

@@ -3,6 +3,7 @@
 
 mod agent;
 mod alb;
+mod autoscaling;
 mod consul;
 mod containers;
 mod dns;
@@ -28,6 +29,8 @@ pub enum Benchmark {
     Agent,
     /// Failed requests behind a load balancer.
     Alb,
+    /// Scaling by traffic: its decisions beside those of Kubernetes, its cost, and waking from zero.
+    Autoscaling,
     /// Registrations and health queries through the Consul API.
     Consul,
     /// The built-in container runtime, beside Docker and Podman.
@@ -86,6 +89,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
     match benchmark {
         Benchmark::Agent => with_optimised_binary().and_then(|()| agent::run(parts)),
         Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| alb::run(parts)),
+        Benchmark::Autoscaling => autoscaling::run(parts),
         Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
         Benchmark::Containers => with_optimised_binary().and_then(|()| containers::run(parts)),

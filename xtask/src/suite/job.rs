@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 20] = [
+const LONGEST: [&str; 21] = [
     "dataplane",
     "chaos",
     "cluster",
     "alb",
+    "autoscaling",
     "traffic",
     "mesh",
     "federation",

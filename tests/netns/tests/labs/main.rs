@@ -2,6 +2,7 @@
 //! which starts this program once for each module.
 
 mod alb;
+mod autoscaling;
 mod aws_groups;
 mod chaos;
 mod connect;
