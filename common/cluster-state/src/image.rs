@@ -63,6 +63,7 @@ pub struct CatalogImage {
     pub node_reasons: Vec<(NodeId, String)>,
     /// Oldest first.
     pub left_nodes: Vec<crate::LeftNode>,
+    pub addresses: model::Addresses,
     pub scheduler: SchedulerSettings,
     /// Only configured pools.
     pub pools: Vec<NodePool>,

@@ -103,6 +103,7 @@ pub use node::{
     NodeStatusChange,
 };
 pub use role::Role;
+pub use routing::addresses::{AddressPool, AddressRange, Addresses};
 pub use routing::mapped_ipv6::MappedIpv6Prefix;
 pub use routing::node::{RoutedNode, overlay_address};
 pub use routing::scaling::{ServiceScaling, Standby};

@@ -26,7 +26,9 @@ impl Claim {
     pub fn of(tag: &str, datacenter: &str) -> Option<Self> {
         let parsed = Tag::parse(tag)?;
         if !parsed.is_for_ingress() {
-            let KernelPortRoute { port, address } = edge::parse(tag)?.ok()?;
+            // What a pool assigns belongs to one namespace anyway.
+            let route = edge::parse(tag)?.ok().filter(|_| crate::pools::named_pool(&parsed).is_none());
+            let KernelPortRoute { port, address } = route?;
             let at = address.map(|address| format!("@{address}")).unwrap_or_default();
             return Some(Self(format!(":{}/{}{at}", port.port, port.proto.as_str())));
         }

@@ -1,5 +1,6 @@
 //! Parses fabio's tags for layer 4 routes: `urlprefix-:80 proto=tcp` opens port 80 on every node,
 //! `urlprefix-192.0.2.1:80 proto=tcp` or `urlprefix-[2001:db8::1]:80 proto=tcp` only on the node that has this address.
+//! Tags for the addresses of pools are resolved by [`crate::pools`].
 //!
 //! fabio does not support UDP. Here `proto=udp` opens a UDP port; as a separate tag, it means that the
 //! service's virtual address accepts UDP, too.
@@ -14,6 +15,7 @@ use thiserror::Error;
 
 const IPPROTO_TCP: u8 = 6;
 const IPPROTO_UDP: u8 = 17;
+pub(crate) const POOL_OPTION: &str = "pool=";
 
 /// A layer 4 route: flows to this port of the nodes' own addresses go to the instances with the tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,8 +72,8 @@ pub enum TagProblem {
     #[error("invalid port `{0}`: write `urlprefix-:<port> proto=tcp` with a port from 1 to 65535")]
     Port(Excerpt),
     #[error(
-        "invalid address `{0}`: expected an address of a node (IPv6 in brackets); omit it to listen on all addresses \
-         of every node"
+        "invalid address `{0}`: expected an address of a node or pool (IPv6 in brackets); omit it to listen on all \
+         addresses of every node"
     )]
     Address(Excerpt),
     #[error("`proto={0}` is not supported yet; use proto=tcp or proto=udp")]
@@ -82,6 +84,10 @@ pub enum TagProblem {
     Value(Excerpt, ConnectionPolicyError),
     #[error("invalid option `{0}`: UDP has no connections; remove it or write proto=tcp")]
     NeedsTcp(Excerpt),
+    #[error("`pool=` needs exactly one name; see `meshctl address pool list`")]
+    PoolName,
+    #[error("the service has no such address from pool `{0}`; see `meshctl address list`")]
+    NotAssigned(Excerpt),
 }
 
 /// The forms of tags.
@@ -109,6 +115,10 @@ fn parse_route(tag: &Tag<'_>) -> Result<KernelPortRoute, TagProblem> {
         other => return Err(TagProblem::Proto(Excerpt::of(other.unwrap_or_default()))),
     };
     let (address, port) = parse_target(tag.target)?;
+    let mut pools = tag.options.iter().filter_map(|option| option.strip_prefix(POOL_OPTION));
+    if pools.next().is_some_and(str::is_empty) || pools.next().is_some() {
+        return Err(TagProblem::PoolName);
+    }
     tag.options.iter().try_for_each(|option| check_option(option, proto))?;
     Ok(KernelPortRoute { port: KernelPort { port, proto }, address })
 }
@@ -130,7 +140,7 @@ fn parse_target(target: &str) -> Result<(Option<IpAddr>, u16), TagProblem> {
 /// Refuses unknown options. fabio ignores them, but here a misspelt `allow=` would open a port to
 /// everybody.
 fn check_option(option: &str, proto: Proto) -> Result<(), TagProblem> {
-    if matches!(option, "proto=tcp" | "proto=udp" | "pxyproto=false") {
+    if matches!(option, "proto=tcp" | "proto=udp" | "pxyproto=false") || option.starts_with(POOL_OPTION) {
         return Ok(());
     }
     let (key, value) = option.split_once('=').unwrap_or((option, ""));

@@ -21,6 +21,7 @@ pub mod header;
 pub mod log_format;
 mod overrides;
 mod path;
+pub mod pools;
 pub mod proxy_protocol;
 mod redirect;
 mod route;

@@ -125,6 +125,8 @@ impl Catalog {
             }
             Command::RecordLeftNode(node) => self.set_left_node(at, &node.name, Some(node)),
             Command::ForgetLeftNode { name } => self.set_left_node(at, name, None),
+            Command::SetAddressPool(pool) => self.set_address_pool(at, pool)?,
+            Command::DeleteAddressPool { name } => self.delete_address_pool(at, name)?,
             Command::PurgeNode { node_id, evals } => {
                 self.purge_node(at, *node_id)?;
                 self.upsert_evals(at, evals);

@@ -31,6 +31,7 @@
 //! | [`Namespaces`] | namespaces, quotas and their usage |
 //! | [`Acl`] | tokens, policies and roles of both APIs, auth methods, binding rules |
 //! | [`Regions`] | links to other regions, imported services |
+//! | `addresses` | address pools, and the services that have each address |
 //! | `route_owners` | the namespace that has each host and port |
 //!
 //! A subject's tables are private to its folder. A command that writes one subject is a method of that subject, and
@@ -42,6 +43,7 @@
 //! tells readers what changed.
 
 mod acl;
+mod addresses;
 mod allocs;
 mod apply;
 mod attribution;
@@ -116,6 +118,7 @@ pub struct Catalog {
     acl: Acl,
     regions: Regions,
     route_owners: route_owners::RouteOwners,
+    addresses: addresses::AddressBook,
 
     indexes: ModifyIndexes,
     removals: RemovalIndexes,
@@ -145,6 +148,7 @@ impl Default for Catalog {
             acl: Acl::default(),
             regions: Regions::default(),
             route_owners: Default::default(),
+            addresses: Default::default(),
             indexes: ModifyIndexes::default(),
             removals: RemovalIndexes::default(),
             pending_restore: None,

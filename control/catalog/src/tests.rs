@@ -2,6 +2,7 @@
 //! refused commands change nothing.
 
 mod acl;
+mod addresses;
 mod attribution;
 mod ca;
 mod cas;

@@ -64,6 +64,7 @@ impl Command {
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
             Command::RecordDaemonCrash { .. } => features::DAEMON_CRASHES,
             Command::RecordLeftNode(_) | Command::ForgetLeftNode { .. } => features::LEFT_NODES,
+            Command::SetAddressPool(_) | Command::DeleteAddressPool { .. } => features::ADDRESS_POOLS,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
             Command::ChangeImports(_) => features::REGION_SERVICES,

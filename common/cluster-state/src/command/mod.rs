@@ -145,6 +145,11 @@ pub enum Command {
     ForgetLeftNode {
         name: String,
     },
+    /// Creates or replaces an address pool.
+    SetAddressPool(model::AddressPool),
+    DeleteAddressPool {
+        name: String,
+    },
     SetFeatureLevel {
         level: u32,
     },

@@ -114,3 +114,5 @@ pub const LEFT_NODES: u32 = 12;
 pub const SHORT_SESSION_TTLS: u32 = 12;
 /// A `scaling` block may have `auto`, and the autoscaler changes counts without a new version of the job.
 pub const AUTOSCALING: u32 = 12;
+/// Services and the ingress take addresses from pools.
+pub const ADDRESS_POOLS: u32 = 12;

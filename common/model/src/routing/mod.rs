@@ -1,6 +1,7 @@
 //! Routing data for agents, from which they answer DNS queries and fill the data path: a consistent picture
 //! of one generation.
 
+pub mod addresses;
 pub mod mapped_ipv6;
 pub mod node;
 pub mod scaling;
@@ -14,6 +15,7 @@ use crate::ids::{AllocId, Generation, NodeId, QueryId};
 use crate::mesh::guard::RoutedAlloc;
 use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
+use crate::routing::addresses::Addresses;
 use crate::routing::mapped_ipv6::MappedIpv6Prefix;
 use crate::routing::node::RoutedNode;
 use crate::routing::scaling::ServiceScaling;
@@ -38,6 +40,7 @@ pub struct RoutingSnapshot {
     pub external_nodes: OrdMap<String, Arc<ExternalNode>>,
     /// Only DNS uses them.
     pub servers: Arc<RoutedServers>,
+    pub addresses: Arc<Addresses>,
     pub mesh: RoutedMesh,
     pub federation: RoutedFederation,
     /// `None` from a server without IPv6 support; agents then use no IPv6.
@@ -98,6 +101,8 @@ pub struct RoutingDelta {
     pub removed_external_nodes: Vec<String>,
     /// Set if they have changed.
     pub servers: Option<Arc<RoutedServers>>,
+    /// Likewise.
+    pub addresses: Option<Arc<Addresses>>,
     pub mesh: MeshDelta,
     pub federation: FederationDelta,
     /// Never changes, but is repeated for agents that got the base from an older server.
@@ -209,6 +214,7 @@ impl RoutingSnapshot {
             external_nodes,
             removed_external_nodes,
             servers: (self.servers != newer.servers).then(|| Arc::clone(&newer.servers)),
+            addresses: (self.addresses != newer.addresses).then(|| Arc::clone(&newer.addresses)),
             mesh: self.mesh.delta_to(&newer.mesh),
             federation: self.federation.delta_to(&newer.federation),
             ipv6_prefix: newer.ipv6_prefix,
@@ -257,6 +263,9 @@ impl RoutingSnapshot {
         self.external_nodes.extend(delta.external_nodes.into_iter().map(|node| (node.name.clone(), Arc::new(node))));
         if let Some(servers) = delta.servers {
             self.servers = servers;
+        }
+        if let Some(addresses) = delta.addresses {
+            self.addresses = addresses;
         }
         self.mesh.apply(delta.mesh);
         self.federation.apply(delta.federation);

@@ -247,6 +247,7 @@ impl Catalog {
         self.jobs.insert(Arc::new(stored));
         self.indexes.touch(Table::Jobs, at);
         self.update_claims_of_job(at, &id);
+        self.update_addresses_of_job(at, &id);
         if scaled_before != self.scaled_services(&id) {
             self.indexes.touch_routed(Table::Services, at);
         }
@@ -281,6 +282,7 @@ impl Catalog {
         }
         self.removals.record_job_removal(at, id);
         self.update_claims_of_job(at, id);
+        self.update_addresses_of_job(at, id);
         self.indexes.touch(Table::Jobs, at);
     }
 }

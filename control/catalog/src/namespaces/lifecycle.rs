@@ -22,9 +22,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// Checks whether the job's namespace accepts it, and the hosts of its routes.
+    /// Checks whether the job's namespace accepts it, and the hosts and addresses of its routes.
     pub(crate) fn admit_job(&self, job: &Job) -> Result<(), Refusal> {
         self.namespaces.admit_job(job)?;
+        self.check_addresses_of_job(job)?;
         let Some(refusal) = self.forbidden_host(job) else { return Ok(()) };
         let reason = format!("{refusal}; see `meshctl namespace status {}`", job.id.namespace());
         Err(Refusal::JobInvalid { id: job.id.clone(), reason })

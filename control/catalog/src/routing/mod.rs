@@ -105,6 +105,7 @@ impl Routing {
         );
         (delta.external_nodes, delta.removed_external_nodes) = self.external_nodes(catalog);
         delta.mesh = self.mesh(catalog);
+        delta.addresses = (*catalog.addresses() != self.state.addresses).then(|| Arc::clone(catalog.addresses()));
 
         // Other regions and the servers come last, because their part depends on the changes of nodes and services.
         let mut federation = self.state.federation.clone();

@@ -32,6 +32,9 @@ impl Catalog {
     pub(crate) fn refresh_instances(&mut self, at: ApplyContext, id: AllocId) {
         let mut derived = self.derive_instances(id, at.index);
         self.assign_vips_of_alloc(id, &derived);
+        if self.addresses.record_instances(id, &derived) {
+            self.assign_addresses(at);
+        }
         self.claim_for_instances(&derived);
         self.mark_refused_tags(&mut derived);
         self.route_owners.index_refusals(id, &derived);

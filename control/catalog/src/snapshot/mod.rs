@@ -78,6 +78,7 @@ impl Catalog {
             imports: regions.imports().clone(),
 
             route_claims: self.route_owners.records(),
+            addresses: self.addresses().as_ref().clone(),
         }
     }
 
@@ -101,6 +102,7 @@ impl Catalog {
             namespaces: Namespaces::take_from(&mut image),
             regions: Regions::take_from(&mut image),
             route_owners: crate::route_owners::RouteOwners::take_from(&mut image),
+            addresses: crate::addresses::AddressBook::take_from(&mut image),
             acl: Acl::from_records(image.acl),
             indexes,
             removals: RemovalIndexes::since(image.index),
@@ -110,6 +112,7 @@ impl Catalog {
         // Allocations add to quota usage and volume claims, and instances are derived from several subjects.
         catalog.restore_allocs(image.allocs);
         catalog.restore_instances(image.instances_modified);
+        catalog.restore_address_requests();
         catalog
     }
 
@@ -137,6 +140,7 @@ impl Catalog {
                 (Some(external), Some(health)) => vec![self.external_instance(external, *health, modified)],
                 _ => self.derive_instances(id, modified),
             };
+            self.addresses.record_instances(id, &derived);
             self.mark_refused_tags(&mut derived);
             self.route_owners.index_refusals(id, &derived);
             self.services.store_instances(id, derived, modified);

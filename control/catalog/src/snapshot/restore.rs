@@ -89,6 +89,7 @@ impl Catalog {
         }
 
         restored.review_route_owners(at);
+        restored.assign_addresses(at);
         restored.upsert_evals(at, evals);
         *self = restored;
         Ok(())

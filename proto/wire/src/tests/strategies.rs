@@ -148,6 +148,25 @@ fn migration(number: u32) -> MigratePolicy {
     MigratePolicy { max_parallel: 1 + number % 3, min_healthy_time, ..MigratePolicy::default() }
 }
 
+fn address_pool(name: String) -> model::AddressPool {
+    model::AddressPool {
+        ranges: ["192.0.2.0/28", "2001:db8::1"].map(|range| range.parse().unwrap()).into(),
+        route_table: (name.len() % 2 == 0).then_some(200),
+        nodes: vec!["edge-*".into()],
+        node_meta: [("rack".into(), "7".into())].into(),
+        namespaces: vec!["shop".into()],
+        ingress: [[192, 0, 2, 1].into()].into(),
+        name,
+    }
+}
+
+fn addresses() -> model::Addresses {
+    model::Addresses {
+        pools: [("lan".into(), address_pool("lan".into()))].into(),
+        assigned: [([192, 0, 2, 2].into(), ["web".into()].into())].into(),
+    }
+}
+
 fn left_node(name: String) -> cluster_state::LeftNode {
     let address = [192, 0, 2, 1].into();
     cluster_state::LeftNode { name, address, datacenter: "dc1".into(), consul_id: "7".into(), left_at: Timestamp(9) }
@@ -736,6 +755,8 @@ fn command() -> impl Strategy<Value = Command> {
             eval
         }),
         word().prop_map(|name| Command::ForgetLeftNode { name }),
+        word().prop_map(|name| Command::SetAddressPool(address_pool(name))),
+        word().prop_map(|name| Command::DeleteAddressPool { name }),
         text().prop_map(|message| Command::RecordDaemonCrash { node_id: NodeId::from_random(1), message }),
         any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
         any::<u64>()
@@ -1399,6 +1420,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             autopilot: autopilot([numbers.0; 6]),
             node_reasons: vec![(NodeId(uuid::Uuid::from_u128(7)), "why".to_owned())],
             left_nodes: vec![left_node("gone".to_owned())],
+            addresses: addresses(),
             scheduler: scheduler_settings(numbers.0 as u32),
             pools: (0..numbers.0 % 3).map(pool).collect(),
             lock_sessions: (0..numbers.0 % 3).map(lock_session).collect(),
@@ -1649,6 +1671,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
                 .map(external_node)
                 .map(|node| (node.name.clone(), Arc::new(node)))
                 .collect(),
+            addresses: Arc::new(addresses()),
             mesh: mesh::routed(generation),
             federation: super::federation::routed(generation),
             ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
@@ -1715,6 +1738,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                     }
                     .into(),
                 ),
+                addresses: Some(Arc::new(addresses())),
             })
         }),
         (any::<(u64, u64)>(), vec(alloc(), 0..3), vec(uuid(), 0..3)).prop_map(|((base, generation), allocs, gone)| {
@@ -2116,6 +2140,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         pending_restore: None,
         node_reasons: Vec::new(),
         left_nodes: Vec::new(),
+        addresses: Default::default(),
     }
 }
 

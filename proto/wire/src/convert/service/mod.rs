@@ -1,5 +1,6 @@
 //! Conversions of services, checks and instances.
 
+mod addresses;
 pub(crate) mod connect;
 mod federation;
 mod mesh;

@@ -7,8 +7,8 @@ use crate::convert::{
 use crate::pb;
 use model::discovery::builtin::RoutedServers;
 use model::{
-    ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode,
-    RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling, Standby, VipPort,
+    Addresses, ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc,
+    RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling, Standby, VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -28,6 +28,7 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
             queries: self.queries.values().map(|query| query.to_pb()).collect(),
             external_nodes: self.external_nodes.values().map(|node| node.to_pb()).collect(),
             servers: (*self.servers != RoutedServers::default()).then(|| self.servers.to_pb()),
+            addresses: (!self.addresses.pools.is_empty()).then(|| self.addresses.to_pb()),
             mesh: self.mesh.to_pb(),
             federation: self.federation.to_pb(),
         }
@@ -47,6 +48,7 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
             queries: queries.map(|query| (query.id, Arc::new(query))).collect(),
             external_nodes: external_nodes.map(|node| (node.name.clone(), Arc::new(node))).collect(),
             servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new).unwrap_or_default(),
+            addresses: optional::<_, Addresses>(self.addresses, "addresses")?.map(Arc::new).unwrap_or_default(),
             mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
             federation: optional(self.federation, "federation")?.unwrap_or_default(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
@@ -103,6 +105,7 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             external_nodes: all(&self.external_nodes),
             removed_external_nodes: self.removed_external_nodes.clone(),
             servers: self.servers.as_deref().map(ToPb::to_pb),
+            addresses: self.addresses.as_deref().map(ToPb::to_pb),
             mesh: self.mesh.to_pb(),
             federation: self.federation.to_pb(),
             queries: all(&self.queries),
@@ -136,6 +139,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
             external_nodes: list(self.external_nodes, "external_nodes")?,
             removed_external_nodes: self.removed_external_nodes,
             servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new),
+            addresses: optional::<_, Addresses>(self.addresses, "addresses")?.map(Arc::new),
             queries: list(self.queries, "queries")?,
             removed_queries: self
                 .removed_queries
