@@ -93,6 +93,9 @@ pub const VIP_HOST_LISTENER: u16 = 256;
 /// [`VipValue::flags`]: the service scales to zero. While it has no backend, a new flow is not refused: it is recorded in
 /// [`maps::WAKE_REQUESTS`] and dropped, so that its retransmission finds an instance.
 pub const VIP_WAKES: u16 = 512;
+/// [`VipValue::flags`]: the address is from a pool, so every node has this frontend, and the port alone does not name
+/// the service.
+pub const VIP_POOL_ADDR: u16 = 1024;
 
 /// [`Policy::flags`]: replies go from the backend's node directly to the client (direct server return).
 pub const POLICY_DSR: u32 = 1;

@@ -50,6 +50,10 @@ impl<'a> Directory<'a> {
         self.by_address.get(&vip)?.region
     }
 
+    pub fn pool_service(&self, key: IpAddr, port: dataplane::KernelPort) -> Option<(IpAddr, &'a String)> {
+        dataplane::pool_service(self.routing, key, port)
+    }
+
     pub fn service_at(&self, vip: IpAddr) -> Option<&'a RoutedService> {
         self.by_address.get(&vip)?.service
     }

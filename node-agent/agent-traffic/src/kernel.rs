@@ -194,7 +194,15 @@ fn target(
 ) -> Option<Target> {
     let first_instance = || directory.instances_at(ends.instance?).next();
     let (service, route) = match ends.original_dst {
-        OriginalDst::Vip(vip) => (&directory.service_at(vip)?.name, None),
+        OriginalDst::Vip(vip) => match directory.service_at(vip) {
+            Some(service) => (&service.name, None),
+            None => {
+                let (address, service) =
+                    directory.pool_service(vip, KernelPort { port: ends.port, proto: ends.proto })?;
+                let route = format!("{}://{}", ends.proto.as_str(), std::net::SocketAddr::new(address, ends.port));
+                (service, Some(route.into()))
+            }
+        },
         OriginalDst::NodePort(port) => match kernel_ports.get(&KernelPort { port, proto: ends.proto }) {
             Some(service) => (service, Some(route_name(port, ends.proto))),
             None => (&first_instance()?.service, None),
@@ -285,7 +293,7 @@ mod tests {
     const TASK: KernelCaller = KernelCaller::Cgroup(7);
 
     fn ends(caller: KernelCaller, original_dst: OriginalDst, instance: Option<SocketAddr>) -> TrafficEnds {
-        TrafficEnds { caller, original_dst, instance, proto: Proto::Tcp, is_redirected: false }
+        TrafficEnds { caller, original_dst, port: 0, instance, proto: Proto::Tcp, is_redirected: false }
     }
 
     fn connections(connections: u64) -> TrafficCounters {

@@ -26,7 +26,7 @@ pub mod snapshot;
 mod tests;
 pub mod trace;
 
-pub use compile::{Changes, Compilation, ForwardedPort, compile, update};
+pub use compile::{Changes, Compilation, ForwardedPort, compile, pool_service, update};
 pub use image::{MapDelta, MapImage, Ring, Write, diff};
 pub use indices::{Indices, host_ports, instance_ports, ipv6_prefix, is_frontend, kernel_ports, own_blocks};
 pub use problem::{RouteProblem, RouteProblemKind};

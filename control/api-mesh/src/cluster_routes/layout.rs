@@ -173,9 +173,9 @@ impl<'a> Topology<'a> {
         services.shared_sort_by_key(|service| namespace::split(&service.name).0 != namespace::DEFAULT);
         let mut ports: BTreeMap<KernelPortRoute, RouteLayout<'a>> = BTreeMap::new();
         for service in services {
-            for (route, instances) in requested_ports(service, layout) {
+            for (route, instances) in requested_ports(service, &self.routing.addresses, layout) {
                 match ports.entry(route) {
-                    Entry::Vacant(free) => drop(free.insert(port(service, route, &instances))),
+                    Entry::Vacant(free) => drop(free.insert(port(service, route, &self.routing.addresses, &instances))),
                     Entry::Occupied(_) => {
                         let port = route.port.port;
                         let problem = format!("port {port} already belongs to another service; choose another port");
@@ -197,12 +197,19 @@ impl Layout<'_> {
     }
 }
 
-fn port<'a>(service: &RoutedService, route: KernelPortRoute, instances: &[&'a Instance]) -> RouteLayout<'a> {
+fn port<'a>(
+    service: &RoutedService,
+    route: KernelPortRoute,
+    addresses: &model::Addresses,
+    instances: &[&'a Instance],
+) -> RouteLayout<'a> {
     let (port, proto) = (route.port.port, route.port.proto.as_str());
+    // Nodes count all their own addresses together.
+    let counted_at = route.address.filter(|address| addresses.assigned.contains_key(address)).map(host);
     RouteLayout {
         kind: RouteKind::Port,
         name: format!("{}:{port}/{proto}", route.address.map(host).unwrap_or_default()),
-        series: Some(format!("{proto}://:{port}")),
+        series: Some(format!("{proto}://{}:{port}", counted_at.unwrap_or_default())),
         services: vec![service.name.clone()],
         members: balanced(instances),
         ..RouteLayout::default()
@@ -269,15 +276,16 @@ fn healed(service: &RoutedService) -> RoutedService {
 /// The kernel ports that a service's tags ask for, each with its instances. Invalid tags become problems.
 fn requested_ports<'a>(
     service: &'a RoutedService,
+    addresses: &model::Addresses,
     layout: &mut Layout<'_>,
 ) -> BTreeMap<KernelPortRoute, Vec<&'a Instance>> {
     let mut requested: BTreeMap<KernelPortRoute, Vec<&Instance>> = BTreeMap::new();
     for instance in &service.instances {
         let mut routes = BTreeSet::new();
         for tag in &instance.tags {
-            match edge::parse(tag) {
+            match route_tags::pools::routes(tag, &service.name, addresses) {
                 None => {}
-                Some(Ok(route)) => routes.extend([route]),
+                Some(Ok(opened)) => routes.extend(opened),
                 Some(Err(problem)) => {
                     layout.add_problem(&service.name, format!("tag `{}`: {problem}", Excerpt::of(tag)))
                 }

@@ -191,6 +191,21 @@ impl FlowEntry {
         if self.is_dsr() { Be32::default() } else { self.entry() }
     }
 
+    /// The flow with direct replies, if its entry node is down and its address is from a pool. A client that
+    /// only waits would never send the packet that names the new entry node.
+    #[inline(always)]
+    pub fn without_lost_entry(mut self, proto: u8, own: Be32) -> Self {
+        let entry = self.entry();
+        if entry.is_zero() || entry == own || lookup::node(entry).is_some() {
+            return self;
+        }
+        let key = VipKey { addr: self.original_dst(), port: self.original_dst_port(), proto, pad: 0 };
+        if lookup::exact_frontend(&key).is_some_and(|vip| vip.flags & abi::VIP_POOL_ADDR != 0) {
+            self.addresses &= u32::MAX as u64;
+        }
+        self
+    }
+
     /// The flow as the traffic counters need it.
     #[inline(always)]
     pub fn with_key<'a>(&self, key: &'a FlowKey, backend_port: Be16) -> edges::Flow<'a> {

@@ -69,6 +69,7 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let Some(flow) = flow_table::lookup_host_reply(tc::key_of_reply(&ip, &l4, uplink), &l4)? else {
         return Ok(TC_ACT_UNSPEC);
     };
+    let flow = flow.without_lost_entry(l4.proto, uplink.addr);
 
     // Check the size before the translation, because an ICMP error must quote the packet as the
     // backend sent it.

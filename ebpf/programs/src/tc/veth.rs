@@ -78,6 +78,7 @@ fn try_tc_veth(ctx: &TcContext) -> Result<i32, Reason> {
                 // A backend's reply goes back along the path of its flow.
                 let is_from_host = ip.src == uplink.overlay_addr;
                 if let Some(flow) = flow_table::lookup_reply(is_from_host, tc::key_of_reply(&ip, &l4, uplink), &l4)? {
+                    let flow = flow.without_lost_entry(l4.proto, uplink.addr);
                     if pmtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.return_node(), uplink) {
                         // That program records the way for later fragments, and then has the reply
                         // fragmented.

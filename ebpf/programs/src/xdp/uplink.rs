@@ -350,7 +350,14 @@ fn on_reply(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
     if ip.proto == PROTO_ICMP {
         return tail_call(frame, programs::REPLY_ICMP);
     }
-    let hop = next_hop(frame, uplink, [ip.src, ip.dst], ip.proto)?;
+    let hop = match next_hop(frame, uplink, [ip.src, ip.dst], ip.proto) {
+        // The client is a process of this node, whose socket has waited for a service at zero.
+        Err(_) if ip.dst == uplink.overlay_addr => {
+            set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
+            return Ok(XDP_PASS);
+        }
+        found => found?,
+    };
     decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
     send_out(frame, uplink, hop)
 }

@@ -32,7 +32,10 @@ impl Stack {
         });
         let has_new_nodes = !self.routing.as_ref().is_some_and(same_nodes);
         match &self.routing {
-            Some(current) => self.publisher.changed.services.extend(services_changed(current, &routing)),
+            Some(current) => {
+                self.publisher.changed.services.extend(services_changed(current, &routing));
+                self.publisher.all_changed |= current.addresses != routing.addresses;
+            }
             None => self.publisher.all_changed = true,
         }
         let candidates = self.routing.as_ref().map(|_| &self.publisher.changed.services);

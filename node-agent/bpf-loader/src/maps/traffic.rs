@@ -32,6 +32,8 @@ pub struct TrafficEntry {
 pub struct TrafficEnds {
     pub caller: KernelCaller,
     pub original_dst: OriginalDst,
+    /// The port that the caller connected to; zero if it does not matter.
+    pub port: u16,
     /// `None` if no instance was selected. The port is zero if the instance serves every port.
     pub instance: Option<SocketAddr>,
     pub proto: Proto,
@@ -53,6 +55,7 @@ pub enum KernelCaller {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OriginalDst {
+    /// A virtual address, or the map key of an address from a pool.
     Vip(IpAddr),
     /// A kernel port or a host port.
     NodePort(u16),
@@ -114,7 +117,8 @@ impl TrafficTable {
         };
         let instance = (!key.backend.is_zero()).then(|| (self.address(key.backend), key.backend_port.get()).into());
         let proto = if key.proto == PROTO_UDP { Proto::Udp } else { Proto::Tcp };
-        TrafficEnds { caller, original_dst, instance, proto, is_redirected: key.is_redirected != 0 }
+        let port = key.original_dst_port.get();
+        TrafficEnds { caller, original_dst, port, instance, proto, is_redirected: key.is_redirected != 0 }
     }
 
     fn address(&self, backend: Be32) -> IpAddr {

@@ -1,16 +1,21 @@
-//! Kernel ports: frontends on the node's own addresses that `urlprefix-` tags open, and their conflicts with ports in
-//! use.
+//! Kernel ports: the frontends that `urlprefix-` tags open, and their conflicts with ports in use.
+//!
+//! They are at the node's own addresses, or at those of pools. Every node has the latter, so it serves an address from
+//! the first packet that reaches it.
 
 use super::{Compiler, Placed, PortOwner, be32, family_flag, steering, vip_key};
 use crate::problem::RouteProblemKind;
 use crate::routes::{FrontendRoute, FrontendSource};
 use crate::snapshot::Uplink;
-use crate::tags::{self, KernelPort, KernelPortRoute};
+use crate::tags::{KernelPort, KernelPortRoute, Proto};
 use abi::{Be32, Ip6, VipKey};
-use model::{Families, Instance, InstanceNetwork, RoutedService};
+use model::{Families, Instance, InstanceNetwork, RoutedService, RoutingSnapshot};
 use route_tags::tag::Excerpt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+
+/// The programs balance this port at no address.
+const TUNNEL_PORT: KernelPort = KernelPort { port: 6081, proto: Proto::Udp };
 
 impl<'a> Compiler<'a> {
     pub(super) fn add_kernel_ports(&mut self, service: &'a RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
@@ -18,10 +23,11 @@ impl<'a> Compiler<'a> {
         let Some(uplink) = &self.snapshot.uplink else { return Vec::new() };
         let settings = steering(service);
         let mut frontends = Vec::new();
-        for ((port, addr), PortRequest { tags, families }) in self.kernel_port_requests(uplink, &requested) {
+        for ((port, addr), request) in self.kernel_port_requests(uplink, &requested) {
+            let PortRequest { tags, families, is_from_pool } = request;
             let frontend_key = vip_key(addr, port);
             let free = check_first_ipv6(uplink, frontend_key, families)
-                .and_then(|()| check_kernel_port(uplink, frontend_key, port, &self.kernel_ports));
+                .and_then(|()| check_kernel_port(uplink, frontend_key, port, is_from_pool, &self.kernel_ports));
             if let Err(kind) = free.and_then(|()| self.check_held(uplink, service, frontend_key, port)) {
                 self.report(&service.name, kind);
                 continue;
@@ -43,8 +49,12 @@ impl<'a> Compiler<'a> {
             // An instance on the node's own address is assumed to listen on its IPv6 addresses, too.
             let at = if self.image.external_addrs.contains_key(&addr) { self.image.uplink.addr } else { addr };
             let is_here = matching.iter().any(|placed| (placed.key.addr, placed.key.port) == (at, frontend_key.port));
-            let here = if is_here { abi::VIP_HOST_LISTENER } else { 0 };
-            let flags = abi::VIP_NODE_ADDR | here | family_flag(families) | self.per_packet_flag(&settings);
+            let kind = match (is_from_pool, is_here) {
+                (true, _) => abi::VIP_POOL_ADDR,
+                (false, true) => abi::VIP_HOST_LISTENER,
+                (false, false) => 0,
+            };
+            let flags = abi::VIP_NODE_ADDR | kind | family_flag(families) | self.per_packet_flag(&settings);
             frontends.extend(self.add_balanced_frontend(
                 service,
                 frontend_key,
@@ -69,10 +79,12 @@ impl<'a> Compiler<'a> {
             // Without IPv6 in the overlay, the programs pass it to the kernel's stack.
             let is_served = !is_ipv6 || self.snapshot.routing.ipv6_prefix.is_some();
             let is_selected = |addr: &Be32| route.address.is_none_or(|only| self.image.map_key(only) == Some(*addr));
-            for addr in uplink.addresses().filter(|addr| is_served && is_selected(addr)) {
-                let matching = requests
-                    .entry((route.port, addr))
-                    .or_insert_with(|| PortRequest { tags: BTreeSet::new(), families });
+            let in_pool = route.address.filter(|only| self.snapshot.routing.addresses.assigned.contains_key(only));
+            let in_pool = in_pool.and_then(|address| self.image.map_key(address));
+            let is_from_pool = in_pool.is_some();
+            for addr in uplink.addresses().chain(in_pool).filter(|addr| is_served && is_selected(addr)) {
+                let unused = || PortRequest { tags: BTreeSet::new(), families, is_from_pool };
+                let matching = requests.entry((route.port, addr)).or_insert_with(unused);
                 matching.tags.extend(tags);
                 matching.families = matching.families.merge(families);
             }
@@ -124,15 +136,15 @@ impl<'a> Compiler<'a> {
 
     /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
     fn kernel_port_routes(&mut self, service: &'a RoutedService) -> BTreeMap<KernelPortRoute, BTreeSet<&'a str>> {
-        let of_instances = service.instances.iter().flat_map(|instance| &instance.tags);
-        let declared = service.standby().into_iter().flat_map(|standby| &standby.tags);
-        let tags: BTreeSet<&str> = of_instances.chain(declared).map(String::as_str).collect();
+        let tags: BTreeSet<&str> = tags_of(service).map(String::as_str).collect();
         let mut routes: BTreeMap<KernelPortRoute, BTreeSet<&str>> = BTreeMap::new();
         for tag in tags {
-            match tags::parse(tag) {
+            match route_tags::pools::routes(tag, &service.name, &self.snapshot.routing.addresses) {
                 None => {}
-                Some(Ok(route)) => {
-                    routes.entry(route).or_default().insert(tag);
+                Some(Ok(opened)) => {
+                    for route in opened {
+                        routes.entry(route).or_default().insert(tag);
+                    }
                 }
                 Some(Err(problem)) => {
                     self.report(&service.name, RouteProblemKind::Tag { tag: Excerpt::of(tag), problem });
@@ -143,11 +155,33 @@ impl<'a> Compiler<'a> {
     }
 }
 
+/// The address from a pool that has this key in the kernel's maps, and the service at its port.
+pub fn pool_service(routing: &RoutingSnapshot, key: IpAddr, port: KernelPort) -> Option<(IpAddr, &String)> {
+    let has_key = |address: IpAddr| match address {
+        IpAddr::V4(_) => address == key,
+        IpAddr::V6(address) => Some(Ip6::from(address).surrogate()) == be32(key),
+    };
+    let (address, names) = routing.addresses.assigned.iter().find(|(address, _)| has_key(**address))?;
+    let opens_port = |tag: &String| {
+        let route = crate::tags::parse(tag).and_then(Result::ok);
+        route.is_some_and(|route| route.port == port && route.address.is_none_or(|only| only == *address))
+    };
+    let has_port = |name: &&String| routing.services.get(*name).is_some_and(|service| tags_of(service).any(opens_port));
+    Some((*address, names.iter().find(has_port)?))
+}
+
+/// The tags of a service's instances, or those of its job while it is scaled to zero.
+fn tags_of(service: &RoutedService) -> impl Iterator<Item = &String> {
+    let declared = service.standby().into_iter().flat_map(|standby| &standby.tags);
+    service.instances.iter().flat_map(|instance| &instance.tags).chain(declared)
+}
+
 /// The tags that request an address and port of the node.
 struct PortRequest<'a> {
     tags: BTreeSet<&'a str>,
     /// The clients' address families: the entry of an IPv4 address may also serve an IPv6 one.
     families: Families,
+    is_from_pool: bool,
 }
 
 impl PortOwner {
@@ -222,15 +256,19 @@ fn check_kernel_port(
     uplink: &Uplink,
     frontend_key: VipKey,
     requested: KernelPort,
+    is_from_pool: bool,
     kernel_ports: &BTreeMap<VipKey, PortOwner>,
 ) -> Result<(), RouteProblemKind> {
     let port = requested.port;
     let is_withheld = || uplink.withheld_ports.iter().any(|ports| ports.contains(&port));
+    let is_reserved = if is_from_pool {
+        requested == TUNNEL_PORT
+    } else {
+        uplink.reserved_ports.contains(&requested) || is_withheld()
+    };
     match kernel_ports.get(&frontend_key) {
         Some(owner) => Err(RouteProblemKind::PortTaken { port, holder: owner.service.clone() }),
-        None if uplink.reserved_ports.contains(&requested) || is_withheld() => {
-            Err(RouteProblemKind::PortReserved { port })
-        }
+        None if is_reserved => Err(RouteProblemKind::PortReserved { port }),
         None => Ok(()),
     }
 }

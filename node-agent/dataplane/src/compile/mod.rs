@@ -13,6 +13,7 @@ mod peers;
 mod ports;
 mod update;
 
+pub use kernel_ports::pool_service;
 pub(crate) use ports::HOST_PORT;
 pub use update::{Changes, update};
 
@@ -92,13 +93,15 @@ impl Compilation {
         of_services.chain(of_allocs).chain(of_clients.into_iter().flatten()).collect()
     }
 
-    /// The service that has each kernel port.
+    /// The service that has each kernel port at the node's own addresses.
     pub fn kernel_port_services(&self) -> BTreeMap<KernelPort, String> {
         let port = |frontend_key: &VipKey| KernelPort {
             port: frontend_key.port.get(),
             proto: if frontend_key.proto == abi::PROTO_UDP { Proto::Udp } else { Proto::Tcp },
         };
-        self.kernel_ports.iter().map(|(frontend_key, owner)| (port(frontend_key), owner.service.clone())).collect()
+        let is_from_pool = |key| self.image().vips.get(key).is_some_and(|vip| vip.flags & abi::VIP_POOL_ADDR != 0);
+        let own = self.kernel_ports.iter().filter(|(frontend_key, _)| !is_from_pool(*frontend_key));
+        own.map(|(frontend_key, owner)| (port(frontend_key), owner.service.clone())).collect()
     }
 
     /// All frontends of a service, including host ports that forward directly to one of its instances on this
@@ -215,8 +218,13 @@ impl<'a> Compiler<'a> {
         self.image.uplink = abi::Uplink { ipv6_prefix, ..abi::Uplink::default() };
         let Some(uplink) = &self.snapshot.uplink else { return };
         let Some(addr) = be32(uplink.address) else { return };
-        let secondary = uplink.secondary_addresses_ipv6.iter().map(|address| Ip6::from(*address));
-        self.image.external_addrs = secondary.map(|address| (address.surrogate(), address)).collect();
+        let routing = &self.snapshot.routing;
+        let from_pools = routing.addresses.assigned.keys().filter_map(|address| match address {
+            IpAddr::V6(address) if routing.ipv6_prefix.is_some() => Some(address),
+            _ => None,
+        });
+        let external = uplink.secondary_addresses_ipv6.iter().chain(from_pools).map(|address| Ip6::from(*address));
+        self.image.external_addrs = external.map(|address| (address.surrogate(), address)).collect();
         let routed = if self.snapshot.routed.is_some() { abi::UPLINK_ROUTED } else { 0 };
         let no_direct = if uplink.no_direct_replies { abi::UPLINK_NO_DSR } else { 0 };
         let ready = if uplink.has_interface() { abi::UPLINK_READY } else { 0 };

@@ -107,13 +107,13 @@ impl Edge {
 /// one.
 ///
 /// Clients must not be able to create any number of edges. So the key has the original address only
-/// if that is a VIP, and no ports if the service accepts every port.
+/// if that is a VIP or from a pool, and no ports if the service accepts every port.
 #[inline(always)]
 pub fn target(original_dst: &VipKey, vip: Option<VipValue>, backend: Be32, backend_port: Be16) -> TrafficKey {
     let flags = vip.map_or(0, |vip| vip.flags);
     let port = |port| if flags & VIP_WILDCARD_PORT == 0 { port } else { Be16::default() };
     TrafficKey {
-        vip: if flags & VIP_CLUSTER_IP != 0 { original_dst.addr } else { Be32::default() },
+        vip: if flags & (VIP_CLUSTER_IP | abi::VIP_POOL_ADDR) != 0 { original_dst.addr } else { Be32::default() },
         backend,
         original_dst_port: port(original_dst.port),
         backend_port: port(backend_port),

@@ -64,6 +64,7 @@ fn try_tc_v6(ctx: &TcContext) -> Result<i32, Reason> {
             let is_from_host = sender(&ip, uplink) == uplink.addr;
             // A backend's reply goes back along the path of its flow.
             if let Some(flow) = flow_table::lookup_reply(is_from_host, key_of_reply(&ip, &l4, uplink), &l4)? {
+                let flow = flow.without_lost_entry(l4.proto, uplink.addr);
                 // The client's segments must fit the tunnel from the entry node. A SYN with
                 // extension headers keeps its MSS.
                 if l4.flags & TCP_SYN != 0
@@ -152,6 +153,7 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let Some(flow) = flow_table::lookup_host_reply(key_of_reply(&ip, &l4, uplink), &l4)? else {
         return Ok(TC_ACT_UNSPEC);
     };
+    let flow = flow.without_lost_entry(l4.proto, uplink.addr);
 
     // Translate the reply. The stack has routed it to the client, so it needs a tunnel only if it
     // must return through another node.
