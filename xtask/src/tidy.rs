@@ -16,6 +16,7 @@ const PURE: &[&str] = &[
     "traffic",
     "job-health",
     "autoscaler",
+    "failover",
     "exports",
     "audit",
     "multiregion",

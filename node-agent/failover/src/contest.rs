@@ -1,0 +1,273 @@
+//! Decides whether this node takes, keeps or releases one address.
+//!
+//! A node never gives an address to another. The successor takes it, and the holder releases it on hearing a holder of
+//! higher rank. So a handover has no gap, and the same rule ends the double holding after a partition.
+
+use crate::election::{Now, Output, Peer, SILENCE, Standing};
+use crate::{AGENT_TIMEOUT, Cause, Claim, Fitness, Mac, Move, NodeAddress};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A node that joins listens this long, so that it has heard every other one.
+const LISTEN: Duration = Duration::from_millis(1200);
+/// A claim counts this long without being repeated.
+const CLAIM_LIFETIME: Duration = Duration::from_secs(3);
+/// For each node of higher rank, a node waits this long before it takes a vacant address. Those may be lost, too.
+const TURN: Duration = Duration::from_millis(300);
+const TURNS_MAX: u32 = 5;
+/// How long a node must outrank a working holder before it takes over.
+const SETTLE: Duration = Duration::from_secs(10);
+/// How long a node asks whether an address without a known holder is in use, and how often it tries again.
+const CHECK: Duration = Duration::from_millis(300);
+const CHECK_AGAIN: Duration = Duration::from_secs(5);
+/// How often a holder asks whether another machine has its address, and how long an answer is reported.
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
+const FOREIGN_LIFETIME: Duration = Duration::from_secs(12);
+/// The pauses between the announcements of a move, last first. Switches drop broadcasts under load.
+const ANNOUNCEMENT_PAUSES: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(1), Duration::from_millis(200)];
+/// How long a node repeats that it no longer takes part.
+const FAREWELL: Duration = Duration::from_millis(400);
+
+pub(crate) struct Context<'a> {
+    pub now: Now,
+    pub own: NodeAddress,
+    pub fitness: Fitness,
+    pub peers: &'a BTreeMap<NodeAddress, Peer>,
+}
+
+#[derive(Debug)]
+enum Role {
+    Standby { waits_since: Option<Duration> },
+    Checking { since: Duration },
+    Holding { held: Move, pauses: Vec<Duration>, announce_at: Option<Duration>, query_at: Duration },
+    Retired { since: Duration },
+}
+
+const STANDBY: Role = Role::Standby { waits_since: None };
+
+#[derive(Debug)]
+pub(crate) struct Contest {
+    address: IpAddr,
+    is_sticky: bool,
+    joined_at: Duration,
+    role: Role,
+    /// The other nodes' latest claims, with the time of each.
+    claims: BTreeMap<NodeAddress, (Claim, Duration)>,
+    last_holder: Option<NodeAddress>,
+    foreign: Option<(Mac, Duration)>,
+}
+
+/// Another node's claim that counts.
+#[derive(Clone, Copy)]
+struct Rival {
+    node: NodeAddress,
+    claim: Claim,
+    /// Its agent runs, so it can release the address.
+    is_awake: bool,
+}
+
+impl Contest {
+    pub fn new(address: IpAddr, is_sticky: bool, now: Duration) -> Self {
+        let (claims, last_holder, foreign) = Default::default();
+        Self { address, is_sticky, joined_at: now, role: STANDBY, claims, last_holder, foreign }
+    }
+
+    pub fn hold(&mut self, now: Duration, held: Move) {
+        let pauses = ANNOUNCEMENT_PAUSES.to_vec();
+        self.role = Role::Holding { held, pauses, announce_at: Some(now), query_at: now + QUERY_INTERVAL };
+    }
+
+    pub fn retire(&mut self, now: Duration) {
+        if !self.is_retired() {
+            self.role = Role::Retired { since: now };
+        }
+    }
+
+    pub fn is_retired(&self) -> bool {
+        matches!(self.role, Role::Retired { .. })
+    }
+
+    pub fn is_over(&self, now: Duration) -> bool {
+        matches!(self.role, Role::Retired { since } if now - since > FAREWELL)
+    }
+
+    pub fn held(&self) -> Option<Move> {
+        if let Role::Holding { held, .. } = self.role { Some(held) } else { None }
+    }
+
+    pub fn claim(&self, fitness: Fitness) -> Claim {
+        let fitness = if self.is_retired() { Fitness::Unable } else { fitness };
+        Claim { address: self.address, fitness, held: self.held() }
+    }
+
+    pub fn is_claimed_by(&self, node: NodeAddress) -> bool {
+        self.claims.get(&node).is_some_and(|(claim, _)| claim.held.is_some())
+    }
+
+    pub fn on_claim(&mut self, now: Duration, node: NodeAddress, mac: Mac, claim: Claim) {
+        self.claims.insert(node, (claim, now));
+        if claim.held.is_some() {
+            self.foreign.take_if(|(foreign, _)| *foreign == mac);
+        }
+    }
+
+    pub fn on_neighbour(&mut self, now: Duration, mac: Mac, peers: &BTreeMap<NodeAddress, Peer>) {
+        let is_holder = |node: NodeAddress| self.is_claimed_by(node) || self.last_holder == Some(node);
+        if !peers.iter().any(|(node, peer)| peer.mac == mac && is_holder(*node)) {
+            self.foreign = Some((mac, now));
+        }
+    }
+
+    pub fn standing(&self, context: &Context<'_>) -> Standing {
+        let rivals = self.rivals(context);
+        let other = rivals.iter().find_map(|rival| Some((rival.node, rival.claim.held?)));
+        let foreign = self.foreign.filter(|(_, at)| context.now.monotonic - *at < FOREIGN_LIFETIME);
+        let standbys = rivals.iter().filter(|rival| rival.claim.held.is_none());
+        Standing {
+            holder: self.held().map(|held| (context.own, held)).or(other),
+            foreign: foreign.map(|(mac, _)| mac),
+            best_standby: standbys.map(|rival| rival.claim.fitness).max(),
+        }
+    }
+
+    pub fn tick(&mut self, context: &Context<'_>, output: &mut Output) {
+        self.claims.retain(|node, _| context.peers.contains_key(node));
+        if self.is_retired() {
+            return;
+        }
+        if context.fitness == Fitness::Unable {
+            // What it has heard is outdated by the time it is able again.
+            *self = Self::new(self.address, self.is_sticky, context.now.monotonic);
+            return;
+        }
+        let rivals = self.rivals(context);
+        let holders = rivals.iter().filter(|rival| rival.claim.held.is_some());
+        let holder = holders.max_by_key(|rival| (rival.is_awake, self.rank(rival.node, rival.claim.fitness))).copied();
+        let own_rank = self.rank(context.own, context.fitness);
+        let outranks = |rival: &Rival| self.rank(rival.node, rival.claim.fitness) > own_rank;
+        let ahead = rivals.iter().filter(|rival| rival.claim.held.is_none() && outranks(rival)).count() as u32;
+
+        match (self.held(), holder.filter(|holder| self.held().is_none() || holder.is_awake)) {
+            (Some(_), Some(holder)) if outranks(&holder) => self.role = STANDBY,
+            // Its announcements may have come after ours.
+            (Some(held), Some(_)) => self.hold(context.now.monotonic, held),
+            (Some(_), None) => {}
+            (None, Some(holder)) => self.challenge(context, holder, ahead),
+            (None, None) => self.fill_vacancy(context, ahead),
+        }
+        if let Some(holder) = holder {
+            self.last_holder = Some(holder.node);
+        }
+        self.send_due(context.now.monotonic, output);
+    }
+
+    fn rivals(&self, context: &Context<'_>) -> Vec<Rival> {
+        let now = context.now.monotonic;
+        let rival = |(node, (claim, at)): (&NodeAddress, &(Claim, Duration))| {
+            let peer = context.peers.get(node).filter(|peer| !peer.is_lost() && claim.fitness != Fitness::Unable)?;
+            // A holder whose agent restarts goes on serving, as long as its kernel answers.
+            let is_silent_holder = claim.held.is_some() && peer.heard_at - *at < CLAIM_LIFETIME;
+            let lifetime = if is_silent_holder { AGENT_TIMEOUT } else { CLAIM_LIFETIME };
+            (now - *at < lifetime).then_some(Rival { node: *node, claim: *claim, is_awake: now - *at < SILENCE })
+        };
+        self.claims.iter().filter_map(rival).collect()
+    }
+
+    /// Takes the address from a holder that should not have it. `ahead` other nodes rank above this one.
+    fn challenge(&mut self, context: &Context<'_>, holder: Rival, ahead: u32) {
+        let theirs = holder.claim.fitness;
+        let (cause, delay) = match theirs {
+            _ if theirs == context.fitness => (Cause::Spread, SETTLE),
+            Fitness::Leaving => (Cause::HolderLeaving, Duration::ZERO),
+            _ => (Cause::HolderCutOff, SETTLE),
+        };
+        let outranks = self.rank(context.own, context.fitness) > self.rank(holder.node, theirs);
+        let may_move = holder.is_awake && !(self.is_sticky && cause == Cause::Spread);
+        if !outranks || !may_move {
+            self.role = STANDBY;
+        } else if self.has_waited(context.now.monotonic, delay, ahead) {
+            self.hold(context.now.monotonic, Move { cause, from: Some(holder.node), at: context.now.unix });
+        }
+    }
+
+    fn fill_vacancy(&mut self, context: &Context<'_>, ahead: u32) {
+        let now = context.now.monotonic;
+        if let Role::Checking { since } = self.role {
+            if self.foreign.is_some_and(|(_, at)| at >= since) {
+                self.role = STANDBY;
+            } else if now - since >= CHECK {
+                self.foreign = None;
+                self.hold(now, Move { cause: Cause::Vacant, from: None, at: context.now.unix });
+            }
+            return;
+        }
+        if !self.has_waited(now, Duration::ZERO, ahead) {
+            return;
+        }
+        match self.last_holder {
+            Some(from) => {
+                self.hold(now, Move { cause: self.fate_of(from, context), from: Some(from), at: context.now.unix })
+            }
+            None if self.foreign.is_some_and(|(_, at)| now - at < CHECK_AGAIN) => {}
+            None => self.role = Role::Checking { since: now },
+        }
+    }
+
+    /// Why a holder no longer counts.
+    fn fate_of(&self, node: NodeAddress, context: &Context<'_>) -> Cause {
+        match context.peers.get(&node) {
+            Some(peer) if peer.is_lost() => Cause::HolderLost,
+            Some(peer) if context.now.monotonic - peer.heard_at < CLAIM_LIFETIME => Cause::HolderUnable,
+            _ => Cause::AgentStopped,
+        }
+    }
+
+    /// Begins to wait at the first call. Returns whether the delay and the turns of the nodes `ahead` have passed.
+    fn has_waited(&mut self, now: Duration, delay: Duration, ahead: u32) -> bool {
+        if now - self.joined_at < LISTEN {
+            return false;
+        }
+        let since = if let Role::Standby { waits_since: Some(since) } = self.role { since } else { now };
+        self.role = Role::Standby { waits_since: Some(since) };
+        // Turns are longer where the node ahead first checks the address.
+        let turn = if self.last_holder.is_some() { TURN } else { TURN + CHECK };
+        now - since >= delay + turn * ahead.min(TURNS_MAX)
+    }
+
+    fn send_due(&mut self, now: Duration, output: &mut Output) {
+        match &mut self.role {
+            Role::Checking { .. } => output.queries.push(self.address),
+            Role::Holding { pauses, announce_at, query_at, .. } => {
+                if announce_at.is_some_and(|at| at <= now) {
+                    output.announcements.push(self.address);
+                    *announce_at = pauses.pop().map(|pause| now + pause);
+                }
+                if *query_at <= now {
+                    output.queries.push(self.address);
+                    *query_at = now + QUERY_INTERVAL;
+                }
+            }
+            Role::Standby { .. } | Role::Retired { .. } => {}
+        }
+    }
+
+    /// Rendezvous hashing: each address has its own order of the nodes. All releases must compute the same one.
+    fn rank(&self, node: NodeAddress, fitness: Fitness) -> (Fitness, u64, NodeAddress) {
+        let bits = match self.address {
+            IpAddr::V4(address) => address.to_bits().into(),
+            IpAddr::V6(address) => address.to_bits(),
+        };
+        let hash = [(bits >> 64) as u64, bits as u64, node.to_bits().into()]
+            .into_iter()
+            .fold(0, |hash, word| mix(hash ^ word));
+        (fitness, hash, node)
+    }
+}
+
+/// The finalizer of SplitMix64.
+fn mix(word: u64) -> u64 {
+    let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    word ^ word >> 31
+}

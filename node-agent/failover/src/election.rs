@@ -1,0 +1,188 @@
+//! One node's view of its segment: the other nodes that it hears, and a [`Contest`] for each address.
+
+use crate::advert::Sender;
+use crate::contest::{Contest, Context};
+use crate::{AGENT_TIMEOUT, Claim, Fitness, Mac, Move, NodeAddress};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// Claims of held addresses are repeated every second tick, and the others every tenth.
+const HELD_EVERY: u64 = 2;
+const ALL_EVERY: u64 = 10;
+/// After this silence of a holder's agent, its kernel is probed at every tick.
+pub(crate) const SILENCE: Duration = Duration::from_millis(300);
+/// Probes are counted instead of timed, so that a node which was paused itself accuses nobody.
+const UNANSWERED_MAX: u32 = 4;
+/// Bounds the memory that frames from the segment can take.
+const PEERS_MAX: usize = 4096;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// The time since any fixed instant.
+    pub monotonic: Duration,
+    /// Seconds since 1970. They are only shown to users.
+    pub unix: u64,
+}
+
+/// What to do after a tick, in this order.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// To broadcast.
+    pub claims: Vec<Claim>,
+    /// [`Election::held`] has changed.
+    pub has_moved: bool,
+    /// Addresses to send [`crate::neighbour::announcement`] for.
+    pub announcements: Vec<IpAddr>,
+    /// Addresses to send [`crate::neighbour::query`] for.
+    pub queries: Vec<IpAddr>,
+    /// Nodes whose kernel is to be probed.
+    pub probes: Vec<NodeAddress>,
+}
+
+/// The state of one address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    pub holder: Option<(NodeAddress, Move)>,
+    /// A machine outside the election that answers for the address.
+    pub foreign: Option<Mac>,
+    /// The best of the other nodes that could take it.
+    pub best_standby: Option<Fitness>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Peer {
+    name: String,
+    pub mac: Mac,
+    pub heard_at: Duration,
+    unanswered: u32,
+}
+
+impl Peer {
+    pub fn is_lost(&self) -> bool {
+        self.unanswered > UNANSWERED_MAX
+    }
+}
+
+#[derive(Debug)]
+pub struct Election {
+    own: NodeAddress,
+    fitness: Fitness,
+    peers: BTreeMap<NodeAddress, Peer>,
+    contests: BTreeMap<IpAddr, Contest>,
+    /// What the last tick would have broadcast.
+    claims: Vec<Claim>,
+    ticks: u64,
+}
+
+impl Election {
+    pub fn new(own: NodeAddress) -> Self {
+        let (peers, contests, claims) = Default::default();
+        Self { own, fitness: Fitness::Ready, peers, contests, claims, ticks: 0 }
+    }
+
+    pub fn set_fitness(&mut self, fitness: Fitness) {
+        self.fitness = fitness;
+    }
+
+    /// Sets the addresses that this node can serve. Those with `true` stay with their holder while it is fit, because a
+    /// move breaks their connections.
+    pub fn set_addresses(&mut self, now: Duration, addresses: &BTreeMap<IpAddr, bool>) {
+        for (address, contest) in &mut self.contests {
+            if !addresses.contains_key(address) {
+                contest.retire(now);
+            }
+        }
+        for (address, is_sticky) in addresses {
+            if self.contests.get(address).is_none_or(Contest::is_retired) {
+                self.contests.insert(*address, Contest::new(*address, *is_sticky, now));
+            }
+        }
+    }
+
+    /// Continues to hold an address that an earlier agent has left in the kernel.
+    pub fn adopt(&mut self, now: Duration, address: IpAddr, held: Move) {
+        if let Some(contest) = self.contests.get_mut(&address).filter(|contest| !contest.is_retired()) {
+            contest.hold(now, held);
+        }
+    }
+
+    pub fn on_advert(&mut self, now: Duration, sender: Sender, claims: &[Claim]) {
+        let Sender { node, name, mac, .. } = sender;
+        if node == self.own || (self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node)) {
+            return;
+        }
+        self.peers.insert(node, Peer { name, mac, heard_at: now, unanswered: 0 });
+        for claim in claims {
+            if let Some(contest) = self.contests.get_mut(&claim.address) {
+                contest.on_claim(now, node, mac, *claim);
+            }
+        }
+    }
+
+    pub fn on_probe_answer(&mut self, node: NodeAddress) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.unanswered = 0;
+        }
+    }
+
+    /// Another machine has said by ARP or NDP that it has the address.
+    pub fn on_neighbour(&mut self, now: Duration, address: IpAddr, mac: Mac) {
+        if let Some(contest) = self.contests.get_mut(&address) {
+            contest.on_neighbour(now, mac, &self.peers);
+        }
+    }
+
+    pub fn tick(&mut self, now: Now) -> Output {
+        self.ticks += 1;
+        self.peers.retain(|_, peer| now.monotonic - peer.heard_at < 2 * AGENT_TIMEOUT);
+        self.contests.retain(|_, contest| !contest.is_over(now.monotonic));
+        let mut output = Output { probes: self.probe_silent_holders(now.monotonic), ..Output::default() };
+        let context = Context { now, own: self.own, fitness: self.fitness, peers: &self.peers };
+        for contest in self.contests.values_mut() {
+            contest.tick(&context, &mut output);
+        }
+
+        let claims: Vec<Claim> = self.contests.values().map(|contest| contest.claim(self.fitness)).collect();
+        let held = |claims: &[Claim]| claims.iter().filter(|claim| claim.held.is_some()).copied().collect::<Vec<_>>();
+        output.has_moved = held(&claims) != held(&self.claims);
+        let is_retiring = self.contests.values().any(Contest::is_retired);
+        if claims != self.claims || is_retiring || self.ticks.is_multiple_of(ALL_EVERY) {
+            output.claims.clone_from(&claims);
+        } else if self.ticks.is_multiple_of(HELD_EVERY) {
+            output.claims = held(&claims);
+        }
+        self.claims = claims;
+        output
+    }
+
+    fn probe_silent_holders(&mut self, now: Duration) -> Vec<NodeAddress> {
+        let mut silent = Vec::new();
+        for (node, peer) in self.peers.iter_mut().filter(|(_, peer)| now - peer.heard_at >= SILENCE && !peer.is_lost())
+        {
+            if self.contests.values().any(|contest| contest.is_claimed_by(*node)) {
+                peer.unanswered += 1;
+                silent.push(*node);
+            }
+        }
+        silent
+    }
+
+    /// The addresses that this node holds.
+    pub fn held(&self) -> BTreeMap<IpAddr, Move> {
+        self.contests.iter().filter_map(|(address, contest)| Some((*address, contest.held()?))).collect()
+    }
+
+    pub fn standing(&self, now: Now, address: IpAddr) -> Standing {
+        let context = Context { now, own: self.own, fitness: self.fitness, peers: &self.peers };
+        self.contests.get(&address).map(|contest| contest.standing(&context)).unwrap_or_default()
+    }
+
+    pub fn name_of(&self, node: NodeAddress) -> Option<&str> {
+        self.peers.get(&node).map(|peer| peer.name.as_str())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.contests.is_empty()
+    }
+}

@@ -1,0 +1,225 @@
+//! Elections among simulated nodes, which exchange the real frames.
+
+use crate::advert::{self, Sender};
+use crate::{AGENT_TIMEOUT, Cause, Claim, Election, Fitness, Mac, Move, NodeAddress, Now, TICK, neighbour};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 100));
+const FOREIGN: Mac = [2, 0, 0, 0, 0, 0xff];
+
+struct Node {
+    election: Election,
+    has_agent: bool,
+    /// Nodes hear each other if this is equal. `None` without power.
+    side: Option<u8>,
+}
+
+struct Segment {
+    nodes: Vec<Node>,
+    now: Duration,
+    has_foreign: bool,
+    /// The node to which a router would send packets for [`ADDRESS`].
+    announced: Option<usize>,
+}
+
+fn sender(index: usize) -> Sender {
+    let node = NodeAddress::new(192, 0, 2, index as u8 + 1);
+    Sender { cluster: 7, node, name: format!("n{index}"), mac: [2, 0, 0, 0, 0, index as u8] }
+}
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+impl Segment {
+    fn new(count: usize, addresses: &BTreeMap<IpAddr, bool>) -> Self {
+        let node = |index| {
+            let mut election = Election::new(sender(index).node);
+            election.set_addresses(Duration::ZERO, addresses);
+            Node { election, has_agent: true, side: Some(0) }
+        };
+        Self { nodes: (0..count).map(node).collect(), now: Duration::ZERO, has_foreign: false, announced: None }
+    }
+
+    /// Three nodes, one of which holds [`ADDRESS`].
+    fn settled(is_sticky: bool) -> (Self, usize) {
+        let mut segment = Self::new(3, &[(ADDRESS, is_sticky)].into());
+        segment.run(secs(3));
+        let holder = segment.holder();
+        (segment, holder)
+    }
+
+    fn run(&mut self, span: Duration) {
+        let end = self.now + span;
+        while self.now < end {
+            self.now += TICK;
+            (0..self.nodes.len()).for_each(|index| self.tick(index));
+        }
+    }
+
+    fn tick(&mut self, index: usize) {
+        let Node { has_agent: true, side: side @ Some(_), .. } = self.nodes[index] else { return };
+        let now = self.now;
+        let output = self.nodes[index].election.tick(Now { monotonic: now, unix: now.as_secs() });
+        for frame in advert::encode(&sender(index), &output.claims) {
+            for other in self.nodes.iter_mut().filter(|other| other.has_agent && other.side == side) {
+                let (from, claims) = advert::decode(&frame).unwrap();
+                other.election.on_advert(now, from, &claims);
+            }
+        }
+        for probed in output.probes {
+            if self.nodes[usize::from(probed.octets()[3]) - 1].side == side {
+                self.nodes[index].election.on_probe_answer(probed);
+            }
+        }
+        if self.has_foreign && output.queries.contains(&ADDRESS) {
+            self.nodes[index].election.on_neighbour(now, ADDRESS, FOREIGN);
+        }
+        if output.announcements.contains(&ADDRESS) {
+            self.announced = Some(index);
+        }
+    }
+
+    fn holders(&self, address: IpAddr) -> Vec<usize> {
+        let holds = |node: &Node| node.side.is_some() && node.election.held().contains_key(&address);
+        (0..self.nodes.len()).filter(|index| holds(&self.nodes[*index])).collect()
+    }
+
+    #[track_caller]
+    fn holder(&self) -> usize {
+        assert_eq!(self.holders(ADDRESS), Vec::from_iter(self.announced));
+        self.announced.unwrap()
+    }
+
+    fn cause(&self) -> Cause {
+        self.nodes[self.announced.unwrap()].election.held()[&ADDRESS].cause
+    }
+
+    fn foreign(&self, index: usize) -> Option<Mac> {
+        self.nodes[index].election.standing(Now { monotonic: self.now, unix: 0 }, ADDRESS).foreign
+    }
+}
+
+#[test]
+fn every_address_gets_one_holder_and_they_spread() {
+    let addresses = (0..60).map(|last| (IpAddr::from([198, 51, 100, last]), false)).collect();
+    let mut segment = Segment::new(3, &addresses);
+    segment.run(secs(2));
+    assert!(addresses.keys().all(|address| segment.holders(*address).len() == 1));
+    assert!(segment.nodes.iter().all(|node| node.election.held().len() >= 10));
+}
+
+#[test]
+fn a_lost_holder_is_replaced_within_a_second() {
+    let (mut segment, first) = Segment::settled(false);
+    segment.nodes[first].side = None;
+    segment.run(secs(1));
+    assert_ne!(segment.holder(), first);
+    assert_eq!(segment.cause(), Cause::HolderLost);
+}
+
+#[test]
+fn the_last_node_takes_over_if_the_successor_is_lost_too() {
+    for survivor in 0..3 {
+        let (mut segment, _) = Segment::settled(false);
+        (0..3).filter(|index| *index != survivor).for_each(|index| segment.nodes[index].side = None);
+        segment.run(Duration::from_millis(1300));
+        assert_eq!(segment.holder(), survivor);
+    }
+}
+
+#[test]
+fn a_holder_keeps_its_address_for_a_minute_without_its_agent() {
+    let (mut segment, first) = Segment::settled(false);
+    segment.nodes[first].has_agent = false;
+    segment.run(AGENT_TIMEOUT - secs(1));
+    assert_eq!(segment.holder(), first);
+    segment.run(secs(2));
+    assert_eq!((segment.holders(ADDRESS).len(), segment.cause()), (2, Cause::AgentStopped));
+}
+
+#[test]
+fn a_drain_hands_over_without_a_gap_and_only_kernel_ports_move_back() {
+    for is_sticky in [false, true] {
+        let (mut segment, first) = Segment::settled(is_sticky);
+        segment.nodes[first].election.set_fitness(Fitness::Leaving);
+        for _ in 0..4 {
+            segment.run(TICK);
+            assert!(!segment.holders(ADDRESS).is_empty());
+        }
+        assert_ne!(segment.holder(), first);
+        assert_eq!(segment.cause(), Cause::HolderLeaving);
+
+        segment.nodes[first].election.set_fitness(Fitness::Ready);
+        segment.run(secs(9));
+        assert_ne!(segment.holder(), first);
+        segment.run(secs(3));
+        assert_eq!(segment.holder() == first, !is_sticky);
+    }
+}
+
+#[test]
+fn a_node_that_alone_has_lost_the_servers_gives_way() {
+    let (mut segment, first) = Segment::settled(true);
+    segment.nodes.iter_mut().for_each(|node| node.election.set_fitness(Fitness::CutOff));
+    segment.run(secs(20));
+    assert_eq!(segment.holder(), first);
+    segment.nodes[(first + 1) % 3].election.set_fitness(Fitness::Ready);
+    segment.run(secs(11));
+    assert_eq!((segment.holder(), segment.cause()), ((first + 1) % 3, Cause::HolderCutOff));
+}
+
+#[test]
+fn each_side_of_a_partition_has_a_holder_until_it_heals() {
+    let (mut segment, first) = Segment::settled(false);
+    segment.nodes[first].side = Some(1);
+    segment.run(secs(5));
+    assert_eq!(segment.holders(ADDRESS).len(), 2);
+    segment.nodes[first].side = Some(0);
+    segment.run(Duration::from_millis(500));
+    assert_eq!(segment.holder(), first, "the remaining holder announces the address again");
+}
+
+#[test]
+fn a_node_that_leaves_the_pool_is_replaced_at_once() {
+    let (mut segment, first) = Segment::settled(false);
+    segment.nodes[first].election.set_addresses(segment.now, &BTreeMap::new());
+    segment.run(2 * TICK);
+    assert_ne!(segment.holder(), first);
+    assert_eq!(segment.cause(), Cause::HolderUnable);
+}
+
+#[test]
+fn an_address_in_use_is_not_announced_and_a_later_intruder_is_reported() {
+    let mut segment = Segment::new(2, &[(ADDRESS, false)].into());
+    segment.has_foreign = true;
+    segment.run(secs(20));
+    assert_eq!((segment.announced, segment.foreign(0)), (None, Some(FOREIGN)));
+
+    segment.has_foreign = false;
+    segment.run(secs(20));
+    let holder = segment.holder();
+    assert_eq!(segment.foreign(holder), None);
+    segment.has_foreign = true;
+    segment.run(secs(6));
+    assert_eq!((segment.holder(), segment.foreign(holder)), (holder, Some(FOREIGN)));
+}
+
+#[test]
+fn frames_are_read_back_and_truncated_ones_are_ignored() {
+    let held = Some(Move { cause: Cause::Spread, from: Some(sender(1).node), at: 9 });
+    let claim = |last| Claim { address: [0x2001, 0xdb8, 0, 0, 0, 0, 0, last].into(), fitness: Fitness::CutOff, held };
+    let claims: Vec<Claim> = (0..100).map(claim).collect();
+    let frames = advert::encode(&Sender { name: "n".repeat(200), ..sender(0) }, &claims);
+    assert!(frames.iter().all(|frame| frame.len() <= 1280));
+    assert_eq!(frames.iter().flat_map(|frame| advert::decode(frame).unwrap().1).collect::<Vec<_>>(), claims);
+    let truncated: BTreeSet<bool> =
+        (0..frames[0].len()).map(|len| advert::decode(&frames[0][..len]).is_some()).collect();
+    assert_eq!(truncated, [false].into());
+
+    assert_eq!(neighbour::arp_sender(&neighbour::announcement(FOREIGN, ADDRESS)), Some((ADDRESS, FOREIGN)));
+    let frame = neighbour::announcement(FOREIGN, claims[1].address);
+    assert_eq!(neighbour::advertised(&frame[54..]), Some((claims[1].address, FOREIGN)));
+}
