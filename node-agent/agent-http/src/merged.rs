@@ -15,7 +15,8 @@ use model::NodeId;
 use serde_json::{Value, json};
 
 /// Routes that mean this process's own node unless `?node_id` names another.
-const OWN_NODE_ROUTES: [&str; 7] = [
+const OWN_NODE_ROUTES: [&str; 8] = [
+    "/v1/client/addresses",
     "/v1/client/stats",
     "/v1/client/gc",
     "/v1/client/images",

@@ -100,6 +100,7 @@ pub(super) fn nomad_client() -> Vec<Route> {
         route(GET, "/v1/client/allocation/{id}/exec", exec::open, "Runs a command in a task, over a websocket."),
         route(GET, "/v1/client/stats", client::host_stats, "CPU, memory and disk usage of the node."),
         route(GET, "/v1/client/routes", datapath::routes, "The same as `/v1/mesh/routes`."),
+        route(GET, "/v1/client/addresses", datapath::addresses, "The addresses of pools, as this node sees them."),
         route(GET, "/v1/client/trace", datapath::trace, "The same as `/v1/mesh/trace`."),
         route(GET, "/v1/client/flows", datapath::flows, "The same as `/v1/mesh/flows`."),
         route(GET, "/v1/client/events", datapath::events, "The same as `/v1/mesh/events`."),

@@ -45,6 +45,7 @@ pub struct Subsystems {
     pub host_volumes: HostVolumes,
     pub data_dir: DataDir,
     pub ingress: Ingress,
+    pub announcer: agent_addresses::Announcer,
     pub registry: Registry,
     pub service_mesh: ServiceMesh,
     pub servers: ServerClient,

@@ -278,6 +278,10 @@ pub fn purge(node_id: NodeId, pin_root: &Path) -> BoxFuture<'_, Result<(), NetEr
         network.remove_overlay_link().await?;
         network.remove_wireguard().await?;
         network.remove_plain_routes().await?;
+        // Unlike the guard, the addresses do not say which node they belong to.
+        if network.has_pool_guard() {
+            network.remove_pool_addresses().await?;
+        }
         network.remove_overlay_addresses().await?;
         uplink::offloads::restore(&network.disabled_offloads().unwrap_or_default());
         Ok(network.remove_firewall()?)

@@ -20,6 +20,7 @@ mod message;
 mod neighbours;
 mod node;
 mod overlay;
+mod pool_addresses;
 mod sysctl_drift;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,7 @@ pub use neighbours::{Changes, Neighbour, NextHop, Watch};
 pub use node::Uplink;
 pub use overlay::link::OverlayLink;
 pub use overlay::wireguard::{WireguardKey, WireguardLinks, WireguardPeer, WireguardState};
+pub use pool_addresses::{PoolRoute, UplinkAddresses};
 pub use sysctl_drift::RequiredSysctls;
 
 use error::unless_exists;

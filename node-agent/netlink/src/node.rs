@@ -2,6 +2,7 @@
 
 use crate::alloc::veth::v4;
 use crate::error::{Error, unless_exists};
+use crate::pool_addresses::is_from_pool;
 use crate::{Mac, Network, link_mac, link_mtu};
 use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
@@ -18,6 +19,7 @@ pub struct Uplink {
     pub ifindex: u32,
     pub mac: Mac,
     pub mtu: u32,
+    /// Without those from address pools.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -76,10 +78,11 @@ impl Network {
 
     async fn addresses(&self, ifindex: u32) -> Result<Vec<IpAddr>, Error> {
         let found = self.address_messages(ifindex).await?;
-        Ok(found.iter().filter(|message| is_stable(message)).filter_map(address_of).collect())
+        let own = found.iter().filter(|message| is_stable(message) && !is_from_pool(message));
+        Ok(own.filter_map(address_of).collect())
     }
 
-    async fn address_messages(&self, ifindex: u32) -> Result<Vec<AddressMessage>, Error> {
+    pub(crate) async fn address_messages(&self, ifindex: u32) -> Result<Vec<AddressMessage>, Error> {
         let found = self.handle.address().get().set_link_index_filter(ifindex).execute();
         found.try_collect().await.map_err(Error::netlink("list an interface's addresses"))
     }
@@ -94,7 +97,7 @@ fn is_stable(message: &AddressMessage) -> bool {
 }
 
 /// The interface's own address. If it was set with a peer's, as for a point-to-point link, `Address` is the peer's.
-fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+pub(crate) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     let found = message.attributes.iter().filter_map(|attribute| match attribute {
         AddressAttribute::Local(address) => Some((true, *address)),
         AddressAttribute::Address(address) => Some((false, *address)),

@@ -132,6 +132,8 @@ pub static SECTIONS: &[Section] = sections! {
             "Reads the resource usage of the node `?node_id`.";
         GET "/v1/client/routes" => client::routes, All(Kind::Node, Read),
             "Reads a node's data path routes, as `/v1/mesh/routes`.";
+        GET "/v1/client/addresses" => client::node, All(Kind::Node, Read),
+            "The addresses of pools as one node sees them, in the form of `/v1/mesh/addresses`.";
         GET "/v1/client/flows" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/flows`.";
         GET "/v1/client/events" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/events`.";
         GET "/v1/client/trace" => client::node, All(Kind::Node, Read), "A node's `/v1/mesh/trace`.";

@@ -61,6 +61,7 @@ pub struct Ingress {
     daemon: Option<IngressDaemon>,
     state: watch::Receiver<Option<IngressState>>,
     problem: watch::Receiver<Option<String>>,
+    is_drained: watch::Receiver<Option<bool>>,
     assets: watch::Receiver<Assets>,
     data_path: Arc<dyn DataPath>,
 }
@@ -127,17 +128,28 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
         CacheFallback { path: routing_cache::path(data_dir), link, data_path: Arc::clone(&data_path), allocs };
     tasks.spawn(inputs::watch_overrides(cluster.clone(), overrides_tx));
     tasks.spawn(inputs::watch_drain(cluster.clone(), drained_tx));
-    tasks.spawn(inputs::publish_state(own, ServerInputs { routing, overrides, is_drained }, fallback, state_tx));
+    let from_servers = ServerInputs { routing, overrides, is_drained: is_drained.clone() };
+    tasks.spawn(inputs::publish_state(own, from_servers, fallback, state_tx));
     tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone()));
     if let Some(daemon) = &daemon {
         tasks.spawn(Supervisor::new(daemon.clone(), problem_tx, delivered_tx).run(state.clone(), assets.clone()));
         let standby = Standby { daemon: daemon.clone(), state: state.clone(), data_path: Arc::clone(&data_path) };
         tasks.spawn(Arc::new(standby).run());
     }
-    Ingress { daemon, state, problem, assets, data_path }
+    Ingress { daemon, state, problem, is_drained, assets, data_path }
 }
 
 impl Ingress {
+    /// Why the ingress does not run as configured.
+    pub fn watch_problem(&self) -> watch::Receiver<Option<String>> {
+        self.problem.clone()
+    }
+
+    /// Whether the node is drained; `None` until the servers have said.
+    pub fn watch_drain(&self) -> watch::Receiver<Option<bool>> {
+        self.is_drained.clone()
+    }
+
     /// Adds the ingress's routes to a report of the data path, and problems with tags that ask for HTTP
     /// routes.
     pub async fn add_to_report(&self, report: &mut RouteReport) {

@@ -55,6 +55,10 @@ impl NamespaceQuery {
     }
 }
 
+pub(super) async fn addresses(State(agent): State<ApiState>) -> Response {
+    axum::Json(agent.announcer.addresses()).into_response()
+}
+
 pub(super) async fn routes(
     State(agent): State<ApiState>,
     Query(query): Query<RouteQuery>,
@@ -69,6 +73,7 @@ pub(super) async fn routes(
     report.notices.extend(agent.service_mesh.gateway_problems());
     report.notices.extend(agent.service_mesh.path_problem());
     report.has_server = server.is_some();
+    report.addresses = agent.announcer.addresses();
     if query.reasons {
         reasons::add(&agent, &mut report).await;
         mesh::add_to_report(&agent, &mut report);

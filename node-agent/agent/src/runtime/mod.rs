@@ -206,7 +206,10 @@ impl Agent {
             Some(Stop::Terminate) => self.wind_down(&lifecycle, leave_on.terminate).await,
             Some(Stop::Interrupt) => self.wind_down(&lifecycle, leave_on.interrupt).await,
             Some(Stop::Restart) => {}
-            None => tokio::time::sleep(LEAVE_GRACE).await,
+            None => {
+                api.announcer.hand_over().await;
+                tokio::time::sleep(LEAVE_GRACE).await;
+            }
         }
         Ok(stop.map_or(Ended::Left, |_| Ended::Stopped))
     }
@@ -221,6 +224,7 @@ impl Agent {
         }
         let is_host_shutting_down = lifecycle::is_host_shutting_down("systemctl").await;
         if leaves || is_host_shutting_down {
+            self.api.announcer.hand_over().await;
             lifecycle.drain_for_shutdown().await;
         }
         if is_host_shutting_down {

@@ -4,6 +4,7 @@
 use super::enrollment::Enrollment;
 use super::{Agent, AgentError, mode, mode_check, node_span, watchers};
 use crate::{lifecycle, preflight, purge};
+use agent_addresses::Announcer;
 use agent_allocs::cni::Cni;
 use agent_allocs::csi::Csi;
 use agent_allocs::host_volumes::HostVolumes;
@@ -99,6 +100,7 @@ impl Agent {
         let allocs = Allocs::start(context, local.store.clone()).await?;
         let registry = start_registry(&config, &local).await?;
         let ingress = start_ingress(&config, &local, &cluster, &data_path, allocs.reports(), &mut work);
+        let announcer = start_announcer(&config, &local, &cluster, &data_path, &ingress, &mut work);
 
         work.spawn(watchers::follow_session(allocs.clone(), cluster.status.clone()));
         work.spawn(watchers::follow_check_timeouts(allocs.reports(), registry.watch(), Arc::clone(&data_path)));
@@ -115,6 +117,7 @@ impl Agent {
             data_path: Arc::clone(&data_path),
             reports: allocs.reports(),
             ingress,
+            announcer,
             servers: cluster.client.clone(),
             authorizer: Arc::new(agent_http::Authorizer::new(
                 cluster.client.clone(),
@@ -431,6 +434,34 @@ fn start_ingress(
         sources,
         work,
     )
+}
+
+fn start_announcer(
+    config: &AgentConfig,
+    local: &LocalNode,
+    cluster: &ClusterHandles,
+    data_path: &Arc<dyn DataPath>,
+    ingress: &Ingress,
+    work: &mut JoinSet<()>,
+) -> Announcer {
+    if !config.mode.has_data_path() {
+        return Announcer::default();
+    }
+    let listeners = config.ingress.iter().flat_map(|options| options.addresses().filter(|at| *at != options.admin));
+    let sources = agent_addresses::Sources {
+        node_id: local.id,
+        name: config.name.clone(),
+        address: config.address,
+        uplink: config.uplink.clone(),
+        data_dir: config.data_dir.clone(),
+        routing: cluster.routing.clone(),
+        session: cluster.status.clone(),
+        data_path: Arc::clone(data_path),
+        is_drained: ingress.watch_drain(),
+        ingress_listeners: listeners.collect(),
+        ingress_problem: ingress.watch_problem(),
+    };
+    Announcer::start(sources, work)
 }
 
 /// Serves the prepared queries that the resolver forwards to other regions. All other DNS queries work without this.

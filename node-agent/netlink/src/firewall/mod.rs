@@ -25,6 +25,7 @@ mod loopback;
 mod nftables;
 mod offloads;
 mod placement;
+mod pool_guard;
 mod ports;
 mod published;
 mod reverse_path;
@@ -250,6 +251,7 @@ impl Network {
     pub fn remove_firewall(&self) -> Result<(), Error> {
         self.remove_foreign_rules()?;
         self.remove_loopback_rules()?;
+        self.guard_pool_addresses(&Default::default())?;
         self.forward_ports(&BTreeSet::new())?;
         [&IPV4, &IPV6].into_iter().try_for_each(|family| self.remove_family(family))
     }

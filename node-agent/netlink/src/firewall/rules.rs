@@ -4,7 +4,7 @@ use super::nftables::{DATA_VALUE, Expression};
 use super::{NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::message::Attributes;
 use ipnet::{Ipv4Net, Ipv6Net};
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 use std::ops::RangeInclusive;
 
 /// A condition for packets.
@@ -30,6 +30,10 @@ pub enum Match {
     Ipv6Source(Ipv6Net),
     /// The packet is for this range of addresses.
     DestinationRange(Ipv4Net),
+    /// The packet is for this address, and of its family.
+    Address(IpAddr),
+    /// The packet has this transport protocol.
+    Protocol(u8),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +128,7 @@ const SOURCE: (u32, u32) = (12, 4);
 const DESTINATION: (u32, u32) = (16, 4);
 const DESTINATION_PORT: (u32, u32) = (2, 2);
 const IPV6_SOURCE_AT: u32 = 8;
+const IPV6_DESTINATION: (u32, u32) = (24, 16);
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
@@ -189,6 +194,14 @@ impl Match {
                 [meta_equals(NFPROTO, NFPROTO_IPV6), source].concat()
             }
             Self::DestinationRange(range) => address_in(DESTINATION, range),
+            Self::Address(address) => {
+                let (family, field, octets) = match address {
+                    IpAddr::V4(address) => (NFPROTO_IPV4, DESTINATION, address.octets().to_vec()),
+                    IpAddr::V6(address) => (NFPROTO_IPV6, IPV6_DESTINATION, address.octets().to_vec()),
+                };
+                [meta_equals(NFPROTO, family), vec![header(NETWORK_HEADER, field), compare(EQUAL, &octets)]].concat()
+            }
+            Self::Protocol(number) => meta_equals(L4PROTO, *number),
         }
     }
 }

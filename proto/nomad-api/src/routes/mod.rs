@@ -1,6 +1,7 @@
 //! Query parameters and responses of `meshctl route`: one node's data path (at the root of this module), the routes of
 //! the whole [`cluster`], and the live [`tap`].
 
+pub mod addresses;
 pub mod cluster;
 mod node;
 pub mod tap;

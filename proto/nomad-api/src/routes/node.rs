@@ -40,6 +40,9 @@ pub struct RouteReport {
     /// With `?reasons=true`: what the mesh proxy has refused within the last hour, the latest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<RouteRefusal>,
+    /// The addresses of the pools that the node belongs to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<super::addresses::AddressStatus>,
     /// Whether a server answers at the same address, as in `meshctl dev`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_server: bool,

@@ -13,6 +13,7 @@
 //!            wireguard.key      the private key, if the node uses WireGuard
 //!            self-drain         from a drain that the node started itself until it is eligible again
 //!            routing.cache      the last routes, for a start without servers, see `daemons::ingress`
+//!            addresses.json     the addresses from pools that the node announces, see `agent_addresses`
 //!            resolver/          socket and log of the DNS daemon
 //!            ingress/           socket and log of the HTTP ingress
 //!            connect/           socket and log of the service mesh

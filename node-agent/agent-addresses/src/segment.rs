@@ -1,0 +1,187 @@
+//! Addresses for which one node answers ARP and NDP. Runs the election, and gives the uplink what this node has won.
+
+use crate::link::{Link, Received};
+use agent_core::util::clock;
+use failover::advert::{self, Sender};
+use failover::{AGENT_TIMEOUT, Cause, Election, Fitness, Move, NodeAddress, Now, neighbour};
+use netlink::{Network, UplinkAddresses};
+use nomad_api::routes::addresses::AddressStatus;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::time::Instant;
+use usertext::one_line;
+
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// The kernel removes an address soon after another node has taken it from a stopped agent.
+const LIFETIME: Duration = AGENT_TIMEOUT.saturating_add(RENEW_INTERVAL).saturating_add(Duration::from_secs(2));
+const LOOPBACK: u32 = 1;
+const NANOS: u64 = 1_000_000_000;
+
+pub struct Segment {
+    network: Network,
+    name: String,
+    own: NodeAddress,
+    pub cluster: u64,
+    election: Election,
+    started: Instant,
+    link: Option<Link>,
+    /// What the uplink was last given, and when.
+    written: Option<(UplinkAddresses, Instant)>,
+    /// The last failure to change the uplink's addresses, and its time.
+    failure: Option<(String, Instant)>,
+    /// How the earlier agent got its addresses. `None` once those in the kernel are adopted.
+    inherited: Option<BTreeMap<IpAddr, Move>>,
+}
+
+impl Segment {
+    pub fn new(network: Network, name: String, own: NodeAddress, inherited: BTreeMap<IpAddr, Move>) -> Self {
+        let (election, started) = (Election::new(own), Instant::now());
+        let (link, written, failure) = Default::default();
+        Self { network, name, own, cluster: 0, election, started, link, written, failure, inherited: Some(inherited) }
+    }
+
+    /// Opens the sockets for the uplink as it is now. Fails with the reason if the node cannot hold any address.
+    pub async fn check_link(&mut self, name: &str) -> Result<(), String> {
+        let uplink = self.network.uplink(name).await.map_err(|error| one_line(&error))?;
+        if self.link.as_ref().is_none_or(|link| (link.ifindex, link.mac) != (uplink.ifindex, uplink.mac)) {
+            let opened = Link::open(&uplink, self.own);
+            self.link = Some(opened.map_err(|error| format!("failed to open packet sockets on {name}: {error}"))?);
+        }
+        if !Link::is_running(name) {
+            return Err(format!("the uplink {name} is down"));
+        }
+        self.failure.take_if(|(_, at)| at.elapsed() > RENEW_INTERVAL);
+        self.failure.as_ref().map_or(Ok(()), |(failure, _)| Err(failure.clone()))
+    }
+
+    /// Fails if clients or routers on the uplink's segment would not ask for the address.
+    pub async fn check_address(&self, address: IpAddr) -> Result<(), String> {
+        let Some(link) = &self.link else { return Ok(()) };
+        match self.network.next_hop(address).await {
+            Ok(hop) if hop.ifindex == link.ifindex && hop.address == address => Ok(()),
+            Ok(hop) if hop.ifindex == LOOPBACK => match self.network.pool_addresses(link.ifindex).await {
+                Ok(own) if !own.contains(&address) => {
+                    Err("it is in use as an address of the node; remove it there".into())
+                }
+                _ => Ok(()),
+            },
+            _ => Err("it is outside the uplink's segment; correct the pool, or give it `-route-table`".into()),
+        }
+    }
+
+    /// Fails if the address belongs to the segment. Every node with a route to it would answer ARP.
+    pub async fn check_routed_address(&self, address: IpAddr) -> Result<(), String> {
+        let on_link = self.link.as_ref().map(|link| netlink::NextHop { ifindex: link.ifindex, address });
+        if on_link.is_some() && self.network.next_hop(address).await.ok() == on_link {
+            return Err("it is inside the uplink's segment; choose another range, or remove `-route-table`".into());
+        }
+        Ok(())
+    }
+
+    /// See [`Election::set_addresses`].
+    pub async fn set_addresses(&mut self, addresses: &BTreeMap<IpAddr, bool>) {
+        let now = self.now();
+        self.election.set_addresses(now.monotonic, addresses);
+        let Some(link) = &self.link else { return };
+        let Some(inherited) = self.inherited.take() else { return };
+        for address in self.network.pool_addresses(link.ifindex).await.unwrap_or_default() {
+            let unknown = Move { cause: Cause::Vacant, from: None, at: now.unix };
+            self.election.adopt(now.monotonic, address, inherited.get(&address).copied().unwrap_or(unknown));
+        }
+    }
+
+    /// Returns whether this node has taken or released an address.
+    pub async fn tick(&mut self, fitness: Fitness) -> bool {
+        let now = self.now();
+        let Some(link) = &self.link else { return false };
+        for received in link.receive() {
+            match received {
+                Received::Advert(sender, claims) if sender.cluster == self.cluster => {
+                    self.election.on_advert(now.monotonic, sender, &claims);
+                }
+                Received::Advert(..) => {}
+                Received::Neighbour(address, mac) => self.election.on_neighbour(now.monotonic, address, mac),
+                Received::ProbeAnswer(node) => self.election.on_probe_answer(node),
+            }
+        }
+        self.election.set_fitness(fitness);
+        let output = self.election.tick(now);
+
+        let sender = Sender { cluster: self.cluster, node: self.own, name: self.name.clone(), mac: link.mac };
+        advert::encode(&sender, &output.claims).iter().for_each(|frame| link.send(frame));
+        output.probes.iter().for_each(|node| link.probe(*node));
+        output.queries.iter().for_each(|address| link.send(&neighbour::query(link.mac, *address)));
+        if output.has_moved || self.written.as_ref().is_none_or(|(_, at)| at.elapsed() >= RENEW_INTERVAL) {
+            self.write_addresses(link.ifindex).await;
+        }
+        if let Some(link) = self.link.as_ref().filter(|_| self.failure.is_none()) {
+            output.announcements.iter().for_each(|address| link.send(&neighbour::announcement(link.mac, *address)));
+        }
+        output.has_moved
+    }
+
+    async fn write_addresses(&mut self, ifindex: u32) {
+        let (now, held) = (self.now(), self.election.held());
+        // An address that no other node could take stays without an agent.
+        let lifetime = |address| self.election.standing(now, address).best_standby.map(|_| LIFETIME);
+        let wanted: UplinkAddresses = held.keys().map(|address| (*address, lifetime(*address))).collect();
+        let before = self.written.take().map(|(before, _)| before).unwrap_or_default();
+        for (address, held) in held.iter().filter(|(address, _)| !before.contains_key(address)) {
+            tracing::info!(%address, reason = self.describe(*held), "holding an address");
+        }
+        for address in before.keys().filter(|address| !wanted.contains_key(address)) {
+            tracing::info!(%address, "released an address");
+        }
+        if let Err(error) = self.network.set_pool_addresses(ifindex, &wanted).await {
+            self.failure = Some((one_line(&error), Instant::now()));
+        }
+        self.written = Some((wanted, Instant::now()));
+    }
+
+    pub fn held(&self) -> BTreeMap<IpAddr, Move> {
+        self.election.held()
+    }
+
+    pub fn has_to_hand_over(&self) -> bool {
+        let has_successor = |address| self.election.standing(self.now(), address).best_standby > Some(Fitness::Leaving);
+        self.held().into_keys().any(has_successor)
+    }
+
+    /// Closes the sockets if the node takes part in no election. Returns whether that is so.
+    pub fn close_if_idle(&mut self) -> bool {
+        if self.election.is_empty() {
+            self.link = None;
+        }
+        self.link.is_none()
+    }
+
+    pub fn add_to_status(&self, status: &mut AddressStatus) {
+        let standing = self.election.standing(self.now(), status.address);
+        if let Some((holder, held)) = standing.holder {
+            status.holders.push(self.name_of(holder));
+            status.reason = self.describe(held);
+            status.since = Some(held.at.saturating_mul(NANOS));
+        }
+        status.foreign = standing.foreign.map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":"));
+        if let Some(mac) = &status.foreign {
+            let effect = if standing.holder.is_some() { "clients may reach that one" } else { "it is not announced" };
+            status.problems.push(format!(
+                "it is in use by the machine with MAC address {mac}, so {effect}; remove it there, or choose another"
+            ));
+        }
+    }
+
+    fn describe(&self, held: Move) -> String {
+        held.cause.describe(&held.from.map(|from| self.name_of(from)).unwrap_or_default())
+    }
+
+    fn name_of(&self, node: NodeAddress) -> String {
+        let name = if node == self.own { Some(self.name.as_str()) } else { self.election.name_of(node) };
+        name.map_or_else(|| node.to_string(), str::to_owned)
+    }
+
+    fn now(&self) -> Now {
+        Now { monotonic: self.started.elapsed(), unix: clock::now().0 / NANOS }
+    }
+}

@@ -1,0 +1,214 @@
+//! Follows the plan: finds out which of its addresses this node can serve, and has those announced.
+
+use crate::plan::{self, Entry, Plan};
+use crate::routes::Routes;
+use crate::saved::{self, Saved};
+use crate::segment::Segment;
+use crate::{Announcer, Report, Sources};
+use agent_core::util::clock::every;
+use failover::{Fitness, TICK};
+use netlink::Network;
+use nomad_api::routes::addresses::AddressStatus;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use usertext::one_line;
+
+/// How often the uplink, the routes to the addresses and the ingress are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// After this time without a server, a node gives way to one that has contact.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(30);
+
+pub async fn run(sources: Sources, announcer: Announcer) {
+    if sources.data_path.attached().await.is_err() {
+        return;
+    }
+    let saved = saved::load(&sources.data_dir);
+    let (plans_tx, mut plans) = watch::channel(saved.as_ref().map(|saved| saved.plan.clone()));
+    let follow = plan::follow(sources.node_id, sources.routing.clone(), Arc::clone(&sources.data_path), plans_tx);
+    let (states_tx, states) = watch::channel(saved.clone().unwrap_or_default());
+    let keep = saved::keep(sources.data_dir.clone(), states);
+    let speak = async move {
+        // Without a saved state, the kernel has nothing of an earlier agent either.
+        let needs_speaker =
+            |plan: &Option<Plan>| saved.is_some() || plan.as_ref().is_some_and(|plan| !plan.entries.is_empty());
+        if plans.wait_for(needs_speaker).await.is_err() {
+            return;
+        }
+        match Network::open(sources.node_id) {
+            Ok(network) => Speaker::new(sources, network, announcer, states_tx).run(plans).await,
+            Err(error) => {
+                tracing::error!(error = one_line(&error), "failed to open netlink; this node announces no address")
+            }
+        }
+    };
+    tokio::join!(follow, keep, speak);
+}
+
+struct Speaker {
+    sources: Sources,
+    network: Network,
+    announcer: Announcer,
+    saved: watch::Sender<Saved>,
+    plan: Plan,
+    segment: Segment,
+    routes: Routes,
+    /// Why this node cannot serve an address of the plan.
+    obstacles: BTreeMap<IpAddr, String>,
+    /// What the firewall's guard was last written for.
+    guarded: Option<BTreeMap<IpAddr, Vec<u16>>>,
+    is_drained: bool,
+    connected_at: Option<Instant>,
+}
+
+impl Speaker {
+    fn new(sources: Sources, network: Network, announcer: Announcer, saved: watch::Sender<Saved>) -> Self {
+        let Saved { plan, is_drained, held } = saved.borrow().clone();
+        // A node with a data path has an IPv4 address.
+        let own = if let IpAddr::V4(own) = sources.address { own } else { Ipv4Addr::UNSPECIFIED };
+        let segment = Segment::new(network.clone(), sources.name.clone(), own, held);
+        let routes = Routes::new(network.clone());
+        let (obstacles, guarded, connected_at) = Default::default();
+        Self { sources, network, announcer, saved, plan, segment, routes, obstacles, guarded, is_drained, connected_at }
+    }
+
+    async fn run(mut self, mut plans: watch::Receiver<Option<Plan>>) {
+        let mut ticks = every(TICK);
+        let mut checked_at = Instant::now();
+        let mut last_fitness = None;
+        plans.mark_changed();
+        loop {
+            let has_new_plan = plans.has_changed().unwrap_or(false);
+            if has_new_plan {
+                self.plan = plans.borrow_and_update().clone().unwrap_or_default();
+                self.segment.cluster = self.plan.cluster;
+            }
+            let fitness = self.fitness();
+            let is_check_due = has_new_plan || last_fitness != Some(fitness) || checked_at.elapsed() >= CHECK_INTERVAL;
+            if is_check_due {
+                self.check(fitness).await;
+                (checked_at, last_fitness) = (Instant::now(), Some(fitness));
+            }
+            if self.segment.tick(fitness).await || is_check_due {
+                self.publish();
+            }
+
+            if self.plan.entries.is_empty() && self.segment.close_if_idle() {
+                if plans.changed().await.is_err() {
+                    return;
+                }
+                plans.mark_changed();
+            }
+            ticks.tick().await;
+        }
+    }
+
+    fn fitness(&mut self) -> Fitness {
+        self.is_drained = self.sources.is_drained.borrow().unwrap_or(self.is_drained);
+        if self.sources.session.borrow().connected_to.is_some() {
+            self.connected_at = Some(Instant::now());
+        }
+        if self.is_drained || *self.announcer.is_leaving.borrow() {
+            Fitness::Leaving
+        } else if self.connected_at.is_some_and(|at| at.elapsed() < CUT_OFF_AFTER) {
+            Fitness::Ready
+        } else {
+            Fitness::CutOff
+        }
+    }
+
+    /// Passes on the addresses that this node can serve now.
+    async fn check(&mut self, fitness: Fitness) {
+        let guard = self.update_guard();
+        let link = match &self.sources.uplink {
+            Some(name) => self.segment.check_link(name).await,
+            None => Err("the node has no uplink".to_owned()),
+        };
+        let (mut on_segment, mut tables, mut obstacles) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        for (address, entry) in &self.plan.entries {
+            let mut checked = guard.clone().and(link.clone()).and_then(|()| self.check_entry(*address, entry));
+            if checked.is_ok() {
+                checked = match entry.route_table {
+                    Some(_) => self.segment.check_routed_address(*address).await,
+                    None => self.segment.check_address(*address).await,
+                };
+            }
+            match (checked, entry.route_table) {
+                (Err(obstacle), _) => drop(obstacles.insert(*address, obstacle)),
+                (Ok(()), Some(table)) => drop(tables.insert(*address, table)),
+                (Ok(()), None) => drop(on_segment.insert(*address, entry.is_ingress())),
+            }
+        }
+        self.obstacles = obstacles;
+        self.segment.set_addresses(&on_segment).await;
+        self.routes.sync(&tables, fitness == Fitness::Leaving).await;
+    }
+
+    fn check_entry(&self, address: IpAddr, entry: &Entry) -> Result<(), String> {
+        if address.is_ipv6() && !netlink::has_ipv6() {
+            return Err("the node's kernel has no IPv6".to_owned());
+        }
+        if !entry.is_ingress() {
+            return Ok(());
+        }
+        if self.ingress_ports(address).is_empty() {
+            return Err("the node has no ingress that listens on all addresses of this family".to_owned());
+        }
+        self.sources.ingress_problem.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    fn ingress_ports(&self, address: IpAddr) -> Vec<u16> {
+        // A socket for all IPv6 addresses also accepts IPv4.
+        let accepts =
+            |listener: &&SocketAddr| listener.ip().is_unspecified() && (listener.is_ipv6() || address.is_ipv4());
+        self.sources.ingress_listeners.iter().filter(accepts).map(SocketAddr::port).collect()
+    }
+
+    fn update_guard(&mut self) -> Result<(), String> {
+        let ports = |(address, entry): (&IpAddr, &Entry)| {
+            (*address, if entry.is_ingress() { self.ingress_ports(*address) } else { Vec::new() })
+        };
+        let wanted: BTreeMap<IpAddr, Vec<u16>> = self.plan.entries.iter().map(ports).collect();
+        if self.guarded.as_ref() != Some(&wanted) || !(wanted.is_empty() || self.network.has_pool_guard()) {
+            self.network.guard_pool_addresses(&wanted).map_err(|error| one_line(&error))?;
+            self.guarded = Some(wanted);
+        }
+        Ok(())
+    }
+
+    fn publish(&self) {
+        let addresses: Vec<AddressStatus> =
+            self.plan.entries.iter().map(|(at, entry)| self.status(*at, entry)).collect();
+        let known = problems(&self.announcer.report.borrow().addresses);
+        for (address, problem) in problems(&addresses).difference(&known) {
+            tracing::warn!(%address, "an address has a problem: {problem}");
+        }
+        let has_to_hand_over = self.segment.has_to_hand_over() || self.routes.announces_any();
+        replace(&self.announcer.report, Report { addresses, has_to_hand_over });
+        replace(&self.saved, Saved { plan: self.plan.clone(), is_drained: self.is_drained, held: self.segment.held() });
+    }
+
+    fn status(&self, address: IpAddr, entry: &Entry) -> AddressStatus {
+        let mut status = AddressStatus::new(address, &entry.pool, entry.services.clone());
+        status.problems.extend(self.obstacles.get(&address).cloned());
+        self.segment.add_to_status(&mut status);
+        self.routes.add_to_status(&mut status, &self.sources.name);
+        status
+    }
+}
+
+fn problems(addresses: &[AddressStatus]) -> BTreeSet<(IpAddr, String)> {
+    addresses
+        .iter()
+        .flat_map(|status| status.problems.iter().map(|problem| (status.address, problem.clone())))
+        .collect()
+}
+
+fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    if *sender.borrow() != value {
+        sender.send_replace(value);
+    }
+}
