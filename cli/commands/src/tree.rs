@@ -11,7 +11,7 @@ use cli_cluster::{agent_info, image, monitor, node, status, system, token, top, 
 use cli_daemon::dev;
 use cli_daemon::tools::doctor;
 use cli_services::store::{event, kv, lock, var, watch};
-use cli_services::{catalog, dns, intention, maint, mesh, region, route, service};
+use cli_services::{address, catalog, dns, intention, maint, mesh, region, route, service};
 use cli_workloads::{alloc, deployment, eval, fmt, job, scaling, volume};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -101,6 +101,9 @@ pub enum Command {
     /// Manage quotas, which limit the resources of namespaces
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Give services and the ingress addresses that survive the loss of a node
+    #[command(subcommand)]
+    Address(address::Command),
     /// Switch mutual TLS between services on and off, and audit intentions
     #[command(subcommand)]
     Mesh(mesh::Command),
@@ -225,6 +228,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Namespace(command) => success(namespace::run(&endpoint, command)),
         Command::Quota(command) => success(quota::run(&endpoint, command)),
         Command::Mesh(command) => success(mesh::run(&endpoint, command)),
+        Command::Address(command) => success(address::run(&endpoint, command)),
         Command::Intention(command) => intention::run(&endpoint, command),
         Command::Region(command) => success(region::run(&endpoint, command)),
         Command::Audit(options) => audit_log::run(&endpoint, &options),

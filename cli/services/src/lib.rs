@@ -4,6 +4,7 @@
 #[macro_use]
 extern crate cli_base;
 
+pub mod address;
 pub mod catalog;
 pub mod config_entry;
 pub mod dns;

@@ -1,6 +1,7 @@
 //! The servers' handlers of `/v1/mesh/`, which neither Nomad nor Consul has, and those of single sign-on, the metrics
 //! and the web interface. [`routes`] says which path each of them serves, and what it requires of the caller.
 
+mod addresses;
 mod audit_log;
 mod autoscaling;
 mod cluster_routes;

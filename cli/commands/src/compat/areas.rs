@@ -30,7 +30,7 @@ pub(super) const AREAS: &[Area] = &[
             "preemption, rescheduling, disconnection, drains",
             "`depends_on`, disruption budgets, rebalancing",
             "`update` with canaries, also for system jobs, and with start-first",
-            "plan, scale, revert and restart; `scaling` for autoscalers",
+            "plan, scale, revert and restart; `scaling` for autoscalers, and a [built-in one](../jobs/autoscaling.md)",
             "[`multiregion`](../reference/regions.md#multiregion-jobs), also with a takeover of lost regions",
             "[tags of versions](../reference/scheduler.md#keep-a-version-of-a-job); job files in \
              [HCL1](../reference/job-specification.md#files-in-hcl1)",
@@ -76,6 +76,7 @@ pub(super) const AREAS: &[Area] = &[
             "load balancing at the socket, for programs inside the cluster",
             "resets for connections whose instance is gone, ICMP in both directions, fragmented packets",
             "instances on machines without an agent, with IPv4 or IPv6 addresses",
+            "[addresses from pools](../traffic/addresses.md) that move between nodes, by ARP and NDP or with BIRD or FRR",
             "[kernel ports that carry HTTP](../reference/ingress.md#kernel-ports-that-carry-http), whose keep-alive \
              connections leave \
              failing instances",

@@ -27,7 +27,10 @@ const OFFLINE: [&str; 7] = ["agent", "compat", "completion", "dev", "doctor", "f
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "doctor", "compat", "status", "ui"]),
     ("Jobs", &["job", "alloc", "deployment", "eval", "scaling", "volume", "plugin"]),
-    ("Services and traffic", &["service", "catalog", "route", "dns", "mesh", "intention", "config", "maint"]),
+    (
+        "Services and traffic",
+        &["service", "catalog", "route", "address", "dns", "mesh", "intention", "config", "maint"],
+    ),
     ("Keys, variables and events", &["kv", "var", "lock", "watch", "event"]),
     (
         "Cluster",

@@ -10,6 +10,7 @@ use cli_base::client::Endpoint;
 use cli_base::output::{columns, print_json, row};
 use config::JoinAddress;
 use nomad_api::routes::RouteReport;
+use nomad_api::routes::addresses::AddressStatus;
 use ordered::SharedSort;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -43,7 +44,10 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let mut findings = evaluate(&gather(&config, running.is_some(), options.try_xdp));
     // Servers have no data path, and some users may not read it.
     let routes = running.and_then(|endpoint| endpoint.get_optional::<RouteReport>("/v1/mesh/routes").ok().flatten());
-    findings.extend(routes.into_iter().flat_map(|report| report.notices).map(notice_finding));
+    if let Some(report) = routes {
+        findings.extend(report.notices.into_iter().map(notice_finding));
+        findings.extend(report.addresses.iter().map(address_finding));
+    }
     if options.json {
         print_json(&findings.iter().map(finding_json).collect());
     } else {
@@ -61,6 +65,16 @@ fn notice_finding(notice: String) -> Finding {
         found: "the running agent reports a problem".to_owned(),
         advice: notice,
     }
+}
+
+fn address_finding(status: &AddressStatus) -> Finding {
+    let (level, found) = match (&status.foreign, status.holders.first()) {
+        (Some(mac), _) => (Level::Problem, format!("the foreign machine {mac} answers for it")),
+        _ if !status.problems.is_empty() => (Level::Warning, "this node cannot announce it".to_owned()),
+        (None, Some(holder)) => (Level::Good, format!("held by {holder}")),
+        (None, None) => (Level::Good, "not announced by this node".to_owned()),
+    };
+    Finding { check: format!("address {}", status.address), level, found, advice: status.problems.join("; ") }
 }
 
 fn level_name(level: Level) -> &'static str {

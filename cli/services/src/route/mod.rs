@@ -17,11 +17,13 @@ mod trace_url;
 pub(super) use cluster::caller_name;
 pub(super) use scope::{widest, with_upgrade_hint};
 
+use crate::service_name::ServiceName;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use cli_base::client::Endpoint;
 use cli_base::output::{Reply, print_json};
 use nomad_api::routes::RouteReport;
+use nomad_api::routes::addresses::AddressStatus;
 use nomad_api::routes::cluster::ClusterRoutes;
 use rates::Rows;
 use scope::{NodeOption, Scope};
@@ -123,16 +125,37 @@ fn show(endpoint: &Endpoint, view: &ViewOptions, service: Option<&str>) -> Resul
     let render = |routes: &ClusterRoutes| cluster::render(routes, service.is_some());
     let fetched = view.fetch(endpoint, &cluster::Query { service, ..cluster::Query::default() })?;
     let shows_regions = service.is_none() && !view.json && !matches!(fetched, View::Node(_));
+    let addresses = if view.json { Vec::new() } else { addresses(endpoint, &fetched, service) };
     match fetched {
         View::Cluster(routes) => routes.print(view.json, |routes| render(&routes))?,
         View::Node(report) if view.json => print_json(&serde_json::to_value(&report)?),
         View::Node(report) => println!("{}", node::render(&report)),
         View::Both(report, routes) => println!("{}\n\n{}", node::render_additions(&report, &routes), render(&routes)),
     }
+    if let Some(addresses) = crate::address::render(&addresses) {
+        println!("\n{addresses}");
+    }
     if let Some(regions) = shows_regions.then(|| regions::overview(endpoint)).flatten() {
         println!("\n{regions}");
     }
     Ok(())
+}
+
+/// The addresses from pools, or those of one service. Older servers have none, and not every token may read them.
+fn addresses(endpoint: &Endpoint, view: &View, service: Option<&str>) -> Vec<AddressStatus> {
+    let (mut addresses, shown): (Vec<AddressStatus>, Vec<String>) = match view {
+        View::Node(report) | View::Both(report, _) => {
+            (report.addresses.clone(), report.services.iter().map(|service| service.name.clone()).collect())
+        }
+        View::Cluster(_) => {
+            let namespace = endpoint.namespace();
+            let readings = service.into_iter().flat_map(ServiceName::readings);
+            let names = readings.map(|reading| reading.key(namespace.as_deref())).collect();
+            (endpoint.get(crate::address::ADDRESSES_PATH).unwrap_or_default(), names)
+        }
+    };
+    addresses.retain(|status| service.is_none() || status.services.iter().any(|name| shown.contains(name)));
+    addresses
 }
 
 fn list(endpoint: &Endpoint, view: &ViewOptions) -> Result<()> {

@@ -46,7 +46,7 @@ const OVERRIDES_KEY: &str = "fabio/config";
 
 /// Why a request to a node's agent has no response.
 #[derive(Debug, thiserror::Error)]
-enum NodeError {
+pub(crate) enum NodeError {
     #[error("its agent is of an earlier release; upgrade it")]
     Outdated,
     #[error(transparent)]
@@ -110,7 +110,7 @@ fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'static str, Op
 }
 
 /// Requests a route of a node's agent that earlier releases lack.
-async fn ask_node(state: &ServerState, node_id: NodeId, target: &str) -> Result<Response, NodeError> {
+pub(crate) async fn ask_node(state: &ServerState, node_id: NodeId, target: &str) -> Result<Response, NodeError> {
     let too_long = |_| NodeError::Request(HttpError::bad_request("the query is too long"));
     let request = Request::get(target).body(Body::empty()).map_err(too_long)?;
     let response = http_util::forward(state.tunnels().open_tunnel(node_id).await?, request).await;

@@ -1,8 +1,8 @@
 //! The routes under `/v1/mesh/`, which neither Nomad nor Consul has.
 
 use crate::{
-    audit_log, autoscaling, cluster_routes, external_services, health, imports, join_tokens, lists, mtls, nodes,
-    placement, regions, traffic,
+    addresses, audit_log, autoscaling, cluster_routes, external_services, health, imports, join_tokens, lists, mtls,
+    nodes, placement, regions, traffic,
 };
 use acl::Capability::{ListJobs, ReadJob, ReadLogs};
 use acl::Kind;
@@ -75,6 +75,18 @@ pub static SECTIONS: &[Section] = sections! {
             "Removes a link, and revokes the region. Returns `Untold`: why it could not be notified, or `null`.";
         DELETE "/v1/mesh/region/{name}/revocation" => regions::forget, ClusterManagement,
             "Lets members introduce a revoked region again. Returns `null`.";
+    }
+    "Address pools" on [Main] {
+        GET "/v1/mesh/address-pools" => addresses::list_pools, All(Kind::Node, Read),
+            "Lists the pools, each with `Name`, `Ranges`, `RouteTable`, `Nodes`, `NodeMeta`, `Namespaces` and `Ingress`.";
+        WRITE "/v1/mesh/address-pools" => addresses::set_pool, Cluster(Kind::Operator, Write),
+            "Creates or replaces a pool, given as in the list. Returns `null`.";
+        DELETE "/v1/mesh/address-pool/{name}" => addresses::delete_pool, Cluster(Kind::Operator, Write),
+            "Deletes a pool of which no service has an address. Returns `null`.";
+        GET "/v1/mesh/addresses" => addresses::list, All(Kind::Node, Read),
+            "Asks the pools' nodes, and lists each `Address` in use with its `Pool`, `Services` (none for the ingress), \
+             `Holders`, the `Reason` of its last move and `Since` when, `Problems`, and the MAC address of a `Foreign` \
+             machine that answers for it.";
     }
     "Audit log" on [Main] {
         GET "/v1/mesh/audit" => audit_log::search, ClusterManagement,

@@ -6,6 +6,7 @@ import { currentNamespace } from "../../app/scope.js";
 import { PageHeader, Section, Segmented } from "../../components/page.js";
 import { Empty, Loaded } from "../../components/states.js";
 import { Table } from "../../components/table.js";
+import { Addresses } from "../addresses.js";
 import { useRouteList } from "../queries.js";
 import { RouteTable, RouteWarnings } from "../route-parts.js";
 
@@ -42,6 +43,7 @@ export function Routes() {
       <${RouteWarnings} of=${all} />
       <${RouteTable} routes=${all.Routes.filter(isWanted)}
         empty=${all.Routes.length > 0 ? "No matching routes." : none} />
+      <${Addresses} />
       ${all.Overrides.length > 0 && html`
         <${Section} title="Overrides" hint="applied in this order, after the services' tags">
           <${Table} label="Overrides" rows=${all.Overrides} columns=${OVERRIDE_COLUMNS} />
