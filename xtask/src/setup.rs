@@ -37,7 +37,7 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 24] = [
+const WORKLOADS: [Package; 27] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
@@ -62,6 +62,9 @@ const WORKLOADS: [Package; 24] = [
     Package::new("pebble", "pebble", "the ACME server of the certificate tests"),
     Package::new("postgresql", "/usr/lib/postgresql", "the database of the chaos test"),
     Package::new("redis-server", "redis-server", "the cache of the chaos test"),
+    Package::new("bird2", "bird", "the lab's router, and a node's routing daemon"),
+    Package::new("frr", "vtysh", "another node's routing daemon"),
+    Package::new("keepalived", "keepalived", "the baseline of an address's failover"),
 ];
 
 const BPF_LINKER: &str = "0.13.0";

@@ -11,11 +11,13 @@
 //! finds the lab's record under [`LABS`] and removes the lab first ([`Lab::reap_dead`]). Names are unique, so
 //! labs may run side by side.
 
+pub mod addresses;
 pub mod alb;
 pub mod app;
 pub mod artifacts;
 pub mod autoscaling;
 pub mod background;
+pub mod bgp;
 pub mod browser;
 pub mod chaos;
 pub mod cluster;

@@ -1,6 +1,7 @@
 //! `cargo xtask bench`. The benchmarks in this folder run the real binary in a lab. The others are programs in the
 //! `benches` of their crates. All report through the crate `bench-report`.
 
+mod addresses;
 mod agent;
 mod alb;
 mod autoscaling;
@@ -31,6 +32,8 @@ pub enum Benchmark {
     Alb,
     /// Scaling by traffic: its decisions beside those of Kubernetes, its cost, and waking from zero.
     Autoscaling,
+    /// The failover of an address from a pool and the connections that survive it, beside keepalived.
+    Addresses,
     /// Registrations and health queries through the Consul API.
     Consul,
     /// The built-in container runtime, beside Docker and Podman.
@@ -89,6 +92,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
     match benchmark {
         Benchmark::Agent => with_optimised_binary().and_then(|()| agent::run(parts)),
         Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| alb::run(parts)),
+        Benchmark::Addresses => addresses::run(),
         Benchmark::Autoscaling => autoscaling::run(parts),
         Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),

@@ -12,11 +12,12 @@ use std::time::{Duration, Instant};
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 21] = [
+const LONGEST: [&str; 22] = [
     "dataplane",
     "chaos",
     "cluster",
     "alb",
+    "addresses",
     "autoscaling",
     "traffic",
     "mesh",

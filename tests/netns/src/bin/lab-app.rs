@@ -1,4 +1,4 @@
-//! The HTTP/1.1 server that labs run as a task, on port 8080 or `LAB_PORT`.
+//! The HTTP/1.1 server that labs run as a task, on port 8080 or `LAB_PORT`. With `LAB_IPV6` it accepts IPv6, too.
 //!
 //! | request | answer |
 //! |---|---|
@@ -26,7 +26,7 @@ use nix::sys::socket::{Shutdown, shutdown};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -79,7 +79,8 @@ fn main() -> Result<()> {
         connections: Mutex::default(),
     };
     let port = std::env::var("LAB_PORT").map_or(Ok(8080), |port| port.parse()).context("invalid LAB_PORT")?;
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?;
+    let address = if std::env::var_os("LAB_IPV6").is_some() { "::" } else { "0.0.0.0" };
+    let listener = TcpListener::bind((address, port))?;
     println!("listening on port {port}");
     std::thread::scope(|scope| {
         let (server, listener) = (&server, &listener);

@@ -1,6 +1,7 @@
 //! Tests with real processes in network namespaces. They need root and the binary: run them with `cargo xtask test`,
 //! which starts this program once for each module.
 
+mod addresses;
 mod alb;
 mod autoscaling;
 mod aws_groups;
