@@ -4,7 +4,7 @@
 use api_core::lookup::find_job;
 use api_core::operator::forwarding;
 use api_core::request::AppState;
-use api_core::request::identifiers::Name;
+use api_core::request::identifiers::{Name, NamespaceName};
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, json_response};
 use axum::Json;
@@ -22,7 +22,7 @@ pub(crate) const LEADER_PATH: &str = "/v1/internal/autoscaling";
 #[derive(Deserialize)]
 pub(crate) struct LeaderQuery {
     namespace: String,
-    job: String,
+    job: Name,
 }
 
 pub(crate) async fn job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
@@ -59,7 +59,8 @@ pub(crate) async fn job(State(state): AppState, Path(id): Path<Name>, options: Q
 
 /// Serves [`LEADER_PATH`].
 pub(crate) async fn answer_server(State(state): AppState, Query(query): Query<LeaderQuery>) -> ApiResult {
-    Ok(Json(own(&state, &JobId::new(&query.namespace, &query.job))).into_response())
+    let job = NamespaceName::parse(&query.namespace)?.job_id(&query.job);
+    Ok(Json(own(&state, &job)).into_response())
 }
 
 /// The groups with only their status and history.

@@ -151,7 +151,7 @@ fn migration(number: u32) -> MigratePolicy {
 fn address_pool(name: String) -> model::AddressPool {
     model::AddressPool {
         ranges: ["192.0.2.0/28", "2001:db8::1"].map(|range| range.parse().unwrap()).into(),
-        route_table: (name.len() % 2 == 0).then_some(200),
+        route_table: name.len().is_multiple_of(2).then_some(200),
         nodes: vec!["edge-*".into()],
         node_meta: [("rack".into(), "7".into())].into(),
         namespaces: vec!["shop".into()],

@@ -50,6 +50,7 @@ fn a_service_follows_its_load_down_to_zero_and_wakes_on_every_path() -> Result<(
     wait_for_count(&cluster, "web", 0)?;
     stays_visible_at_zero(&cluster)?;
     wakes_without_the_mesh(&cluster)?;
+    gives_up_after_the_wake_timeout(&cluster)?;
     wakes_in_a_strict_mesh(&cluster)?;
     wakes_after_restarts(&mut cluster)?;
     cluster.lab.passed();
@@ -106,6 +107,15 @@ fn wakes_without_the_mesh(cluster: &Cluster) -> Result<()> {
     wakes(cluster, "by-host", &node.machine, &format!("http://{}/", app::vip(cluster, "by-host")?))?;
     ensure!(state(cluster, "private")?["Decisions"] == decisions, "a refused client has woken the service");
     Ok(())
+}
+
+fn gives_up_after_the_wake_timeout(cluster: &Cluster) -> Result<()> {
+    let group = "scaling {\n min = 0\n max = 1\n auto { wake_timeout = \"1s\" }\n}";
+    App { group, node: Some("absent"), ..sleeper("stuck", &["urlprefix-/stuck"]) }.submit(cluster)?;
+    wait_for("the answer 503", TIMEOUT, || {
+        let response = cluster.client.run(&["curl", "-si", &format!("http://{}/stuck", ingress(cluster, 0)?)])?;
+        Ok((response.starts_with("HTTP/1.1 503") && response.contains("retry-after: ")).then_some(()))
+    })
 }
 
 fn wakes_in_a_strict_mesh(cluster: &Cluster) -> Result<()> {
