@@ -160,10 +160,12 @@ impl Scaler {
             if metric != ScalingMetric::RequestsInFlight || !has_backlog {
                 *mean = Some(mean.map_or(latest, |mean| mean + weight * (latest - mean)));
             }
-            let mean = mean.unwrap_or(0.0);
-
             let capacity = f64::from(sample.count) * f64::from(target);
-            let load = if is_spike(metric, latest, capacity) { latest.max(mean) } else { mean };
+            // The mean starts anew at a spike. If it lagged behind, a short delay would undo the increase.
+            if is_spike(metric, latest, capacity) {
+                *mean = Some(latest.max(mean.unwrap_or(0.0)));
+            }
+            let load = mean.unwrap_or(0.0);
             let ratio = load / f64::from(target);
             let mut need = ratio.ceil() as u32;
             if load <= capacity * TOLERANCE {

@@ -97,6 +97,13 @@ fn a_spike_scales_up_at_once_and_only_once_while_instances_start() {
 }
 
 #[test]
+fn a_short_delay_does_not_undo_a_spike_that_lasts() {
+    let mut cluster = Cluster::new(1, 1, Autoscaling { scale_down_delay: Duration::from_secs(2), ..by_rate() });
+    assert_eq!(cluster.run(10, Some(calls(200, 0))), NONE);
+    assert_eq!(cluster.run(60, Some(calls(4000, 0))), ["1 to 20: 4,000 requests/s, target 200"]);
+}
+
+#[test]
 fn a_backlog_during_a_start_causes_no_overshoot() {
     let mut cluster = Cluster::new(2, 1, target(ScalingMetric::RequestsInFlight, 10));
     assert_eq!(cluster.run(1, Some(calls(100, 40))), ["2 to 4: 40 requests in flight, target 10"]);

@@ -81,7 +81,7 @@ fn stays_visible_at_zero(cluster: &Cluster) -> Result<()> {
     }
     WEB.submit(cluster)?;
     let text = cluster.meshctl(&["job", "status", "web"])?;
-    ensure!(text.contains("to 10: ") && text.contains("1 to 0: no traffic for 4s"), "{text}");
+    ensure!(text.contains(" requests/s, target 10") && text.contains("1 to 0: no traffic for 4s"), "{text}");
     ensure!(state(cluster, "web")?["Count"] == 0, "a health check, a query or `job run` has woken the service");
 
     let browser = Browser::open(&cluster.lab, &cluster.servers[0].machine)?;
