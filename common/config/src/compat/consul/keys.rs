@@ -107,8 +107,8 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     refused("", "enable_agent_tls_for_checks", "checks present no client certificate: remove the key")
         .unless(&["false"]),
 
-    ignored("connect.ca_config", "cluster_id", "the trust domain is derived from the cluster's first CA"),
-    ignored("", "connect enable_central_service_config xds enable_xds_load_balancing", ENVOY),
+    ignored("", "connect", "the service mesh has a built-in proxy, and takes its `cluster_id` from its own first CA"),
+    ignored("", "enable_central_service_config xds enable_xds_load_balancing", ENVOY),
     read("config_entries", "bootstrap"),
     refused("", "default_intention_policy", "create an intention from `*` to `*` instead, and remove the key"),
 
