@@ -337,7 +337,7 @@ mod tests {
         let meta = after.node().meta.clone();
         assert_eq!(meta.into_iter().collect::<Vec<_>>(), [("new".into(), "1".into()), ("rack".into(), "r2".into())]);
         after.change_meta(changes(&[("new", None)])).expect("the change is valid");
-        assert_eq!(after.meta().changes, changes(&[("rack", Some("r2")), ("ssd", None)]));
+        assert_eq!(after.meta().changes, changes(&[("new", None), ("rack", Some("r2")), ("ssd", None)]));
         assert!(matches!(after.change_meta(changes(&[("a b", None)])), Err(MetaError::InvalidKey(_))));
         let long = "x".repeat(META_BYTES_MAX);
         assert!(matches!(after.change_meta(changes(&[("a", Some(&long))])), Err(MetaError::TooLarge)));
