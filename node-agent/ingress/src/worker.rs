@@ -49,7 +49,7 @@ const SPARE_MESSAGES_MAX: usize = 1024;
 pub struct Worker {
     pub options: Arc<Options>,
     pub table: RefCell<Table>,
-    /// Tells the requests that wait for an instance of a new `table`.
+    /// Tells the requests that wait for an instance of a new `table`, or of the shutdown.
     pub table_changed: Notify,
     pub pages: watch::Receiver<Arc<Pages>>,
     pub upstreams: Upstreams,
@@ -247,6 +247,7 @@ impl Worker {
     pub fn begin_shutdown(&self) {
         if !self.is_shutting_down() {
             self.shutdown_since.set(Some(clock::now()));
+            self.table_changed.notify_waiters();
         }
     }
 

@@ -29,14 +29,19 @@ pub async fn until_awake<T>(
     let wait = async {
         loop {
             if let Some(found) = awake() {
-                return found;
+                return Ok(found);
+            }
+            // The agent talks only to this process's successor, so the instance would never be seen here.
+            if worker.is_shutting_down() {
+                log_failure!("stopped waiting for service `{service}` to start: the ingress is being replaced");
+                return Err(Cause::WakeInterrupted);
             }
             worker.table_changed.notified().await;
         }
     };
-    tokio::time::timeout(sleeping.timeout, wait).await.map_err(|_| {
+    tokio::time::timeout(sleeping.timeout, wait).await.unwrap_or_else(|_| {
         log_failure!("timed out waiting for service `{service}` to start; see `meshctl job status`");
-        Cause::WakeTimeout
+        Err(Cause::WakeTimeout)
     })
 }
 

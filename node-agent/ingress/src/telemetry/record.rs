@@ -64,6 +64,7 @@ pub enum Cause {
     /// A service that was scaled to zero has got no instance within its `wake_timeout`.
     WakeTimeout,
     TooManyWaiting,
+    WakeInterrupted,
 }
 
 impl Record<'_> {
@@ -125,6 +126,7 @@ impl fmt::Display for Cause {
             Self::PassthroughLimit => "too many passthrough connections",
             Self::WakeTimeout => "timed out waiting for the service to start",
             Self::TooManyWaiting => "too many requests wait for the service to start",
+            Self::WakeInterrupted => "the ingress was replaced while the request waited for the service",
             Self::Event(Event::MalformedRequest) => "malformed request",
             Self::Event(Event::RequestTooLarge) => "the request is too large",
             Self::Event(Event::SlowClient) => "timed out waiting for the client",

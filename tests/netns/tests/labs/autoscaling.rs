@@ -53,6 +53,7 @@ fn a_service_follows_its_load_down_to_zero_and_wakes_on_every_path() -> Result<(
     gives_up_after_the_wake_timeout(&cluster)?;
     wakes_in_a_strict_mesh(&cluster)?;
     wakes_after_restarts(&mut cluster)?;
+    releases_held_requests_when_the_ingress_is_replaced(&mut cluster)?;
     cluster.lab.passed();
     Ok(())
 }
@@ -155,5 +156,23 @@ fn wakes_after_restarts(cluster: &mut Cluster) -> Result<()> {
     wait_for("the answer", TIMEOUT, || Ok(request.is_finished().then_some(())))?;
     let status = request.join().ok().flatten().transpose()?;
     ensure!(status == Some(200), "the held request got {status:?}");
+    Ok(())
+}
+
+fn releases_held_requests_when_the_ingress_is_replaced(cluster: &mut Cluster) -> Result<()> {
+    let group = "scaling {\n min = 0\n max = 1\n auto { wake_timeout = \"10m\" }\n}";
+    App { group, node: Some("absent"), ..sleeper("patient", &["urlprefix-/stuck/long"]) }.submit(cluster)?;
+    let url = format!("http://{}/stuck/long", ingress(cluster, 1)?);
+    wait_for("a held request", TIMEOUT, || Ok((status(&cluster.client, &url, "1.5")? == "000").then_some(())))?;
+
+    let target = ingress(cluster, 1)?;
+    let get = move || anyhow::Ok(netns::http::Connection::open(target, TIMEOUT)?.get("/stuck/long")?.status);
+    let held = cluster.client.enter(get)?;
+    let settings = cluster.lab.dir().join("ingress.hcl");
+    std::fs::write(&settings, "ingress {\n  request_id_header = \"X-Request-Id\"\n}\n")?;
+    cluster.agent_flags.extend(["--config".to_owned(), settings.display().to_string()]);
+    cluster.nodes[1].agent.take().map(netns::Process::stop).transpose()?;
+    cluster.start_agent(1, None)?;
+    ensure!(matches!(held.join(), Ok(Some(Ok(503)))), "the held request got no 503");
     Ok(())
 }
