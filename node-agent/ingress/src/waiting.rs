@@ -17,10 +17,23 @@ const OVERHEAD_BYTES: usize = 4 << 10;
 pub static WAITING: Waiting = Waiting::new();
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "(String, String)", into = "(String, String)")]
 pub struct Waiter {
     pub service: Arc<str>,
     /// An identity in the service mesh. Empty for the ingress.
     pub caller: Arc<str>,
+}
+
+impl From<(String, String)> for Waiter {
+    fn from((service, caller): (String, String)) -> Self {
+        Self { service: service.into(), caller: caller.into() }
+    }
+}
+
+impl From<Waiter> for (String, String) {
+    fn from(waiter: Waiter) -> Self {
+        (waiter.service.to_string(), waiter.caller.to_string())
+    }
 }
 
 pub struct Waiting(Mutex<State>);
