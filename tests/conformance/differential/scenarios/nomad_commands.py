@@ -131,8 +131,9 @@ def jobs_and_deployments(api):
     run("job run -detach canary.hcl", record=False)
     _healthy_canary(api)
     run("job promote -detach web")
-    deployment(api, "web")
+    promoted = deployment(api, "web")
     run("job revert -detach web 0")
+    api.until("/v1/job/{job}/deployment", lambda found: found["ID"] != promoted, job="web")
     deployment(api, "web")
     run("job revert web 99", "at version 99 not found", name="unknown version")
 
