@@ -21,6 +21,15 @@ pub const WEB: App<'static> = App {
     ..App::named("web")
 };
 
+/// Keeps frames for a lost machine from the other nodes, as their network cards would. A veth filters nothing, so they
+/// would serve the frames that the switch floods, and no address would have to move.
+pub fn stop_flooding(cluster: &Cluster) -> Result<()> {
+    for node in &cluster.nodes {
+        cluster.router.sh(&format!("ip link set {} type bridge_slave flood off", node.machine.name()))?;
+    }
+    Ok(())
+}
+
 /// The entry of `/v1/mesh/addresses`.
 pub fn status(cluster: &Cluster, address: IpAddr) -> Result<Value> {
     let all: Vec<Value> = serde_json::from_value(api(cluster, "/v1/mesh/addresses")?)?;

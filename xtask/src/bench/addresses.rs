@@ -3,7 +3,7 @@
 use crate::build;
 use anyhow::Result;
 use bench_report::{ROUNDS, Report, Row, Series};
-use netns::addresses::{Connections, WEB, holder, outage};
+use netns::addresses::{Connections, WEB, holder, outage, stop_flooding};
 use netns::mesh::{self, TIMEOUT};
 use netns::traffic::echo::Echo;
 use netns::{Cluster, Lab, Machine, app, wait_for};
@@ -19,6 +19,7 @@ pub fn run() -> Result<()> {
     build::lab_programs()?;
     Lab::reap_dead()?;
     let mut cluster = app::start_cluster("baddr", 3)?;
+    stop_flooding(&cluster)?;
     cluster.meshctl(&["address", "pool", "apply", "-nodes=n1,n2", "-ingress=10.77.0.201", "lan", "10.77.0.200/31"])?;
     WEB.submit(&cluster)?;
     WEB.wait_until_routed(&cluster)?;

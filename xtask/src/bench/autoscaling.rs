@@ -6,7 +6,7 @@ use bench_report::{Parts, ROUNDS, Report, Row, Series};
 use netns::autoscaling::{WEB, ingress, rise_and_fall, wait_for_count};
 use netns::http::Connection;
 use netns::{Cluster, Lab, app, artifacts, mesh};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const PARTS: [&str; 3] = ["simulation", "groups", "lab"];
@@ -68,15 +68,21 @@ fn wake(cluster: &Cluster) -> Result<Duration> {
 
 /// The time from starting the same program by hand until it has answered a check.
 fn own_start(cluster: &Cluster) -> Result<Duration> {
-    let program = artifacts::lab_app();
+    let mut command = Command::new(artifacts::lab_app());
+    command
+        .arg("abrupt")
+        .env("NOMAD_ALLOC_ID", "by-hand")
+        .env("NOMAD_TASK_DIR", cluster.lab.dir())
+        .stdout(Stdio::null());
     let measure = move || {
         let began = Instant::now();
-        let mut child = Command::new(program).arg("abrupt").spawn()?;
+        let mut child = command.spawn()?;
         let check = || Connection::open(([127, 0, 0, 1], 8080).into(), mesh::TIMEOUT).ok()?.get("/health").ok();
         while check().is_none() && began.elapsed() < mesh::TIMEOUT {
             std::thread::sleep(Duration::from_micros(200));
         }
         let took = began.elapsed();
+        ensure!(took < mesh::TIMEOUT, "the program did not answer its check");
         child.kill()?;
         child.wait()?;
         anyhow::Ok(took)

@@ -1,7 +1,7 @@
 //! Addresses from pools move between nodes and keep their connections, on a segment and behind a router.
 
 use anyhow::{Context, Result, ensure};
-use netns::addresses::{Connections, WEB, holder, outage, status};
+use netns::addresses::{Connections, WEB, holder, outage, status, stop_flooding};
 use netns::app::{self, App};
 use netns::bgp::{Daemons, wait_for_paths};
 use netns::browser::Browser;
@@ -59,6 +59,7 @@ fn restart_agent(cluster: &mut Cluster, node: usize) -> Result<()> {
 #[test]
 fn addresses_keep_their_connections_on_a_segment_and_behind_a_router() -> Result<()> {
     let mut cluster = app::start_cluster("addr", 3)?;
+    stop_flooding(&cluster)?;
     let ranges = "10.77.0.200-10.77.0.202 2001:db8:77::200/120";
     meshctl(&cluster, &format!("address pool apply -nodes n1,n2 -ingress {INGRESS} lan {ranges}"))?;
     WEB.submit(&cluster)?;
