@@ -18,14 +18,15 @@ pub fn run() -> Result<()> {
     super::with_optimised_binary()?;
     build::lab_programs()?;
     Lab::reap_dead()?;
-    let mut cluster = app::start_cluster("baddr", 3)?;
+    let mut cluster = app::start_without_agents("baddr", 3)?;
+    let pair = [cluster.add_machine("k1", "10.77.0.31")?, cluster.add_machine("k2", "10.77.0.32")?];
+    cluster.start_agents()?;
     stop_flooding(&cluster)?;
     cluster.meshctl(&["address", "pool", "apply", "-nodes=n1,n2", "-ingress=10.77.0.201", "lan", "10.77.0.200/31"])?;
     WEB.submit(&cluster)?;
     WEB.wait_until_routed(&cluster)?;
     let (port, ingress): (SocketAddr, SocketAddr) = ("10.77.0.200:443".parse()?, "10.77.0.201:9999".parse()?);
     let of_keepalived: SocketAddr = "10.77.0.250:443".parse()?;
-    let pair = [cluster.add_machine("k1", "10.77.0.31")?, cluster.add_machine("k2", "10.77.0.32")?];
     let mut running = Vec::new();
     for (machine, priority) in pair.iter().zip([150, 100]) {
         let keepalived = start_keepalived(&cluster, machine, priority, of_keepalived.ip())?;

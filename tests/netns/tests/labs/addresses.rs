@@ -7,7 +7,7 @@ use netns::bgp::{Daemons, wait_for_paths};
 use netns::browser::Browser;
 use netns::http::Connection;
 use netns::mesh::{self, TIMEOUT};
-use netns::{Cluster, Process, wait_for};
+use netns::{Cluster, Machine, Process, wait_for};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
@@ -58,13 +58,16 @@ fn restart_agent(cluster: &mut Cluster, node: usize) -> Result<()> {
 
 #[test]
 fn addresses_keep_their_connections_on_a_segment_and_behind_a_router() -> Result<()> {
-    let mut cluster = app::start_cluster("addr", 3)?;
+    let mut cluster = app::start_without_agents("addr", 3)?;
+    // A new port may change the bridge's MAC address, which the nodes cache as their router's.
+    let foreign = cluster.add_machine("foreign", "10.77.0.210")?;
+    cluster.start_agents()?;
     stop_flooding(&cluster)?;
     let ranges = "10.77.0.200-10.77.0.202 2001:db8:77::200/120";
     meshctl(&cluster, &format!("address pool apply -nodes n1,n2 -ingress {INGRESS} lan {ranges}"))?;
     WEB.submit(&cluster)?;
     serves_services_and_the_ingress(&cluster)?;
-    announces_no_wrong_address(&cluster)?;
+    announces_no_wrong_address(&cluster, &foreign)?;
     mesh::set_mode(&cluster, None, "strict")?;
 
     let mut connections = Connections::open(&cluster.client, &at_443(WEB_ADDRESSES), CONNECTIONS)?;
@@ -99,12 +102,11 @@ fn serves_services_and_the_ingress(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn announces_no_wrong_address(cluster: &Cluster) -> Result<()> {
+fn announces_no_wrong_address(cluster: &Cluster, foreign: &Machine) -> Result<()> {
     refuses(meshctl(cluster, "address pool apply other 10.77.0.192/28"), "overlaps pool `lan`")?;
     refuses(meshctl(cluster, "address pool delete lan"), "would lose its address")?;
     refuses(App { name: "third", ..WEB }.submit(cluster), "no free IPv4 address")?;
 
-    let foreign = cluster.add_machine("foreign", "10.77.0.210")?;
     foreign.sh("sysctl -qw net.ipv6.conf.eth0.accept_dad=0 net.ipv6.conf.eth0.disable_ipv6=0")?;
     foreign.sh("ip address add 2001:db8:77::310/64 dev eth0 nodad")?;
     let wrong = ["10.77.0.210", "2001:db8:77::310", "192.0.2.7"];
