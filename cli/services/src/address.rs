@@ -80,7 +80,8 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         }
         Command::Pool(PoolCommand::Apply(apply)) => {
             let Apply { route_table, nodes, node_meta, namespaces, ingress, name, ranges } = apply;
-            let (node_meta, ingress) = (node_meta.into_iter().collect(), ingress.into_iter().collect());
+            let node_meta = node_meta.into_iter().collect();
+            let ingress = ingress.into_iter().collect();
             let pool = Pool { name, ranges, route_table, nodes, node_meta, namespaces, ingress };
             endpoint.put::<Value>(POOLS_PATH, &pool)?;
             println!("Applied address pool {:?}; `meshctl address list` shows what the nodes announce", pool.name);

@@ -44,7 +44,8 @@ pub fn load(data_dir: &Path) -> Option<Saved> {
 /// Writes each new state. A slow disk thus delays no failover.
 pub async fn keep(data_dir: PathBuf, mut states: watch::Receiver<Saved>) {
     while states.changed().await.is_ok() {
-        let (saved, path) = (states.borrow_and_update().clone(), data_dir.join(FILE));
+        let saved = states.borrow_and_update().clone();
+        let path = data_dir.join(FILE);
         let write = move || write_private(&path, &serde_json::to_vec(&File { boot_id: boot_id()?, saved })?);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
             tracing::warn!(%error, "failed to save the node's addresses; the next agent needs the servers to resume them");

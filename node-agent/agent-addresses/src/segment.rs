@@ -36,7 +36,8 @@ pub struct Segment {
 
 impl Segment {
     pub fn new(network: Network, name: String, own: NodeAddress, inherited: BTreeMap<IpAddr, Move>) -> Self {
-        let (election, started) = (Election::new(own), Instant::now());
+        let election = Election::new(own);
+        let started = Instant::now();
         let (link, written, failure) = Default::default();
         Self { network, name, own, cluster: 0, election, started, link, written, failure, inherited: Some(inherited) }
     }
@@ -122,7 +123,8 @@ impl Segment {
     }
 
     async fn write_addresses(&mut self, ifindex: u32) {
-        let (now, held) = (self.now(), self.election.held());
+        let now = self.now();
+        let held = self.election.held();
         // An address that no other node could take stays without an agent.
         let lifetime = |address| self.election.standing(now, address).best_standby.map(|_| LIFETIME);
         let wanted: UplinkAddresses = held.keys().map(|address| (*address, lifetime(*address))).collect();

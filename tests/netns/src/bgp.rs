@@ -50,7 +50,8 @@ impl Daemons {
 
     /// Starts FRR, on one node at most. It reads the main table.
     pub fn add_frr(&mut self, cluster: &Cluster, node: usize) -> Result<()> {
-        let (machine, directory) = (&cluster.nodes[node].machine, self.directory.path().display());
+        let machine = &cluster.nodes[node].machine;
+        let directory = self.directory.path().display();
         for daemon in ["zebra", "bfdd", "bgpd"] {
             let control = if daemon == "bfdd" { format!("--bfdctl {directory}/bfdd.sock") } else { String::new() };
             let command = format!(

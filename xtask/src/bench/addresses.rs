@@ -80,6 +80,8 @@ fn start_keepalived(cluster: &Cluster, machine: &Machine, priority: u8, address:
     let settings =
         format!("interface eth0\nvirtual_router_id 7\npriority {priority}\nvirtual_ipaddress {{\n{address}\n}}");
     std::fs::write(path("conf"), format!("vrrp_instance lab {{\n{settings}\n}}\n"))?;
-    let (config, pid, vrrp_pid) = (path("conf"), path("pid"), path("vrrp.pid"));
+    let config = path("conf");
+    let pid = path("pid");
+    let vrrp_pid = path("vrrp.pid");
     cluster.lab.spawn(machine, machine.name(), &["keepalived", "-nlP", "-f", &config, "-p", &pid, "-r", &vrrp_pid])
 }
