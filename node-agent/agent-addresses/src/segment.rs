@@ -86,7 +86,11 @@ impl Segment {
         self.election.set_addresses(now.monotonic, addresses);
         let Some(link) = &self.link else { return };
         let Some(inherited) = self.inherited.take() else { return };
-        for address in self.network.pool_addresses(link.ifindex).await.unwrap_or_default() {
+        let present = self.network.pool_addresses(link.ifindex).await.unwrap_or_else(|error| {
+            tracing::warn!(error = one_line(&error), "failed to adopt the uplink's addresses; they are elected again");
+            Default::default()
+        });
+        for address in present {
             let unknown = Move { cause: Cause::Vacant, from: None, at: now.unix };
             self.election.adopt(now.monotonic, address, inherited.get(&address).copied().unwrap_or(unknown));
         }
