@@ -20,8 +20,8 @@ fn lab_of_a_killed_process_is_removed_by_the_next() -> Result<()> {
         .args(["--exact", "lab_cleanup::lab_of_a_killed_process_is_removed_by_the_next", "--nocapture"])
         .env(VICTIM, "1")
         .spawn()?;
-    let name = wait_for("the victim's lab", TIMEOUT, || Ok(lab_of(child.id())))?;
-    wait_for("its process", TIMEOUT, || Ok(sleepers(&name)?.then_some(())))?;
+    let name = format!("victim{}x0", child.id());
+    wait_for("the victim's process", TIMEOUT, || Ok(sleepers(&name)?.then_some(())))?;
     ensure!(!Lab::reap_dead()?.contains(&name), "a lab whose owner lives was removed");
     child.kill()?;
     child.wait()?;
@@ -38,11 +38,6 @@ fn victim() -> Result<()> {
     let _sleeper = lab.spawn(&machine, "sleeper", &["sleep", "60"])?;
     std::thread::sleep(Duration::from_secs(60));
     Ok(())
-}
-
-fn lab_of(pid: u32) -> Option<String> {
-    let names = std::fs::read_dir(LABS).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    names.into_iter().find(|name| name.contains(&format!("{pid}x")))
 }
 
 fn namespaces() -> Result<String> {
