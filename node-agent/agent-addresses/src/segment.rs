@@ -117,8 +117,9 @@ impl Segment {
         advert::encode(&sender, &output.claims).iter().for_each(|frame| link.send(frame));
         output.probes.iter().for_each(|node| link.probe(*node));
         output.queries.iter().for_each(|address| link.send(&neighbour::query(link.mac, *address)));
-        if output.has_moved || self.written.as_ref().is_none_or(|(_, at)| at.elapsed() >= RENEW_INTERVAL) {
-            self.write_addresses(link.ifindex).await;
+        let wanted = self.wanted_addresses();
+        if self.written.as_ref().is_none_or(|(written, at)| *written != wanted || at.elapsed() >= RENEW_INTERVAL) {
+            self.write_addresses(link.ifindex, wanted).await;
         }
         if let Some(link) = self.link.as_ref().filter(|_| self.failure.is_none()) {
             output.announcements.iter().for_each(|address| link.send(&neighbour::announcement(link.mac, *address)));
@@ -126,12 +127,20 @@ impl Segment {
         output.has_moved
     }
 
-    async fn write_addresses(&mut self, ifindex: u32) {
+    /// The held addresses with their lifetimes. One that no other node could take stays without an agent.
+    fn wanted_addresses(&self) -> UplinkAddresses {
         let now = self.now();
+        let mut wanted = UplinkAddresses::new();
+        for address in self.held().into_keys() {
+            let standing = self.election.standing(now, address);
+            let may_be_taken = standing.is_listening || standing.best_standby.is_some();
+            wanted.insert(address, may_be_taken.then_some(LIFETIME));
+        }
+        wanted
+    }
+
+    async fn write_addresses(&mut self, ifindex: u32, wanted: UplinkAddresses) {
         let held = self.election.held();
-        // An address that no other node could take stays without an agent.
-        let lifetime = |address| self.election.standing(now, address).best_standby.map(|_| LIFETIME);
-        let wanted: UplinkAddresses = held.keys().map(|address| (*address, lifetime(*address))).collect();
         let before = self.written.take().map(|(before, _)| before).unwrap_or_default();
         for (address, held) in held.iter().filter(|(address, _)| !before.contains_key(address)) {
             tracing::info!(%address, reason = self.describe(*held), "holding an address");
@@ -150,8 +159,8 @@ impl Segment {
     }
 
     pub fn has_to_hand_over(&self) -> bool {
-        let has_successor = |address| self.election.standing(self.now(), address).best_standby > Some(Fitness::Leaving);
-        self.held().into_keys().any(has_successor)
+        let mut standings = self.held().into_keys().map(|address| self.election.standing(self.now(), address));
+        standings.any(|standing| standing.is_listening || standing.best_standby > Some(Fitness::Leaving))
     }
 
     /// Closes the sockets if the node takes part in no election. Returns whether that is so.

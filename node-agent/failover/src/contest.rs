@@ -128,7 +128,12 @@ impl Contest {
             holder: self.held().map(|held| (context.own, held)).or(other),
             foreign: foreign.map(|(mac, _)| mac),
             best_standby: standbys.map(|rival| rival.claim.fitness).max(),
+            is_listening: self.is_listening(context.now.monotonic),
         }
+    }
+
+    fn is_listening(&self, now: Duration) -> bool {
+        now - self.joined_at < LISTEN
     }
 
     pub fn tick(&mut self, context: &Context<'_>, output: &mut Output) {
@@ -225,7 +230,7 @@ impl Contest {
 
     /// Begins to wait at the first call. Returns whether the delay and the turns of the nodes `ahead` have passed.
     fn has_waited(&mut self, now: Duration, delay: Duration, ahead: u32) -> bool {
-        if now - self.joined_at < LISTEN {
+        if self.is_listening(now) {
             return false;
         }
         let since = if let Role::Standby { waits_since: Some(since) } = self.role { since } else { now };

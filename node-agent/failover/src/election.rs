@@ -48,6 +48,8 @@ pub struct Standing {
     pub foreign: Option<Mac>,
     /// The best of the other nodes that could take it.
     pub best_standby: Option<Fitness>,
+    /// This node has only just joined, so there may be nodes that it has not heard yet.
+    pub is_listening: bool,
 }
 
 #[derive(Debug)]

@@ -6,9 +6,13 @@ use netns::app::{self, App};
 use netns::bgp::{Daemons, wait_for_paths};
 use netns::browser::Browser;
 use netns::http::Connection;
+use netns::instances::{self, Instance};
 use netns::mesh::{self, TIMEOUT};
+use netns::traffic::echo;
 use netns::{Cluster, Machine, Process, wait_for};
+use std::fs::Permissions;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 const fn lan(last: u8) -> IpAddr {
@@ -19,6 +23,34 @@ const fn lan(last: u8) -> IpAddr {
 const WEB_ADDRESSES: [IpAddr; 2] = [lan(200), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x200))];
 const INGRESS: IpAddr = lan(202);
 const CONNECTIONS: usize = 24;
+
+/// Shares the addresses of [`WEB`]. The test answers in place of its task.
+const UDP_JOB: &str = r#"
+job "time" {
+  group "time" {
+    constraint {
+      attribute = "${node.unique.name}"
+      value     = "n3"
+    }
+    network {
+      mode = "bridge"
+      port "udp" { to = 7000 }
+    }
+    service {
+      name = "time"
+      port = "udp"
+      tags = ["urlprefix-10.77.0.200:123 proto=udp", "urlprefix-[2001:db8:77::200]:123 proto=udp"]
+    }
+    task "idle" {
+      driver = "exec"
+      config {
+        command = "/bin/busybox"
+        args    = ["sleep", "100000"]
+      }
+    }
+  }
+}
+"#;
 
 fn at_443(addresses: [IpAddr; 2]) -> [SocketAddr; 2] {
     addresses.map(|address| SocketAddr::new(address, 443))
@@ -67,11 +99,15 @@ fn addresses_keep_their_connections_on_a_segment_and_behind_a_router() -> Result
     meshctl(&cluster, &format!("address pool apply -nodes n1,n2 -ingress {INGRESS} lan {ranges}"))?;
     WEB.submit(&cluster)?;
     serves_services_and_the_ingress(&cluster)?;
+    let udp = instances::run(&cluster, "time", UDP_JOB, 1)?;
+    wait_for("answers by UDP", TIMEOUT, || answers_datagrams(&cluster, &udp[0]).map(Some))?;
     announces_no_wrong_address(&cluster, &foreign)?;
     mesh::set_mode(&cluster, None, "strict")?;
 
     let mut connections = Connections::open(&cluster.client, &at_443(WEB_ADDRESSES), CONNECTIONS)?;
     survives_a_restart_and_a_drain(&mut cluster, &mut connections)?;
+    hands_over_at_shutdown(&mut cluster, &mut connections)?;
+    answers_datagrams(&cluster, &udp[0])?;
     survives_the_loss_of_a_node(&cluster, &mut connections)?;
     is_announced_by_bird_and_frr(&mut cluster)?;
     fails_over_without_servers(&mut cluster, &mut connections)?;
@@ -98,6 +134,15 @@ fn serves_services_and_the_ingress(cluster: &Cluster) -> Result<()> {
     for (address, port) in [(INGRESS, 9998), (WEB_ADDRESSES[0], 9999), (WEB_ADDRESSES[1], 9999)] {
         let url = format!("http://{}/", SocketAddr::new(address, port));
         ensure!(cluster.client.run(&["curl", "-sm", "0.3", &url]).is_err(), "{url} reaches the node itself");
+    }
+    Ok(())
+}
+
+fn answers_datagrams(cluster: &Cluster, instance: &Instance) -> Result<()> {
+    for address in WEB_ADDRESSES {
+        let target = SocketAddr::new(address, 123);
+        let reply = echo::by_udp(&cluster.client.path(), 0, target)?;
+        ensure!(reply.from == target && reply.by == instance.name, "{target} gave {reply:?}");
     }
     Ok(())
 }
@@ -155,6 +200,38 @@ fn survives_a_restart_and_a_drain(cluster: &mut Cluster, connections: &mut Conne
     browser.visit("http://127.0.0.1:4646/ui/routes")?;
     browser.see("was drained or shut down")?;
     browser.has_no_errors()
+}
+
+/// The agent has only just started, so it has yet to hear of the node that could take over.
+fn hands_over_at_shutdown(cluster: &mut Cluster, connections: &mut Connections) -> Result<()> {
+    // Unlike the others, the address of the ingress does not move back to a node that has returned.
+    let leaving = holder(cluster, INGRESS)?;
+    cluster.binary = Some(binary_that_sees_a_shutdown(cluster)?);
+    restart_agent(cluster, leaving)?;
+    cluster.binary = None;
+    let on_uplink = cluster.nodes[leaving].machine.sh(&format!("ip -o address show dev eth0 to {INGRESS}"))?;
+    ensure!(on_uplink.contains("dynamic"), "the address would outlive its agent: {on_uplink}");
+
+    cluster.nodes[leaving].agent.take().map(Process::stop).transpose()?;
+    cluster.disconnect(&cluster.nodes[leaving].machine)?;
+    for address in WEB_ADDRESSES.into_iter().chain([INGRESS]) {
+        ensure!(holder(cluster, address)? != leaving, "the agent has exited without handing over {address}");
+    }
+    ensure!(connections.count_lost() == 0, "the handover has broken connections");
+    cluster.reconnect(&cluster.nodes[leaving].machine)?;
+    restart_agent(cluster, leaving)
+}
+
+/// A script that runs meshctl with a `systemctl` which reports that the machine is shutting down.
+fn binary_that_sees_a_shutdown(cluster: &Cluster) -> Result<String> {
+    let directory = cluster.lab.dir().join("shutdown");
+    std::fs::create_dir(&directory)?;
+    let wrapper = format!("PATH={}:$PATH exec {} \"$@\"", directory.display(), cluster.binary());
+    for (name, line) in [("systemctl", "echo 1 shutdown.target start waiting"), ("meshctl", &wrapper)] {
+        std::fs::write(directory.join(name), format!("#!/bin/sh\n{line}\n"))?;
+        std::fs::set_permissions(directory.join(name), Permissions::from_mode(0o755))?;
+    }
+    Ok(directory.join("meshctl").display().to_string())
 }
 
 /// Also for a client that sends nothing while it waits, so that its instance's node never hears of the move.
