@@ -2,6 +2,8 @@
 //!
 //! A value is the program's time beyond that of an empty program, which is shown beside it, because absolute times
 //! depend on the machine. Arguments select the rows whose names contain them.
+//!
+//! If `BASELINE_OBJECT` names a copy of an earlier `meshctl-bench.bpf.o`, each row is compared with that instead.
 
 use std::{
     env,
@@ -26,9 +28,14 @@ use nix::sched::{CloneFlags, unshare};
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const OBJECT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bpf/meshctl-bench.bpf.o");
+const BASELINE_ENV: &str = "BASELINE_OBJECT";
+/// The time of a packet as a multiple of that with the baseline's object.
+const BASELINE_RATIO_MAX: f64 = 1.05;
 const REPEAT: u32 = 100_000;
 const ROUNDS: u32 = 60;
 const CPU: usize = 0;
+/// A table for 256K flows.
+const ENTRY_BITS: u32 = 16;
 const NODE: [u8; 4] = [10, 77, 0, 11];
 const PEER: [u8; 4] = [10, 77, 0, 12];
 const CLIENT: [u8; 4] = [10, 78, 0, 0];
@@ -42,6 +49,7 @@ const ACK: u8 = 16;
 const SYN: u8 = 2;
 const DNS_PORT: u16 = 8600;
 const DNS_NAME: &[u8] = b"\x03web\x07service\x07cluster\0";
+const UNIT: &str = "ns beyond an empty program";
 const NEW_TO_TUNNEL: &str = "new TCP flow, to the tunnel";
 const NEW_TO_LOCAL: &str = "new TCP flow, to a local backend";
 /// The time for a new flow to a local backend, which is entered into two tables, as a multiple of that to the tunnel.
@@ -174,15 +182,19 @@ fn main() -> Result<()> {
     let wanted = |case: &&Case| chosen.is_empty() || chosen.iter().any(|word| case.name.contains(word.as_str()));
     bench_report::pin_thread(CPU)?;
     enter_lab()?;
-    let (mut report, mut new_to_tunnel) = (Report::new("datapath"), None);
-    for (entry_bits, cases) in [(16, CASES), (20, MANY)] {
+    if let Ok(baseline) = env::var(BASELINE_ENV) {
+        return compare(&baseline, CASES.iter().filter(wanted));
+    }
+    let mut report = Report::new("datapath");
+    let mut new_to_tunnel = None;
+    for (entry_bits, cases) in [(ENTRY_BITS, CASES), (20, MANY)] {
         if !cases.iter().any(|case| wanted(&case)) {
             continue;
         }
-        let mut bench = Bench::load(entry_bits)?;
+        let mut bench = Bench::load(OBJECT, entry_bits)?;
         for case in cases.iter().filter(wanted) {
             let Cost { net, empty } = bench.measure(case)?;
-            let row = Row::cost(case.name, "ns beyond an empty program", Series::one("meshctl", net));
+            let row = Row::cost(case.name, UNIT, Series::one("meshctl", net));
             let row = row.reference(Series::one("empty program", empty));
             if case.name == NEW_TO_TUNNEL {
                 new_to_tunnel = Some(Series::one("to the tunnel", net));
@@ -193,6 +205,26 @@ fn main() -> Result<()> {
             });
         }
         report.add(bench.memory(entry_bits)?);
+    }
+    Ok(report.finish()?)
+}
+
+/// Measures our object and the baseline's in turns. Both are loaded anew for each round, so that no result depends on
+/// one placement of code and maps in memory.
+fn compare<'a>(baseline: &str, cases: impl Iterator<Item = &'a Case>) -> Result<()> {
+    let mut samples: Vec<_> = cases.map(|case| (case, [Vec::new(), Vec::new()])).collect();
+    for _ in 0..bench_report::ROUNDS {
+        let mut benches = [Bench::load(OBJECT, ENTRY_BITS)?, Bench::load(baseline, ENTRY_BITS)?];
+        for (case, times) in &mut samples {
+            for (bench, times) in benches.iter_mut().zip(times) {
+                times.push(bench.measure(case)?.net);
+            }
+        }
+    }
+    let mut report = Report::new("datapath");
+    for (case, [ours, theirs]) in samples {
+        let row = Row::cost(case.name, UNIT, Series::values("meshctl", ours));
+        report.add(row.baseline(Series::values("baseline", theirs)).target_ratio(BASELINE_RATIO_MAX));
     }
     Ok(report.finish()?)
 }
@@ -232,9 +264,9 @@ struct Bench {
 }
 
 impl Bench {
-    fn load(entry_bits: u32) -> Result<Self> {
-        let bytes =
-            fs::read(OBJECT).map_err(|e| format!("{OBJECT}: {e}: run `cargo xtask ebpf` with the feature `bench`"))?;
+    fn load(object: &str, entry_bits: u32) -> Result<Self> {
+        let bytes = fs::read(object)
+            .map_err(|error| format!("failed to read {object}: {error}; `cargo xtask bench datapath` builds one"))?;
         let mut loader = EbpfLoader::new();
         loader.map_max_entries(maps::ENTRY_FLOWS, 1 << entry_bits);
         let mask = (1_u32 << entry_bits) - 1;
