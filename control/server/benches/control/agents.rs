@@ -8,6 +8,7 @@ use server::Server;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
+use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use wire::session::{AgentMessage, ServerMessage};
@@ -35,7 +36,9 @@ struct Received {
 impl Fleet {
     pub async fn join(server: &Server, count: u128) -> Fleet {
         // Agents are normally on other machines, so their work must not occupy threads of the servers.
-        let elsewhere = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let elsewhere = one_thread();
+        // Twenty agents can keep that thread busy for seconds. A server closes a connection whose pings wait so long.
+        let connections = one_thread();
         let mut agents = Vec::new();
         for number in 1..=count {
             let (id, name) = (NodeId::from_random(number), format!("n{number}"));
@@ -45,14 +48,10 @@ impl Fleet {
             let resources = NodeResources { cpu_mhz: 1_000_000, memory_mb: 1_000_000, disk_mb: 1_000_000 };
             let node = model::Node { address, resources, ..support::node(id, &name, 1) };
             let address = server.rpc_address();
-            let start = async move {
-                let session = FakeAgent::open_at_level(FEATURE_LEVEL, address, &credentials, node).await;
-                Agent::start(session.unwrap())
-            };
-            agents.push(elsewhere.spawn(start).await.unwrap());
+            let open = async move { FakeAgent::open_at_level(FEATURE_LEVEL, address, &credentials, node).await };
+            let session = connections.spawn(open).await.unwrap().unwrap();
+            agents.push(Agent::start(session, elsewhere));
         }
-        // A runtime must not be dropped within an async context.
-        std::mem::forget(elsewhere);
         Fleet { agents }
     }
 
@@ -134,6 +133,12 @@ impl Fleet {
     }
 }
 
+/// It is leaked, because a runtime must not be dropped within an async context.
+fn one_thread() -> &'static Runtime {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    Box::leak(Box::new(runtime))
+}
+
 /// Sessions of idle agents, opened a few at a time. Dropping the set ends them.
 pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
     const AT_ONCE: usize = 8;
@@ -164,7 +169,7 @@ pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
 }
 
 impl Agent {
-    fn start(mut session: FakeAgent) -> Agent {
+    fn start(mut session: FakeAgent, runtime: &Runtime) -> Agent {
         let (reports, mut requests) = mpsc::unbounded_channel::<Vec<AllocId>>();
         let (sender, received) = watch::channel(Received {
             allocs: BTreeMap::new(),
@@ -172,7 +177,7 @@ impl Agent {
             instances: 0,
             since: Instant::now(),
         });
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             let mut routing = RoutingSnapshot::default();
             loop {
                 tokio::select! {
