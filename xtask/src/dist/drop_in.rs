@@ -56,7 +56,7 @@ mod tests {
         write(work.path(), output.path(), "1700000000").unwrap();
         let (work, output) = (work.path().display(), output.path().display());
         for list in [format!("dpkg-deb -c {output}/*.deb"), format!("rpm --dbpath {work}/db -qlvp {output}/*.rpm")] {
-            let files = netns::sh(&list).unwrap();
+            let files = netns::run(Command::new("sh").args(["-c", &list])).unwrap();
             assert!(
                 ["nomad", "consul"].iter().all(|name| files.contains(&format!("bin/{name} -> meshctl"))),
                 "{files}"
