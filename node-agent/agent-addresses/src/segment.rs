@@ -132,9 +132,7 @@ impl Segment {
         let now = self.now();
         let mut wanted = UplinkAddresses::new();
         for address in self.held().into_keys() {
-            let standing = self.election.standing(now, address);
-            let may_be_taken = standing.is_listening || standing.best_standby.is_some();
-            wanted.insert(address, may_be_taken.then_some(LIFETIME));
+            wanted.insert(address, self.election.standing(now, address).may_be_taken().then_some(LIFETIME));
         }
         wanted
     }
@@ -159,8 +157,7 @@ impl Segment {
     }
 
     pub fn has_to_hand_over(&self) -> bool {
-        let mut standings = self.held().into_keys().map(|address| self.election.standing(self.now(), address));
-        standings.any(|standing| standing.is_listening || standing.best_standby > Some(Fitness::Leaving))
+        self.held().into_keys().any(|address| self.election.standing(self.now(), address).may_be_handed_over())
     }
 
     /// Closes the sockets if the node takes part in no election. Returns whether that is so.

@@ -47,9 +47,21 @@ pub struct Standing {
     /// A machine outside the election that answers for the address.
     pub foreign: Option<Mac>,
     /// The best of the other nodes that could take it.
-    pub best_standby: Option<Fitness>,
+    pub(crate) best_standby: Option<Fitness>,
     /// This node has only just joined, so there may be nodes that it has not heard yet.
-    pub is_listening: bool,
+    pub(crate) is_listening: bool,
+}
+
+impl Standing {
+    /// Whether another node may take the address if this node's agent stops.
+    pub fn may_be_taken(&self) -> bool {
+        self.is_listening || self.best_standby.is_some()
+    }
+
+    /// Whether a node that is not leaving may take the address, so that a leaving holder should wait for it.
+    pub fn may_be_handed_over(&self) -> bool {
+        self.is_listening || self.best_standby > Some(Fitness::Leaving)
+    }
 }
 
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Elections among simulated nodes, which exchange the real frames.
 
 use crate::advert::{self, Sender};
-use crate::{AGENT_TIMEOUT, Cause, Claim, Election, Fitness, Mac, Move, NodeAddress, Now, TICK, neighbour};
+use crate::{AGENT_TIMEOUT, Cause, Claim, Election, Fitness, Mac, Move, NodeAddress, Now, Standing, TICK, neighbour};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -97,8 +97,12 @@ impl Segment {
         self.nodes[self.announced.unwrap()].election.held()[&ADDRESS].cause
     }
 
+    fn standing(&self, index: usize) -> Standing {
+        self.nodes[index].election.standing(Now { monotonic: self.now, unix: 0 }, ADDRESS)
+    }
+
     fn foreign(&self, index: usize) -> Option<Mac> {
-        self.nodes[index].election.standing(Now { monotonic: self.now, unix: 0 }, ADDRESS).foreign
+        self.standing(index).foreign
     }
 }
 
@@ -138,6 +142,31 @@ fn a_holder_keeps_its_address_for_a_minute_without_its_agent() {
     assert_eq!(segment.holder(), first);
     segment.run(secs(2));
     assert_eq!((segment.holders(ADDRESS).len(), segment.cause()), (2, Cause::AgentStopped));
+}
+
+#[test]
+fn a_node_expects_a_successor_until_it_has_listened_for_others() {
+    let mut segment = Segment::new(1, &[(ADDRESS, false)].into());
+    segment.run(TICK);
+    assert!(segment.standing(0).may_be_taken() && segment.standing(0).may_be_handed_over());
+    segment.run(secs(3));
+    assert!(!segment.standing(0).may_be_taken() && !segment.standing(0).may_be_handed_over());
+}
+
+#[test]
+fn a_leaving_node_may_take_an_address_but_is_not_waited_for() {
+    for (others, expected) in [
+        (Fitness::Ready, (true, true)),
+        (Fitness::CutOff, (true, true)),
+        (Fitness::Leaving, (true, false)),
+        (Fitness::Unable, (false, false)),
+    ] {
+        let (mut segment, holder) = Segment::settled(false);
+        (0..3).filter(|index| *index != holder).for_each(|index| segment.nodes[index].election.set_fitness(others));
+        segment.run(secs(1));
+        let standing = segment.standing(holder);
+        assert_eq!((standing.may_be_taken(), standing.may_be_handed_over()), expected, "{others:?}");
+    }
 }
 
 #[test]
