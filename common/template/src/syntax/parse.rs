@@ -244,9 +244,8 @@ impl Parser {
         let pipe = self.pipe(word, &Token::Close)?;
         let is_loop = u32::from(word == "range");
         self.ranges += is_loop;
-        let body = self.nodes();
+        let (then, ending) = self.nodes()?;
         self.ranges -= is_loop;
-        let (then, ending) = body?;
         let otherwise = self.otherwise(word, ending)?;
         self.variables.truncate(variables);
         Ok(Branch { pipe, then, otherwise })
