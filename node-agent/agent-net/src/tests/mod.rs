@@ -252,6 +252,7 @@ fn guarded(host_port: u16, service: &str, is_enforced: bool, allow: &[&str]) -> 
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn a_change_of_the_routing_overtakes_other_commands_but_the_first_routing_does_not() {
     let lab = NetStackLab::new();
     let stack = lab.start(1);
@@ -263,6 +264,7 @@ async fn a_change_of_the_routing_overtakes_other_commands_but_the_first_routing_
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip, tcpdump"]
 async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
     let lab = NetStackLab::new();
     let (one, two) = (lab.start(1), lab.start(2));
@@ -365,6 +367,7 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
     let lab = NetStackLab::new();
     let (node, client) = (lab.netns("n1"), lab.netns("c"));
@@ -408,6 +411,7 @@ async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
 
 /// Tasks without a network of their own are in Docker's.
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip, sysctl"]
 async fn containers_in_an_engines_own_network_reach_services() {
     let lab = NetStackLab::new();
     let (one, two) = (lab.start(1), lab.start(2));
@@ -450,6 +454,7 @@ async fn containers_in_an_engines_own_network_reach_services() {
 
 /// Simulates a standby taking over a floating address: clients stay connected.
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn an_address_that_comes_to_a_node_is_served_at_once() {
     let lab = NetStackLab::new();
     let (node, client) = (lab.netns("n1"), lab.netns("c"));
@@ -472,6 +477,7 @@ async fn an_address_that_comes_to_a_node_is_served_at_once() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
     let lab = NetStackLab::new();
     sh(&format!(
@@ -498,6 +504,7 @@ async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip, sysctl"]
 async fn rp_filter_stays_loose_after_a_sysctl_change_or_a_new_uplink() {
     let lab = NetStackLab::new();
     let node = lab.netns("n1");
@@ -525,6 +532,7 @@ async fn rp_filter_stays_loose_after_a_sysctl_change_or_a_new_uplink() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn a_removed_overlay_address_is_restored() {
     let lab = NetStackLab::new();
     let one = lab.start(1);
@@ -537,6 +545,7 @@ async fn a_removed_overlay_address_is_restored() {
 
 /// Network cards beneath a bridge merge segments before the program there sees them.
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
     let lab = NetStackLab::new();
     sh(&format!(
@@ -576,6 +585,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
 
 /// Otherwise the uplink's program would answer clients in VLANs without their tag.
 #[test]
+#[ignore = "needs root, ebpf, ip"]
 fn vlan_stripping_is_off_while_the_uplink_has_vlans() {
     let lab = NetStackLab::new();
     let removes = || bpf_loader::enabled_features("u0").expect("its features").contains(&"rx-vlan-hw-parse".to_owned());
@@ -637,6 +647,7 @@ fn resolve(from: &Path, server: &str, name: &str) -> BTreeSet<IpAddr> {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
     let lab = NetStackLab::new();
     let mut config = lab.config(1);
@@ -667,6 +678,7 @@ async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
     let lab = NetStackLab::new();
     let one = lab.start_as(1, lab.config(1));
@@ -707,6 +719,7 @@ async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn a_lost_address_is_reported_and_a_new_one_stops_the_stack_unless_configured() {
     let lab = NetStackLab::new();
     let own = |number| NetConfig { uplink: Some("u0".to_owned()), ..lab.config(number) };
@@ -734,6 +747,7 @@ async fn a_lost_address_is_reported_and_a_new_one_stops_the_stack_unless_configu
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn a_listener_shadowed_by_a_host_port_is_reported() {
     let lab = NetStackLab::new();
     let one = lab.start(1);
@@ -748,6 +762,7 @@ async fn a_listener_shadowed_by_a_host_port_is_reported() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn an_uplink_without_the_nodes_address_is_refused() {
     let config = NetConfig {
         node_id: NodeId::from_random(9),
@@ -798,6 +813,7 @@ fn echo(netns: &Path) {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
 async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     let lab = NetStackLab::new();
     let (one, two) = (lab.start(1), lab.start(2));

@@ -89,6 +89,7 @@ fn restart_agent(cluster: &mut Cluster, node: usize) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab, bird, frr, chromium"]
 fn addresses_keep_their_connections_on_a_segment_and_behind_a_router() -> Result<()> {
     let mut cluster = app::start_without_agents("addr", 3)?;
     // A new port may change the bridge's MAC address, which the nodes cache as their router's.

@@ -36,6 +36,7 @@ const SLEEPERS: [App<'static>; 6] = [
 ];
 
 #[test]
+#[ignore = "needs lab, chromium"]
 fn a_service_follows_its_load_down_to_zero_and_wakes_on_every_path() -> Result<()> {
     let mut cluster = app::start_cluster("scale", 2)?;
     App { node: Some("n1"), ..App::named("caller") }.submit(&cluster)?;

@@ -129,6 +129,7 @@ fn address(cluster: &Cluster, service: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn services_reach_their_upstreams_encrypted_and_as_intentions_allow() -> Result<()> {
     let mut cluster = Cluster::create("connect", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.start_servers()?;

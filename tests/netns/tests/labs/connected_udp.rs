@@ -14,6 +14,7 @@ const PORT: u16 = 8125;
 const KERNEL_PORT: u16 = 8126;
 
 #[test]
+#[ignore = "needs lab"]
 fn sockets_of_a_node_and_its_allocations_reach_the_new_instance() -> Result<()> {
     let mut cluster = Cluster::create("udp", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.start_servers()?;
@@ -42,6 +43,7 @@ fn sockets_of_a_node_and_its_allocations_reach_the_new_instance() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn sockets_reach_the_new_instance_on_a_machine_without_an_uplink() -> Result<()> {
     let mut lab = Lab::new("udpdev")?;
     let machine = lab.machine("m")?;

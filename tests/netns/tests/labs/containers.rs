@@ -369,6 +369,7 @@ impl Fleet {
 }
 
 #[test]
+#[ignore = "needs lab, registry, nginx, postgresql, redis, nft"]
 fn images_run_as_services_without_an_engine() -> Result<()> {
     let mut cluster = Cluster::create("images", ClusterOptions { servers: 1, nodes: 2 })?;
     let neighbour = cluster.behind(0, "neighbour", "10.79.0")?;
@@ -408,6 +409,7 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab, registry, nginx, nft"]
 fn dev_serves_a_container_on_loopback() -> Result<()> {
     let mut lab = Lab::new("devimage")?;
     let machine = lab.machine("m")?;

@@ -92,6 +92,7 @@ fn registered(cluster: &Cluster, service: &str) -> Result<String> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn a_port_is_at_the_address_of_its_host_network_alone() -> Result<()> {
     let mut cluster = Cluster::create("hosts", ClusterOptions { servers: 1, nodes: 1 })?;
     let neighbour = cluster.behind(0, "neighbour", "10.79.0")?;

@@ -20,6 +20,7 @@ fn configure(cluster: &Cluster) -> Result<[String; 2]> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn other_machines_use_the_apis_over_tls_and_with_a_token() -> Result<()> {
     let mut cluster = Cluster::create("https", ClusterOptions { servers: 1, nodes: 1 })?;
     let [certificate, config] = configure(&cluster)?;
@@ -58,6 +59,7 @@ fn other_machines_use_the_apis_over_tls_and_with_a_token() -> Result<()> {
 
 /// A node whose own configuration does not say that the servers have no access control.
 #[test]
+#[ignore = "needs lab"]
 fn without_access_control_other_machines_need_a_certificate() -> Result<()> {
     let mut cluster = Cluster::create("open", ClusterOptions { servers: 1, nodes: 1 })?;
     let open = cluster.lab.dir().join("open.hcl").to_string_lossy().into_owned();

@@ -109,6 +109,7 @@ fn program(path: &Path, text: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn bad_input_stops_the_installer_before_it_changes_anything() -> Result<()> {
     let mut host = Host::set_up()?;
     host.refuses_if(["id", "-u", "1000"], "needs root")?;
@@ -138,6 +139,7 @@ fn bad_input_stops_the_installer_before_it_changes_anything() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn the_kernel_is_judged_by_its_features_and_not_by_its_number() -> Result<()> {
     let mut host = Host::set_up()?;
     let token = format!("mesh1.{}", "A".repeat(66));
@@ -160,6 +162,7 @@ fn the_kernel_is_judged_by_its_features_and_not_by_its_number() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn an_agent_is_installed_once_and_upgraded_only_on_request() -> Result<()> {
     let mut host = Host::set_up()?;
     let token = format!("mesh1.{}", "A".repeat(66));
@@ -187,6 +190,7 @@ fn an_agent_is_installed_once_and_upgraded_only_on_request() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn servers_expect_as_many_as_are_named() -> Result<()> {
     let mut host = Host::set_up()?;
     let secret = "ab".repeat(32);

@@ -34,6 +34,7 @@ fn agent_words<'a>(data_dir: &'a str, pin_root: &'a str, name: &'a str, token: &
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn job_file_is_refused_whole_with_every_place() -> Result<()> {
     let mut cluster = small()?;
     let file = cluster.lab.dir().join("wrong.nomad.hcl");
@@ -58,6 +59,7 @@ fn job_file_is_refused_whole_with_every_place() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn tokens_names_and_authorities_are_checked_at_both_ends() -> Result<()> {
     let mut cluster = small()?;
     let machine = cluster.nodes[1].machine.clone();
@@ -101,6 +103,7 @@ fn tokens_names_and_authorities_are_checked_at_both_ends() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn agent_that_cannot_work_here_exits_before_it_changes_anything() -> Result<()> {
     let mut lab = Lab::new("early")?;
     let machine = lab.machine("m")?;
@@ -142,6 +145,7 @@ fn agent_that_cannot_work_here_exits_before_it_changes_anything() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn server_refuses_a_taken_port_and_another_clusters_directory() -> Result<()> {
     let mut cluster = small()?;
     let machine = cluster.servers[0].machine.clone();

@@ -11,6 +11,7 @@ const VICTIM: &str = "NETNS_TEST_VICTIM";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "needs lab"]
 fn lab_of_a_killed_process_is_removed_by_the_next() -> Result<()> {
     if std::env::var_os(VICTIM).is_some() {
         return victim();
@@ -52,6 +53,7 @@ fn sleepers(lab: &str) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn labs_of_one_process_have_names_of_their_own() -> Result<()> {
     let (mut one, mut two) = (Lab::new("same")?, Lab::new("same")?);
     let (a, b) = (one.machine("m")?, two.machine("m")?);

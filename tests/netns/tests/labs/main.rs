@@ -1,5 +1,5 @@
-//! Tests with real processes in network namespaces. They need root and the binary: run them with `cargo xtask test`,
-//! which starts this program once for each module.
+//! Tests with real processes in network namespaces. Each says in its `ignore` attribute what it needs. Run them with
+//! `cargo xtask test`, which provides that where it can, and starts this program once for each module.
 
 mod addresses;
 mod alb;

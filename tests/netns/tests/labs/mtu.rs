@@ -71,6 +71,7 @@ fn wait_for_download(cluster: &Cluster, mss: u32) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn a_download_passes_an_entry_node_with_a_smaller_mtu() -> Result<()> {
     /// The tunnel's headers, IPv4, and TCP with timestamps.
     const HEADERS: u32 = 62 + 20 + 32;

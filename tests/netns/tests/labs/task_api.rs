@@ -93,6 +93,7 @@ fn template_has_details(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn tasks_ask_the_cluster_with_their_own_identity() -> Result<()> {
     let mut cluster = Cluster::create("task-api", ClusterOptions { servers: 1, nodes: 1 })?;
     cluster.start_servers()?;

@@ -127,11 +127,9 @@ fn becomes(cluster: &Cluster, file: &str, is_wanted: impl Fn(&str) -> bool) -> R
 }
 
 #[test]
+#[ignore = "needs lab, vault"]
 fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
-    let Some(binary) = artifacts::vault() else {
-        ensure!(std::env::var_os("CI").is_none(), "there is no Vault: put `vault` or `bao` on the PATH");
-        return Ok(()); // `cargo xtask test` has said so.
-    };
+    let binary = artifacts::vault().context("Vault is missing; put `vault` or `bao` on the PATH")?;
     let mut cluster = Cluster::create("vault", ClusterOptions { servers: 1, nodes: 1 })?;
     cluster.start_servers()?;
     let vault = Vault::start(&cluster, &binary)?;
@@ -197,5 +195,6 @@ fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
     wait_for("another batch token", TIMEOUT, || {
         Ok(Some(read_of(&cluster, "night", "/secrets/vault_token")?).filter(|token| *token != batch_token))
     })?;
+    cluster.lab.passed();
     Ok(())
 }

@@ -176,6 +176,7 @@ fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn servers_form_one_cluster_are_replaced_and_are_restored_from_s3_and_the_seal_key() -> Result<()> {
     let mut account = Account::new(ClusterOptions { servers: 4, nodes: 1 }, 3, Some("s3://backups/prod"))?;
     account.start_agent(0)?;
@@ -245,6 +246,7 @@ fn lose_all_servers_and_restore(account: &mut Account) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn nodes_drain_themselves_before_scale_in_spot_interruption_and_shutdown() -> Result<()> {
     let mut account = Account::new(ClusterOptions { servers: 1, nodes: 3 }, 1, None)?;
     account.start_server(0)?;

@@ -164,6 +164,7 @@ fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs lab, docker, iperf3, nft, ping"]
 fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     let mut lab = Services::set_up()?;
     world_sees_the_nodes_address(&mut lab).context("what allocations send outside")?;

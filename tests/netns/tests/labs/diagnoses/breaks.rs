@@ -10,7 +10,7 @@ use serde_json::json;
 
 /// The second node has a small disk for its allocations, and the third one the only volume `data`.
 #[test]
-#[ignore = "slow: waits for a node to count as down, and for the servers' steps of ten seconds"]
+#[ignore = "slow: waits for a node to count as down, and for steps of ten seconds; needs lab, chromium, nft"]
 fn the_first_cause_of_each_break_is_the_true_one() -> Result<()> {
     let mut cluster = app::start_without_agents("breaks", 3)?;
     let disk = cluster.lab.dir().join("small-disk");

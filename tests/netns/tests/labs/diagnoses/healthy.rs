@@ -117,7 +117,7 @@ struct Client {
 }
 
 #[test]
-#[ignore = "slow: runs about 300 commands, some of which load kernel programs"]
+#[ignore = "slow: runs about 300 commands, some of which load kernel programs; needs lab"]
 fn no_command_complains_about_a_healthy_cluster() -> Result<()> {
     let mut cluster = Cluster::create("healthy", OPTIONS)?;
     start(&mut cluster, "")?;
@@ -131,7 +131,7 @@ fn no_command_complains_about_a_healthy_cluster() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: runs about 300 commands, some of which load kernel programs"]
+#[ignore = "slow: runs about 300 commands, some of which load kernel programs; needs lab"]
 fn no_command_complains_about_a_healthy_cluster_with_tls() -> Result<()> {
     let mut cluster = Cluster::create("healthytls", OPTIONS)?;
     let addresses = ["10.77.0.21", "10.77.0.11", "10.77.0.12"];

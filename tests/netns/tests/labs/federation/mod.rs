@@ -34,6 +34,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
 type Scenario = fn(&mut Federation) -> Result<()>;
 
 #[test]
+#[ignore = "needs lab, nft, vde, chromium"]
 fn regions_share_services_and_jobs() -> Result<()> {
     let mut federation = Federation::start(Quality::DISTANT, &REGIONS)?;
     let failures: Vec<String> = SCENARIOS

@@ -23,7 +23,7 @@ struct Scene {
 }
 
 #[test]
-#[ignore = "slow: starts Docker on each node, and reloads the firewall"]
+#[ignore = "slow: starts Docker on each node, and reloads the firewall; needs lab, docker, firewalls, iptables, nft"]
 fn everything_works_behind_ufw() -> Result<()> {
     let mut scene = Scene::start("ufw")?;
     scene.on_nodes("ufw allow meshctl-node && ufw allow meshctl-ingress && ufw --force enable")?;
@@ -36,7 +36,7 @@ fn everything_works_behind_ufw() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: starts Docker on each node, and reloads the firewall"]
+#[ignore = "slow: starts Docker on each node, and reloads the firewall; needs lab, docker, firewalls, iptables, nft"]
 fn everything_works_behind_firewalld() -> Result<()> {
     let mut scene = Scene::start("fwd")?;
     let mut daemons = Vec::new();

@@ -47,7 +47,7 @@ impl Pebble {
 }
 
 #[test]
-#[ignore = "takes a minute, as it waits for a renewal; cargo xtask slow-tests"]
+#[ignore = "slow: takes a minute, as it waits for a renewal; needs lab, pebble"]
 fn certificates_are_ordered_once_and_renewed_despite_failures() -> Result<()> {
     netns::sh("which pebble").context("Pebble is missing; install Debian's package `pebble`")?;
     let mut cluster = Cluster::create("acme", ClusterOptions { servers: 1, nodes: 2 })?;

@@ -58,6 +58,7 @@ job "web" {
 "##;
 
 #[test]
+#[ignore = "needs lab"]
 fn the_ingress_outlasts_its_process_other_nodes_and_the_servers() -> Result<()> {
     let mut cluster = Cluster::create("ingress", ClusterOptions { servers: 1, nodes: 2 })?;
     let fabio = cluster.nodes[1].machine.enter(|| TcpListener::bind("0.0.0.0:9998"))?;

@@ -31,7 +31,7 @@ path "pki/issue/web"         { capabilities = ["update"] }
 "#;
 
 #[test]
-#[ignore = "takes half a minute, as it waits for a renewal; cargo xtask slow-tests"]
+#[ignore = "slow: takes half a minute, as it waits for a renewal; needs lab, vault"]
 fn certificates_follow_vault_and_outlast_it() -> Result<()> {
     let binary = artifacts::vault().context("Vault is missing; put `vault` or `bao` on the PATH")?;
     let mut cluster = Cluster::create("vault-certs", ClusterOptions { servers: 1, nodes: 1 })?;

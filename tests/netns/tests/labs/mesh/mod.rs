@@ -56,12 +56,13 @@ const SLOW_ALONE: &[(&str, Exclusive)] = &[
 type Exclusive = fn(&mut Cluster) -> Result<()>;
 
 #[test]
+#[ignore = "needs lab, openssl, python"]
 fn services_are_encrypted_routed_and_limited() -> Result<()> {
     run(app::start_cluster("mesh", 2)?, SIDE_BY_SIDE, ALONE)
 }
 
 #[test]
-#[ignore = "slow: starts Docker on each node, and waits for timeouts and for certificates to expire"]
+#[ignore = "slow: starts Docker on each node, and waits for timeouts and expiry; needs lab, docker, iptables, openssl"]
 fn containers_gateways_and_certificates_work_in_the_mesh() -> Result<()> {
     // The engines outlive the cluster, whose removal stops their containers.
     let mut engines = Vec::new();

@@ -132,7 +132,7 @@ fn block_and_revoke(cluster: &Cluster, admin: &mut Client, management: &str, rul
 }
 
 #[test]
-#[ignore = "starts a server and two agents, and restarts them"]
+#[ignore = "slow: starts a server and two agents, and restarts them; needs lab"]
 fn a_node_answers_stale_reads_as_its_server_does_and_without_it() -> Result<()> {
     let mut cluster = Cluster::create("reads", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.start_servers()?;

@@ -91,6 +91,7 @@ fn interrupt(mut process: Process) {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn unchanged_files_of_nomad_consul_and_fabio_start_a_cluster() {
     let installation = Installation::new().unwrap();
     let mut cluster = Cluster::create("dropin", ClusterOptions { servers: 3, nodes: 2 }).unwrap();
@@ -157,6 +158,7 @@ fn unchanged_files_of_nomad_consul_and_fabio_start_a_cluster() {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn dev_agents_share_a_node_without_root_and_leave_nothing() {
     let installation = Installation::new().unwrap();
     let mut lab = Lab::new("devs").unwrap();

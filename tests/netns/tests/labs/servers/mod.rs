@@ -15,6 +15,7 @@ const GAP_MAX: Duration = Duration::from_secs(10);
 const REFUSED: &str = "meshctl_rpc_refused_total";
 
 #[test]
+#[ignore = "needs lab"]
 fn what_was_acknowledged_outlives_its_leader() {
     let mut cluster = Cluster::create("writes", ClusterOptions { servers: 3, nodes: 0 }).unwrap();
     cluster.start_servers().unwrap();
@@ -55,6 +56,7 @@ fn rejected_handshakes(cluster: &Cluster) -> anyhow::Result<u64> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn another_certificate_authority_takes_over_without_a_refused_handshake() {
     let mut cluster = Cluster::create("ca", ClusterOptions { servers: 3, nodes: 2 }).unwrap();
     cluster.start_servers().unwrap();

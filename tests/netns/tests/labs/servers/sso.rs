@@ -178,11 +178,9 @@ impl Site {
 }
 
 #[test]
+#[ignore = "needs lab, chromium, oidc-provider"]
 fn people_and_ci_jobs_log_in_get_their_roles_and_are_audited() -> Result<()> {
-    let Some(packages) = artifacts::oidc_provider() else {
-        println!("skipped 1 test: oidc-provider is not installed; `cargo xtask test` installs it");
-        return Ok(());
-    };
+    let packages = artifacts::oidc_provider().context("oidc-provider is missing; `cargo xtask test` installs it")?;
     let mut site = Site(Cluster::create("sso", ClusterOptions { servers: 1, nodes: 1 })?);
     let (machine, script) =
         (site.0.servers[0].machine.clone(), artifacts::repository_file("tests/netns/oidc/provider.js"));

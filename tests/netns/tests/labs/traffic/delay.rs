@@ -15,7 +15,7 @@ const PLACES: [&str; 4] = ["API (baseline)", "figures", "map", "chart"];
 
 /// Each sample is the first request to a service of its own, whose page is open, at another phase of the step.
 #[test]
-#[ignore = "a measurement of three minutes"]
+#[ignore = "slow: a measurement of three minutes; needs lab, chromium"]
 fn request_to_visible() -> Result<()> {
     let mut cluster = app::start_cluster("delay", 1)?;
     let names: Vec<String> = (0..SAMPLES).map(|number| format!("probe{number}")).collect();

@@ -54,6 +54,7 @@ const WITH_OWN_JOBS: &[Scenario] = &[
 ];
 
 #[test]
+#[ignore = "needs lab, chromium, prometheus, prometheus-consul"]
 fn traffic_and_failures_are_visible_from_anywhere() -> Result<()> {
     let mut shop = Shop::open()?;
     let mut failures = run(&shop, FIRST);

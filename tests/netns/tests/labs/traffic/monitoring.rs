@@ -61,6 +61,8 @@ pub fn promtool_accepts_all_metrics(shop: &Shop) -> Result<()> {
 }
 
 pub fn dashboards_and_rules_find_their_data(shop: &Shop) -> Result<()> {
+    // Debian's build lacks Consul's service discovery, with which the configuration finds the nodes.
+    artifacts::prometheus().context("conda-forge's Prometheus is missing; `cargo xtask test` installs it")?;
     let config = write_config(shop)?;
     let prometheus = Prometheus::start(&shop.cluster.lab, &shop.cluster.nodes[0].machine, &config)?;
     wait_for("Prometheus to scrape the server and both nodes", TIMEOUT, || {
@@ -137,15 +139,9 @@ fn write_config(shop: &Shop) -> Result<PathBuf> {
     fs::write(dir.join("consul.token"), token["SecretID"].as_str().context("no SecretID")?)?;
     fs::copy(shop.cluster.lab.dir().join(CERTIFICATE), dir.join("ca.pem"))?;
     fs::copy(deploy("prometheus/alerts.yml"), dir.join("alerts.yml"))?;
-    let mut config = fs::read_to_string(deploy("prometheus/prometheus.yml"))?
+    let config = fs::read_to_string(deploy("prometheus/prometheus.yml"))?
         .replace("s1.example:4646, s2.example:4646, s3.example", &shop.cluster.servers[0].address)
         .replace(": 15s", ": 3s");
-    if artifacts::prometheus().is_none() {
-        println!("skipped 1 check: Prometheus's discovery of nodes needs micromamba");
-        let nodes: Vec<_> = shop.cluster.nodes.iter().map(|node| format!("{}:4646", node.address)).collect();
-        config.truncate(config.find("consul_sd_configs:").context("no discovery")?);
-        config += &format!("static_configs:\n      - targets: {nodes:?}\n");
-    }
     fs::write(dir.join("prometheus.yml"), config)?;
     Ok(dir.join("prometheus.yml"))
 }

@@ -58,7 +58,7 @@ const PAGES: [(&str, &str, &str); 13] = [
 ];
 
 #[test]
-#[ignore = "fills the charts for four minutes"]
+#[ignore = "slow: fills the charts for four minutes; needs lab, chromium"]
 fn screenshots() -> Result<()> {
     let mut cluster = app::start_cluster("photos", 2)?;
     let loads = play(&cluster)?;

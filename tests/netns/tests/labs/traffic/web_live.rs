@@ -50,7 +50,7 @@ const BLOCK: &str = r#"(ms) => {
 }"#;
 
 #[test]
-#[ignore = "stalls a browser for a minute"]
+#[ignore = "slow: stalls a browser for a minute; needs lab, chromium"]
 fn live_views_follow_a_cluster_in_bounded_memory() -> Result<()> {
     let mut cluster = app::start_cluster("live", 2)?;
     APPS.iter().try_for_each(|app| app.submit(&cluster))?;
