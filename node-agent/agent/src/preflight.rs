@@ -7,6 +7,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
+pub use bpf_loader::PreflightError as DataPathError;
+pub use cgroups::unusable_reason as missing_for_limits;
+pub use drivers::missing_for_exec;
+
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
     #[error("permission denied: the agent must run as root (it needs CAP_BPF, CAP_NET_ADMIN and cgroups)")]
@@ -151,16 +155,22 @@ fn check_machine(config: &AgentConfig) -> Result<(), PreflightError> {
 }
 
 /// Whether this process, on this machine, can attach the data path.
-pub(crate) fn check_data_path_support(config: &AgentConfig) -> Result<(), PreflightError> {
-    if !nix::unistd::geteuid().is_root() {
-        return Err(PreflightError::NotRoot);
-    }
+pub fn check_data_path_support(config: &AgentConfig) -> Result<(), PreflightError> {
+    check_privileges()?;
     if config.address.is_ipv6() {
         return Err(PreflightError::NotIpv4(config.address));
     }
     check_bpffs(&config.data_path.pin_root)?;
     config.uplink.as_deref().map_or(Ok(()), |uplink| check_uplink(uplink, config.address))?;
     check_datapath(config)
+}
+
+/// Whether this process may load eBPF programs.
+pub fn check_privileges() -> Result<(), PreflightError> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(PreflightError::NotRoot);
+    }
+    Ok(bpf_loader::check_permission()?)
 }
 
 fn check_uplink(name: &str, address: IpAddr) -> Result<(), PreflightError> {
@@ -273,6 +283,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs ebpf"]
     fn every_error_names_its_key() {
         let in_use = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = in_use.local_addr().unwrap();

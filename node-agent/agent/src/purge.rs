@@ -17,6 +17,7 @@ use futures::future::LocalBoxFuture;
 use model::NodeId;
 use std::collections::BTreeSet;
 use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -231,7 +232,28 @@ fn remove_alloc_data(data: &DataDir) -> io::Result<()> {
     };
     unless_missing(fs::remove_file(ingress::saved_routing(data.root())))?;
     unless_missing(fs::remove_file(ingress::saved_assets(data.root())))?;
-    unless_missing(fs::remove_dir_all(data.allocs()))
+    let removed = fs::remove_dir_all(data.allocs());
+    if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+        // Without CAP_DAC_OVERRIDE, a directory that a task has made read-only cannot be emptied.
+        make_writable(&data.allocs())?;
+        return fs::remove_dir_all(data.allocs());
+    }
+    unless_missing(removed)
+}
+
+/// Gives the owner full access to a directory and those below it. Follows no links.
+fn make_writable(top: &Path) -> io::Result<()> {
+    let mut pending = vec![top.to_owned()];
+    while let Some(dir) = pending.pop() {
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
+        for entry in fs::read_dir(&dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                pending.push(entry.path());
+            }
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub use abi::traffic::Counting;
 pub use abi::{
     BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Latency, Reason, TrafficCounters, TrafficKey,
 };
-pub use datapath::config::{Config, DnsListener, PreflightError, Sizes};
+pub use datapath::config::{Config, DnsListener, PreflightError, Sizes, check_permission};
 pub use datapath::features::{Features, missing_requirements};
 pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
 pub use datapath::strict_ingress::HOST_NETNS;

@@ -359,9 +359,17 @@ pub fn unusable_reason() -> Option<String> {
     if let Some(name) = found.missing() {
         return Some(format!("no cgroup hierarchy for {name} is mounted"));
     }
+    unwritable_mount(&found).map(|mount| format!("the agent may not create cgroups in {}", mount.display()))
+}
+
+/// Whether a hierarchy is mounted read-only, or this process lacks the permission to write to it.
+pub fn is_read_only() -> bool {
+    Hierarchies::detect().is_ok_and(|found| unwritable_mount(&found).is_some())
+}
+
+fn unwritable_mount(found: &Hierarchies) -> Option<&PathBuf> {
     // The top of a version 1 hierarchy has mode 0555, which root may write to nevertheless.
-    let denied = found.v2.iter().chain(found.v1.values()).find(|mount| access(*mount, AccessFlags::W_OK).is_err());
-    denied.map(|mount| format!("the agent may not create cgroups in {}", mount.display()))
+    found.v2.iter().chain(found.v1.values()).find(|mount| access(*mount, AccessFlags::W_OK).is_err())
 }
 
 fn mountinfo() -> Result<String, CgroupError> {
@@ -596,6 +604,8 @@ fn remove_innermost(dir: &Path) -> Result<(), CgroupError> {
             Err(error) if error.raw_os_error() == Some(Errno::EBUSY as i32) && Instant::now() < deadline => {
                 sleep(Duration::from_millis(2));
             }
+            // A read-only mount refuses even to remove what does not exist.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem && !dir.exists() => return Ok(()),
             Err(error) if !is_gone(&error) => return Err(io_error(dir, "remove")(error)),
             _ => return Ok(()),
         }

@@ -30,7 +30,10 @@ fn close_inherited() {
 
 /// Moves a daemon from the agent's cgroups to its own, and protects it from tasks. On failure it logs that and stays.
 pub(crate) fn leave_agent_cgroups(node: &str, command: &str) {
-    if let Err(error) = cgroups::join_daemon(node, command) {
-        log_warning!("failed to leave the agent's cgroup: {}", one_line(&error));
+    match cgroups::join_daemon(node, command) {
+        Ok(()) => {}
+        // This is expected of an agent without privileges, and its user can do nothing about it.
+        Err(error) if cgroups::is_read_only() => tracing::debug!("staying in the agent's cgroup: {}", one_line(&error)),
+        Err(error) => log_warning!("failed to leave the agent's cgroup: {}", one_line(&error)),
     }
 }

@@ -21,6 +21,7 @@
 
 mod driver;
 pub mod init;
+mod privileges;
 pub mod protocol;
 pub mod supervisor;
 mod task;
@@ -34,9 +35,10 @@ pub use driver::java::Java;
 pub use driver::qemu::Qemu;
 pub use driver::resources::core_list;
 pub use driver::{
-    Driver, Exec, FetchError, Fetched, IsLive, Launch, PrepareError, RawExec, RawExecWithoutCgroup, may_mount,
+    Driver, Exec, FetchError, Fetched, IsLive, Launch, PrepareError, RawExec, RawExecWithoutCgroup, missing_for_exec,
 };
 pub use init::landlock_version;
+pub use privileges::{may_chown, may_mount};
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
 pub use task::image::{ContainerNetwork, ImageRoot, NetworkKind, SCRATCH_DIR};

@@ -33,7 +33,9 @@ pub enum UserError {
     Unknown(String),
     #[error("failed to read /etc/passwd")]
     Unreadable(#[source] io::Error),
-    #[error("cannot run the task as user `{0}`: the agent does not run as root; remove `user` from the task")]
+    #[error(
+        "cannot run the task as user `{0}`: the agent does not run as root with CAP_SETUID and CAP_SETGID; remove `user` from the task"
+    )]
     NotPermitted(String),
 }
 
@@ -45,12 +47,13 @@ pub fn resolve(user: &str) -> Result<Identity, UserError> {
     find(user, &passwd, &group).ok_or_else(|| UserError::Unknown(user.to_owned()))
 }
 
-/// The identity that a task of this user has to change to. `None` if an agent without root is that user already.
+/// The identity that a task of this user has to change to. `None` if an agent that may not change it is that user
+/// already.
 pub fn switch_to(user: &str) -> Result<Option<Identity>, UserError> {
-    let (identity, own) = (resolve(user)?, geteuid());
-    if own.is_root() {
+    let identity = resolve(user)?;
+    if crate::privileges::may_switch_user() {
         Ok(Some(identity))
-    } else if own.as_raw() == identity.uid {
+    } else if geteuid().as_raw() == identity.uid {
         Ok(None)
     } else {
         Err(UserError::NotPermitted(user.to_owned()))

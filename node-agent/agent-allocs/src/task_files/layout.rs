@@ -325,8 +325,7 @@ fn mount_secrets(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     }
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     if !drivers::may_mount() {
-        let is_given_away = nix::unistd::geteuid().is_root();
-        return if is_given_away { std::os::unix::fs::lchown(dir, Some(uid), Some(gid)) } else { Ok(()) };
+        return if drivers::may_chown() { std::os::unix::fs::lchown(dir, Some(uid), Some(gid)) } else { Ok(()) };
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     let options = format!("mode=0700,size={SECRETS_BYTES_MAX},uid={uid},gid={gid}");

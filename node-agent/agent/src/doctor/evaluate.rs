@@ -67,10 +67,12 @@ pub fn evaluate(facts: &Facts) -> Vec<Finding> {
 }
 
 fn privileges(facts: &Facts) -> Finding {
-    if facts.is_root {
-        Finding::good("rights", "root")
-    } else {
-        Finding::problem("rights", "not root", "run the agent, and this command, as root")
+    if !facts.is_root {
+        return Finding::problem("rights", "not root", "run the agent, and this command, as root");
+    }
+    match &facts.bpf_problem {
+        None => Finding::good("rights", "root"),
+        Some(problem) => Finding::problem("rights", "root, but not allowed to use eBPF", problem.to_string()),
     }
 }
 
@@ -80,7 +82,7 @@ fn kernel(facts: &Facts) -> Finding {
     if !facts.kernel_lacks.is_empty() {
         let found = format!("kernel {release} lacks {}", facts.kernel_lacks.join(", "));
         Finding::problem("kernel", found, "the data path needs these features; install a newer kernel and boot it")
-    } else if facts.is_root {
+    } else if facts.is_root && facts.bpf_problem.is_none() {
         Finding::good("kernel", format!("kernel {release}"))
     } else {
         Finding::good("kernel", format!("kernel {release}; only root can probe all its features"))
@@ -314,6 +316,7 @@ mod tests {
         let status = DriverStatus { detected: true, healthy: true, description: "isolated tasks".to_owned() };
         Facts {
             is_root: true,
+            bpf_problem: None,
             kernel: "6.12.1-amd64".to_owned(),
             kernel_lacks: Vec::new(),
             has_jit: Some(true),
@@ -390,6 +393,8 @@ mod tests {
     fn fatal_conditions_are_problems_with_advice() {
         use Level::Problem;
         check(|facts| facts.is_root = false, &[("rights", Problem, "as root")]);
+        let lacks_capability = bpf_loader::PreflightError::Capability("CAP_BPF");
+        check(|facts| facts.bpf_problem = Some(lacks_capability), &[("rights", Problem, "CAP_BPF")]);
         check(|facts| facts.kernel_lacks = vec!["SO_NETNS_COOKIE"], &[("kernel", Problem, "newer kernel")]);
         check(|facts| facts.has_bpffs = false, &[("bpffs", Problem, "mount -t bpf")]);
         check(|facts| facts.cgroup_problem = Some("no pids".to_owned()), &[("cgroups", Problem, "cgroup2")]);

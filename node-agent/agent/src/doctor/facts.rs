@@ -21,6 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Facts {
     pub is_root: bool,
+    /// Why this process may not load eBPF programs.
+    pub bpf_problem: Option<bpf_loader::PreflightError>,
     pub kernel: String,
     /// Features that the data path needs and the kernel lacks.
     pub kernel_lacks: Vec<&'static str>,
@@ -93,6 +95,7 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
     let drivers = driver_set::from_config(config);
     Facts {
         is_root: nix::unistd::geteuid().is_root(),
+        bpf_problem: bpf_loader::check_permission().err(),
         kernel: read("/proc/sys/kernel/osrelease").unwrap_or_default(),
         kernel_lacks: bpf_loader::missing_requirements(),
         has_jit: read("/proc/sys/net/core/bpf_jit_enable").map(|value| value != "0"),

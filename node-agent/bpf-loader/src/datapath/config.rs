@@ -1,10 +1,12 @@
 //! Configuration of the data path, and checks whether this machine supports it.
 
 use std::{
+    io,
     net::SocketAddrV4,
     path::{Path, PathBuf},
 };
 
+use nix::libc::{EACCES, ENOSYS, EPERM};
 use nix::sys::statfs::statfs;
 
 use crate::{Counting, Features, WireguardInterfaces, sys};
@@ -90,6 +92,8 @@ fn cpus() -> u32 {
 pub enum PreflightError {
     #[error("missing capability {0}: run the agent as root, or with CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON")]
     Capability(&'static str),
+    #[error("the kernel refuses bpf(2): run the agent outside of user namespaces, and allow the call in seccomp")]
+    BpfRefused(#[source] io::Error),
     #[error("this kernel lacks {}, which the data path needs: boot a newer kernel", .0.join(", "))]
     KernelFeatures(Vec<&'static str>),
     #[error("`pin_root` {0} is not on a bpffs: run `mount -t bpf bpf /sys/fs/bpf`")]
@@ -107,7 +111,7 @@ const CGROUP2_MAGIC: i64 = 0x6367_7270;
 
 pub(crate) fn preflight(config: &Config) -> Result<(), PreflightError> {
     check_node_id(&config.node_id)?;
-    check_capabilities()?;
+    check_permission()?;
     check_kernel()?;
     if !on_filesystem(&config.pin_root, BPFFS_MAGIC) {
         return Err(PreflightError::NoBpffs(config.pin_root.clone()));
@@ -121,6 +125,19 @@ pub(crate) fn preflight(config: &Config) -> Result<(), PreflightError> {
 fn check_node_id(id: &str) -> Result<(), PreflightError> {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     if id.is_empty() || !id.chars().all(plain) { Err(PreflightError::BadNodeId(id.to_owned())) } else { Ok(()) }
+}
+
+/// Whether this process may load programs. The capabilities do not tell: a seccomp filter or a security module may
+/// refuse the call, and those of a user namespace do not count.
+pub fn check_permission() -> Result<(), PreflightError> {
+    check_capabilities()?;
+    match sys::probes::compare_exchange() {
+        Err(error) if matches!(error.raw_os_error(), Some(EPERM | EACCES | ENOSYS)) => {
+            Err(PreflightError::BpfRefused(error))
+        }
+        // Other errors mean that the kernel lacks the instruction, which `check_kernel` reports.
+        _ => Ok(()),
+    }
 }
 
 // Bits of CapEff (linux/capability.h).

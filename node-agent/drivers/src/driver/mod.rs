@@ -12,11 +12,12 @@ pub(crate) mod resources;
 use crate::driver::env::{EnvInputs, full_task_env};
 use crate::driver::etc_files::EtcFiles;
 use crate::init::DEFAULT_CAPABILITIES;
+use crate::privileges::missing_capability;
 use crate::task::image::ContainerNetwork;
 use crate::task::spec::{
     self, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, SpecError, TaskSpec, VolumeBind,
 };
-use caps::{CapSet, Capability};
+use caps::Capability;
 use containers::{CredentialsError, EngineError};
 use futures::future::BoxFuture;
 use model::interpolation::{Values, interpolate};
@@ -448,7 +449,8 @@ pub(crate) fn status(missing: Option<String>, description: &str) -> DriverStatus
     DriverStatus { detected: ready, healthy: ready, description: missing.unwrap_or_else(|| description.to_owned()) }
 }
 
-pub(crate) fn missing_for_exec() -> Option<String> {
+/// Why this process cannot run isolated tasks, or `None` if it can.
+pub fn missing_for_exec() -> Option<String> {
     let namespaces = ["pid", "mnt", "ipc", "uts", "net", "cgroup"];
     let absent = namespaces.into_iter().find(|name| !Path::new("/proc/self/ns").join(name).exists());
     if let Some(name) = absent {
@@ -456,14 +458,4 @@ pub(crate) fn missing_for_exec() -> Option<String> {
     }
     missing_capability(&[Capability::CAP_SYS_ADMIN, Capability::CAP_SETUID, Capability::CAP_SETGID])
         .or_else(cgroups::unusable_reason)
-}
-
-/// Whether this process has the capability for mount(2).
-pub fn may_mount() -> bool {
-    missing_capability(&[Capability::CAP_SYS_ADMIN]).is_none()
-}
-
-fn missing_capability(needed: &[Capability]) -> Option<String> {
-    let effective = caps::read(None, CapSet::Effective).unwrap_or_default();
-    needed.iter().find(|cap| !effective.contains(cap)).map(|cap| format!("the agent lacks {cap}; run it as root"))
 }

@@ -565,7 +565,7 @@ async fn chown_directories(engine: &Engine, id: &str, user: &str, dirs: &Directo
         }
     };
     // Only root may give files away. The directories are writable for the container's user either way.
-    let owned = if nix::unistd::geteuid().is_root() { dirs.chown_to(&found) } else { Ok(()) };
+    let owned = if crate::may_chown() { dirs.chown_to(&found) } else { Ok(()) };
     step("change the owner of the task's directories", owned.and_then(|()| dirs.make_writable_for_task()))?;
     Ok(found)
 }
