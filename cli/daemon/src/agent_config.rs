@@ -167,6 +167,8 @@ fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
     let idle_seconds = file.upstream_idle_timeout.and_then(|time| u32::try_from(time.as_secs()).ok());
     let options = IngressOptions {
         secure: is_secure.then_some(Secure { listen: secure, certificates: file.certificates }),
+        is_tls_port_optional: false,
+        prefers_cluster_certificates: false,
         tcp_ports: file.tcp_ports.unwrap_or_default(),
         listen: listen_address(defaults.listen, addresses.ingress, ports.ingress),
         admin: listen_address(defaults.admin, addresses.ingress_admin, ports.ingress_admin),

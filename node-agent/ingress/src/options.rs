@@ -18,6 +18,12 @@ pub struct Options {
     pub listen: SocketAddr,
     /// Address for TLS, which is terminated here or passed through.
     pub secure: Option<Secure>,
+    /// Whether to serve the other ports even if another program has that of `secure`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_tls_port_optional: bool,
+    /// Whether the cluster's certificates take precedence over those in the directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prefers_cluster_certificates: bool,
     /// Passthrough ports, on the IP address of `listen`.
     pub tcp_ports: Vec<u16>,
     /// Address for `/health`, which is public, and for `/routes`, `/api/routes` and `/metrics`, which only this
@@ -170,6 +176,8 @@ impl Default for Options {
         Self {
             listen: everywhere(9999),
             secure: None,
+            is_tls_port_optional: false,
+            prefers_cluster_certificates: false,
             tcp_ports: Vec::new(),
             admin: everywhere(9998),
             matcher: Matcher::Prefix,

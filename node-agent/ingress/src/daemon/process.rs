@@ -73,6 +73,9 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
     let sockets = listen(&options, inherited(&mut handover))?;
     let coordinator =
         Arc::new(Coordinator::new(options, filters, context("duplicate the listening sockets", copies(&sockets))?));
+    if coordinator.options.prefers_cluster_certificates {
+        coordinator.certificates.prefer_cluster();
+    }
     coordinator.certificates.set_directory(certificates.iter().flat_map(Certificates::leaves).collect(), None);
     let update = handover.frames.iter().find(|(kind, _)| *kind == UPDATE);
     if let Some(change) = update.and_then(|(_, body)| serde_json::from_slice(body).ok()) {
@@ -245,10 +248,20 @@ fn listen(
     mut inherited: Vec<(SocketAddr, TcpListener)>,
 ) -> Result<Vec<(SocketAddr, TcpListener)>, StartError> {
     let is_inherited = |address: &SocketAddr| inherited.iter().any(|(existing, _)| existing == address);
-    options.addresses().filter(|address| !is_inherited(address)).try_for_each(check_free)?;
+    let optional = options.secure.as_ref().filter(|_| options.is_tls_port_optional).map(|secure| secure.listen);
+    let mut addresses = Vec::new();
+    for address in options.addresses() {
+        let checked = if is_inherited(&address) { Ok(()) } else { check_free(address) };
+        match checked {
+            Ok(()) => addresses.push(address),
+            Err(error) if Some(address) == optional => daemon::log_warning!("serving no HTTPS: {error}"),
+            Err(error) => return Err(error),
+        }
+    }
+
     let threads = options.threads() as usize;
     let mut sockets = Vec::new();
-    for address in options.addresses() {
+    for address in addresses {
         let is_single = address == options.admin || options.is_passthrough(address);
         let wanted = if is_single { 1 } else { threads };
         // Surplus inherited sockets are served, too, because clients may be waiting in them.

@@ -64,6 +64,8 @@ struct Contents {
     directory: Vec<(PathBuf, Leaf)>,
     directory_problem: Option<String>,
     cluster: BTreeMap<String, Loaded>,
+    /// The directory comes after the cluster instead of before it.
+    prefers_cluster: bool,
 }
 
 struct Loaded {
@@ -75,6 +77,13 @@ impl CertificateStore {
     /// The table tells to which namespace a host belongs.
     pub fn new(table: watch::Receiver<Table>) -> Self {
         Self { contents: Mutex::default(), resolver: Arc::new(Resolver::new(table)) }
+    }
+
+    /// Lets the cluster's certificates take precedence over those in the directory.
+    pub fn prefer_cluster(&self) {
+        let mut contents = self.contents.lock();
+        contents.prefers_cluster = true;
+        self.resolver.replace(contents.index());
     }
 
     /// The configuration of the TLS listener. Its handshakes see every later change of the store.
@@ -133,12 +142,14 @@ impl Contents {
         cluster.sort_by_key(|(sent, _)| sent.rank());
         let defaults =
             cluster.iter().filter(|(sent, _)| sent.tenant().is_none() && sent.rank() < SUPPLIED_SOURCES.len());
-        let in_directory = || self.directory.iter().map(|(_, leaf)| (None, leaf));
-        let fallbacks = in_directory().chain(defaults.map(|(_, leaf)| (None, *leaf)));
+        let (first, last) = self.directory.split_at(if self.prefers_cluster { 0 } else { self.directory.len() });
+        let before = first.iter().map(|(_, leaf)| (None, leaf));
+        let after = last.iter().map(|(_, leaf)| (None, leaf));
+        let fallbacks = before.clone().chain(defaults.map(|(_, leaf)| (None, *leaf))).chain(after.clone());
         let mut index = Index::with_fallbacks(fallbacks.map(|(tenant, leaf)| Candidate::new(tenant, leaf)).collect());
 
         cluster.sort_by_key(|(sent, leaf)| (sent.rank(), Reverse(leaf.expires_at())));
-        for (tenant, leaf) in in_directory().chain(cluster.iter().map(|(sent, leaf)| (sent.tenant(), *leaf))) {
+        for (tenant, leaf) in before.chain(cluster.iter().map(|(sent, leaf)| (sent.tenant(), *leaf))).chain(after) {
             index.add(&leaf.names, &Candidate::new(tenant, leaf));
         }
         index

@@ -153,3 +153,20 @@ fn sessions_resume_with_one_ticket_and_use_aes_128() {
         assert_eq!(connection.negotiated_cipher_suite().unwrap().suite(), CipherSuite::TLS13_AES_128_GCM_SHA256);
     }
 }
+
+#[test]
+fn a_directory_that_comes_last_serves_only_what_the_cluster_does_not() {
+    let own = certificate("own", "localhost", VALID);
+    let store = store(&[]);
+    store.prefer_cluster();
+    store.set_directory(vec![("own.pem".into(), leaf(&own))], None);
+    check(&store, &[("localhost", Some(&own)), ("127.0.0.1", Some(&own))]);
+
+    let shop = certificate("shop", "shop.test", VALID);
+    store.apply(all(&[&shop]));
+    check(&store, &[("localhost", Some(&own)), ("shop.test", Some(&shop)), ("127.0.0.1", Some(&shop))]);
+
+    let uploaded = certificate("uploaded", "localhost", VALID);
+    store.apply(all(&[&uploaded]));
+    check(&store, &[("localhost", Some(&uploaded))]);
+}
