@@ -60,7 +60,7 @@ const CONSUL: &[(&str, &str)] = &[
 ];
 
 const JOB_FILE_COMMANDS: &[&str] = &["job plan", "job run", "job validate"];
-const ONE_EXAMPLE: &str = "the examples are the default one and `-docker`";
+const ONE_EXAMPLE: &str = "the examples are the default one, `-docker` and `-raw-exec`";
 
 /// Nomad's flags: the commands that have them, their names, and the reason.
 pub const FLAGS: &[(&[&str], &[&str], &str)] = &[

@@ -19,7 +19,7 @@ const FOOTER: &str = "\
 Flags take one dash or two. As in Nomad, run, plan, stop, validate, inspect, init and action are
 short for `job ...`, and logs, exec and fs for `alloc ...`.
 
-To try it on this machine, run `meshctl dev -example` as root.";
+To try it on this machine, run `meshctl dev -example`.";
 
 /// Commands to which the connection options do not apply.
 const OFFLINE: [&str; 7] = ["agent", "compat", "completion", "dev", "doctor", "fmt", "version"];

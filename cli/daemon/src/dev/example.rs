@@ -1,18 +1,22 @@
 //! `meshctl dev -example`: runs the example job and sends a first request through the ingress.
 
 use super::example_server::fetch;
-use super::{Options, print_status};
+use super::{Cluster, hints, print_status};
 use anyhow::{Context, Result, anyhow, ensure};
 use consul_api::ServiceEntry;
 use http_client::blocking::{Body, Client};
 use http_client::{Method, Request};
 use serde_json::json;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const JOB: &str = include_str!("../../../../examples/hello.nomad.hcl");
+/// The same services for a node without a data path.
+const REDUCED_JOB: &str = include_str!("../../../../examples/hello-raw-exec.nomad.hcl");
+/// The ingress's address in that job.
+const REDUCED_JOB_INGRESS: &str = "127.0.0.1:9999";
 
 /// The job's services, with their numbers of instances.
 const SERVICES: [(&str, usize); 2] = [("web", 2), ("front", 1)];
@@ -31,26 +35,45 @@ pub fn check_binary() -> Result<()> {
     ensure!(
         mode & 0o001 != 0,
         "the example runs this binary as user nobody, who may not execute it; run `chmod o+x {}`",
-        super::executable_path()
+        hints::executable_path()
     );
     Ok(())
 }
 
-/// Starts the job and prints its first response. `node` is the node's address.
-pub async fn run(options: &Options, node: IpAddr) -> Result<()> {
+/// Starts the job and prints its first response.
+pub async fn run(cluster: &Cluster<'_>) -> Result<()> {
+    let options = cluster.options;
     print_status("starting job \"hello\": service front calls two instances of service web");
+    let source = match cluster.reduced {
+        None => JOB.to_owned(),
+        Some(_) => REDUCED_JOB.replace(REDUCED_JOB_INGRESS, &options.ingress.to_string()),
+    };
     let jobs = format!("http://{}/v1/jobs", options.http);
-    tokio::task::spawn_blocking(move || register(&jobs)).await?.context("failed to register the job")?;
+    tokio::task::spawn_blocking(move || register(&jobs, &source)).await?.context("failed to register the job")?;
+
     let route = format!("http://{}/", options.ingress);
     let response = first_response(options.consul, &route).await?;
+    let tcp_port = match cluster.reduced {
+        None => format!(
+            "TCP port:       http://{}:{TCP_PORT}/ (service web, balanced in the kernel)\n  ",
+            cluster.config.address
+        ),
+        Some(_) => String::new(),
+    };
     print_status(&format!(
-        "the example is running\n\n  $ curl {route}\n  {}\n\n  \
+        "the example is running\n\n  $ curl {route}\n  {response}\n\n  \
          HTTP route:     {route}\n  \
-         TCP port:       http://{node}:{TCP_PORT}/ (service web, balanced in the kernel)\n  \
-         Web interface:  http://{}/ui/\n\n\
-         In another shell, try `meshctl job status hello` and `meshctl route`. Ctrl-C stops and removes everything.",
-        response.trim_end(),
-        options.http
+         HTTPS:          {curl}\n  \
+         {tcp_port}\
+         DNS:            dig +short @{dns_ip} -p {dns_port} web.cluster\n  \
+         Web interface:  http://{http}/ui/\n\n\
+         In another shell, try `{client} job status hello` and `{client} route`. Ctrl-C stops and removes everything.",
+        response = response.trim_end(),
+        curl = cluster.https.curl_command(),
+        dns_ip = options.dns.ip(),
+        dns_port = options.dns.port(),
+        http = options.http,
+        client = hints::client(options.http),
     ));
     Ok(())
 }
@@ -63,10 +86,10 @@ pub fn send(method: Method, url: &str, body: impl Into<Body>) -> Result<String> 
     Ok(response.into_body().text()?)
 }
 
-fn register(url: &str) -> Result<()> {
-    let parsed = jobspec::parse_hcl_with("hello.nomad.hcl", JOB, &jobspec::Inputs::default());
+fn register(url: &str, source: &str) -> Result<()> {
+    let parsed = jobspec::parse_hcl_with("hello.nomad.hcl", source, &jobspec::Inputs::default());
     let job = nomad_api::Job::as_written(&parsed.map_err(|error| anyhow!("{error}"))?.job);
-    let request = json!({ "Job": job, "Submission": { "Source": JOB, "Format": "hcl2" } });
+    let request = json!({ "Job": job, "Submission": { "Source": source, "Format": "hcl2" } });
     send(Method::PUT, url, request.to_string()).map(drop)
 }
 
@@ -96,5 +119,10 @@ mod tests {
     #[test]
     fn the_job_opens_the_port_that_is_printed() {
         assert!(JOB.contains(&format!("\"urlprefix-:{TCP_PORT} proto=tcp\"")));
+    }
+
+    #[test]
+    fn the_reduced_job_calls_the_ingress_at_the_address_that_is_replaced() {
+        assert!(REDUCED_JOB.contains(&format!("\"http://{REDUCED_JOB_INGRESS}/web\"")));
     }
 }

@@ -8,7 +8,7 @@ use axum::routing::get;
 use clap::Args;
 use cli_base::client::env_var;
 use cli_base::output::short_id;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::TcpListener;
 
 #[derive(Args)]
@@ -16,6 +16,9 @@ pub struct Options {
     /// The port to listen on
     #[arg(long)]
     port: u16,
+    /// The IP address to listen on [default: all]
+    #[arg(long, value_name = "IP")]
+    bind: Option<IpAddr>,
     /// Call this URL for each request, and include its response
     #[arg(long, value_name = "URL")]
     upstream: Option<String>,
@@ -23,8 +26,11 @@ pub struct Options {
 
 pub fn run(options: Options) -> Result<()> {
     let port = options.port;
-    // Both address families, or IPv4 alone on a kernel without IPv6.
-    let addresses = [SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))];
+    let addresses: Vec<SocketAddr> = match options.bind {
+        Some(ip) => vec![(ip, port).into()],
+        // Both address families, or IPv4 alone on a kernel without IPv6.
+        None => vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()],
+    };
     let router =
         Router::new().route("/health", get(async || "ok\n")).fallback(move || respond(options.upstream.clone()));
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

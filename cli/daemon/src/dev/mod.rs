@@ -1,31 +1,32 @@
 //! `meshctl dev`: a real server and agent in one process. It cleans up at exit, and at the start after a run that was
-//! killed.
+//! killed. Where root or eBPF is missing, the node runs without its data path.
 
+mod data_dir;
 mod example;
 pub mod example_server;
+mod hints;
+mod https;
+mod reduced;
 
 use super::agent_config::interface_address;
-use super::bpffs;
 use super::logging::log_to_stderr;
-use agent::{Agent, AgentConfig, DnsServerConfig};
+use agent::{Agent, AgentConfig, AgentMode, DnsServerConfig};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cli_base::host::runtime;
 use config::ContainerRuntime;
 use config::DataPathConfig;
+use data_dir::DataDir;
 use http_util::Listener;
+use https::Https;
 use server::{Mode, NodeApi, Server, ServerConfig, TokenRequest};
 use std::convert::Infallible;
-use std::fs;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
-
-/// The file that marks a directory which `dev` may empty.
-const MARKER_FILE: &str = "emptied-by-meshctl-dev";
 
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 
@@ -37,20 +38,22 @@ pub struct Options {
     /// Also run a small example job, send it a request and print the response
     #[arg(long)]
     example: bool,
-    /// Data directory, emptied at the start and at the end
-    #[arg(long, default_value = "/var/lib/meshctl/dev")]
-    data_dir: PathBuf,
+    /// Data directory, emptied at the start and at the end [default: /var/lib/meshctl/dev for root, else
+    /// /tmp/meshctl-dev-UID]
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
     /// The region name, for links with other clusters
     #[arg(long, default_value = model::REGION_DEFAULT)]
     region: String,
-    /// Also forward traffic that arrives at this interface; without it no real interface is touched
+    /// Also forward traffic that arrives at this interface; without it no real interface is touched. Needs root and
+    /// eBPF
     #[arg(long)]
     uplink: Option<String>,
     /// A directory on bpffs for maps and links
     #[arg(long, default_value = DataPathConfig::PIN_ROOT_DEFAULT)]
     pin_root: PathBuf,
     /// Address of the HTTP API; loopback only
-    #[arg(long, default_value = "127.0.0.1:4646", value_name = "IP:PORT")]
+    #[arg(long, default_value = hints::HTTP_DEFAULT, value_name = "IP:PORT")]
     http: SocketAddr,
     /// The server's RPC address
     #[arg(long, default_value = "127.0.0.1:4647", value_name = "IP:PORT")]
@@ -64,6 +67,9 @@ pub struct Options {
     /// The address of the HTTP ingress, which starts once a service has a `urlprefix-` tag
     #[arg(long, default_value = "127.0.0.1:9999", value_name = "IP:PORT")]
     ingress: SocketAddr,
+    /// The address at which the ingress serves HTTPS [default: 127.0.0.1:9443, or the next free port]
+    #[arg(long, value_name = "IP:PORT")]
+    ingress_tls: Option<SocketAddr>,
     /// The address of the ingress's health and route pages
     #[arg(long, default_value = "127.0.0.1:9998", value_name = "IP:PORT")]
     ingress_admin: SocketAddr,
@@ -75,35 +81,45 @@ pub struct Options {
     container_runtime: String,
 }
 
+/// A cluster that is ready to start.
+struct Cluster<'a> {
+    options: &'a Options,
+    data_dir: &'a DataDir,
+    config: AgentConfig,
+    https: Https,
+    /// Why the node has no data path.
+    reduced: Option<reduced::Cause>,
+}
+
 pub fn run(options: &Options) -> Result<()> {
-    ensure!(
-        nix::unistd::geteuid().is_root(),
-        "`meshctl dev` requires root for eBPF, cgroups and network namespaces; run `sudo {} {}`",
-        executable_path(),
-        std::env::args().skip(1).collect::<Vec<_>>().join(" ")
-    );
-    if options.example {
-        example::check_binary()?;
-    }
     // Keeps the example's output from being buried in log lines.
     drop(log_to_stderr(options.example.then_some("warn")));
-    if bpffs::mount_for(&options.pin_root)? {
-        print_status(&format!("mounted the BPF file system at {}", bpffs::MOUNT_POINT));
+    let reduced = reduced::detect(options)?;
+    let mode = if reduced.is_some() { AgentMode::NoDataPath } else { AgentMode::Full };
+    if options.example && mode.has_data_path() {
+        example::check_binary()?;
     }
-    let config = agent_config(options)?;
+    let mut config = agent_config(options, mode)?;
+
+    // Nothing is removed until the API's port shows that no other instance runs there.
     let main_runtime = runtime()?;
-    let listener = main_runtime.block_on(prepare(options, &config))?;
-    let result = main_runtime.block_on(serve_until_signal(options, &config, listener));
+    let listener = main_runtime.block_on(listen(options.http))?;
+    let data_dir = DataDir::claim(options.data_dir.as_deref())?;
+    config.data_dir = data_dir.agent();
+    main_runtime.block_on(clean_up(&data_dir, &config))?;
+
+    // The ingress of a killed run has only now released its port.
+    let result = Https::set_up(options, &data_dir.https()).and_then(|https| {
+        let cluster = Cluster { options, data_dir: &data_dir, config: config.clone(), https, reduced };
+        main_runtime.block_on(serve_until_signal(&cluster, listener))
+    });
+
     print_status("shutting down and cleaning up");
     // The agent's remaining tasks would restart what is removed now, such as the DNS server.
     main_runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    runtime()?.block_on(clean_up(&options.data_dir, &config))?;
+    runtime()?.block_on(clean_up(&data_dir, &config))?;
+    data_dir.release()?;
     result
-}
-
-/// The binary's full path, for commands to paste: `sudo` does not search `~/.cargo/bin`.
-fn executable_path() -> String {
-    std::env::current_exe().map_or_else(|_| "meshctl".to_owned(), |path| path.display().to_string())
 }
 
 /// Prints a status line. A closed terminal or pipe must not prevent the cleanup.
@@ -111,39 +127,36 @@ fn print_status(text: &str) {
     let _ = writeln!(std::io::stdout(), "meshctl dev: {text}");
 }
 
-async fn prepare(options: &Options, config: &AgentConfig) -> Result<Listener> {
+async fn listen(http: SocketAddr) -> Result<Listener> {
     ensure!(
-        options.http.ip().is_loopback(),
-        "http: {} is not a loopback address; dev mode has no ACLs, so it listens only on loopback",
-        options.http
+        http.ip().is_loopback(),
+        "http: {http} is not a loopback address; dev mode has no ACLs, so it listens only on loopback"
     );
-    let listener = Listener::bind(options.http, None).await;
-    let listener =
-        listener.with_context(|| format!("http: failed to bind {}; is another instance running?", options.http))?;
-    claim_data_dir(&options.data_dir)?;
-    clean_up(&options.data_dir, config).await?;
-    Ok(listener)
+    let listener = Listener::bind(http, None).await;
+    listener.with_context(|| format!("http: failed to bind {http}; is another instance running?"))
 }
 
-async fn serve_until_signal(options: &Options, config: &AgentConfig, listener: Listener) -> Result<()> {
+async fn serve_until_signal(cluster: &Cluster<'_>, listener: Listener) -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
     tokio::select! {
-        result = serve(options, config.clone(), listener) => result,
+        result = serve(cluster, listener) => result,
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = hangup.recv() => Ok(()),
     }
 }
 
-fn agent_config(options: &Options) -> Result<AgentConfig> {
+/// The node's configuration, except for what is in the data directory.
+fn agent_config(options: &Options, mode: AgentMode) -> Result<AgentConfig> {
     let address = options.uplink.as_deref().map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), interface_address)?;
     let mut defaults = AgentConfig::for_address(address);
     defaults.tasks.containers.runtime =
         ContainerRuntime::parse(&options.container_runtime).context("unknown runtime")?;
     Ok(AgentConfig {
-        data_dir: options.data_dir.join("agent"),
+        mode,
+        is_dev: true,
         name: node_name(&defaults.name),
         servers: vec![options.rpc.to_string()],
         uplink: options.uplink.clone(),
@@ -169,8 +182,13 @@ fn node_name(hostname: &str) -> String {
     (if agent::preflight::is_label(label) { label } else { "dev" }).to_owned()
 }
 
-async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -> Result<()> {
-    let server_config = ServerConfig::new(options.data_dir.join("server"), &config.name, Mode::init());
+async fn serve(cluster: &Cluster<'_>, listener: Listener) -> Result<()> {
+    let options = cluster.options;
+    let mut config = cluster.config.clone();
+    if let Some(ingress) = &mut config.ingress {
+        cluster.https.add_to(ingress);
+    }
+    let server_config = ServerConfig::new(cluster.data_dir.server(), &config.name, Mode::init());
     let server_config = ServerConfig {
         region: options.region.clone(),
         rpc_bind: options.rpc,
@@ -182,56 +200,54 @@ async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -
     let server = Server::start(server_config, http_api::new).await?;
     let token = TokenRequest { role: model::Role::Agent, uses: 1, ttl: Some(TOKEN_TTL) };
     config.token = Some(server.create_token(token).await?);
-    let address = config.address;
     let mut agent = Agent::start(config, None).await?;
     agent.serve_apis();
     let router = server.router().merge(agent::router(agent.handle()));
     let router = agent::with_metrics(router, agent.handle());
     let answering = agent.answering();
-    let announce = async {
+    let announcing = async {
         answering.await;
-        print_status(&format!("HTTP on {}, DNS on {}, Consul's API on {}", options.http, options.dns, options.consul));
-        print_status(&format!("web interface at http://{}/ui/", options.http));
-        run_example_or_hint(options, address).await
+        announce(cluster).await;
+        std::future::pending::<Infallible>().await
     };
     tokio::select! {
-        never = announce => match never {},
+        never = announcing => match never {},
         () = listener.serve(router, Arc::default()) => Ok(()),
         reason = agent.failed() => Err(reason.into()),
     }
 }
 
-/// Runs the example, or suggests a first job. A failed example leaves the cluster running, so that it can be inspected.
-async fn run_example_or_hint(options: &Options, address: IpAddr) -> Infallible {
-    if !options.example {
-        print_status("to run a first job: `meshctl job init`, then `meshctl job run example.nomad.hcl`");
-    } else if let Err(error) = example::run(options, address).await {
-        print_status(&format!("the example failed: {error:#}; see `meshctl job status hello` and `meshctl route`"));
+/// Prints the addresses. Then runs the example, or suggests a first job. A failed example leaves the cluster running, so
+/// that it can be inspected.
+async fn announce(cluster: &Cluster<'_>) {
+    let options = cluster.options;
+    if let Some(cause) = &cluster.reduced {
+        reduced::print_notice(cause);
     }
-    std::future::pending().await
-}
+    print_status(&format!("HTTP on {}, DNS on {}, Consul's API on {}", options.http, options.dns, options.consul));
+    print_status(&format!("web interface at http://{}/ui/", options.http));
 
-/// Marks the data directory as belonging to `dev`, and rejects one with other contents.
-fn claim_data_dir(data_dir: &Path) -> Result<()> {
-    let is_foreign = fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some())
-        && !data_dir.join(MARKER_FILE).exists();
-    ensure!(
-        !is_foreign,
-        "data_dir: {} has files that `meshctl dev` did not create; specify another directory",
-        data_dir.display()
-    );
-    fs::create_dir_all(data_dir)
-        .and_then(|()| fs::write(data_dir.join(MARKER_FILE), ""))
-        .with_context(|| format!("data_dir: failed to write to {}", data_dir.display()))
+    let client = hints::client(options.http);
+    if !options.example {
+        let flag = if cluster.reduced.is_some() { " -raw-exec" } else { "" };
+        print_status(&format!(
+            "to run a first job: `{} job init{flag}`, then `{client} job run example.nomad.hcl`",
+            hints::program()
+        ));
+        print_status(&format!(
+            "once a service has a `urlprefix-` tag: `curl http://{}/`, or `{}`",
+            options.ingress,
+            cluster.https.curl_command()
+        ));
+    } else if let Err(error) = example::run(cluster).await {
+        print_status(&format!("the example failed: {error:#}; see `{client} job status hello` and `{client} route`"));
+    }
 }
 
 /// Removes tasks, namespaces, links and pins, then the files.
-async fn clean_up(data_dir: &Path, config: &AgentConfig) -> Result<()> {
+async fn clean_up(data_dir: &DataDir, config: &AgentConfig) -> Result<()> {
     agent::purge(config).await?;
-    for part in ["agent", "server"].map(|part| data_dir.join(part)).iter().filter(|part| part.exists()) {
-        fs::remove_dir_all(part).with_context(|| format!("data_dir: failed to empty {}", part.display()))?;
-    }
-    Ok(())
+    data_dir.empty()
 }
 
 #[cfg(test)]
@@ -242,15 +258,5 @@ mod tests {
     fn an_invalid_hostname_falls_back_to_dev() {
         let names = ["vm1", "ip-10-0-0-1.eu.internal", "", "(none)", "localhost"].map(node_name);
         assert_eq!(names, ["vm1", "ip-10-0-0-1", "dev", "dev", "localhost"]);
-    }
-
-    #[test]
-    fn a_foreign_data_directory_is_rejected() {
-        let dir = tempfile::tempdir().unwrap();
-        claim_data_dir(dir.path()).unwrap();
-        claim_data_dir(dir.path()).unwrap();
-        fs::remove_file(dir.path().join(MARKER_FILE)).unwrap();
-        fs::create_dir(dir.path().join("server")).unwrap();
-        assert!(claim_data_dir(dir.path()).unwrap_err().to_string().starts_with("data_dir: "));
     }
 }

@@ -32,6 +32,7 @@ use std::process::ExitCode;
 
 const EXAMPLE: &str = include_str!("../../../../examples/init.nomad.hcl");
 const DOCKER_EXAMPLE: &str = include_str!("../../../../examples/docker.nomad.hcl");
+const RAW_EXEC_EXAMPLE: &str = include_str!("../../../../examples/init-raw-exec.nomad.hcl");
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -71,6 +72,9 @@ pub enum Command {
         /// Write a job that runs Docker containers, instead of one that needs only meshctl
         #[arg(long)]
         docker: bool,
+        /// Write a job that needs neither root nor eBPF: plain processes in the host's network
+        #[arg(long, conflicts_with = "docker")]
+        raw_exec: bool,
         /// The file to create
         #[arg(default_value = "example.nomad.hcl")]
         file: PathBuf,
@@ -276,7 +280,9 @@ fn run_resolved(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
             Ok(plan::run(endpoint, &file, plan::Sections { diff: diff && !no_diff, scores: verbose }, preserve_counts))
         }
         Command::Validate { file } => success(register::validate(endpoint, &file)),
-        Command::Init { docker, file, .. } => success(init(&file, if docker { DOCKER_EXAMPLE } else { EXAMPLE })),
+        Command::Init { docker: true, file, .. } => success(init(&file, DOCKER_EXAMPLE)),
+        Command::Init { raw_exec: true, file, .. } => success(init(&file, RAW_EXEC_EXAMPLE)),
+        Command::Init { file, .. } => success(init(&file, EXAMPLE)),
         Command::Status(options) => success(status::run(endpoint, &options)),
         Command::Inspect { hcl: true, with_vars, version, id, .. } => {
             success(status::inspect_source(endpoint, &id, version, with_vars))

@@ -85,6 +85,17 @@ pub fn generate_key() -> Result<String, LeafError> {
     Ok(rcgen::KeyPair::generate()?.serialize_pem())
 }
 
+/// A certificate for these host names and IP addresses that its own key signs, in PEM. It is valid for a year.
+pub fn self_signed(names: Vec<String>, key_pem: &str) -> Result<String, LeafError> {
+    let now = time::OffsetDateTime::now_utc();
+    let mut params = rcgen::CertificateParams::new(names)?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, "meshctl self-signed certificate");
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+    params.not_before = now - time::Duration::hours(1);
+    params.not_after = now + time::Duration::days(365);
+    Ok(params.self_signed(&rcgen::KeyPair::from_pem(key_pem)?)?.pem())
+}
+
 /// A certificate request for one host, in DER.
 pub fn certificate_request(host: &str, key_pem: &str) -> Result<Vec<u8>, LeafError> {
     let mut params = rcgen::CertificateParams::new([host.to_owned()])?;

@@ -34,6 +34,9 @@ pub struct AgentConfig {
     pub compatibility_mode: bool,
     /// Whether the node runs tasks and has a data path.
     pub mode: AgentMode,
+    /// Whether this is the node of `meshctl dev`. All instances are on its own machine, so its ingress needs no data
+    /// path to reach them.
+    pub is_dev: bool,
     /// The id of a new node; by default a random one.
     pub node_id: Option<NodeId>,
     /// The region of the servers, as the agent reports it.
@@ -146,6 +149,7 @@ impl AgentConfig {
         Self {
             compatibility_mode: false,
             mode: AgentMode::Full,
+            is_dev: false,
             node_id: None,
             region: model::REGION_DEFAULT.to_owned(),
             data_dir: PathBuf::from("/var/lib/meshctl/agent"),

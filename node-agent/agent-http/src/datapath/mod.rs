@@ -1,6 +1,7 @@
 //! `/v1/mesh`: inspection of this node's data path and ingress.
 
 mod directory;
+mod host_only;
 mod mesh;
 mod reasons;
 pub(super) mod tap;
@@ -8,6 +9,7 @@ pub(super) mod trace_url;
 
 use super::authz::Caller;
 use super::{ApiState, json_body};
+use agent_core::datapath::NetError;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Query, State};
@@ -67,6 +69,10 @@ pub(super) async fn routes(
 ) -> Response {
     let mut report = match agent.data_path.report().and_then(|report| agent.data_path.count_connections(report)).await {
         Ok(report) => report,
+        Err(NetError::Unsupported) if agent.config().ingress.is_some() => {
+            let routing = agent.routing.borrow().clone().unwrap_or_default();
+            host_only::report(&agent.config().name, &routing)
+        }
         Err(error) => return (StatusCode::INTERNAL_SERVER_ERROR, one_line(&error)).into_response(),
     };
     agent.ingress.add_to_report(&mut report).await;

@@ -38,10 +38,10 @@ pub(super) fn resolve(config: AgentConfig) -> (AgentConfig, Option<UnixDatagram>
 /// Sets the mode, and removes the settings that it does not use.
 pub(super) fn with_mode(config: AgentConfig, mode: AgentMode) -> AgentConfig {
     if mode.has_data_path() {
-        AgentConfig { mode, ..config }
-    } else {
-        AgentConfig { mode, uplink: None, follows_uplink: false, ingress: None, ..config }
+        return AgentConfig { mode, ..config };
     }
+    let ingress = config.ingress.filter(|_| config.is_dev);
+    AgentConfig { mode, uplink: None, follows_uplink: false, ingress, ..config }
 }
 
 fn has_own_pins(config: &AgentConfig) -> bool {

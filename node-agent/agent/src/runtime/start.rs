@@ -82,7 +82,10 @@ impl Agent {
         }
         watchers::limit_tasks(&description.node());
         tracing::info!(id = %local.id, mode = config.mode.as_str(), "starting the agent");
-        log_unavailable_drivers(&description.node());
+        // `meshctl dev` says itself what is unavailable.
+        if !config.is_dev {
+            log_unavailable_drivers(&description.node());
+        }
 
         let vault = config.vault.clone().map(VaultClient::new).transpose().map_err(AgentError::VaultTls)?;
         let mut work = JoinSet::new();
@@ -371,7 +374,7 @@ fn dns_settings(config: &AgentConfig) -> resolver::Settings {
         allocs: Default::default(),
         consul: config.dns.consul_servers.clone(),
         recursion: config.dns.recursion(),
-        has_ingress: false,
+        has_ingress: config.ingress.is_some(),
         ttls: config.dns.ttls(),
     }
 }
