@@ -1,6 +1,9 @@
 //! `meshctl dev` on an unprepared machine: after one command and one job, the service answers at its address
 //! and by name.
 
+mod https;
+mod local;
+mod reduced;
 mod web_objects;
 
 use anyhow::{Context, Result, ensure};
@@ -401,6 +404,7 @@ fn answer_everything(socket: &UdpSocket) {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let process = dev.start()?;
@@ -428,6 +432,7 @@ fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()>
 }
 
 #[test]
+#[ignore = "needs lab, nft"]
 fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let process = dev.start_with(&["-example"])?;
@@ -435,6 +440,9 @@ fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()
     for text in ["called http://web.cluster/ and got: hello from web[", "127.0.0.1:9999/", "127.0.0.1:4646/ui/"] {
         ensure!(output.contains(text), "no {text:?} in {output}");
     }
+    ensure!(!output.contains("reduced mode"), "a privileged run is reduced: {output}");
+    let secure = dev.machine.sh(&local::hint(&output, "curl --cacert")?)?;
+    ensure!(output.contains("https://localhost:9443/") && secure.contains("hello from web["), "HTTPS gave {secure:?}");
     dev.expect_response("http://127.0.0.1:8081/", "hello from web[")?;
     dev.serve_from_the_host_network()?;
     dev.serve_from_loopback()?;
@@ -459,6 +467,7 @@ fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()
 }
 
 #[test]
+#[ignore = "needs lab, python-clients"]
 fn python_clients_of_nomad_and_consul_understand_every_answer() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let process = dev.start()?;
@@ -478,6 +487,7 @@ fn python_clients_of_nomad_and_consul_understand_every_answer() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab, chromium"]
 fn the_web_interface_shows_what_runs_and_changes_it() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let process = dev.start()?;
@@ -494,6 +504,7 @@ fn the_web_interface_shows_what_runs_and_changes_it() -> Result<()> {
 
 /// Its terminal is closed, or the program that its output is piped to has ended.
 #[test]
+#[ignore = "needs lab"]
 fn dev_with_closed_output_cleans_up() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let binary = artifacts::binary();
@@ -514,6 +525,7 @@ fn dev_with_closed_output_cleans_up() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn killed_dev_is_cleared_by_the_next() -> Result<()> {
     let mut dev = Dev::set_up()?;
     let first = dev.start()?;

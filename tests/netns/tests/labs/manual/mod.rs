@@ -66,6 +66,7 @@ fn follow(host: &Host<'_>, number: usize, step: &Step, script: &str) -> Result<S
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn the_quick_start_works_as_written() -> Result<()> {
     let steps = page::read("docs/start/quick-start.md")?;
     let (first_shell, second_shell) = steps.split_first().context("the page has no commands")?;
@@ -89,6 +90,7 @@ fn the_quick_start_works_as_written() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn the_cluster_guide_works_as_written() -> Result<()> {
     let mut lab = Lab::new("guide")?;
     follow_cluster_guide(&lab)?;
