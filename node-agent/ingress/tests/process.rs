@@ -1,6 +1,6 @@
 //! Tests the proxy as a separate process, and how the agent manages it: adopted, replaced while serving, stopped.
 
-#![expect(clippy::unwrap_used, reason = "a test, though one with its own main")]
+#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
 
 use daemon::DaemonDir;
 use ingress::{
@@ -10,29 +10,13 @@ use ingress::{
 use route_tags::{Instance, ServiceTags};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 use wait::{Limit, wait_for_async};
 
-fn main() -> ExitCode {
-    // The proxy is this program, which starts itself.
-    if let Some(code) = ingress::DAEMON.hidden_main(std::env::args_os()) {
-        return code;
-    }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(a_proxy_is_found_again_and_replaced_without_a_failed_request());
-    println!("test a_proxy_is_found_again_and_replaced_without_a_failed_request ... ok");
-    runtime.block_on(health_checks_fail_before_shutdown());
-    println!("test balancers_hear_of_the_end_before_it_comes ... ok");
-    runtime.block_on(health_is_served_before_any_route_and_says_why_it_fails());
-    println!("test health_is_served_before_any_route_and_says_why_it_fails ... ok");
-    runtime.block_on(a_successor_gets_the_counts_and_the_collector());
-    println!("test a_successor_gets_the_counts_and_the_collector ... ok");
-    ExitCode::SUCCESS
-}
+const INGRESS: &str = env!("CARGO_BIN_EXE_test-ingress");
 
 /// A change with a service that accepts every request.
 fn update(is_drained: bool) -> Update {
@@ -63,6 +47,7 @@ fn await_routes(address: SocketAddr) {
     }));
 }
 
+#[tokio::test]
 async fn health_is_served_before_any_route_and_says_why_it_fails() {
     let dir = tempfile::tempdir().unwrap();
     let fabio = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -72,7 +57,7 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     let daemon_dir = DaemonDir {
         directory: own.clone(),
         node: node.clone(),
-        program: Some("/proc/self/exe".into()),
+        program: Some(INGRESS.into()),
         crashes: Default::default(),
     };
     let daemon = ingress::client(daemon_dir.clone(), &options);
@@ -119,6 +104,7 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     cgroups::remove_node(&node).unwrap();
 }
 
+#[tokio::test]
 async fn health_checks_fail_before_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let options =
@@ -127,7 +113,7 @@ async fn health_checks_fail_before_shutdown() {
     let daemon_dir = DaemonDir {
         directory: dir.path().join("ingress"),
         node: node.clone(),
-        program: Some("/proc/self/exe".into()),
+        program: Some(INGRESS.into()),
         crashes: Default::default(),
     };
     let daemon = ingress::client(daemon_dir, &options);
@@ -156,6 +142,7 @@ async fn health_checks_fail_before_shutdown() {
     cgroups::remove_node(&node).unwrap();
 }
 
+#[tokio::test]
 async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     let dir = tempfile::tempdir().unwrap();
     let own = dir.path().join("ingress");
@@ -166,7 +153,7 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
         let daemon_dir = DaemonDir {
             directory: own.clone(),
             node: node.clone(),
-            program: Some("/proc/self/exe".into()),
+            program: Some(INGRESS.into()),
             crashes: Default::default(),
         };
         ingress::client(daemon_dir, options)
@@ -207,6 +194,7 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     cgroups::remove_node(&node).unwrap();
 }
 
+#[tokio::test]
 async fn a_successor_gets_the_counts_and_the_collector() {
     let dir = tempfile::tempdir().unwrap();
     let collector = otlp::mock::MockCollector::start();
@@ -217,7 +205,7 @@ async fn a_successor_gets_the_counts_and_the_collector() {
         let dir = DaemonDir {
             directory: own.clone(),
             node: node.clone(),
-            program: Some("/proc/self/exe".into()),
+            program: Some(INGRESS.into()),
             crashes: Default::default(),
         };
         ingress::client(dir, &Options { strategy, ..options.clone() })

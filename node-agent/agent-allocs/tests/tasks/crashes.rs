@@ -22,29 +22,45 @@ use wait::{Limit, wait_for};
 use wire::pb;
 use wire::session::ServerMessage;
 
-/// First arguments with which the test program runs as an agent.
-pub const AGENT: &str = "test-agent";
-const VOLATILE_AGENT: &str = "test-agent-volatile";
+/// Makes the test program run as an agent. The value is its kind of disk, its node's id and its data directory.
+const RUN_AS_AGENT: &str = "MESHCTL_TEST_AGENT";
+/// Any test that calls [`kills`].
+const AGENT_ENTRY: &str = "crashes::an_agent_killed_again_and_again_leaves_what_is_wanted";
+const AGENT: &str = "durable";
+const VOLATILE_AGENT: &str = "volatile";
 
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn twenty_kills(harness: &Harness) {
-    kills(harness, AGENT, 20, 12);
+#[test]
+#[ignore = "needs root"]
+fn an_agent_killed_again_and_again_leaves_what_is_wanted() {
+    kills(AGENT, 20, 12);
 }
 
-pub fn twenty_cuts(harness: &Harness) {
-    kills(harness, VOLATILE_AGENT, 20, 12);
+#[test]
+#[ignore = "needs root"]
+fn an_agent_whose_state_file_loses_power_leaves_what_is_wanted() {
+    kills(VOLATILE_AGENT, 20, 12);
 }
 
-pub fn two_hundred_kills(harness: &Harness) {
-    kills(harness, AGENT, 200, 50);
+#[test]
+#[ignore = "slow: starts an agent 200 times; needs root"]
+fn an_agent_killed_two_hundred_times_leaves_what_is_wanted() {
+    kills(AGENT, 200, 50);
 }
 
-pub fn two_hundred_cuts(harness: &Harness) {
-    kills(harness, VOLATILE_AGENT, 200, 50);
+#[test]
+#[ignore = "slow: starts an agent 200 times; needs root"]
+fn two_hundred_power_cuts_of_the_state_file_leave_what_is_wanted() {
+    kills(VOLATILE_AGENT, 200, 50);
 }
 
-fn kills(harness: &Harness, mode: &str, kills: u64, allocs: usize) {
+fn kills(mode: &str, kills: u64, allocs: usize) {
+    if let Ok(settings) = std::env::var(RUN_AS_AGENT) {
+        let [mode, node, dir] = settings.splitn(3, ' ').collect::<Vec<_>>().try_into().unwrap();
+        run_agent(mode, Path::new(dir), node.parse().unwrap());
+    }
+    let harness = &Harness::new();
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
     let mut servers =
@@ -71,7 +87,7 @@ fn kills(harness: &Harness, mode: &str, kills: u64, allocs: usize) {
 
 /// Runs the part of the agent that manages allocations, in a separate process. Reads the wanted
 /// allocations from a file until it is killed.
-pub fn run_agent(mode: &str, dir: &Path, node: NodeId) -> ! {
+fn run_agent(mode: &str, dir: &Path, node: NodeId) -> ! {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let data = DataDir::open(dir).unwrap();
@@ -106,7 +122,8 @@ impl AgentProcess {
     fn start(harness: &Harness, mode: &str) -> Self {
         let node = NodeId::from_random(harness.bits(0)).to_string();
         let mut command = Command::new("/proc/self/exe");
-        command.arg(mode).arg(harness.data.root()).arg(node).stdout(Stdio::null());
+        command.args(["--include-ignored", "--nocapture", "--exact", AGENT_ENTRY]).stdout(Stdio::null());
+        command.env(RUN_AS_AGENT, format!("{mode} {node} {}", harness.data.root().display()));
         Self(command.spawn().unwrap())
     }
 

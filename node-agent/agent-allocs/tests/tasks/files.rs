@@ -39,7 +39,10 @@ fn artifact(source: String) -> Artifact {
 
 /// The file is rendered before the task starts, its variables are in the environment, a change restarts
 /// the task, and the secrets are unmounted in the end.
-pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn templates_are_rendered_before_the_start_and_on_changes() {
+    let harness = &Harness::new();
     std::fs::write(harness.dir.path().join("run.sh"), "cat \"$NOMAD_SECRETS_DIR/conf\"; echo $FROM; exec sleep 600\n")
         .unwrap();
     let (routes, watched) = watch::channel(None);
@@ -86,7 +89,10 @@ pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness)
 
 /// Web servers start as root and serve files as another user, whom a prestart task admits. Secrets are not for that
 /// user, and nothing is for any other.
-pub fn a_program_that_gives_up_root_still_opens_its_files(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_program_that_gives_up_root_still_opens_its_files() {
+    let harness = &Harness::new();
     // The test's own directory is in the way, which a node's data directory is not.
     std::fs::set_permissions(harness.dir.path(), std::fs::Permissions::from_mode(0o711)).unwrap();
     let read = "cat $NOMAD_TASK_DIR/page; cat $NOMAD_SECRETS_DIR/key || echo closed";
@@ -131,7 +137,10 @@ fn failure(harness: &Harness, agent: &TestAgent, generation: u64, mut alloc: All
     update.task_states["server"].events.iter().map(|event| event.message.as_str()).collect::<Vec<_>>().join("\n")
 }
 
-pub fn a_wrong_checksum_or_user_fails_the_task_by_name(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_wrong_checksum_or_user_fails_the_task_by_name() {
+    let harness = &Harness::new();
     std::fs::write(harness.dir.path().join("run.sh"), "exit 0\n").unwrap();
     let agent = harness.agent_with(|shell| shell.sources.policy.file_roots = vec![harness.dir.path().to_owned()]);
     let mut changed = harness.alloc(1, "exec sleep 600", 1);
@@ -150,7 +159,10 @@ pub fn a_wrong_checksum_or_user_fails_the_task_by_name(harness: &Harness) {
 }
 
 /// The task does not start, and the history says what is missing and what to do.
-pub fn a_missing_artifact_fails_its_task_by_name(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_missing_artifact_fails_its_task_by_name() {
+    let harness = &Harness::new();
     let agent = harness.agent();
     let mut alloc = harness.alloc(1, "exec sleep 600", 1);
     let missing = vec![artifact("http://127.0.0.1:1/none.tar.gz".to_owned())];

@@ -78,7 +78,9 @@ fn reasons(update: &AllocUpdate) -> Vec<&str> {
 
 /// Running tasks continue, even if they write; ends are recorded; new tasks report why they do not
 /// start. When there is space again, everything is as wanted.
-pub fn a_full_disk_blocks_only_new_tasks(_: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_full_disk_blocks_only_new_tasks() {
     let disk = SmallDisk::mount();
     let harness = Harness::on(tempfile::tempdir_in(disk.0.path()).unwrap());
     let steady = alloc(&harness, 1, "while :; do echo tick; sleep 0.01; done");

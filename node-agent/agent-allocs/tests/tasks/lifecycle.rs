@@ -37,7 +37,10 @@ fn kinds(update: &AllocUpdate, task: &str) -> Vec<String> {
     update.task_states[task].events.iter().map(|event| event.kind.clone()).collect()
 }
 
-pub fn batch_work_completes_once_and_fails_by_its_policy(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn batch_work_completes_once_and_fails_by_its_policy() {
+    let harness = &Harness::new();
     let trace = "echo ran >> $NOMAD_ALLOC_DIR/data/trace";
     let (mut good, mut bad) = (harness.alloc(10, trace, 1), harness.alloc(11, &format!("{trace}; exit 3"), 2));
     for alloc in [&mut good, &mut bad] {
@@ -62,7 +65,10 @@ pub fn batch_work_completes_once_and_fails_by_its_policy(harness: &Harness) {
     assert_eq!((shared(harness, &good).as_str(), shared(harness, &bad).as_str()), ("ran\n", "ran\nran\n"));
 }
 
-pub fn a_shutdown_stops_tasks_gracefully(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_shutdown_stops_tasks_gracefully() {
+    let harness = &Harness::new();
     let text = "t=$NOMAD_ALLOC_DIR/data/trace; trap 'echo bye >> $t; exit 0' TERM; echo hello >> $t; while :; do sleep 0.02; done";
     let alloc = harness.alloc(40, text, 1);
     let wait_for_trace = |agent: &TestAgent, text: &str| {
@@ -82,7 +88,10 @@ pub fn a_shutdown_stops_tasks_gracefully(harness: &Harness) {
     wait_for_trace(&agent, "hello\nbye\nhello\n");
 }
 
-pub fn hooks_run_around_the_main_task(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn hooks_run_around_the_main_task() {
+    let harness = &Harness::new();
     let say = |word: &str| format!("echo {word} >> $NOMAD_ALLOC_DIR/data/trace");
     let mut alloc = harness.alloc(12, &format!("{}; exec sleep 600", say("main")), 1);
     change(&mut alloc, |job| {
@@ -116,7 +125,10 @@ pub fn hooks_run_around_the_main_task(harness: &Harness) {
     assert_eq!(order[order.len() - 2..], ["tail-ends", "sweep"], "{order:?}");
 }
 
-pub fn operators_restart_signal_and_measure_tasks(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn operators_restart_signal_and_measure_tasks() {
+    let harness = &Harness::new();
     let text = "echo start >> $NOMAD_ALLOC_DIR/data/trace; trap 'echo hup >> $NOMAD_ALLOC_DIR/data/trace' HUP; \
                 while :; do sleep 0.05; done";
     let mut alloc = harness.alloc(13, text, 1);
@@ -155,7 +167,10 @@ pub fn operators_restart_signal_and_measure_tasks(harness: &Harness) {
     assert!(!harness.data.alloc(alloc.id).exists());
 }
 
-pub fn a_failing_check_restarts_its_task(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_failing_check_restarts_its_task() {
+    let harness = &Harness::new();
     let (listener, port) = listener();
     let mut alloc = harness.alloc(14, "exec sleep 600", port);
     change(&mut alloc, |job| {
@@ -173,7 +188,10 @@ pub fn a_failing_check_restarts_its_task(harness: &Harness) {
     assert!(kinds(&again, "server").contains(&"Restart Signaled".to_owned()), "{again:#?}");
 }
 
-pub fn a_task_updates_its_ttl_check(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_task_updates_its_ttl_check() {
+    let harness = &Harness::new();
     let mut alloc = harness.alloc(15, "exec sleep 600", 1);
     change(&mut alloc, |job| {
         let second = Duration::from_secs(1);
@@ -193,7 +211,10 @@ pub fn a_task_updates_its_ttl_check(harness: &Harness) {
     agent.wait_one(&alloc, "the TTL's expiry", |update| update.checks["web/alive"].health == Health::Critical);
 }
 
-pub fn a_script_check_runs_inside_its_task(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_script_check_runs_inside_its_task() {
+    let harness = &Harness::new();
     let mut alloc = harness.alloc(17, "exec sleep 600", 1);
     change(&mut alloc, |job| {
         let second = Duration::from_secs(1);
@@ -216,7 +237,10 @@ pub fn a_script_check_runs_inside_its_task(harness: &Harness) {
     agent.wait_one(&alloc, "a passing check", healthy);
 }
 
-pub fn orphaned_tasks_are_removed(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn orphaned_tasks_are_removed() {
+    let harness = &Harness::new();
     let alloc = harness.alloc(16, "exec sleep 600", 1);
     let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
@@ -235,7 +259,10 @@ pub fn orphaned_tasks_are_removed(harness: &Harness) {
     assert!(processes.map(inside).all(|groups| !groups.contains(&cgroup)));
 }
 
-pub fn a_lost_kill_request_is_retried(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_lost_kill_request_is_retried() {
+    let harness = &Harness::new();
     let alloc = harness.alloc(18, "exec sleep 600", 1);
     let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
@@ -255,7 +282,10 @@ pub fn a_lost_kill_request_is_retried(harness: &Harness) {
     impostor.join().unwrap();
 }
 
-pub fn a_port_conflict_is_reported(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_port_conflict_is_reported() {
+    let harness = &Harness::new();
     let (_other, port) = listener();
     let alloc = harness.alloc(21, "exit 1", port);
     let agent = harness.agent();
@@ -266,7 +296,10 @@ pub fn a_port_conflict_is_reported(harness: &Harness) {
     assert!(events.any(|event| event.message.contains(&format!("port {port} (http) is in use"))), "{report:#?}");
 }
 
-pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_batch_instance_waits_for_its_predecessor() {
+    let harness = &Harness::new();
     let scratch = tempfile::tempdir().unwrap();
     let log = scratch.path().join("log");
     let release = scratch.path().join("release");
@@ -300,7 +333,10 @@ pub fn a_batch_instance_waits_for_its_predecessor(harness: &Harness) {
     assert_eq!(lines(), "start\nend\nstart\n");
 }
 
-pub fn stop_on_client_after_stops_a_disconnected_group(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn stop_on_client_after_stops_a_disconnected_group() {
+    let harness = &Harness::new();
     let (mut careful, steady) = (harness.alloc(17, "exec sleep 600", 1), harness.alloc(18, "exec sleep 600", 2));
     change(&mut careful, |job| job.groups[0].disconnect.stop_on_client_after = Some(Duration::from_secs(1)));
     let agent = harness.agent();
@@ -317,7 +353,10 @@ pub fn stop_on_client_after_stops_a_disconnected_group(harness: &Harness) {
     agent.wait_one(&steady, "still running", |update| update.client == ClientStatus::Running);
 }
 
-pub fn exceeding_the_disk_limit_fails_the_allocation(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn exceeding_the_disk_limit_fails_the_allocation() {
+    let harness = &Harness::new();
     let write = |mb: u32| format!("head -c {mb}M /dev/zero > $NOMAD_ALLOC_DIR/data/f; exec sleep 600");
     let (mut greedy, mut modest) = (harness.alloc(19, &write(40), 1), harness.alloc(20, &write(10), 2));
     for alloc in [&mut greedy, &mut modest] {

@@ -1,20 +1,12 @@
 //! Tests real tasks with real supervisors: killed, restarted, left by an agent that dies, adopted by
 //! the next one, stopped.
-//!
-//! This program is its own supervisor (`/proc/self/exe supervise …`), so it has its own `main`.
-//! Requires root for cgroups.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test, though one with its own main")]
+#![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
 
-#[path = "tasks/crashes.rs"]
 mod crashes;
-#[path = "tasks/files.rs"]
 mod files;
-#[path = "tasks/full_disk.rs"]
 mod full_disk;
-#[path = "tasks/lifecycle.rs"]
 mod lifecycle;
-#[path = "tasks/volatile_disk.rs"]
 mod volatile_disk;
 
 use agent_allocs::cni::Cni;
@@ -43,81 +35,11 @@ use nix::unistd::Pid;
 use nomad_api::routes::RouteReport;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use wait::{Limit, wait_for_async};
-
-fn main() -> ExitCode {
-    if let Some(code) = drivers::hidden_main(std::env::args_os()) {
-        return code;
-    }
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if let [mode, dir, node] = arguments.as_slice()
-        && mode.starts_with(crashes::AGENT)
-    {
-        crashes::run_agent(mode, Path::new(dir), node.parse().unwrap());
-    }
-    assert!(nix::unistd::geteuid().is_root(), "this test starts tasks in cgroups: run it as root");
-    let soak = arguments.iter().any(|argument| argument == "--ignored");
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
-    let mut code = ExitCode::SUCCESS;
-    for (name, test) in if soak { SOAK } else { TESTS } {
-        if filter.is_some_and(|filter| !name.contains(filter.as_str())) {
-            continue;
-        }
-        let began = Instant::now();
-        if std::panic::catch_unwind(|| test(&Harness::new())).is_err() {
-            println!("test {name} ... FAILED");
-            code = ExitCode::FAILURE;
-            continue;
-        }
-        println!("test {name} ... ok ({:.1} s)", began.elapsed().as_secs_f64());
-    }
-    code
-}
-
-const TESTS: &[(&str, Test)] = &[
-    ("a_killed_task_is_reported_and_restarted", a_killed_task_is_reported_and_restarted),
-    ("tasks_outlive_the_agent_and_are_adopted", tasks_outlive_the_agent_and_are_adopted),
-    ("tasks_restart_when_their_network_is_recreated", tasks_restart_when_their_network_is_recreated),
-    ("an_exit_is_persisted_before_its_supervisor_is_removed", an_exit_is_persisted_before_its_supervisor_is_removed),
-    ("unlisted_allocations_stop", unlisted_allocations_stop),
-    ("pre_stop_runs_before_the_kill_signal", pre_stop_runs_before_the_kill_signal),
-    ("output_can_be_read_while_the_task_writes", output_can_be_read_while_the_task_writes),
-    ("batch_work_completes_once_and_fails_by_its_policy", lifecycle::batch_work_completes_once_and_fails_by_its_policy),
-    ("a_batch_instance_waits_for_its_predecessor", lifecycle::a_batch_instance_waits_for_its_predecessor),
-    ("hooks_run_around_the_main_task", lifecycle::hooks_run_around_the_main_task),
-    ("operators_restart_signal_and_measure_tasks", lifecycle::operators_restart_signal_and_measure_tasks),
-    ("a_shutdown_stops_tasks_gracefully", lifecycle::a_shutdown_stops_tasks_gracefully),
-    ("a_failing_check_restarts_its_task", lifecycle::a_failing_check_restarts_its_task),
-    ("a_task_updates_its_ttl_check", lifecycle::a_task_updates_its_ttl_check),
-    (
-        "templates_are_rendered_before_the_start_and_on_changes",
-        files::templates_are_rendered_before_the_start_and_on_changes,
-    ),
-    ("a_program_that_gives_up_root_still_opens_its_files", files::a_program_that_gives_up_root_still_opens_its_files),
-    ("a_missing_artifact_fails_its_task_by_name", files::a_missing_artifact_fails_its_task_by_name),
-    ("a_wrong_checksum_or_user_fails_the_task_by_name", files::a_wrong_checksum_or_user_fails_the_task_by_name),
-    ("a_script_check_runs_inside_its_task", lifecycle::a_script_check_runs_inside_its_task),
-    ("orphaned_tasks_are_removed", lifecycle::orphaned_tasks_are_removed),
-    ("a_lost_kill_request_is_retried", lifecycle::a_lost_kill_request_is_retried),
-    ("a_port_conflict_is_reported", lifecycle::a_port_conflict_is_reported),
-    ("stop_on_client_after_stops_a_disconnected_group", lifecycle::stop_on_client_after_stops_a_disconnected_group),
-    ("exceeding_the_disk_limit_fails_the_allocation", lifecycle::exceeding_the_disk_limit_fails_the_allocation),
-    ("a_full_disk_blocks_only_new_tasks", full_disk::a_full_disk_blocks_only_new_tasks),
-    ("an_agent_killed_again_and_again_leaves_what_is_wanted", crashes::twenty_kills),
-    ("an_agent_whose_state_file_loses_power_leaves_what_is_wanted", crashes::twenty_cuts),
-];
-
-const SOAK: &[(&str, Test)] = &[
-    ("an_agent_killed_two_hundred_times_leaves_what_is_wanted", crashes::two_hundred_kills),
-    ("two_hundred_power_cuts_of_the_state_file_leave_what_is_wanted", crashes::two_hundred_cuts),
-];
-
-type Test = fn(&Harness);
 
 /// A data path that supports only the node's own network, and mode `none` with a given namespace.
 struct HostOnly {
@@ -155,6 +77,8 @@ impl DataPath for HostOnly {
 struct Harness {
     dir: tempfile::TempDir,
     data: DataDir,
+    /// The id of the test's thread, which no other test on this machine has.
+    thread: u128,
 }
 
 /// A run of the agent's part that manages allocations. Dropping it simulates a crash: nothing is
@@ -172,7 +96,7 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
     AllocContext {
         node: watch::Sender::new(Arc::new(own)).subscribe(),
         data_dir: data.clone(),
-        launcher: Launcher::current(),
+        launcher: Launcher::new(env!("CARGO_BIN_EXE_test-supervisor")),
         drivers: vec![Box::new(RawExec { enabled: true })],
         allow_caps: Default::default(),
         data_path: Arc::new(HostOnly { netns: "/proc/self/ns/net".into() }),
@@ -209,7 +133,7 @@ impl Harness {
 
     fn on(dir: tempfile::TempDir) -> Self {
         let data = DataDir::open(&dir.path().join("data")).unwrap();
-        Self { dir, data }
+        Self { dir, data, thread: nix::unistd::gettid().as_raw().try_into().unwrap() }
     }
 
     fn agent(&self) -> TestAgent {
@@ -230,7 +154,7 @@ impl Harness {
     /// Random bits for an id. Its first 32 bits, which cgroup names contain, are unique among the tests on
     /// this machine.
     fn bits(&self, number: u128) -> u128 {
-        (number << 24 | u128::from(std::process::id())) << 96
+        (number << 24 | self.thread) << 96
     }
 
     fn control(&self, alloc: &Allocation) -> PathBuf {
@@ -333,7 +257,10 @@ fn listener() -> (TcpListener, u16) {
     (listener, port)
 }
 
-fn a_killed_task_is_reported_and_restarted(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn a_killed_task_is_reported_and_restarted() {
+    let harness = &Harness::new();
     let (_listener, port) = listener();
     let alloc = harness.alloc(1, "exec sleep 600", port);
     let agent = harness.agent();
@@ -352,7 +279,10 @@ fn a_killed_task_is_reported_and_restarted(harness: &Harness) {
     assert_ne!(agent.pid(&harness.control(&alloc)), first, "{report:?}");
 }
 
-fn tasks_outlive_the_agent_and_are_adopted(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn tasks_outlive_the_agent_and_are_adopted() {
+    let harness = &Harness::new();
     let (_listener, port) = listener();
     let alloc = harness.alloc(2, "exec sleep 600", port);
     let agent = harness.agent();
@@ -390,7 +320,10 @@ fn tasks_outlive_the_agent_and_are_adopted(harness: &Harness) {
 }
 
 /// Simulates `meshctl agent detach`, which makes the next agent create a new network.
-fn tasks_restart_when_their_network_is_recreated(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn tasks_restart_when_their_network_is_recreated() {
+    let harness = &Harness::new();
     let mut alloc = harness.alloc(23, "exec sleep 600", 0);
     let network = model::Network::of(model::NetworkMode::None, Vec::new());
     Arc::make_mut(&mut alloc.job).groups[0].network = Some(network);
@@ -419,7 +352,10 @@ fn other_network() -> PathBuf {
     path.recv().unwrap().into()
 }
 
-fn an_exit_is_persisted_before_its_supervisor_is_removed(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn an_exit_is_persisted_before_its_supervisor_is_removed() {
+    let harness = &Harness::new();
     let mut alloc = harness.alloc(6, "exit 7", 1);
     Arc::make_mut(&mut alloc.job).groups[0].restart.delay = Duration::from_secs(30);
     let agent = harness.agent();
@@ -438,7 +374,10 @@ fn an_exit_is_persisted_before_its_supervisor_is_removed(harness: &Harness) {
     agent.wait_one(&alloc, "still waiting for its restart", |update| restarts(update) == 0);
 }
 
-fn unlisted_allocations_stop(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn unlisted_allocations_stop() {
+    let harness = &Harness::new();
     let (kept, gone) = (harness.alloc(3, "exec sleep 600", 1), harness.alloc(4, "trap '' TERM; sleep 600", 2));
     let agent = harness.agent();
     agent.push(5, &[kept.clone(), gone.clone()]);
@@ -455,7 +394,10 @@ fn unlisted_allocations_stop(harness: &Harness) {
     agent.wait_one(&kept, "still running", |update| update.client == ClientStatus::Running && restarts(update) == 0);
 }
 
-fn pre_stop_runs_before_the_kill_signal(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn pre_stop_runs_before_the_kill_signal() {
+    let harness = &Harness::new();
     let agent = harness.agent();
     for (number, rest, failure) in
         [(21, "true", None), (22, "exit 3", Some("exit code 3")), (23, "sleep 600", Some("timed out"))]
@@ -481,7 +423,10 @@ fn pre_stop_runs_before_the_kill_signal(harness: &Harness) {
     }
 }
 
-fn output_can_be_read_while_the_task_writes(harness: &Harness) {
+#[test]
+#[ignore = "needs root"]
+fn output_can_be_read_while_the_task_writes() {
+    let harness = &Harness::new();
     let alloc = harness.alloc(5, "echo started $NOMAD_TASK_NAME; sleep 0.5; echo later; sleep 600", 1);
     let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
