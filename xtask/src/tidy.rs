@@ -1,6 +1,7 @@
 //! Checks rules that no compiler checks. Each violation is one line with the rule and the place.
 
 mod module_cycles;
+mod release_build;
 
 use crate::workspace::{self, array, is_test};
 use crate::{build, weight};
@@ -164,6 +165,7 @@ pub fn run() -> Result<()> {
     }
     violations.extend(size_violations(&weight::product_lines(&workspace::packages()?, &sources)));
     violations.extend(manifest_violations()?);
+    violations.extend(release_build::violations(&sources)?);
     if violations.is_empty() {
         println!("tidy: ok");
         return Ok(());

@@ -31,7 +31,6 @@ mod driver;
 mod inbox;
 mod io;
 mod limit;
-#[cfg(debug_assertions)]
 pub mod mutation;
 mod raft;
 mod recover;

@@ -1,5 +1,5 @@
-//! A deliberate bug that the simulator must find. Only builds with debug assertions contain it, and only the simulator
-//! switches it on.
+//! A deliberate bug that the simulator must find. Only the simulator switches it on, and builds without debug assertions
+//! ignore the switch.
 
 use std::cell::Cell;
 

@@ -29,8 +29,6 @@ const CONVERGENCE_MS_MAX: u64 = 10_000;
 
 /// Runs faults, then healing, then convergence. A panic inside Raft counts as a violation.
 pub fn run(seed: u64, plan: Plan) -> Result<Summary, Violation> {
-    // Releases do not contain this bug.
-    #[cfg(debug_assertions)]
     consensus::mutation::SKIPS_JOINT_QUORUM.set(plan.mutation == crate::Mutation::SkipJointQuorum);
     let caught = catch_unwind(AssertUnwindSafe(|| attempt(seed, plan)));
     caught.unwrap_or_else(|panic| Err(Violation { invariant: "raft's own assertions", what: text(&*panic) }))

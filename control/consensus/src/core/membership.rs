@@ -172,17 +172,11 @@ pub(super) fn to_conf_change_v2(change: ConfChange) -> ConfChangeV2 {
     ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() }
 }
 
-/// A change is applied as a whole.
-#[cfg(not(debug_assertions))]
-fn in_steps(change: ConfChangeV2) -> [ConfChangeV2; 1] {
-    [change]
-}
-
 /// A change is applied as a whole, unless the simulator has switched on a deliberate bug. Then each part is applied on
 /// its own instead of by joint consensus, so that the majorities before and after need not share a server.
-#[cfg(debug_assertions)]
 fn in_steps(change: ConfChangeV2) -> Vec<ConfChangeV2> {
-    if !crate::mutation::SKIPS_JOINT_QUORUM.get() {
+    let is_mutated = cfg!(debug_assertions) && crate::mutation::SKIPS_JOINT_QUORUM.get();
+    if !is_mutated {
         return vec![change];
     }
     let parts = change.changes.into_iter();
