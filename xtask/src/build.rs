@@ -71,7 +71,7 @@ fn split_debug_information(arch: Arch, linked: &Path, stripped: &Path) -> Result
 }
 
 fn binary(arch: Arch, profile_directory: &str) -> PathBuf {
-    root().join("target").join(arch.triple()).join(profile_directory).join("meshctl")
+    netns::artifacts::target_dir().join(arch.triple()).join(profile_directory).join("meshctl")
 }
 
 /// A cargo command without the variables that cargo sets for our own package. `ring` depends on them, and
@@ -88,6 +88,9 @@ pub fn metadata() -> Result<serde_json::Value> {
 
 /// Like [`cargo`], but it gets only the CPU time that nothing else wants.
 pub fn idle_cargo() -> Command {
+    if !crate::setup::exists("chrt") {
+        return cargo();
+    }
     let mut command = Command::new("chrt");
     command.args(["--idle", "0"]).arg(cargo_program());
     in_workspace(command)
@@ -99,6 +102,10 @@ fn cargo_program() -> OsString {
 
 fn in_workspace(mut command: Command) -> Command {
     command.current_dir(root()).env_remove("OUT_DIR");
+    // A relative path would mean another directory here than where the user called cargo.
+    if std::env::var_os("CARGO_TARGET_DIR").is_some() {
+        command.env("CARGO_TARGET_DIR", netns::artifacts::target_dir());
+    }
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);

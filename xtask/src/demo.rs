@@ -8,7 +8,7 @@ pub mod regions;
 mod tasks;
 
 use crate::progress::step;
-use crate::{build, ebpf, setup};
+use crate::{build, setup};
 use anyhow::{Context, Result, ensure};
 use netns::alb::{Exit, Scenario};
 use netns::docker::Engine;
@@ -40,11 +40,6 @@ pub enum Ending {
 
 pub fn run(ending: Ending) -> Result<()> {
     prepare()?;
-    show(ending)
-}
-
-/// Runs the demo with programs that are already built.
-pub fn show(ending: Ending) -> Result<()> {
     remove_old_labs()?;
     let started = Instant::now();
     let mut demo = Demo::set_up()?;
@@ -63,7 +58,6 @@ pub fn show(ending: Ending) -> Result<()> {
 
 fn prepare() -> Result<()> {
     step("prepare the machine", || setup::run().map(|()| String::new()))?;
-    ebpf::lab_objects()?;
     build::meshctl()?;
     build::lab_programs()
 }

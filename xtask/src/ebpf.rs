@@ -1,6 +1,6 @@
 //! Builds the kernel programs, and keeps the objects in the repository equal to their sources.
 //!
-//! The objects are checked in so that building meshctl needs no BPF compiler. A record beside them has the digest of the
+//! The objects are checked in so that building and testing meshctl need no BPF compiler. A record beside them has the digest of the
 //! sources and the version of the compiler that made them.
 
 use crate::build::arch::Arch;
@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const OBJECTS: &str = "node-agent/bpf-loader/objects";
+/// The programs that tests attach to a lab's links.
+const LAB_OBJECTS: &str = "tests/netns/objects";
 const RECORD: &str = "node-agent/bpf-loader/objects/built-from.txt";
 const PROGRAMS: &str = "ebpf/programs";
 const OBJCOPY: &str = "/usr/lib/llvm-22/bin/llvm-objcopy";
@@ -50,7 +52,7 @@ pub fn update() -> Result<()> {
 
 /// Rebuilds the checked-in objects.
 pub fn rebuild() -> Result<()> {
-    println!("building the kernel programs into {OBJECTS}; commit them with their sources");
+    println!("building the kernel programs into {OBJECTS} and {LAB_OBJECTS}; commit them with their sources");
     for (path, object) in fresh_objects()? {
         write_if_changed(&path, &object)?;
     }
@@ -89,12 +91,6 @@ fn without_btf(object: &[u8]) -> Result<Vec<u8>> {
     fs::write(file.path(), object)?;
     run(Command::new(OBJCOPY).arg("--remove-section=.BTF").arg(file.path()))?;
     Ok(fs::read(file.path())?)
-}
-
-/// Builds the programs that tests attach to a lab's links, into target/bpf/.
-pub fn lab_objects() -> Result<()> {
-    let build = |name: &str| write_if_changed(&root().join(format!("target/bpf/{name}.bpf.o")), &compile(name, "")?);
-    ["pass", "wheel"].into_iter().try_for_each(build)
 }
 
 /// Builds the data path's object together with the wrappers that benchmark its programs.
@@ -154,6 +150,9 @@ fn fresh_objects() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut objects = Vec::new();
     for name in ["egress", "http", "syn"] {
         objects.push((path(name), compile(name, "")?));
+    }
+    for name in ["pass", "wheel"] {
+        objects.push((root().join(LAB_OBJECTS).join(format!("{name}.bpf.o")), compile(name, "")?));
     }
     for &arch in Arch::value_variants() {
         objects.push((path(arch.machine()), compile("meshctl", features(arch))?));

@@ -9,6 +9,7 @@ mod build;
 mod chaos;
 mod ci;
 mod demo;
+mod dev;
 mod differential;
 mod dist;
 mod ebpf;
@@ -31,8 +32,8 @@ use anyhow::Result;
 use build::arch::Arch;
 use clap::{Parser, Subcommand};
 use release_check::Passed;
-use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
+use suite::{Selection, Speed};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "meshctl's build, test and demo commands")]
@@ -43,13 +44,13 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Build meshctl and run `meshctl dev -example`, with sudo if need be.
+    /// Build meshctl and run `meshctl dev -example`: as root if sudo allows it, and otherwise without the kernel's data path.
     Dev {
         /// Passed on to `meshctl dev`, e.g. `--uplink eth0`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Install what tests and the demo need: Debian packages, bpf-linker, the bpffs mount. Run twice it does nothing.
+    /// Install what the tests need, without running them. A second run does nothing.
     Setup,
     /// Compile the kernel programs into the objects that are checked in.
     Ebpf {
@@ -105,17 +106,14 @@ enum Command {
         #[arg(long, conflicts_with = "keep")]
         regions: bool,
     },
-    /// Run all tests but those of `slow-tests`, with everything real that they need.
+    /// Run the tests that this machine can run, except the slow ones, and list what the others lack. As root on Debian 12,
+    /// install that first.
     Test {
         /// Only the tests that the changes since this revision can affect; by default, the uncommitted changes.
-        #[arg(long, value_name = "REVISION", num_args = 0..=1, default_missing_value = "HEAD", conflicts_with = "arguments")]
+        #[arg(long, value_name = "REVISION", num_args = 0..=1, default_missing_value = "HEAD", conflicts_with = "Selection")]
         changed: Option<String>,
-        /// Run the demo first. It mostly waits, so the test programs are compiled meanwhile.
-        #[arg(long, conflicts_with_all = ["changed", "arguments"])]
-        demo: bool,
-        /// Passed on to `cargo test`, e.g. `-p scheduler`.
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
+        #[command(flatten)]
+        selection: Selection,
     },
     /// Compare the APIs with the real Nomad's and Consul's, and run their commands against meshctl. Needs micromamba.
     Differential {
@@ -135,7 +133,7 @@ enum Command {
     Screenshots,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
     /// killed 200 times, diagnoses of broken clusters.
-    SlowTests,
+    SlowTests(Selection),
     /// Run tests of the kernel programs, and a job, on the kernels of Debian 11, 12 and 13, in a virtual machine: some
     /// minutes for each.
     Vm {
@@ -226,8 +224,8 @@ enum Command {
 fn main() -> Result<ExitCode> {
     std::env::set_current_dir(build::root())?;
     match Options::parse().command {
-        Command::Dev { arguments } => dev(&arguments),
-        Command::Setup => setup::run(),
+        Command::Dev { arguments } => dev::run(&arguments),
+        Command::Setup => suite::set_up(),
         Command::Ebpf { check: true } => ebpf::check(),
         Command::Ebpf { check: false } => ebpf::rebuild(),
         Command::Build { release: true } => build::release(Arch::HOST, build::DebugInfo::SymbolsOnly).map(print_path),
@@ -242,9 +240,8 @@ fn main() -> Result<ExitCode> {
         Command::Demo { keep: true, .. } => demo::run(demo::Ending::Keep),
         Command::Demo { .. } => demo::run(demo::Ending::CleanUp),
         Command::Test { changed: Some(revision), .. } => ci::test_changed(&revision),
-        Command::Test { demo: true, .. } => ci::test_with_demo(),
-        Command::Test { arguments, .. } => ci::test(&arguments),
-        Command::SlowTests => ci::slow_tests(),
+        Command::Test { selection, .. } => suite::run(&selection, Speed::Normal),
+        Command::SlowTests(selection) => suite::run(&selection, Speed::Slow),
         Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),
         Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),
         Command::Bench { name, parts } => return bench::run(name, &parts),
@@ -272,11 +269,4 @@ fn main() -> Result<ExitCode> {
 
 fn print_path(binary: std::path::PathBuf) {
     println!("{}", binary.display());
-}
-
-/// Becomes `meshctl dev`, so that Ctrl-C reaches it alone and the shell waits until it has cleaned up.
-fn dev(arguments: &[String]) -> Result<()> {
-    let binary = build::meshctl()?;
-    let error = setup::as_root(binary).args(["dev", "-example"]).args(arguments).exec();
-    Err(anyhow::Error::new(error).context("failed to start `meshctl dev` as root: install sudo, or run this as root"))
 }

@@ -85,7 +85,7 @@ fn parts() -> Vec<Part> {
     for (version, _) in releases::earlier() {
         parts.push(Part::new(&["upgrade", version]));
     }
-    parts.extend([["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)));
+    parts.extend([["demo"], ["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)));
     parts.push(Part { name: "fuzz".to_owned(), ..Part::new(&["fuzz", "--seconds", FUZZ_SECONDS]) });
     for &benchmark in Benchmark::value_variants() {
         parts.push(Part { benchmark: Some(benchmark), ..Part::new(&["bench", &benchmark.name()]) });

@@ -1,8 +1,8 @@
 //! Takes the README's screenshots again.
 
 use crate::build::root;
-use crate::ci;
 use crate::setup::{self, Package};
+use crate::suite::{self, Selection, Speed};
 use anyhow::{Context, Result};
 
 /// What the lab calls them, and their names in docs/images/.
@@ -12,7 +12,14 @@ const CHOSEN: [(&str, &str); 2] =
 pub fn run() -> Result<()> {
     let font = Package::new("fonts-inter", "/usr/share/fonts/opentype/inter", "is the font of the screenshots");
     setup::ensure_installed(&[font])?;
-    ci::test(&["--test", "labs", "--", "--ignored", "traffic::screenshots"].map(str::to_owned))?;
+    // The lab would only be skipped for something missing, and the old pictures copied again.
+    setup::lab_with(&["chromium"])?;
+    let lab = Selection {
+        programs: vec!["labs".into()],
+        filters: vec!["traffic::screenshots".into()],
+        ..Selection::default()
+    };
+    suite::run(&lab, Speed::Slow)?;
     let (taken, images) = (root().join("target/screenshots"), root().join("docs/images"));
     for (from, to) in CHOSEN {
         std::fs::copy(taken.join(from), images.join(to)).with_context(|| format!("failed to copy {from}"))?;

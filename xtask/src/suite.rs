@@ -6,76 +6,130 @@
 //! could then no longer share loaded programs, and take five times as long.
 
 pub mod changed;
+mod condition;
 mod job;
 mod program;
 mod queue;
+mod selection;
+mod skips;
 
+pub use condition::Speed;
 pub use program::{Program, build};
+pub use selection::Selection;
 
-use crate::build::idle_cargo;
-use crate::workspace::Package;
+use crate::build::{self, idle_cargo};
+use crate::ebpf;
+use crate::setup::machine::{Missing, Plan};
+use crate::workspace::{self, Package};
 use anyhow::{Result, ensure};
+use condition::Condition;
 use job::{Job, Tally};
 use parking_lot::Mutex;
+use program::Test;
 use queue::Queue;
+use skips::Skips;
 use std::collections::BTreeSet;
+use std::panic::resume_unwind;
+use std::thread;
 
-/// Number of jobs that run at a time. More of them would make some tests wait longer than they allow.
-const JOBS_AT_ONCE: usize = 2;
+/// Runs the selected tests of one speed that this machine can run, also after a failure. Prints the output of each job
+/// when it ends. At the end, it repeats the failures, and lists what the skipped tests lack.
+pub fn run(selection: &Selection, speed: Speed) -> Result<()> {
+    let is_ours = |argument: &String| matches!(argument.as_str(), "--ignored" | "--include-ignored");
+    ensure!(!selection.harness_arguments.iter().any(is_ours), "for the slow tests, run `cargo xtask slow-tests`");
+    let workspace = workspace::packages()?;
+    let packages = selection.choose_packages(&workspace)?;
+    ebpf::update()?;
+    let missing = prepare(&selected_conditions(selection, &packages)?, speed)?;
 
-/// Integration test programs that mostly wait.
-const BUILT_FIRST: [&str; 4] = [job::LABS, "cluster", "tasks", "volumes"];
-
-/// Runs every test of these packages, also after a failure. Prints the output of each job when it ends, and the failures
-/// again at the end.
-pub fn run(packages: &[&Package]) -> Result<()> {
-    run_after(|| Ok(()), packages)
-}
-
-/// Like [`run`], but the tests are only built, and not started, while `first` runs. They also run if it fails.
-pub fn run_after(first: impl FnOnce() -> Result<()>, packages: &[&Package]) -> Result<()> {
+    let mut skips = Skips::default();
     let queue = Queue::default();
     let tally = Mutex::new(Tally::default());
-    let built = std::thread::scope(|scope| {
-        let builder = scope.spawn(|| {
-            let built = build_into(&queue, packages);
-            queue.close();
-            built
-        });
-        if let Err(error) = first() {
-            tally.lock().failures.push(format!("{error:#}"));
-        }
-        for _ in 0..JOBS_AT_ONCE {
+    let built = thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(job) = queue.next() {
-                    let result = job.run();
+                    let result = job.run(&selection.harness_arguments);
                     tally.lock().add(result);
                 }
             });
         }
-        builder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let built = build_each(selection, &packages, |program, tests| {
+            queue.extend(Job::split(&program, skips.runnable(tests, speed, &missing)));
+        });
+        queue.close();
+        built
     });
 
-    let tally = tally.into_inner();
-    println!("{}{tally}", tally.failure_output);
+    let Tally { passed, failures, failure_output } = tally.into_inner();
+    println!("{failure_output}{skips}{passed} passed, {} failed, {} skipped", failures.len(), skips.total());
     built?;
-    ensure!(tally.failures.is_empty(), "tests failed:\n  {}", tally.failures.join("\n  "));
+    ensure!(failures.is_empty(), "tests failed:\n  {}", failures.join("\n  "));
+    ensure!(passed + skips.total() > 0 || selection.has_whole_packages(), "no test matches the selection");
+    ensure!(skips.unable == 0 || !is_ci(), "CI is set, so every test must run: provide what is listed above");
     Ok(())
 }
 
-/// Builds the test programs, and queues the jobs of each as soon as it can run.
-fn build_into(queue: &Queue, packages: &[&Package]) -> Result<()> {
+/// Installs what all tests but the slow ones need, without building anything.
+pub fn set_up() -> Result<()> {
+    let workspace = workspace::packages()?;
+    let conditions = selected_conditions(&Selection::default(), &Vec::from_iter(&workspace))?;
+    let missing = plan(&conditions, Speed::Normal)?.carry_out();
+    ensure!(missing.lines().is_empty(), "some tests will be skipped:\n  {}", missing.lines().join("\n  "));
+    Ok(())
+}
+
+/// For whole packages, the sources give the answer at once. Which tests a filter selects, only the built programs know.
+fn selected_conditions(selection: &Selection, packages: &[&Package]) -> Result<Vec<Condition>> {
+    let mut conditions = Vec::new();
+    if selection.has_whole_packages() {
+        for package in packages {
+            conditions.extend(condition::in_sources(package)?);
+        }
+    } else {
+        build_each(selection, packages, |_, tests| conditions.extend(tests.into_iter().map(|test| test.condition)))?;
+    }
+    Ok(conditions)
+}
+
+fn plan(conditions: &[Condition], speed: Speed) -> Result<Plan> {
+    let selected = conditions.iter().filter(|condition| condition.speed == speed);
+    Plan::new(&selected.map(|condition| condition.needs.clone()).collect())
+}
+
+/// Installs and builds the programs that the tests start.
+fn prepare(conditions: &[Condition], speed: Speed) -> Result<Missing> {
+    let plan = plan(conditions, speed)?;
+    if !plan.needs_binaries() {
+        return Ok(plan.carry_out());
+    }
+    // Installing mostly waits for downloads, and building needs none of them.
+    thread::scope(|scope| {
+        let installer = scope.spawn(|| plan.carry_out());
+        build::meshctl()?;
+        build::lab_programs()?;
+        Ok(installer.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+/// Builds the selected test programs, and passes each to `on_built`, with its selected tests, as soon as it can run.
+fn build_each(
+    selection: &Selection,
+    packages: &[&Package],
+    mut on_built: impl FnMut(Program, Vec<Test>),
+) -> Result<()> {
     // The second build reports the programs of the first one again.
-    let mut queued = BTreeSet::new();
-    for targets in [waiting_targets(packages), all_targets(packages)] {
+    let mut seen = BTreeSet::new();
+    for targets in [selection.waiting_targets(packages), selection.all_targets(packages)] {
         if targets.is_empty() {
             continue;
         }
         let arguments = [package_arguments(packages), targets].concat();
         program::build_each(idle_cargo(), &arguments, |program| {
             let is_selected = packages.iter().any(|package| program.belongs_to(package));
-            if is_selected && queued.insert(program.path.clone()) {
-                queue.extend(Job::split(program)?);
+            if is_selected && seen.insert(program.path.clone()) {
+                let tests = program.tests(&[&selection.filters[..], &selection.harness_arguments].concat())?;
+                on_built(program, tests);
             }
             Ok(())
         })?;
@@ -91,43 +145,7 @@ fn package_arguments<'a>(packages: &[&'a Package]) -> Vec<&'a str> {
     names.flat_map(|name| ["--package", name]).collect()
 }
 
-fn waiting_targets<'a>(packages: &[&'a Package]) -> Vec<&'a str> {
-    let targets = packages.iter().flat_map(|package| &package.targets);
-    let waiting = targets.filter(|target| target.kind == "test" && BUILT_FIRST.contains(&target.name.as_str()));
-    waiting.flat_map(|target| ["--test", &target.name]).collect()
-}
-
-/// There are no documentation tests: `cargo xtask tidy` checks that.
-fn all_targets<'a>(packages: &[&'a Package]) -> Vec<&'a str> {
-    let mut arguments = vec!["--lib"];
-    for target in packages.iter().flat_map(|package| &package.targets).filter(|target| target.has_tests) {
-        match target.kind.as_str() {
-            "bin" => arguments.extend(["--bin", &target.name]),
-            "test" => arguments.extend(["--test", &target.name]),
-            _ => {}
-        }
-    }
-    arguments
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::workspace::Target;
-
-    #[test]
-    fn every_target_with_tests_is_built_and_those_that_wait_come_first() {
-        let targets = [
-            ("lib", "netns", true),
-            ("bin", "lab-app", false),
-            ("bin", "tool", true),
-            ("test", "formats", true),
-            ("test", "labs", true),
-            ("bench", "speed", false),
-        ];
-        let targets = targets.map(|(kind, name, has_tests)| Target { kind: kind.into(), name: name.into(), has_tests });
-        let package = Package { targets: targets.into(), ..Package::default() };
-        assert_eq!(waiting_targets(&[&package]), ["--test", "labs"]);
-        assert_eq!(all_targets(&[&package]), ["--lib", "--bin", "tool", "--test", "formats", "--test", "labs"]);
-    }
+/// CI services set this variable.
+fn is_ci() -> bool {
+    std::env::var("CI").is_ok_and(|value| !matches!(value.as_str(), "" | "0" | "false"))
 }

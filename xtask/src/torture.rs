@@ -28,7 +28,6 @@ const FREEZABLE: &str = "mkdir -p $0 && truncate -s 256m $0.disk && mkfs.ext4 -q
 
 pub fn run(kills: usize) -> Result<()> {
     setup::run()?;
-    crate::ebpf::lab_objects()?;
     build::meshctl()?;
     Lab::reap_dead()?;
     let mut torture = Torture::of(3)?;

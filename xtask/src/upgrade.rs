@@ -34,7 +34,6 @@ pub enum First {
 
 pub fn run(revision: &str, first: First) -> Result<()> {
     setup::run()?;
-    crate::ebpf::lab_objects()?;
     build::meshctl()?;
     let mut earlier = String::new();
     step(&format!("the binary of {revision}"), || {

@@ -15,7 +15,7 @@ pub use qemu::Qemu;
 use crate::build::arch::Arch;
 use crate::build::{self, root, run as call};
 use crate::setup::{self, Package};
-use crate::{dist::acceptance, ebpf, suite};
+use crate::{dist::acceptance, suite};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use std::fs;
@@ -81,7 +81,6 @@ const PROGRAMS: [&str; 4] = ["/usr/bin/sh", "/usr/sbin/ip", "/usr/sbin/ethtool",
 pub fn run(kernels: &[Kernel]) -> Result<()> {
     setup::run()?;
     setup::ensure_installed(&[XZ])?;
-    ebpf::lab_objects()?;
     build::meshctl()?;
     let tests: Vec<_> = suite::build(&["--package", "bpf-loader", "--package", "features"])?
         .into_iter()
@@ -214,11 +213,11 @@ fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) 
         let (name, _) = TESTS.iter().find(|(name, _)| test.is(name)).context("a program that was not asked for")?;
         strip(&test.path, &Path::new("tests").join(name))?;
     }
-    strip(&root().join("target/x86_64-unknown-linux-gnu/debug/meshctl"), Path::new("bin/meshctl"))?;
+    strip(Path::new(&netns::artifacts::binary()), Path::new("bin/meshctl"))?;
     fs::write(tree.join("web.nomad.hcl"), job()?)?;
     fs::write(tree.join("uplinks.sh"), include_str!("vm/uplinks.sh"))?;
     fs::write(tree.join("wireguard.sh"), include_str!("vm/wireguard.sh"))?;
-    fs::copy(root().join("target/bpf/pass.bpf.o"), tree.join("pass.bpf.o"))?;
+    fs::copy(netns::artifacts::pass_object(), tree.join("pass.bpf.o"))?;
     PROGRAMS.iter().try_for_each(|program| copy_program(program, tree))?;
     for (program, chosen) in TESTS {
         fs::write(tree.join("chosen").join(program), chosen.join(" "))?;

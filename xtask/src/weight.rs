@@ -12,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Cargo's report of the last build with `--timings`.
-const CARGO_TIMINGS: &str = "target/cargo-timings/cargo-timing.html";
+const CARGO_TIMINGS: &str = "cargo-timings/cargo-timing.html";
 /// Seconds by crate, each from the last release build that compiled it.
 const COMPILE_TIMES: &str = "target/release-binaries/compile-times.json";
 const SLOWEST_SHOWN: usize = 15;
@@ -63,8 +63,8 @@ pub fn product_lines(packages: &[Package], sources: &[Source]) -> Vec<(PathBuf, 
 /// Keeps the compile times of the release build that has just ended. Cargo's own report has only the crates that this
 /// build had to compile.
 pub fn record_compile_times() -> Result<()> {
-    let report =
-        fs::read_to_string(root().join(CARGO_TIMINGS)).with_context(|| format!("failed to read {CARGO_TIMINGS}"))?;
+    let report = fs::read_to_string(netns::artifacts::target_dir().join(CARGO_TIMINGS))
+        .with_context(|| format!("failed to read {CARGO_TIMINGS}"))?;
     let mut times = compile_times()?;
     times.extend(parse_timings(&report).with_context(|| format!("{CARGO_TIMINGS} has an unknown format"))?);
     fs::write(root().join(COMPILE_TIMES), serde_json::to_string(&times)?)

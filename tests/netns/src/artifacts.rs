@@ -1,18 +1,34 @@
 //! Paths of the artifacts that `cargo xtask test` creates.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 static OPTIMISED: OnceLock<()> = OnceLock::new();
 
+/// Cargo's target directory. It is derived from this program's own path, because cargo has several settings that move it.
+pub fn target_dir() -> PathBuf {
+    let program = std::env::current_exe().unwrap_or_default();
+    let platform = program.ancestors().find(|directory| directory.ends_with(platform()));
+    platform.and_then(Path::parent).map_or_else(|| repository_file("target").into(), Path::to_owned)
+}
+
+/// The directory of a program that `cargo xtask` installs.
+pub fn tool(name: &str) -> PathBuf {
+    target_dir().join("tools").join(name)
+}
+
+fn platform() -> String {
+    format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
+}
+
 fn built(path: &str) -> String {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target").join(path).to_string_lossy().into_owned()
+    target_dir().join(path).to_string_lossy().into_owned()
 }
 
 /// The `meshctl` binary under test.
 pub fn binary() -> String {
     let profile = if OPTIMISED.get().is_some() { "release" } else { "debug" };
-    built(&format!("{}-unknown-linux-gnu/{profile}/meshctl", std::env::consts::ARCH))
+    built(&format!("{}/{profile}/meshctl", platform()))
 }
 
 /// Makes [`binary`] return the optimised build of `cargo xtask bench` from now on.
@@ -22,17 +38,17 @@ pub fn measure_optimised() {
 
 /// The application behind the load balancer of [`crate::alb`].
 pub fn lab_app() -> String {
-    built(&format!("{}-unknown-linux-gnu/debug/lab-app", std::env::consts::ARCH))
+    built(&format!("{}/debug/lab-app", platform()))
 }
 
 /// An object with one XDP program that passes everything.
 pub fn pass_object() -> String {
-    built("bpf/pass.bpf.o")
+    repository_file("tests/netns/objects/pass.bpf.o")
 }
 
 /// An object with the XDP program that keeps datagrams going.
 pub fn wheel_object() -> String {
-    built("bpf/wheel.bpf.o")
+    repository_file("tests/netns/objects/wheel.bpf.o")
 }
 
 /// The directory for logs and captures of failed labs.
@@ -42,12 +58,12 @@ pub fn failures() -> String {
 
 /// A Python with the API clients of tests/conformance, which `cargo xtask test` installs.
 pub fn python() -> String {
-    built("clients/bin/python")
+    built("tools/python-clients/bin/python")
 }
 
 /// The server of Vault or of OpenBao: the one that `cargo xtask test` installs if it can, or one on the PATH.
 pub fn vault() -> Option<String> {
-    let own = built("vault/bin/vault");
+    let own = built("tools/vault-2.0.1/bin/vault");
     let path = std::env::var("PATH").unwrap_or_default();
     let on_path = path.split(':').flat_map(|dir| ["vault", "bao"].map(|name| format!("{dir}/{name}")));
     std::iter::once(own).chain(on_path).find(|file| Path::new(file).is_file())

@@ -152,7 +152,7 @@ impl<'a> Fleet<'a> {
 
     /// Runs deploy/prometheus/aws.yml on a machine in the security group that example_override.tf admits.
     pub fn check_metrics(&mut self) -> Result<String> {
-        setup::prometheus()?;
+        setup::lab_with(&["prometheus", "prometheus-consul"])?;
         let host = host::new(self.lab, "monitor", None)?;
         host::relay_to(&host, &self.account.moto, MOTO)?;
         let group = self.state.find("aws_security_group", "name", "prometheus")?.text("id").to_owned();

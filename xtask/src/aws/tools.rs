@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 const CONDA_PACKAGES: [&str; 3] = ["opentofu=1.11.5", "terraform-provider-aws=6.46.0", "tflint=0.62.1"];
 
 const DEBIAN_PACKAGES: [Package; 5] = [
-    Package::new("python3-venv", "/usr/bin/python3", "runs moto and the AWS CLI"),
+    setup::needs::PYTHON_VENV,
     Package::new("haproxy", "haproxy", "stands in for the ALB"),
     Package::new("nftables", "nft", "stands in for security groups"),
     Package::new("openssl", "openssl", "makes the servers' certificates"),

@@ -132,7 +132,6 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
 /// For benchmarks that measure the real binary in a lab. It is the one that `cargo xtask dist` ships.
 fn with_optimised_binary() -> Result<()> {
     setup::run()?;
-    ebpf::lab_objects()?;
     build::unstripped_release(Arch::HOST, DebugInfo::LineTables)?;
     netns::artifacts::measure_optimised();
     Ok(())

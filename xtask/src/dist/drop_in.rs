@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "installs and runs the distributions' packaging tools"]
+    #[ignore = "slow: runs the distributions' packaging tools; needs rpm"]
     fn both_packages_have_both_links() {
         let (work, output) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         write(work.path(), output.path(), "1700000000").unwrap();

@@ -2,7 +2,7 @@
 
 use super::{Package, ensure_installed};
 use crate::build::{self, root};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,23 +11,23 @@ const LOCK_FILE: &str = "package-lock.json";
 /// The oldest major version of Node.js on which `oidc-provider` runs.
 const PROVIDER_NODE_MIN: u32 = 20;
 
+/// Node.js from other sources than Debian comes with npm.
+pub const NPM: Package = Package::new("npm", "npm", "installs the web interface's linters and an OIDC provider");
+
 /// Installs the identity provider of the test of single sign-on.
 pub fn oidc_provider() -> Result<()> {
-    ensure_npm()?;
+    ensure!(NPM.is_installed(), "install Node.js {PROVIDER_NODE_MIN} or later, with npm");
     let version = Command::new("node").arg("--version").output().context("failed to run node")?.stdout;
     let major =
         String::from_utf8_lossy(&version).trim_start_matches('v').split('.').next().and_then(|one| one.parse().ok());
-    if major.is_none_or(|major: u32| major < PROVIDER_NODE_MIN) {
-        println!("skipped 1 test: oidc-provider needs Node.js {PROVIDER_NODE_MIN} or later");
-        return Ok(());
-    }
+    ensure!(major >= Some(PROVIDER_NODE_MIN), "install Node.js {PROVIDER_NODE_MIN} or later");
     install(&root().join("tests/netns/oidc"), "oidc-provider", "oidc-provider").map(drop)
 }
 
 /// Installs the packages of `source` unless those of its lock file are there, and returns their directory.
 pub fn install(source: &Path, name: &str, what: &str) -> Result<PathBuf> {
-    ensure_npm()?;
-    let home = root().join("target/tools").join(name);
+    ensure_installed(&[NPM])?;
+    let home = netns::artifacts::tool(name);
     let modules = home.join("node_modules");
     // `npm ci` removes this directory first, so the copy exists only after a complete installation.
     let installed = modules.join(LOCK_FILE);
@@ -44,12 +44,4 @@ pub fn install(source: &Path, name: &str, what: &str) -> Result<PathBuf> {
     build::run(Command::new("npm").args(install).current_dir(&home).stdout(Stdio::null()))?;
     fs::write(installed, wanted).with_context(|| format!("failed to note the installed versions of {what}"))?;
     Ok(modules)
-}
-
-/// Node.js from other sources than Debian comes with npm, and conflicts with Debian's package.
-fn ensure_npm() -> Result<()> {
-    if Command::new("npm").arg("--version").stdout(Stdio::null()).status().is_ok_and(|status| status.success()) {
-        return Ok(());
-    }
-    ensure_installed(&[Package::new("npm", "npm", "installs the web interface's linters and an OIDC provider")])
 }

@@ -1,96 +1,169 @@
-//! System packages: installs the missing ones where there is dpkg, and names them elsewhere.
+//! System packages: installs the missing ones on Debian 12, and names them elsewhere.
+//!
+//! A package counts as installed if what it provides is there, wherever that came from. So a Docker or an nginx from another
+//! source is used as it is.
 
-use crate::build::run as call;
-use anyhow::{Context, Result, bail};
-use std::ffi::OsStr;
-use std::path::Path;
+use super::privileges::{as_root, has_terminal, is_root};
+use crate::build::{root, run as call};
+use anyhow::{Context, Result, ensure};
+use std::ffi::OsString;
+use std::io::Write;
 use std::process::{Command, Stdio};
 
-#[derive(Clone, Copy)]
+/// `--no-remove` makes apt give up instead of removing a package that conflicts.
+const APT_INSTALL: [&str; 6] = ["install", "--yes", "-qq", "--no-install-recommends", "--no-remove", "--no-upgrade"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Package {
-    /// Its name in Debian.
-    name: &'static str,
-    /// A program on the PATH, or an absolute path, by which other systems show that they have it.
-    provides: &'static str,
-    reason: &'static str,
+    /// Its name in Debian 12.
+    pub name: &'static str,
+    evidence: Evidence,
+    pub reason: &'static str,
+}
+
+/// How a machine shows that it has a package.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// A program on the PATH, or an absolute path.
+    File(&'static str),
+    /// A line of shell that succeeds.
+    Command(&'static str),
 }
 
 impl Package {
+    /// `provides` is a program on the PATH, or an absolute path.
     pub const fn new(name: &'static str, provides: &'static str, reason: &'static str) -> Self {
-        Self { name, provides, reason }
+        Self { name, evidence: Evidence::File(provides), reason }
     }
 
-    fn is_in_dpkg(&self) -> bool {
-        let status = Command::new("dpkg-query").args(["-W", "-f", "${db:Status-Status}", self.name]).output();
-        status.is_ok_and(|status| status.stdout == b"installed")
+    /// For a package without a file of a fixed name. It is installed if this line of shell succeeds.
+    pub const fn with_check(name: &'static str, check: &'static str, reason: &'static str) -> Self {
+        Self { name, evidence: Evidence::Command(check), reason }
+    }
+
+    pub fn is_installed(&self) -> bool {
+        match self.evidence {
+            Evidence::File(file) => exists(file),
+            Evidence::Command(line) => succeeds(Command::new("sh").args(["-c", line])),
+        }
+    }
+
+    /// What a user of another system has to look for.
+    pub fn provides(&self) -> &'static str {
+        match self.evidence {
+            Evidence::File(file) => file,
+            Evidence::Command(_) => self.name,
+        }
     }
 }
 
+/// For a command that cannot go on without these packages. Uses sudo if need be.
 pub fn ensure_installed(packages: &[Package]) -> Result<()> {
-    if !exists("dpkg-query") {
-        return require(packages);
+    let wanted = missing(packages);
+    if !wanted.is_empty() && is_debian_12() && confirm(&wanted)? {
+        install(&wanted)?;
     }
-    let missing: Vec<Package> = packages.iter().filter(|package| !package.is_in_dpkg()).copied().collect();
-    if missing.is_empty() { Ok(()) } else { install(&missing) }
+    require(packages)
 }
 
-pub fn is_root() -> bool {
-    nix::unistd::geteuid().is_root()
+/// Whether packages can be installed without a password.
+pub fn can_install() -> bool {
+    is_root() && is_debian_12()
 }
 
-/// A command that runs as root: through sudo, unless this process is root.
-pub fn as_root(program: impl AsRef<OsStr>) -> Command {
-    if is_root() {
-        return Command::new(program);
-    }
-    let mut sudo = Command::new("sudo");
-    sudo.arg(program);
-    sudo
+pub fn missing(packages: &[Package]) -> Vec<Package> {
+    let mut missing: Vec<Package> = packages.iter().filter(|package| !package.is_installed()).copied().collect();
+    missing.sort();
+    missing.dedup_by_key(|package| package.name);
+    missing
 }
 
-/// Without dpkg nothing is installed: fails with the list of what is missing.
-fn require(packages: &[Package]) -> Result<()> {
-    let line = |package: &Package| format!("  {}: {} (Debian: {})", package.provides, package.reason, package.name);
-    let missing: Vec<String> = packages.iter().filter(|package| !exists(package.provides)).map(line).collect();
-    if !missing.is_empty() {
-        bail!("install these with your system's package manager, and run the command again:\n{}", missing.join("\n"));
+/// Lists the packages that are about to be installed. On a terminal, the user has to agree.
+pub fn confirm(packages: &[Package]) -> Result<bool> {
+    println!("these Debian packages are missing:");
+    for Package { name, reason, .. } in packages {
+        println!("  {name:<28} {reason}");
     }
-    Ok(())
+    if !has_terminal() {
+        println!("installing them; no package is removed, and no service is started or enabled");
+        return Ok(true);
+    }
+    print!("Install them? No package is removed, and no service is started or enabled. [y/N] ");
+    std::io::stdout().flush()?;
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).context("failed to read the answer")?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}
+
+/// Installs the packages that apt can add without removing another one, and names the rest.
+pub fn install(packages: &[Package]) -> Result<()> {
+    call(as_root("apt-get").args(["update", "-qq"]))?;
+    let wanted: Vec<&str> = packages.iter().map(|package| package.name).collect();
+    let accepted =
+        installable(&wanted, |names| succeeds(Command::new("apt-get").args(APT_INSTALL).arg("--simulate").args(names)));
+    for name in wanted.iter().filter(|name| !accepted.contains(name)) {
+        println!(
+            "not installing {name}: apt would remove another package, or lacks it; see `apt-get install -s {name}`"
+        );
+    }
+    if accepted.is_empty() {
+        return Ok(());
+    }
+    let mut apt = as_root(root().join("xtask/src/setup/without-services.sh"));
+    apt.args(["env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]).args(APT_INSTALL).args(accepted);
+    call(apt.env("PATH", search_path()).stdin(Stdio::null()).stdout(Stdio::null()))
+}
+
+/// The PATH with the directories of daemons, which Debian leaves out for ordinary users and after `su`.
+pub fn search_path() -> OsString {
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/sbin:/sbin");
+    path
 }
 
 /// Joining an absolute path to a directory gives that path.
-fn exists(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).chain(["/usr/sbin".into()]).any(|directory| directory.join(program).exists())
+pub fn exists(program: &str) -> bool {
+    std::env::split_paths(&search_path()).any(|directory| directory.join(program).exists())
 }
 
-fn install(missing: &[Package]) -> Result<()> {
-    println!("installing Debian packages:");
-    for Package { name, reason, .. } in missing {
-        println!("  {name:<28} {reason}");
-    }
-    let apt = |arguments: &[&str]| {
-        call(as_root("env").args(["DEBIAN_FRONTEND=noninteractive", "apt-get"]).args(arguments).stdout(Stdio::null()))
-    };
-    apt(&["update", "-qq"])?;
-    let names = missing.iter().map(|package| package.name);
-    let install = ["install", "-y", "-qq", "--no-install-recommends"].into_iter().chain(names);
-    without_services(|| apt(&install.collect::<Vec<_>>()))
+fn succeeds(command: &mut Command) -> bool {
+    command.stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
 }
 
-/// Installs packages without starting their services, as Debian would do by default: a web server that a lab
-/// needs must not open the machine's port 80. This is prevented by policy-rc.d (invoke-rc.d(8)). Only labs, which run as
-/// root, need packages with services.
-fn without_services(install: impl FnOnce() -> Result<()>) -> Result<()> {
-    let policy = Path::new("/usr/sbin/policy-rc.d");
-    if policy.exists() || !is_root() {
-        return install();
+/// As many of the packages as `apt_accepts` together.
+fn installable<'a>(names: &[&'a str], apt_accepts: impl Fn(&[&str]) -> bool) -> Vec<&'a str> {
+    if apt_accepts(names) {
+        return names.to_vec();
     }
-    std::fs::write(policy, "#!/bin/sh\nexit 101\n").context("failed to forbid the start of services")?;
-    std::fs::set_permissions(policy, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    let result = install();
-    std::fs::remove_file(policy).context("failed to allow the start of services again")?;
-    result
+    let mut accepted = Vec::new();
+    for name in names {
+        accepted.push(*name);
+        if !apt_accepts(&accepted) {
+            accepted.pop();
+        }
+    }
+    accepted
+}
+
+/// Fails with the list of what is missing.
+fn require(packages: &[Package]) -> Result<()> {
+    let mut lines = Vec::new();
+    for package in missing(packages) {
+        lines.push(format!("  {}: {} (Debian 12: {})", package.provides(), package.reason, package.name));
+    }
+    let lines = lines.join("\n");
+    ensure!(lines.is_empty(), "install these with your system's package manager, and run the command again:\n{lines}");
+    Ok(())
+}
+
+/// Other systems with apt have other package names and versions.
+fn is_debian_12() -> bool {
+    describes_debian_12(&std::fs::read_to_string("/etc/os-release").unwrap_or_default())
+}
+
+fn describes_debian_12(os_release: &str) -> bool {
+    let fields: Vec<String> = os_release.lines().map(|line| line.replace('"', "")).collect();
+    ["ID=debian", "VERSION_ID=12"].iter().all(|wanted| fields.iter().any(|field| field == wanted))
 }
 
 #[cfg(test)]
@@ -98,11 +171,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_dpkg_only_what_is_missing_is_named() {
-        let there = [Package::new("dash", "sh", "a shell"), Package::new("base-files", "/etc", "settings")];
+    fn only_what_is_missing_is_named() {
+        let there = [Package::new("dash", "sh", "a shell"), Package::with_check("coreutils", "true", "tools")];
         require(&there).unwrap();
         let absent = Package::new("absent-tools", "no-such-program", "a reason");
-        let error = require(&[there[0], absent, there[1]]).unwrap_err().to_string();
-        assert!(error.ends_with("again:\n  no-such-program: a reason (Debian: absent-tools)"), "{error}");
+        let error = require(&[there[0], absent, there[1], absent]).unwrap_err().to_string();
+        assert!(error.ends_with("again:\n  no-such-program: a reason (Debian 12: absent-tools)"), "{error}");
+    }
+
+    #[test]
+    fn a_package_that_conflicts_does_not_keep_the_others_out() {
+        let accepted = installable(&["bird2", "docker.io", "frr"], |names| !names.contains(&"docker.io"));
+        assert_eq!(accepted, ["bird2", "frr"]);
+    }
+
+    #[test]
+    fn later_releases_and_derivatives_are_not_debian_12() {
+        assert!(describes_debian_12("NAME=\"Debian GNU/Linux\"\nVERSION_ID=\"12\"\nID=debian\n"));
+        assert!(!describes_debian_12("VERSION_ID=\"13\"\nID=debian\n"));
+        assert!(!describes_debian_12("VERSION_ID=\"12\"\nID=raspbian\nID_LIKE=debian\n"));
     }
 }

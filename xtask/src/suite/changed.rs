@@ -20,7 +20,7 @@ pub fn since<'a>(revision: &str, packages: &'a [Package]) -> Result<Vec<&'a Pack
 }
 
 /// Whether the tests of a package start the `meshctl` binary, on which cargo knows no dependency.
-pub fn runs_binary(package: &Package) -> bool {
+fn runs_binary(package: &Package) -> bool {
     matches!(package.name.as_str(), "netns" | "storage")
 }
 

@@ -1,7 +1,8 @@
 //! A job is one process that runs tests: a whole test program, or one module of the labs.
 
-use super::Program;
+use super::program::{Program, Test};
 use crate::build::root;
+use crate::setup;
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,24 +49,22 @@ const EXCERPT_LINE_BYTES_MAX: usize = 400;
 /// Property tests get a fixed seed, so that a result can be repeated. Under `cargo test` they draw a new one.
 const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 
+const TEST_THREADS: &str = "RUST_TEST_THREADS";
+/// Tests with needs start whole clusters or containers. With a job for each core, two of them in a job fill the machine.
+const THREADS_WITH_NEEDS: &str = "2";
+
 #[derive(Debug, PartialEq)]
 pub(super) struct Job {
     pub program: Program,
     /// `None` for the whole program.
-    pub module: Option<Module>,
-}
-
-#[derive(Debug, PartialEq)]
-pub(super) struct Module {
-    name: String,
-    tests: Vec<String>,
+    pub module: Option<String>,
+    pub tests: Vec<Test>,
 }
 
 /// The results of one or more jobs.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Tally {
-    passed: usize,
-    skipped: usize,
+    pub passed: usize,
     /// A line for each failed test, and for each job that failed without naming a test.
     pub failures: Vec<String>,
     /// The output of the failed jobs, without the lines of tests that passed.
@@ -73,28 +72,29 @@ pub(super) struct Tally {
 }
 
 impl Job {
-    /// The jobs that together run every test of a program.
-    pub fn split(program: Program) -> Result<Vec<Job>> {
-        if !program.is(LABS) {
-            return Ok(vec![Job { program, module: None }]);
+    /// The jobs that together run these tests of a program.
+    pub fn split(program: &Program, tests: Vec<Test>) -> Vec<Job> {
+        let mut by_module: BTreeMap<Option<String>, Vec<Test>> = BTreeMap::new();
+        for test in tests {
+            let module = test.name.split("::").next().filter(|_| program.is(LABS));
+            by_module.entry(module.map(str::to_owned)).or_default().push(test);
         }
-        let modules = modules(program.test_names()?).into_iter();
-        Ok(modules.map(|module| Job { program: program.clone(), module: Some(module) }).collect())
+        by_module.into_iter().map(|(module, tests)| Job { program: program.clone(), module, tests }).collect()
     }
 
     /// Jobs with a lower rank start first.
     pub fn rank(&self) -> impl Ord + use<> {
         let position = LONGEST.iter().position(|name| match &self.module {
-            Some(module) => module.name == *name,
+            Some(module) => module == name,
             None => self.program.is(name),
         });
         (position.unwrap_or(LONGEST.len()), self.program.is_unit_tests)
     }
 
     /// Runs the job, and prints its output at the end, so that concurrent jobs do not mix their lines.
-    pub fn run(&self) -> Tally {
+    pub fn run(&self, harness_arguments: &[String]) -> Tally {
         let began = Instant::now();
-        match self.execute() {
+        match self.execute(harness_arguments) {
             Ok((status, output)) => {
                 println!("     Running {self} ({:.1} s)\n{output}", began.elapsed().as_secs_f64());
                 Tally::of(&self.to_string(), status, &output)
@@ -104,12 +104,18 @@ impl Job {
     }
 
     /// Returns the exit status, which is `None` if the process was killed at the time limit, and the output.
-    fn execute(&self) -> Result<(Option<ExitStatus>, String)> {
+    fn execute(&self, harness_arguments: &[String]) -> Result<(Option<ExitStatus>, String)> {
         let Program { path, package, .. } = &self.program;
         let mut command = Command::new(path);
-        if let Some(module) = &self.module {
-            command.arg("--exact").args(&module.tests);
+        command.args(["--include-ignored", "--exact"]).args(self.tests.iter().map(|test| &test.name));
+        // The harness refuses a flag that is given twice.
+        command.args(harness_arguments.iter().filter(|argument| *argument != "--exact"));
+        if self.tests.iter().any(|test| !test.condition.needs.is_empty()) {
+            command.env(TEST_THREADS, std::env::var_os(TEST_THREADS).unwrap_or(THREADS_WITH_NEEDS.into()));
         }
+        command.env("PATH", setup::search_path());
+        // Where RUST_BACKTRACE is set, every `meshctl` that fails, as those that poll do, would spend 0.4 s on a backtrace.
+        command.env("RUST_LIB_BACKTRACE", std::env::var_os("RUST_LIB_BACKTRACE").unwrap_or("0".into()));
         command.current_dir(package).env("CARGO_MANIFEST_DIR", package).stdin(Stdio::null());
         command.env(PROPTEST_SEED, std::env::var_os(PROPTEST_SEED).unwrap_or("1".into()));
         // A file, because a pipe would stay open as long as any process that a test has left behind.
@@ -126,7 +132,7 @@ impl fmt::Display for Job {
         let source = &self.program.source;
         write!(f, "{}", source.strip_prefix(root()).unwrap_or(source).display())?;
         match &self.module {
-            Some(module) => write!(f, " {}", module.name),
+            Some(module) => write!(f, " {module}"),
             None => Ok(()),
         }
     }
@@ -135,7 +141,6 @@ impl fmt::Display for Job {
 impl Tally {
     pub fn add(&mut self, other: Tally) {
         self.passed += other.passed;
-        self.skipped += other.skipped;
         self.failures.extend(other.failures);
         self.failure_output.push_str(&other.failure_output);
     }
@@ -153,14 +158,7 @@ impl Tally {
             Some(_) => {}
         }
         let failure_output = if failures.is_empty() { String::new() } else { excerpt(job, output) };
-        let passed = number_before(" passed;", summary);
-        Tally { passed, skipped: number_before(" ignored;", summary), failures, failure_output }
-    }
-}
-
-impl fmt::Display for Tally {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} passed, {} failed, {} skipped", self.passed, self.failures.len(), self.skipped)
+        Tally { passed: number_before(" passed;", summary), failures, failure_output }
     }
 }
 
@@ -176,16 +174,6 @@ fn excerpt(job: &str, output: &str) -> String {
 fn number_before(word: &str, summary: &str) -> usize {
     let number = summary.split_once(word).and_then(|(before, _)| before.rsplit(' ').next()?.parse().ok());
     number.unwrap_or(0)
-}
-
-/// Groups tests by the first part of their names.
-fn modules(tests: Vec<String>) -> Vec<Module> {
-    let mut by_module: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for test in tests {
-        let module = test.split("::").next().unwrap_or_default().to_owned();
-        by_module.entry(module).or_default().push(test);
-    }
-    by_module.into_iter().map(|(name, tests)| Module { name, tests }).collect()
 }
 
 /// `None` if the process was killed at the time limit.
@@ -212,10 +200,13 @@ mod tests {
 
     #[test]
     fn each_test_is_in_the_job_of_its_top_level_module() {
-        let found = modules(["mesh::ingress::a", "ingress::b", "mesh::c"].map(String::from).into());
-        let found: Vec<String> =
-            found.iter().map(|module| format!("{}={}", module.name, module.tests.join(","))).collect();
-        assert_eq!(found, ["ingress=ingress::b", "mesh=mesh::ingress::a,mesh::c"]);
+        let source = "tests/labs/main.rs";
+        let labs = Program { path: source.into(), package: "a".into(), source: source.into(), is_unit_tests: false };
+        let tests = ["mesh::ingress::a", "ingress::b", "mesh::c"];
+        let tests = tests.map(|name| Test { name: name.into(), condition: Default::default() });
+        let jobs = Job::split(&labs, tests.into());
+        let found: Vec<_> = jobs.iter().map(|job| (job.module.as_deref(), job.tests.len())).collect();
+        assert_eq!(found, [(Some("ingress"), 1), (Some("mesh"), 2)]);
     }
 
     #[test]
@@ -229,7 +220,7 @@ mod tests {
         assert_eq!(tally.failures, ["first: b::c"]);
         assert!(tally.failure_output.starts_with("     Output of first\ntest b::c ... FAILED\n"), "{tally:?}");
         assert!(!tally.failure_output.contains("second"));
-        assert_eq!(tally.to_string(), "17 passed, 1 failed, 3 skipped");
+        assert_eq!(tally.passed, 17);
     }
 
     #[test]

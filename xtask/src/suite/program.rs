@@ -1,10 +1,11 @@
 //! Builds test programs, and learns from cargo's messages when each can run.
 
+use super::condition::Condition;
 use crate::build::{cargo, root};
 use crate::workspace::{self, Package};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -18,6 +19,12 @@ pub struct Program {
     /// Its root source file.
     pub source: PathBuf,
     pub(super) is_unit_tests: bool,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Test {
+    pub name: String,
+    pub condition: Condition,
 }
 
 /// Builds the test programs that these arguments of `cargo test` select.
@@ -58,9 +65,29 @@ impl Program {
         self.source.ends_with(format!("tests/{name}.rs")) || self.source.ends_with(format!("tests/{name}/main.rs"))
     }
 
-    /// The full names of its tests.
-    pub fn test_names(&self) -> Result<Vec<String>> {
-        let list = netns::run(Command::new(&self.path).args(["--list", "--format", "terse"]))?;
+    /// The tests that these arguments of the test harness select, including the ignored ones.
+    pub(super) fn tests(&self, selection: &[String]) -> Result<Vec<Test>> {
+        let ignored = self.list(&[selection, &["--ignored".to_owned()]].concat())?;
+        let mut reasons = BTreeMap::new();
+        if !ignored.is_empty() {
+            // The list has no reasons, but a run of only ignored tests prints them, and starts none.
+            let output = netns::run(Command::new(&self.path).arg("--exact").args(&ignored))?;
+            reasons = ignore_reasons(&output);
+        }
+        let mut tests = Vec::new();
+        for name in self.list(selection)? {
+            let mut condition = Condition::default();
+            if ignored.contains(&name) {
+                let reason = reasons.get(&name).map_or("", String::as_str);
+                condition = Condition::parse(reason).with_context(|| format!("in the test {name}"))?;
+            }
+            tests.push(Test { name, condition });
+        }
+        Ok(tests)
+    }
+
+    fn list(&self, selection: &[String]) -> Result<Vec<String>> {
+        let list = netns::run(Command::new(&self.path).arg("--list").args(selection))?;
         Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     }
 
@@ -80,6 +107,12 @@ impl Program {
             is_unit_tests: message["target"]["kind"][0] != "test",
         })
     }
+}
+
+/// Reads lines such as `test a::b ... ignored, needs root`.
+fn ignore_reasons(output: &str) -> BTreeMap<String, String> {
+    let ignored = output.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored, "));
+    ignored.map(|(name, reason)| (name.trim_end_matches(" - should panic").to_owned(), reason.to_owned())).collect()
 }
 
 fn package_directory(message: &Value) -> Option<PathBuf> {

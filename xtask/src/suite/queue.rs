@@ -44,7 +44,7 @@ mod tests {
     fn job(source: &str) -> Job {
         let is_unit_tests = source.contains("/src/");
         let program = Program { path: source.into(), package: "a".into(), source: source.into(), is_unit_tests };
-        Job { program, module: None }
+        Job { program, module: None, tests: Vec::new() }
     }
 
     #[test]

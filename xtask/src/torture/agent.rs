@@ -22,7 +22,6 @@ const COUNT: usize = 5;
 
 pub fn run(kills: u32) -> Result<()> {
     setup::run()?;
-    crate::ebpf::lab_objects()?;
     build::meshctl()?;
     Lab::reap_dead()?;
     let engine = Engine::start()?;

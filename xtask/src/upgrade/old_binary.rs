@@ -76,6 +76,8 @@ fn is_of_this_build(name: &str) -> bool {
     name == "RUSTUP_TOOLCHAIN"
         || name == "CARGO"
         || name == "OUT_DIR"
+        // Earlier revisions look for their binary in their own `target`.
+        || name == "CARGO_TARGET_DIR"
         // With incremental compilation, the kernel programs of 161ecebe fail the verifier.
         || name == "CARGO_INCREMENTAL"
         || name.starts_with("CARGO_PKG_")

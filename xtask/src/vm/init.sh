@@ -52,7 +52,7 @@ esac
 
 for test in /tests/*; do
   echo "Running $(basename $test) on kernel $kernel"
-  PATH=/usr/bin:/usr/sbin:/bin $test --test-threads 2 $(cat /chosen/$(basename $test)) 2>&1 || failed=1
+  PATH=/usr/bin:/usr/sbin:/bin $test --include-ignored --test-threads 2 $(cat /chosen/$(basename $test)) 2>&1 || failed=1
 done
 
 echo "Running meshctl dev on kernel $kernel"
