@@ -75,8 +75,7 @@ impl Layer {
     pub fn program(self, path: impl AsRef<Path>) -> Self {
         let path = path.as_ref();
         assert!(path.exists(), "{} is not installed; run `cargo xtask setup`", path.display());
-        let listed = String::from_utf8(Command::new("ldd").arg(path).output().unwrap().stdout).unwrap();
-        listed.split_whitespace().filter(|word| word.starts_with('/')).fold(self.copy(path), Self::copy)
+        libraries(path).into_iter().fold(self.copy(path), Self::copy)
     }
 
     pub fn finish(self) -> Vec<u8> {
@@ -103,4 +102,10 @@ impl Layer {
         self.archive.append(&header, content).unwrap();
         self
     }
+}
+
+/// The shared libraries that a program of this machine needs; none if it is static.
+pub(crate) fn libraries(program: &Path) -> Vec<String> {
+    let listed = String::from_utf8(Command::new("ldd").arg(program).output().unwrap().stdout).unwrap();
+    listed.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned).collect()
 }

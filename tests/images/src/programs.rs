@@ -1,11 +1,14 @@
 //! Images of Debian's programs. Like the well-known images of these programs, they share a base layer, start through a
 //! script, and have users, volumes and stop signals.
 
+use crate::layer::libraries;
 use crate::{Image, Layer};
 use serde_json::{Value, json};
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
+const BUSYBOX: &str = "/bin/busybox";
 const PASSWD: &str = "root:x:0:0::/root:/bin/sh\ndaemon:x:1:1::/:/bin/sh\nweb:x:33:34::/srv:/bin/sh\n\
                       redis:x:998:998::/data:/bin/sh\npostgres:x:999:999::/var/lib/postgresql:/bin/sh\n";
 const GROUP: &str = "root:x:0:\nweb:x:34:\nssl:x:110:web,postgres\nredis:x:998:\npostgres:x:999:\n";
@@ -34,13 +37,24 @@ fi
 exec postgres -c listen_addresses='*' -c unix_socket_directories=/tmp -c fsync=off "$@"
 "#;
 
-/// Static busybox with links for its commands, and some users.
+/// Copies busybox into the root directory of an image. Many machines have one that is not static, and installing the static
+/// one would replace it.
+pub fn copy_busybox(root: &Path) {
+    for file in libraries(Path::new(BUSYBOX)).iter().map(String::as_str).chain([BUSYBOX]) {
+        let copy = root.join(file.trim_start_matches('/'));
+        fs::create_dir_all(copy.parent().unwrap()).unwrap();
+        fs::copy(file, copy).unwrap();
+    }
+}
+
+/// Busybox with links for its commands, and some users.
 pub fn busybox(config: Value) -> Image {
     let mut layer =
         Layer::default().dir("bin", 0o755).dir("etc", 0o755).dir("root", 0o700).dir("tmp", 0o1777).dir("run", 0o755);
     layer = layer.file("etc/passwd", 0o644, PASSWD).file("etc/group", 0o644, GROUP);
-    layer = layer.file("bin/busybox", 0o755, fs::read("/bin/busybox").unwrap());
-    let applets = String::from_utf8(Command::new("/bin/busybox").arg("--list").output().unwrap().stdout).unwrap();
+    layer = layer.file("bin/busybox", 0o755, fs::read(BUSYBOX).unwrap());
+    layer = libraries(Path::new(BUSYBOX)).into_iter().fold(layer, Layer::copy);
+    let applets = String::from_utf8(Command::new(BUSYBOX).arg("--list").output().unwrap().stdout).unwrap();
     for name in applets.lines().filter(|name| *name != "busybox") {
         layer = layer.symlink(&format!("bin/{name}"), "busybox");
     }

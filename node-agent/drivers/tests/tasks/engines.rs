@@ -212,14 +212,14 @@ fn await_socket(dir: &Path, socket: &Path) {
     });
 }
 
-/// Imports an image with Debian's static busybox, links for its commands, and some users.
+/// Imports an image with busybox, links for its commands, and some users.
 fn import(command: &[&str]) {
     let dir = tempfile::tempdir().expect("dir");
     let root = dir.path();
     for name in ["bin", "etc", "tmp", "root"] {
         fs::create_dir(root.join(name)).expect("makes");
     }
-    fs::copy("/bin/busybox", root.join("bin/busybox")).expect("busybox-static is installed");
+    test_images::programs::copy_busybox(root);
     for name in APPLETS {
         symlink("busybox", root.join("bin").join(name)).expect("links");
     }
