@@ -209,6 +209,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root, ip"]
     fn metadata_of_each_cloud_becomes_nomad_attributes() {
         let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let [aws, gce, azure] = with_metadata_service(|| {

@@ -69,6 +69,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root, ip"]
     fn a_connection_is_found_in_a_containers_network_unless_it_is_on_loopback() {
         for (address, is_found) in [("192.0.2.1", true), ("127.0.0.1", false)] {
             let in_container = move || {

@@ -209,8 +209,9 @@ mod tests {
         let mut header = Header::new_gnu();
         header.set_entry_type(EntryType::GNUSparse);
         header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
+        let owner = dir.path().metadata().unwrap();
+        header.set_uid(owner.uid().into());
+        header.set_gid(owner.gid().into());
         header.set_mtime(0);
         header.set_size(0);
         let gnu = header.as_gnu_mut().unwrap();

@@ -295,6 +295,7 @@ async fn what_would_reach_out_of_the_archive_is_refused_by_name() {
 }
 
 #[tokio::test]
+#[ignore = "needs bzip2, xz, zstd"]
 async fn archive_bombs_and_endless_responses_are_bounded() {
     let many: Vec<String> = (0..50).map(|number| format!("f{number}")).collect();
     let entries: Vec<Entry<'_>> = many.iter().map(|name| Entry::File(name, "", 0o644)).collect();
@@ -366,6 +367,7 @@ async fn files_of_the_node_only_from_where_its_owner_allows() {
 }
 
 #[tokio::test]
+#[ignore = "needs git"]
 async fn missing_repository_reports_the_git_error() {
     let bench = Bench::new(&[]);
     let artifact = bench.artifact(&format!("git::http://{}/none.git", bench.address));
@@ -423,6 +425,7 @@ fn files_below(dir: &Path, name: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test]
+#[ignore = "needs git"]
 async fn a_commit_is_found_by_the_beginning_of_its_hash() {
     let dir = tempfile::tempdir().unwrap();
     let (files, first) = repository(dir.path());
@@ -436,6 +439,7 @@ async fn a_commit_is_found_by_the_beginning_of_its_hash() {
 }
 
 #[tokio::test]
+#[ignore = "needs git"]
 async fn submodules_are_fetched_at_their_commits() {
     let dir = tempfile::tempdir().unwrap();
     let (inner, first) = repository(dir.path());
@@ -459,6 +463,7 @@ async fn submodules_are_fetched_at_their_commits() {
 }
 
 #[tokio::test]
+#[ignore = "needs bzip2, xz, zstd"]
 async fn every_compression_is_unpacked_and_verified() {
     let tar = tar_of(&[Entry::File("pkg/app", "run", 0o755)]);
     for (tool, ending) in [("bzip2", "bz2"), ("xz", "xz"), ("zstd", "zst")] {
@@ -531,6 +536,7 @@ async fn requests_are_escaped_and_a_jobs_headers_replace_ours() {
 }
 
 #[tokio::test]
+#[ignore = "needs git"]
 async fn downloads_and_clones_go_through_the_proxy() {
     let dir = tempfile::tempdir().unwrap();
     let files = repository(dir.path()).0.into_iter().map(|(path, body)| (format!("http://origin.invalid{path}"), body));

@@ -659,6 +659,7 @@ mod tests {
 
     /// BPF bytecode is portable, so this machine's verifier can check the other architecture's object.
     #[test]
+    #[ignore = "needs ebpf"]
     fn the_object_for_arm64_has_barriers_and_passes_the_verifier() {
         static ARM64: &crate::Aligned<[u8]> = &crate::Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
         // BPF_STX | BPF_ATOMIC | BPF_DW, with BPF_XCHG as the operation.

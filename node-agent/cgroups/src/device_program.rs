@@ -86,6 +86,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs ebpf"]
     fn only_listed_devices_can_be_opened_and_none_made() {
         let cgroup = cgroup2().join(format!("meshctl-devices-{}", std::process::id()));
         fs::create_dir(&cgroup).unwrap();

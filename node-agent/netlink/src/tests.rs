@@ -82,6 +82,7 @@ async fn prepared(network: &Network) {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn an_attached_allocation_talks_to_its_node_and_back() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -104,6 +105,7 @@ fn an_attached_allocation_talks_to_its_node_and_back() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn attaching_again_adopts_what_exists() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -125,6 +127,7 @@ fn attaching_again_adopts_what_exists() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn a_short_id_conflict_is_refused_and_nothing_else_forwards() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -143,6 +146,7 @@ fn a_short_id_conflict_is_refused_and_nothing_else_forwards() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn what_a_crash_left_half_done_is_completed() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -164,6 +168,7 @@ fn what_a_crash_left_half_done_is_completed() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn detaching_leaves_nothing_and_can_be_repeated() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -184,6 +189,7 @@ fn detaching_leaves_nothing_and_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn neighbours_are_resolved_and_changes_are_reported() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -222,6 +228,7 @@ async fn sees_change(watch: &mut Watch, wanted: fn(Changes) -> bool) {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn an_uplink_has_an_ethernet_address_and_loopback_is_none() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -244,6 +251,7 @@ fn an_uplink_has_an_ethernet_address_and_loopback_is_none() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn the_overlay_link_routes_exactly_the_given_blocks() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -270,6 +278,7 @@ fn the_overlay_link_routes_exactly_the_given_blocks() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn blocks_of_neighbours_are_routed_by_them_and_only_out_of_the_uplink() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -303,6 +312,7 @@ fn blocks_of_neighbours_are_routed_by_them_and_only_out_of_the_uplink() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn a_block_is_unreachable_only_while_no_route_leads_into_the_overlay() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -349,6 +359,7 @@ fn forwards(link: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn egress_is_masqueraded_and_unsolicited_ingress_is_dropped() {
     use std::io::{Read, Write};
     in_fresh_namespace(|network| async move {
@@ -392,6 +403,7 @@ fn egress_is_masqueraded_and_unsolicited_ingress_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn connections_are_tracked_only_while_an_allocation_needs_it() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -422,6 +434,7 @@ fn connections_are_tracked_only_while_an_allocation_needs_it() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -472,6 +485,7 @@ fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft, sysctl"]
 fn global_forwarding_is_left_enabled() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -498,6 +512,7 @@ fn global_forwarding_is_left_enabled() {
 }
 
 #[test]
+#[ignore = "needs root, ip, sysctl"]
 fn drifted_sysctls_are_reported_and_restored() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -539,6 +554,7 @@ fn drifted_sysctls_are_reported_and_restored() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft, sysctl"]
 fn an_uplink_that_a_router_leaves_out_leads_to_allocations_alone() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -560,6 +576,7 @@ fn refuses_from(link: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_machine_is_as_it_was_also_after_somebody_has_flushed_the_rules() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -579,6 +596,7 @@ fn a_machine_is_as_it_was_also_after_somebody_has_flushed_the_rules() {
 }
 
 #[test]
+#[ignore = "needs root, ip, sysctl"]
 fn a_strict_reverse_path_check_is_strict_again_without_the_node() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -594,6 +612,7 @@ fn a_strict_reverse_path_check_is_strict_again_without_the_node() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn lower_devices_are_found_and_disabled_offloads_recorded() {
     in_fresh_namespace(|network| async move {
         // Some kernels for tests have no VLANs; a macvlan has the same relation to its parent interface.
@@ -612,6 +631,7 @@ fn lower_devices_are_found_and_disabled_offloads_recorded() {
 }
 
 #[test]
+#[ignore = "needs root, ip, sysctl"]
 fn containers_in_an_engines_own_network_reach_allocations() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -633,6 +653,7 @@ fn containers_in_an_engines_own_network_reach_allocations() {
 }
 
 #[test]
+#[ignore = "needs root, ip, sysctl"]
 fn frontend_ports_are_never_used_as_source_ports() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -663,6 +684,7 @@ fn frontend_ports_are_never_used_as_source_ports() {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft, sysctl"]
 fn forwarding_that_was_on_before_stays_on() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -697,6 +719,7 @@ fn outline(chain: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn our_rules_follow_what_another_firewall_denies_on_purpose_and_precede_its_default() {
     in_fresh_namespace(|network| async move {
         let polite = "meta pkttype host limit rate 5/second reject";
@@ -741,6 +764,7 @@ fn our_rules_follow_what_another_firewall_denies_on_purpose_and_precede_its_defa
 }
 
 #[test]
+#[ignore = "needs root, ip, nft"]
 fn a_firewall_that_cannot_take_our_rules_is_reported() {
     in_fresh_namespace(|network| async move {
         sh("nft 'table inet own {
@@ -765,6 +789,7 @@ fn a_firewall_that_cannot_take_our_rules_is_reported() {
 }
 
 #[test]
+#[ignore = "needs root, ip, iptables"]
 fn iptables_understands_our_rules_and_we_recognize_them_after_a_restore() {
     in_fresh_namespace(|network| async move {
         sh("iptables -A INPUT -s 192.0.2.1 -j DROP; iptables -A INPUT -m comment --comment default -j REJECT");
@@ -837,6 +862,7 @@ impl Drop for Dockerd {
 }
 
 #[test]
+#[ignore = "needs root, docker, ip, iptables"]
 fn allocations_reach_the_world_beside_a_docker_that_drops_what_is_forwarded() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -873,6 +899,7 @@ fn allocations_reach_the_world_beside_a_docker_that_drops_what_is_forwarded() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn an_allocation_of_both_families_is_reached_and_guarded_by_both() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -919,6 +946,7 @@ fn an_allocation_of_both_families_is_reached_and_guarded_by_both() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn an_isolated_allocation_has_only_loopback_and_may_bind_any_port() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
@@ -940,6 +968,7 @@ fn an_isolated_allocation_has_only_loopback_and_may_bind_any_port() {
 }
 
 #[test]
+#[ignore = "needs root, ip"]
 fn what_is_attached_already_can_take_another_mtu() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;

@@ -238,6 +238,7 @@ fn a_disk_goes_along(store: &Store) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs lab"]
 fn a_volume_goes_from_node_to_node_with_what_is_on_it() -> Result<()> {
     let mut store = Store::open()?;
     let file = store.write("volume.hcl", VOLUME)?;
@@ -270,6 +271,7 @@ fn a_volume_goes_from_node_to_node_with_what_is_on_it() -> Result<()> {
 /// A volume is detached from a lost node, although that never confirms having released it. The volume existed
 /// before the cluster, and requires a secret.
 #[test]
+#[ignore = "needs lab, docker"]
 fn a_volume_leaves_a_node_that_is_lost() -> Result<()> {
     let engine = Engine::start()?;
     let mut store = Store::open_split(&engine)?;

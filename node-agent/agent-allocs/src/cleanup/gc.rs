@@ -174,6 +174,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn failure_to_remove_one_directory_does_not_block_others() {
         let dir = directories(3);
         let held = path(&dir, 0).join("held");

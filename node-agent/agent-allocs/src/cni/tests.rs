@@ -183,6 +183,7 @@ impl Drop for Netns {
 
 /// With Debian's plugins, in a namespace that plays the node.
 #[test]
+#[ignore = "needs root, cni-plugins, ip, iptables"]
 fn the_usual_plugins_connect_a_namespace_and_map_its_ports() {
     let work = || {
         unshare(CloneFlags::CLONE_NEWNET).expect("this test needs root for a network namespace");

@@ -316,6 +316,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_jobs_own_endpoint_is_kept() {
         let dir = tempfile::tempdir().expect("dir");
         let (csi, alloc) = (Csi::new(dir.path(), None), agent_core::fixtures::allocation(1));

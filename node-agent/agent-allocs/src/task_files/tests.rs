@@ -208,6 +208,7 @@ async fn a_file_that_a_template_reads_is_polled() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn every_task_has_its_secrets_in_memory() {
     let harness = Harness::new();
     let is_in_memory = || {
@@ -236,6 +237,7 @@ async fn every_task_has_its_secrets_in_memory() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn secrets_are_in_memory_and_environment_templates_are_parsed() {
     let harness = Harness::new();
     let text = "# db\nexport USER=me\nPASS=\"a \\\"b\\\"\"\nRAW='x=y'\n\nID={{env \"NOMAD_ALLOC_INDEX\"}}\n";

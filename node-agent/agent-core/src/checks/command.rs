@@ -116,13 +116,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_script_runs_as_its_user_or_not_at_all() {
+    #[ignore = "needs root"]
+    async fn a_script_runs_as_its_user() {
         let settings = ScriptChecks { run_as: Some((54_321, 54_322)) };
         let result = run("sh", &shell("echo $(id -u) $(id -G) ${HOME:-none}"), settings).await;
-        if nix::unistd::geteuid().is_root() {
-            assert_eq!(result.unwrap().output, "54321 54322 none\n");
-        } else {
-            assert!(result.is_err());
-        }
+        assert_eq!(result.unwrap().output, "54321 54322 none\n");
+    }
+
+    #[tokio::test]
+    async fn a_script_never_runs_as_the_agent_instead_of_its_user() {
+        let settings = ScriptChecks { run_as: Some((54_321, 54_322)) };
+        let user = run("sh", &shell("id -u"), settings).await.ok().map(|result| result.output);
+        assert!(matches!(user.as_deref(), None | Some("54321\n")), "{user:?}");
     }
 }

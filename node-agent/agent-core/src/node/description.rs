@@ -355,6 +355,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn disk_used_by_live_allocations_is_not_subtracted_twice() {
         let dir = tempfile::tempdir().expect("a directory");
         // A separate file system, so that other writers do not influence the result.
@@ -388,6 +389,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn disk_growth_is_published_but_disk_usage_is_not() {
         let dir = tempfile::tempdir().expect("a directory");
         let mount = |flags, size| {
@@ -408,6 +410,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_disk_that_was_full_at_start_is_offered_once_space_is_freed() {
         let dir = tempfile::tempdir().expect("a directory");
         let flags = nix::mount::MsFlags::empty();

@@ -133,6 +133,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_unresponsive_file_server_does_not_block_and_is_detected_again() {
         let dir = tempfile::tempdir().unwrap();
         let server = mount_unresponsive(dir.path());

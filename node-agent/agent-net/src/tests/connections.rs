@@ -104,6 +104,7 @@ impl Service {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn http_connections_leave_critical_draining_and_overloaded_instances() {
     let mut service = Service::start().await;
     let mut client = Client::new(&service.lab);
@@ -133,6 +134,7 @@ async fn http_connections_leave_critical_draining_and_overloaded_instances() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn a_hung_instance_loses_its_idle_connections_and_no_others() {
     let mut service = Service::start().await;
     let mut idle = Client::new(&service.lab);
@@ -154,6 +156,7 @@ async fn a_hung_instance_loses_its_idle_connections_and_no_others() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn a_request_after_the_closing_response_is_withheld_and_its_connection_reset() {
     let mut service = Service::start().await;
     let mut client = Client::new(&service.lab);
@@ -167,6 +170,7 @@ async fn a_request_after_the_closing_response_is_withheld_and_its_connection_res
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn a_stop_waits_for_a_download_that_the_application_has_closed() {
     const SIZE: usize = 500_000;
     let mut service = Service::start().await;
@@ -190,6 +194,7 @@ async fn a_stop_waits_for_a_download_that_the_application_has_closed() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn other_connections_are_touched_only_if_the_service_asks() {
     let mut service = Service::start().await;
     let mut client = Client::new(&service.lab);

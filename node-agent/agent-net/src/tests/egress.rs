@@ -32,6 +32,7 @@ fn is_refused(from: &Path, to: &str) -> bool {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn an_egress_policy_follows_instances_and_names_through_a_restart() {
     let lab = NetStackLab::new();
     serve(&lab.netns("c"), "outside");

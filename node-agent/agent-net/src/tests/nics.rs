@@ -46,6 +46,7 @@ fn limits(mtu: MtuLimit, half_of_queues: bool) -> impl Fn(&nic::Nic) -> Support 
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn tuning_is_applied_again_after_a_renewal_and_a_failure_names_the_command() {
     let lab = NetStackLab::new();
     lab.add_nic();
@@ -71,6 +72,7 @@ fn tuning_is_applied_again_after_a_renewal_and_a_failure_names_the_command() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn an_uncertain_limit_is_applied_only_if_the_driver_refuses() {
     let lab = NetStackLab::new();
     lab.add_nic();
@@ -92,6 +94,7 @@ fn an_uncertain_limit_is_applied_only_if_the_driver_refuses() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip, nft"]
 async fn a_source_check_falls_back_to_the_tunnel_and_tx_errors_are_reported() {
     let lab = NetStackLab::new();
     let (one, two) = (lab.start_plain(1), lab.start_plain(2));

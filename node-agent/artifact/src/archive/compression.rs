@@ -118,6 +118,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bzip2, xz, zstd"]
     fn what_the_usual_tools_write_is_restored_also_when_concatenated() {
         let samples = [
             sample(250_000, 256, 1),
@@ -156,6 +157,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs xz, zstd"]
     fn windows_beyond_the_limit_are_refused() {
         assert!(decompress(Compression::Zstd, &compress("zstd", "--long=28", b"text")).is_err());
         assert!(decompress(Compression::Xz, &compress("xz", "--lzma2=dict=192MiB,mf=hc3", b"text")).is_err());

@@ -110,6 +110,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs ebpf, ip"]
     fn the_passing_program_is_attached_again_to_a_new_veth() {
         let in_namespace = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();

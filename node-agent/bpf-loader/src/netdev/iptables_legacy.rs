@@ -93,8 +93,8 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
     use std::process::Command;
 
-    /// Requires root.
     #[test]
+    #[ignore = "needs root, iptables"]
     fn forward_drop_policy_is_reported_until_a_rule_covers_allocations() {
         let chain_after = |commands: &str| {
             let ended = Command::new("sh").args(["-ec", commands]).status().unwrap();

@@ -158,8 +158,9 @@ pub(crate) fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -
 mod tests {
     use super::*;
 
-    /// Requires root. The kernel fixes this feature of `lo`, so the test changes nothing.
+    /// The kernel fixes this feature of `lo`, so the test changes nothing.
     #[test]
+    #[ignore = "needs root"]
     fn fixed_offload_is_reported() {
         let is_on = || enabled_features("lo").unwrap().contains(&"loopback".to_owned());
         assert!(is_on());

@@ -141,16 +141,19 @@ fn only_listed_destinations_and_callers_are_reached(features: Features) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn a_policy_lets_only_listed_destinations_and_callers_be_reached() {
     only_listed_destinations_and_callers_are_reached(Features::default());
 }
 
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn a_policy_holds_on_kernels_without_tcx() {
     only_listed_destinations_and_callers_are_reached(Features { tcx: false, ..Features::default() });
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn raw_packets_are_judged_and_grants_end_without_their_connections() {
     let filtered = Filtered::new(Features::default(), "10.77.0.1:8080");
     let segment = |src, dst, flags| Segment { payload: 8, ..Segment::new((src, 4000), (dst, 8080), flags) }.frame();

@@ -37,6 +37,7 @@ fn resolve(datapath: &mut Datapath, netns: PathBuf) -> Vec<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -89,6 +90,7 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn backends_in_a_nodes_own_network_are_reached_through_kernel_port_and_tunnel() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -127,6 +129,7 @@ fn backends_in_a_nodes_own_network_are_reached_through_kernel_port_and_tunnel() 
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn clients_of_a_removed_backend_are_reset_at_once() {
     let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -193,6 +196,7 @@ fn ask_udp(socket: &UdpSocket, to: &str) -> (String, SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn datagrams_reach_backends_and_follow_a_change_at_once() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -272,6 +276,7 @@ fn in_tunnel(kind: Kind) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn local_processes_cannot_spoof_tunnel_packets() {
     const TUNNEL: (&str, u16) = ("10.77.0.12", 6081);
     let lab = DatapathLab::new();
@@ -319,6 +324,7 @@ fn local_processes_cannot_spoof_tunnel_packets() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
     let lab = DatapathLab::new();
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -359,6 +365,7 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answers() {
     let lab = DatapathLab::new();
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -387,6 +394,7 @@ fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answ
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_socket_of_both_families_has_a_backend_for_each() {
     let lab = DatapathLab::new();
     let mut image = lab.image("n1", "n2");
@@ -408,6 +416,7 @@ fn a_socket_of_both_families_has_a_backend_for_each() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn one_socket_gets_replies_from_many_services() {
     const SERVICES: std::ops::Range<u16> = 9_000..9_012;
     let lab = DatapathLab::new();
@@ -451,6 +460,7 @@ fn talk(netns: PathBuf, to: &'static str, bytes: usize) -> TcpStream {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     const BYTES: usize = 50_000;
     let lab = DatapathLab::new();
@@ -504,6 +514,7 @@ fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn aborted_socket_lb_connections_are_counted_for_their_instance() {
     let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -539,6 +550,7 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
     let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -572,6 +584,7 @@ fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_kernel_without_tcx_has_filters_that_stay_and_are_replaced_in_place() {
     let lab = DatapathLab::new();
     let old = || {
@@ -639,6 +652,7 @@ fn send_in_page(netns: PathBuf, interface: &'static str, frame: Vec<u8>) {
 /// Uses a normal interface in place of the kernel's VLAN interface, so that the test also runs on
 /// kernels without VLAN support.
 #[test]
+#[ignore = "needs ebpf, ip, tcpdump"]
 fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
     const TAG: u16 = 200;
     let lab = DatapathLab::new();
@@ -679,6 +693,7 @@ fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn jumbo_frames_reach_allocations() {
     let lab = DatapathLab::new();
     lab.widen();
@@ -701,6 +716,7 @@ fn jumbo_frames_reach_allocations() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn external_backend_learns_the_path_mtu_to_its_client() {
     const INSTANCE: ([u8; 4], u16) = ([10, 78, 0, 2], 5432);
     let lab = DatapathLab::new();
@@ -727,6 +743,7 @@ fn external_backend_learns_the_path_mtu_to_its_client() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn next_agent_retries_native_xdp() {
     let lab = DatapathLab::new();
     lab.widen();
@@ -762,6 +779,7 @@ fn assert_reset(stream: &mut TcpStream) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connections_go_on_without_an_agent_and_through_its_restart() {
     let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -794,6 +812,7 @@ fn comes_back(client: &UdpSocket, to: &str) -> bool {
 
 /// The router is the only machine without a data path.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn external_backends_see_the_node_and_clients_see_the_service() {
     let lab = DatapathLab::new();
     let mut first = lab.image("n1", "n2");
@@ -841,6 +860,7 @@ fn external_backends_see_the_node_and_clients_see_the_service() {
 
 /// As above, by IPv6.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -879,6 +899,7 @@ fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
 
 /// The kernel rejects packets from outside that have one of its own addresses as their source.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
     let lab = DatapathLab::new();
     let mut first = lab.image("n1", "n2");
@@ -895,6 +916,7 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -934,6 +956,7 @@ fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -974,6 +997,7 @@ fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
     let lab = DatapathLab::new();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -1011,6 +1035,7 @@ fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
 
 /// A server that listens at all addresses leaves it to the kernel from which one it answers.
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn host_server_replies_to_allocations_from_the_original_destination() {
     const OVERLAY_ADDR: [u8; 4] = [10, 64, 0, 65];
     let lab = DatapathLab::new();

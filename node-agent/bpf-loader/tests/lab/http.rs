@@ -63,6 +63,7 @@ impl Connection {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn only_responses_of_declared_ports_are_rewritten() {
     for features in [Features::probe(), Features { tcx: false, ..Features::probe() }] {
         let rig = Rig::new(None);
@@ -107,6 +108,7 @@ fn only_responses_of_declared_ports_are_rewritten() {
 
 /// The programs are at a bridge between both ends, where checksums are complete and packets can be lost.
 #[test]
+#[ignore = "needs ebpf, ethtool, ip, nft"]
 fn checksums_and_retransmissions_follow_the_rewrite() {
     let [server, bridge, client] = [(); 3].map(|()| Netns::new());
     bridge.sh("ip link add br0 up type bridge");

@@ -167,6 +167,7 @@ fn from_allocations() -> Vec<(&'static str, String)> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connections_use_segments_that_fit_both_nodes() {
     let mixed = Mixed::new();
     let ipv4 = [NODE, PEER].into_iter().flat_map(|node| [ALLOC, HOST, DIRECT].map(|port| v4(node, port)));
@@ -182,6 +183,7 @@ fn connections_use_segments_that_fit_both_nodes() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip, ping"]
 fn open_connections_and_datagrams_adapt_to_the_smaller_node() {
     let mut mixed = Mixed::new();
     open_connections_get_icmp_errors(&mut mixed);

@@ -116,6 +116,7 @@ fn assert_counted(node: &Datapath, expected: &[(Edge, TrafficCounters)]) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
     let cluster = Cluster::new();
     let (caller, vip) = (KernelCaller::Address(LOCAL.into()), OriginalDst::Vip(VIP.into()));
@@ -172,6 +173,7 @@ fn calls_of_an_allocation_are_counted_at_its_node_while_they_are_open() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn outside_clients_are_counted_at_the_instance_and_refusals_at_the_entry_node() {
     let cluster = Cluster::new();
     cluster.try_connect("c", (NODE, 80).into()).unwrap_err();
@@ -198,6 +200,7 @@ fn outside_clients_are_counted_at_the_instance_and_refusals_at_the_entry_node() 
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn datagrams_count_for_their_service_and_an_unused_socket_is_no_flow() {
     let cluster = Cluster::new();
     echo_udp_at(cluster.lab.ns("a2"), "[::]:8080".parse().unwrap());
@@ -219,6 +222,7 @@ fn datagrams_count_for_their_service_and_an_unused_socket_is_no_flow() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() {
     let mut cluster = Cluster::new();
     let [node, container] = ["n1", "c"].map(|ns| bpf_loader::netns_cookie(&cluster.lab.ns(ns)).unwrap());
@@ -253,6 +257,7 @@ fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() 
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn an_agent_that_does_not_inspect_packets_adopts_the_table_and_counts_bytes_at_the_end() {
     let lab = DatapathLab::new();
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));

@@ -47,6 +47,7 @@ fn corpus() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn no_frame_loops_between_two_nodes() {
     let mut nodes = [(ENTRY, published(&entry())), (OTHER, published(&other()))];
     let mut state = 0x2545_f491_4f6c_dd1d_u64;

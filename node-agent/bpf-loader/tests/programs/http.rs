@@ -61,6 +61,7 @@ impl simulation::Hooks for Loaded {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn random_http_is_never_harmed_and_ordinary_connections_move() {
     let rig = Rig::new(None);
     let mut loaded = Loaded(HttpHooks::load(&rig.config.pin_root, &rig.config.node_id, Features::probe()).unwrap());

@@ -64,6 +64,7 @@ fn tunnelled_frame(from: [u8; 4], kind: Kind, target: ([u8; 4], u16), inner: &[u
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn other_traffic_passes_untouched() {
     let mut datapath = published(&services());
     for frame in [segment(443, SYN).frame(), vec![0xff; 60]] {
@@ -73,6 +74,7 @@ fn other_traffic_passes_untouched() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn nothing_is_touched_before_the_node_is_published() {
     let rig = Rig::new(None);
     let mut datapath = rig.attach();
@@ -81,6 +83,7 @@ fn nothing_is_touched_before_the_node_is_published() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_local_backend_gets_the_packet_with_the_clients_address() {
     let mut datapath = published(&services());
     let trace = datapath.trace(&segment(80, SYN).frame()).unwrap();
@@ -93,6 +96,7 @@ fn a_local_backend_gets_the_packet_with_the_clients_address() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_remote_backend_is_reached_through_the_tunnel() {
     let mut datapath = published(&services());
     let trace = datapath.trace(&Segment { payload: 7, ..segment(82, SYN) }.frame()).unwrap();
@@ -107,6 +111,7 @@ fn a_remote_backend_is_reached_through_the_tunnel() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn packets_of_a_cached_flow_match_the_slow_path() {
     let mut image = services();
     for port in [80, 82] {
@@ -135,6 +140,7 @@ fn packets_of_a_cached_flow_match_the_slow_path() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn frames_to_a_node_follow_its_address_and_the_uplinks() {
     let mut before = services();
     let mut datapath = published(&before);
@@ -164,6 +170,7 @@ fn frames_to_a_node_follow_its_address_and_the_uplinks() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn drops_have_a_counted_reason() {
     let mut image = services();
     image.nodes.insert(2, abi::Node { addr: addr([10, 77, 0, 13]), dmac: [0; 6], flags: 0 });
@@ -188,6 +195,7 @@ fn drops_have_a_counted_reason() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn resets_are_counted_for_the_frontend_of_the_original_destination() {
     let before = services();
     let mut datapath = published(&before);
@@ -208,6 +216,7 @@ fn resets_are_counted_for_the_frontend_of_the_original_destination() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn resets_by_a_wildcard_port_instance_share_one_counter() {
     let mut image = services();
     image.backends.insert(3, backend(LOCAL, 0, 0));
@@ -221,6 +230,7 @@ fn resets_by_a_wildcard_port_instance_share_one_counter() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn what_is_not_handled_goes_to_the_stack_and_is_counted() {
     let mut datapath = published(&services());
     let edit = |at: usize, value: u8| {
@@ -245,6 +255,7 @@ fn what_is_not_handled_goes_to_the_stack_and_is_counted() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn tunnelled_packets_are_taken_from_nodes_for_local_endpoints_only() {
     let mut datapath = published(&services());
     let inner = segment(82, SYN);
@@ -269,6 +280,7 @@ fn tunnelled_packets_are_taken_from_nodes_for_local_endpoints_only() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn the_program_itself_answers_a_peers_probe() {
     let mut datapath = published(&services());
     // A probe as agents send it: `agent/src/probes.rs`.
@@ -288,6 +300,7 @@ fn the_program_itself_answers_a_peers_probe() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_reply_comes_from_the_original_destination_and_returns_to_the_entry_node() {
     let mut datapath = published(&services());
     datapath.trace(&tunnelled(PEER, Kind::Forward, (LOCAL, 8080), &segment(82, SYN))).unwrap();
@@ -302,6 +315,7 @@ fn a_reply_comes_from_the_original_destination_and_returns_to_the_entry_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn other_packets_pass_or_are_encapsulated_for_their_node() {
     let mut image = services();
     image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
@@ -323,6 +337,7 @@ fn other_packets_pass_or_are_encapsulated_for_their_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocation_cannot_spoof_another_allocation_or_a_node() {
     const OTHER_LOCAL: [u8; 4] = [10, 64, 0, 5];
     let mut before = services();
@@ -356,6 +371,7 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocation_cannot_send_icmp_errors_for_another() {
     const OTHER_LOCAL: [u8; 4] = [10, 64, 0, 5];
     let mut image = services();
@@ -376,6 +392,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn an_allocation_reaches_no_nodes_tunnel() {
     let mut datapath = published(&services());
     let mut goes = |to, port, proto| {
@@ -390,6 +407,7 @@ fn an_allocation_reaches_no_nodes_tunnel() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn direct_connection_is_not_translated_by_a_stale_flow() {
     let mut datapath = published(&services());
     [SYN, RST].into_iter().for_each(|flags| drop(datapath.trace(&segment(80, flags).frame()).unwrap()));
@@ -401,6 +419,7 @@ fn direct_connection_is_not_translated_by_a_stale_flow() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocations_flows_to_one_another_spread_and_each_keeps_its_order() {
     let mut datapath = published(&services());
     // The tunnel's source port, by which networks and cards distribute packets.
@@ -417,6 +436,7 @@ fn allocations_flows_to_one_another_spread_and_each_keeps_its_order() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn overlay_packets_are_delivered() {
     let mut datapath = published(&services());
     let inner = Segment::new((REMOTE, 443), (LOCAL, 50_000), SYN | ACK);
@@ -429,6 +449,7 @@ fn overlay_packets_are_delivered() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
     let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame);
@@ -450,6 +471,7 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_port_is_not_shown_to_a_backend_that_may_still_hold_it() {
     let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src.1;
@@ -462,6 +484,7 @@ fn a_port_is_not_shown_to_a_backend_that_may_still_hold_it() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn alias_outlives_the_connection_that_it_collided_with() {
     let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src;
@@ -473,6 +496,7 @@ fn alias_outlives_the_connection_that_it_collided_with() {
 
 /// As the kernel does when many others have been made since.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_connection_whose_alias_was_forgotten_keeps_it_when_its_own_port_is_free() {
     let mut datapath = published(&services());
     let deliver = |datapath: &mut Datapath, entry, port, flags| {
@@ -494,6 +518,7 @@ fn a_connection_whose_alias_was_forgotten_keeps_it_when_its_own_port_is_free() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_reset_connection_frees_its_port() {
     let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src.1;
@@ -513,6 +538,7 @@ fn stay_on(cpu: usize) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_ring_change_moves_new_connections_and_no_old_ones() {
     let mut before = with_endpoint(image());
     before.backends.insert(1, backend(REMOTE, 1, 1));
@@ -546,6 +572,7 @@ fn a_ring_change_moves_new_connections_and_no_old_ones() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_connection_that_comes_by_another_node_keeps_its_backend_and_its_replies_follow() {
     let other = [10, 77, 0, 13];
     let mut image = services();
@@ -589,6 +616,7 @@ fn assert_reset(datapath: &mut Datapath, segment: &Segment, reason: Reason) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connection_to_a_service_without_backends_is_reset() {
     let mut datapath = published(&services());
     for flags in [SYN, ACK, FIN | ACK] {
@@ -599,6 +627,7 @@ fn connection_to_a_service_without_backends_is_reset() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_flow_whose_backend_is_gone_is_reset_and_no_other_is() {
     let before = services();
     let mut datapath = published(&before);
@@ -625,6 +654,7 @@ fn a_flow_whose_backend_is_gone_is_reset_and_no_other_is() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_tunnelled_flow_without_an_endpoint_is_reset_by_way_of_its_entry() {
     let mut datapath = published(&image());
     let inner = Segment { payload: 50, ..segment(82, ACK) };
@@ -657,6 +687,7 @@ fn host_services() -> MapImage {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_backend_in_the_nodes_own_network_gets_its_packets_by_the_stack() {
     let mut datapath = published(&host_services());
     let original_dst = Segment::new((CLIENT, 40_000), (NODE, 80), SYN);
@@ -678,6 +709,7 @@ fn a_backend_in_the_nodes_own_network_gets_its_packets_by_the_stack() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn replies_with_ipv4_options_are_replies_without_them() {
     let mut image = with_endpoint(host_services());
     image.backends.insert(3, backend(LOCAL, 8080, 0));
@@ -707,6 +739,7 @@ fn with_mss(segment: &Segment) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_host_backend_behind_a_tunnel_answers_by_it_and_leaves_room_for_it() {
     let mut datapath = published(&host_services());
     let original_dst = Segment::new((CLIENT, 40_000), ([10, 77, 0, 12], 81), SYN);
@@ -731,6 +764,7 @@ fn a_host_backend_behind_a_tunnel_answers_by_it_and_leaves_room_for_it() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_host_backend_leaves_room_for_a_tunnel_that_its_clients_may_come_by_later() {
     let mut datapath = published(&host_services());
     let syn = with_mss(&Segment::new((CLIENT, 40_000), (NODE, 80), SYN));
@@ -802,6 +836,7 @@ fn by_ipv6(segment: &Segment, overlay_prefix: abi::Ip6) -> Vec<u8> {
 
 /// The limits are the counts at the time of writing plus 10 %.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn per_packet_cost_of_the_uplink_program_is_bounded() {
     let mut image = services();
     image.uplink.ipv6_prefix = abi::Ip6::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
@@ -838,6 +873,7 @@ fn per_packet_cost_of_the_uplink_program_is_bounded() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn programs_stay_far_below_the_verifier_limit() {
     let rig = Rig::new(None);
     let mut datapath = rig.attach();
@@ -865,6 +901,7 @@ fn published_in(sizes: bpf_loader::Sizes, image: &MapImage) -> (Rig, Datapath) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_connection_whose_buckets_are_full_of_others_is_served_and_stays_where_it_is() {
     // A thousand connections fill half of one table and a quarter of the other, and some buckets
     // completely.
@@ -892,6 +929,7 @@ fn a_connection_whose_buckets_are_full_of_others_is_served_and_stays_where_it_is
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn syn_flood_evicts_no_connection_and_a_full_table_refuses_new_ones() {
     // A table with a single pair of buckets, which fills up.
     let (_rig, mut datapath) = published_in(bpf_loader::Sizes { flows: 8, backend_cache: 8 }, &services());
@@ -925,6 +963,7 @@ fn syn_flood_evicts_no_connection_and_a_full_table_refuses_new_ones() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn backend_cache_marks_closed_connections_as_evictable() {
     // Larger tables are only sampled.
     let (_rig, mut datapath) = published_in(bpf_loader::Sizes { flows: 64, backend_cache: 64 }, &services());
@@ -946,6 +985,7 @@ fn backend_cache_marks_closed_connections_as_evictable() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn each_snat_flow_gets_a_port_until_they_are_exhausted() {
     let mut image = services();
     let external = abi::Backend { flags: abi::BACKEND_EXTERNAL, ..backend([192, 0, 2, 9], 5432, abi::NODE_EXTERNAL) };
@@ -1008,6 +1048,7 @@ fn snat_ports(datapath: &Datapath, client: u16) -> Vec<u16> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn snat_connection_keeps_its_port_when_another_one_ends() {
     let mut datapath = published(&external_services());
     // The port that is tried first.
@@ -1028,6 +1069,7 @@ fn snat_connection_keeps_its_port_when_another_one_ends() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn snat_skips_ports_whose_buckets_are_full() {
     let (_rig, mut datapath) =
         published_in(bpf_loader::Sizes { flows: 64, backend_cache: 1_024 }, &external_services());
@@ -1039,6 +1081,7 @@ fn snat_skips_ports_whose_buckets_are_full() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn snat_ports_start_at_the_configured_minimum() {
     let mut rig = Rig::new(None);
     rig.config.snat_port_min = 64_000;
@@ -1063,6 +1106,7 @@ fn connect_external(datapath: &mut Datapath, client: u16) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn snat_ports_are_counted_exactly_in_a_sampled_table() {
     // Every other bucket of this table is sampled.
     let (_rig, mut datapath) =
@@ -1072,6 +1116,7 @@ fn snat_ports_are_counted_exactly_in_a_sampled_table() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn external_wildcard_port_backend_gets_the_original_port() {
     let mut datapath = published(&external_services());
     datapath.trace(&Segment::new((CLIENT, 40_000), (WHOLE, 2121), SYN).frame()).unwrap();
@@ -1080,6 +1125,7 @@ fn external_wildcard_port_backend_gets_the_original_port() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn simulation_predicts_the_verdict_without_side_effects() {
     let before = services();
     let mut datapath = published(&before);
@@ -1112,6 +1158,7 @@ fn simulation_predicts_the_verdict_without_side_effects() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn counters_are_reset_when_an_id_is_reused() {
     let before = services();
     let mut datapath = published(&before);
@@ -1125,6 +1172,7 @@ fn counters_are_reset_when_an_id_is_reused() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_new_agent_adopts_what_the_old_one_left() {
     let image = services();
     let (rig, mut datapath) = freshly_published(&image);
@@ -1141,6 +1189,7 @@ fn a_new_agent_adopts_what_the_old_one_left() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn map_with_a_new_layout_is_filled_before_programs_are_replaced() {
     let image = services();
     let (rig, mut old) = freshly_published(&image);
@@ -1189,6 +1238,7 @@ fn age(rig: &Rig, tables: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connections_keep_draining_backends_across_a_layout_change() {
     let before = services();
     let (rig, mut old) = freshly_published(&before);
@@ -1217,6 +1267,7 @@ fn connections_keep_draining_backends_across_a_layout_change() {
 
 /// As after an upgrade to a version with room for more rings.
 #[test]
+#[ignore = "needs ebpf, bpftool, ip"]
 fn connections_and_rings_survive_a_resized_slot_table() {
     let image = services();
     let (rig, mut old) = freshly_published(&image);
@@ -1246,6 +1297,7 @@ fn connections_and_rings_survive_a_resized_slot_table() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn maps_grow_with_the_cluster_and_keep_connections_and_counters() {
     let before = services();
     let (rig, mut datapath) = freshly_published(&before);
@@ -1276,6 +1328,7 @@ fn maps_grow_with_the_cluster_and_keep_connections_and_counters() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn unknown_pins_are_kept_and_reported() {
     let (rig, datapath) = freshly_published(&services());
     let node = rig.config.pin_root.join(&rig.config.node_id);
@@ -1294,6 +1347,7 @@ fn unknown_pins_are_kept_and_reported() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn stored_layout_of_an_adopted_map_is_updated() {
     let (rig, datapath) = freshly_published(&services());
     let maps = rig.config.pin_root.join(&rig.config.node_id).join("maps");
@@ -1313,6 +1367,7 @@ fn stored_layout_of_an_adopted_map_is_updated() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn flows_are_migrated_to_a_new_layout() {
     let image = services();
     let (rig, mut old) = freshly_published(&image);
@@ -1343,6 +1398,7 @@ fn flows_are_migrated_to_a_new_layout() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_delta_removes_what_is_no_longer_wanted() {
     let image = services();
     let mut datapath = published(&image);
@@ -1352,6 +1408,7 @@ fn a_delta_removes_what_is_no_longer_wanted() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn writes_outside_an_array_are_refused() {
     let rig = Rig::new(None);
     let mut datapath = rig.attach();
@@ -1361,6 +1418,7 @@ fn writes_outside_an_array_are_refused() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn hostile_frames_neither_crash_nor_abort() {
     let mut datapath = published(&services());
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
@@ -1387,6 +1445,7 @@ fn hostile_frames_neither_crash_nor_abort() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn detaching_leaves_nothing_behind() {
     let rig = Rig::new(None);
     drop(rig.attach());
@@ -1401,6 +1460,7 @@ fn detaching_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn the_process_that_has_a_nodes_maps_open_is_found() {
     let rig = Rig::new(None);
     drop(rig.attach());
@@ -1416,6 +1476,7 @@ fn the_process_that_has_a_nodes_maps_open_is_found() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn affinity_survives_growing_its_table() {
     let mut before = services();
     before.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_POLICY;
@@ -1446,6 +1507,7 @@ fn affinity_survives_growing_its_table() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn tables_grow_with_all_their_flows() {
     const CLIENTS: std::ops::Range<u16> = 40_000..40_200;
     let image = services();

@@ -175,6 +175,7 @@ fn wrapped(kind: Kind, target: ([u8; 4], u16), inner: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     let listener = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -193,6 +194,7 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
 
 /// This happens when an external instance is registered for the service.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connections_survive_their_service_becoming_ipv4_only() {
     let before = services();
     let mut datapath = published(&before);
@@ -215,6 +217,7 @@ fn connections_survive_their_service_becoming_ipv4_only() {
 
 /// A program that listens at the node's first IPv6 address alone keeps its port there.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn node_port_without_ipv6_backends_is_left_to_the_stack() {
     let (mut image, port) = (services(), key(NODE, 8443));
     add_service(&mut image, port, 60, &[1]);
@@ -232,6 +235,7 @@ fn node_port_without_ipv6_backends_is_left_to_the_stack() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn new_connections_go_to_backends_that_accept_ipv6_while_the_service_has_others() {
     let mut image = services();
     let vip = key(VIP, 80);
@@ -246,6 +250,7 @@ fn new_connections_go_to_backends_that_accept_ipv6_while_the_service_has_others(
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn simulation_finds_the_affinity_of_a_separate_ipv6_ring() {
     let mut before = services();
     let vip = key(VIP, 80);
@@ -266,6 +271,7 @@ fn simulation_finds_the_affinity_of_a_separate_ipv6_ring() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn packets_with_extension_headers_reach_their_backend() {
     let mut datapath = published(&services());
     let options = |kind: u8, len: usize| (kind, [&[0, (len / 8 - 1) as u8][..], &vec![0; len - 2]].concat());
@@ -290,6 +296,7 @@ fn packets_with_extension_headers_reach_their_backend() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn other_and_unparsable_packets_go_to_the_stack() {
     let mut datapath = published(&services());
     let route = (43, vec![0, 0, 4, 1, 0, 0, 0, 0]);
@@ -320,6 +327,7 @@ fn other_and_unparsable_packets_go_to_the_stack() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_service_lets_in_ranges_of_either_family() {
     let mut image = services();
     let vip = image.vips.get_mut(&key(VIP, 80)).unwrap();
@@ -369,6 +377,7 @@ fn ends(f: &[u8]) -> [End; 4] {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
     let mut datapath = published(&{
         let mut image = services();
@@ -392,6 +401,7 @@ fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn icmp_errors_are_translated_in_both_directions() {
     let mut datapath = published(&services());
     for (number, dst) in [(mapped(VIP), 80), (NODE_V6, 80), (NODE_V6_SECOND, 80)].into_iter().enumerate() {
@@ -433,6 +443,7 @@ fn icmp_errors_are_translated_in_both_directions() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn later_fragments_follow_the_first_both_ways() {
     let mut datapath = published(&services());
     let datagram = |dst| Packet { proto: UDP, payload: 24, ..tcp((CLIENT, 43_000), dst, 0) };
@@ -467,6 +478,7 @@ const PROCESS: ([u8; 4], u16) = (NODE, 20_000);
 
 /// A process that listens at all addresses answers from one that the kernel chooses.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn host_backend_replies_and_fragments_come_from_the_original_destination() {
     let mut datapath = published(&with_process());
     let (client, original_dst) = ((CLIENT, 45_000), (NODE_V6_SECOND, 84));
@@ -492,6 +504,7 @@ fn host_backend_replies_and_fragments_come_from_the_original_destination() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocation_gets_port_unreachable_from_a_host_backend() {
     let mut image = with_process();
     image.uplink.host_veth_peer = 9;
@@ -507,6 +520,7 @@ fn allocation_gets_port_unreachable_from_a_host_backend() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn host_backend_learns_the_path_mtu_to_the_entry_node() {
     let mut datapath = published(&with_process());
     let (client, original_dst) = ((CLIENT, 46_000), (mapped(PEER), 84));
@@ -533,6 +547,7 @@ fn host_backend_learns_the_path_mtu_to_the_entry_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn fragments_from_an_allocation_follow_the_first() {
     let mut datapath = published(&services());
     let mut send = |frame: &[u8]| datapath.trace_reply(frame).unwrap();
@@ -564,6 +579,7 @@ fn fragments_from_an_allocation_follow_the_first() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
     let mut datapath = published(&services());
     for external in [NODE_V6, NODE_V6_SECOND] {
@@ -583,6 +599,7 @@ fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn backend_learns_the_path_mtu_to_the_entry_node() {
     let mut datapath = published(&services());
     for (number, original_dst) in [(mapped(VIP), 80), (mapped(PEER), 80)].into_iter().enumerate() {
@@ -605,6 +622,7 @@ fn backend_learns_the_path_mtu_to_the_entry_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn udp_flow_selects_a_new_backend_after_port_unreachable() {
     let before = services();
     let mut datapath = published(&before);
@@ -638,6 +656,7 @@ fn udp_flow_selects_a_new_backend_after_port_unreachable() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn virtual_addresses_accept_only_the_overlay_and_allowed_sources() {
     let mut image = services();
     image.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_CLUSTER_IP;
@@ -653,6 +672,7 @@ fn virtual_addresses_accept_only_the_overlay_and_allowed_sources() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
     let mut datapath = published(&services());
     for dst in [(mapped(VIP), 82), (NODE_V6, 82), (NODE_V6_SECOND, 82)] {
@@ -670,6 +690,7 @@ fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn packets_of_a_cached_flow_match_the_slow_path() {
     let mut datapath = published(&services());
     for (client, proto, dst) in
@@ -686,6 +707,7 @@ fn packets_of_a_cached_flow_match_the_slow_path() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn replies_come_from_the_original_destination_and_return_by_the_entry() {
     let mut datapath = published(&services());
     // Connections that entered through the peer, to which replies return.
@@ -748,6 +770,7 @@ fn peer() -> MapImage {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
     let mut entry = published(&with_direct_replies());
     let mut there = published(&peer());
@@ -797,6 +820,7 @@ fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
     let mut datapath = published(&with_direct_replies());
     let sent = datapath.trace(&to_vip(82, SYN).frame()).unwrap();
@@ -820,6 +844,7 @@ fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
     let mut datapath = published(&services());
     let by_peer = |port, flags| tunnelled(Kind::Forward, (LOCAL, 8080), &to_vip(port, flags));
@@ -835,6 +860,7 @@ fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
     let mut datapath = published(&services());
     let mut deliver = |port, flags| Packet::read(&datapath.trace(&to_vip(port, flags).frame()).unwrap().frame).src;
@@ -852,6 +878,7 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connection_without_a_backend_is_reset() {
     let before = services();
     let mut datapath = published(&before);
@@ -891,6 +918,7 @@ fn connection_without_a_backend_is_reset() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn oversized_and_expired_packets_get_icmp_errors() {
     let mut datapath = published(&services());
     let cases = [
@@ -917,6 +945,7 @@ fn oversized_and_expired_packets_get_icmp_errors() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocations_and_nodes_reach_each_other_by_mapped_addresses() {
     let mut image = services();
     image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
@@ -956,6 +985,7 @@ fn allocations_and_nodes_reach_each_other_by_mapped_addresses() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocation_cannot_spoof_another_allocation_or_a_node() {
     let mut image = services();
     image.uplink.host_veth_peer = 9;
@@ -989,6 +1019,7 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocation_cannot_send_icmp_errors_for_another() {
     const OTHER_LOCAL: [u8; 4] = [10, 64, 0, 5];
     let mut image = services();
@@ -1008,6 +1039,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
 
 /// The kernel rejects packets from outside if it would have to reply to its own address.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
     let mut datapath = published(&services());
     let (client, original_dst, instance) = ((NODE_V6, 50_000), (mapped(PEER), 80), (mapped(NODE), 20_000));
@@ -1022,6 +1054,7 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn allocation_packets_to_a_service_are_balanced_and_may_hairpin() {
     let mut datapath = published(&services());
     let alloc = mapped([10, 64, 0, 3]);
@@ -1102,6 +1135,7 @@ fn forwarded(netns: &Netns, datapath: &mut Datapath, sent: &Packet, [src, dst]: 
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn external_backend_sees_the_node_and_clients_see_the_service() {
     let netns = routed_netns();
     let mut image = external_services();
@@ -1148,6 +1182,7 @@ fn external_backend_sees_the_node_and_clients_see_the_service() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn only_the_external_backend_reaches_its_snat_clients() {
     let mut datapath = published(&external_services());
     datapath.trace(&tcp((CLIENT, 48_000), (NODE_V6, 90), SYN).frame()).unwrap();
@@ -1165,6 +1200,7 @@ fn only_the_external_backend_reaches_its_snat_clients() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn ipv6_is_untouched_without_an_overlay_prefix() {
     let mut image = services();
     image.uplink.ipv6_prefix = Ip6::default();
@@ -1177,6 +1213,7 @@ fn ipv6_is_untouched_without_an_overlay_prefix() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn hostile_frames_neither_crash_nor_abort() {
     let mut datapath = published(&services());
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
@@ -1208,6 +1245,7 @@ fn hostile_frames_neither_crash_nor_abort() {
 
 /// From just an Ethernet header to more than any MTU, with valid and invalid headers.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
     let mut datapath = published(&services());
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -1235,6 +1273,7 @@ fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn random_frames_get_the_same_verdict_in_the_kernel_and_the_model() {
     let image = services();
     let mut datapath = published(&image);

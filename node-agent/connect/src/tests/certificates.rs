@@ -6,6 +6,7 @@ use std::time::Duration;
 use traffic::MeshRefusal;
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn certificates_are_renewed_after_a_ca_rotation() {
     let mut cluster = Cluster::running().await;
     cluster.call().await.expect("an answer");
@@ -27,6 +28,7 @@ async fn certificates_are_renewed_after_a_ca_rotation() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_pooled_tunnel_does_not_outlive_the_trust_in_its_clients_ca() {
     let mut cluster = Cluster::running().await;
     let next = cluster.authority.successor().expect("another CA");
@@ -73,11 +75,13 @@ async fn refused_after_expiry(is_callers: bool) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_callers_certificate_expires_also_for_pooled_tunnels() {
     assert_eq!(refused_after_expiry(true).await, ["db"]);
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_servers_certificate_expires_also_for_pooled_tunnels() {
     assert_eq!(refused_after_expiry(false).await, ["db"]);
 }

@@ -22,6 +22,7 @@ fn configs(credentials: &Credentials) -> MtlsConfigs {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_older_node_and_native_programs_reach_a_sidecar_port() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -48,6 +49,7 @@ async fn an_older_node_and_native_programs_reach_a_sidecar_port() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_upstream_reaches_an_older_node_and_a_native_program() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -75,6 +77,7 @@ async fn an_upstream_reaches_an_older_node_and_a_native_program() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_nodes_certificate_opens_no_service() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -90,6 +93,7 @@ async fn a_nodes_certificate_opens_no_service() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn bytes_that_are_no_valid_record_reset_the_instances_connection() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -110,6 +114,7 @@ async fn bytes_that_are_no_valid_record_reset_the_instances_connection() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_record_that_fails_to_decrypt_is_answered_with_a_fatal_alert() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;

@@ -22,6 +22,7 @@ async fn pair(at: SocketAddr, listener: &TcpListener) -> (TcpStream, TcpStream) 
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_upstream_gets_everything_and_may_answer_after_its_clients_end() {
     let (_node, db, at) = web_and_db().await;
     reverse(db);
@@ -33,6 +34,7 @@ async fn an_upstream_gets_everything_and_may_answer_after_its_clients_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_server_may_speak_first_and_end_first() {
     let (_node, db, at) = web_and_db().await;
     let (client, server) = pair(at, &db).await;
@@ -41,6 +43,7 @@ async fn a_server_may_speak_first_and_end_first() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn resets_arrive_as_resets_after_the_data_and_leave_nothing_for_the_next_connection() {
     let (_node, db, at) = web_and_db().await;
     for round in 0..20 {
@@ -57,6 +60,7 @@ async fn resets_arrive_as_resets_after_the_data_and_leave_nothing_for_the_next_c
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_sender_learns_that_its_receiver_has_closed() {
     let (_node, db, at) = web_and_db().await;
     let (client, mut server) = pair(at, &db).await;
@@ -67,6 +71,7 @@ async fn a_sender_learns_that_its_receiver_has_closed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn successive_connections_share_tunnels() {
     let (mut node, db, at) = web_and_db().await;
     reverse(db);
@@ -78,6 +83,7 @@ async fn successive_connections_share_tunnels() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn traffic_is_counted_once_by_instance_also_while_a_connection_is_open() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -112,6 +118,7 @@ async fn traffic_is_counted_once_by_instance_also_while_a_connection_is_open() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn denied_clients_and_wrong_identities_get_a_reset() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -145,6 +152,7 @@ async fn denied_clients_and_wrong_identities_get_a_reset() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn connections_survive_a_handover() {
     let (mut node, db, at) = web_and_db().await;
     let (mut client, mut server) = pair(at, &db).await;
@@ -158,6 +166,7 @@ async fn connections_survive_a_handover() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_taken_port_is_reported_and_listened_on_once_it_is_free() {
     let (mut node, db, _) = web_and_db().await;
     reverse(db);

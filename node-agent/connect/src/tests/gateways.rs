@@ -192,6 +192,7 @@ impl Sites {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn calls_cross_in_both_directions_although_one_side_only_dials_out() {
     let mut sites = Sites::running().await;
     let message = long_message();
@@ -245,6 +246,7 @@ async fn calls_cross_in_both_directions_although_one_side_only_dials_out() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
     let mut sites = Sites::new(true).await;
     let listener = TcpListener::bind(db(EU)).await.unwrap();
@@ -308,6 +310,7 @@ async fn a_region_reaches_only_what_is_exported_and_allowed_to_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, nft"]
 async fn the_second_gateway_takes_over_from_one_that_is_silent_or_killed() {
     let mut sites = Sites::running().await;
     let call_both_ways = async |sites: &Sites| {
@@ -325,6 +328,7 @@ async fn the_second_gateway_takes_over_from_one_that_is_silent_or_killed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn no_call_fails_while_cas_are_replaced_and_gateways_upgraded() {
     let mut sites = Sites::running().await;
     let is_done = Arc::new(AtomicBool::new(false));
@@ -379,6 +383,7 @@ async fn no_call_fails_while_cas_are_replaced_and_gateways_upgraded() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, nft"]
 async fn requests_to_another_region_are_decided_by_path_at_the_instance() {
     let mut sites = Sites::new(true).await;
     serve(TcpListener::bind(db(EU)).await.unwrap());
@@ -412,6 +417,7 @@ async fn requests_to_another_region_are_decided_by_path_at_the_instance() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn another_network_is_reached_through_gateways_under_the_callers_own_name() {
     let mut sites = Sites::new(false).await;
     for site in [US, EU] {

@@ -90,6 +90,7 @@ async fn with_tls(address: SocketAddr) -> impl AsyncRead + AsyncWrite + Unpin {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_new_path_intention_holds_on_open_connections_and_past_the_callers_engine() {
     let (mut cluster, db) = Cluster::new().await;
     serve(db);
@@ -121,6 +122,7 @@ async fn a_new_path_intention_holds_on_open_connections_and_past_the_callers_eng
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_path_intention_holds_on_a_connection_from_before_the_instances_node_knew_the_protocol() {
     let (mut cluster, db) = Cluster::new().await;
     serve(db);
@@ -135,6 +137,7 @@ async fn a_path_intention_holds_on_a_connection_from_before_the_instances_node_k
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_instance_on_the_callers_node_needs_a_certificate_only_for_path_intentions() {
     for (entries, status) in [(&[][..], 200), (&[NO_ADMIN][..], 502)] {
         let (mut cluster, db) = Cluster::new().await;
@@ -149,6 +152,7 @@ async fn an_instance_on_the_callers_node_needs_a_certificate_only_for_path_inten
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_connection_to_an_instance_serves_one_caller_only() {
     let (mut cluster, db) = Cluster::new().await;
     serve(db);
@@ -164,6 +168,7 @@ async fn a_connection_to_an_instance_serves_one_caller_only() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_exposed_path_is_the_only_one_that_its_listener_forwards() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -190,6 +195,7 @@ fn gateway_listener(listen: SocketAddr, is_http: bool, has_tls: bool) -> Gateway
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_ingress_gateway_routes_by_host_as_its_own_service() {
     let (mut cluster, db) = Cluster::new().await;
     serve(db);
@@ -210,6 +216,7 @@ async fn an_ingress_gateway_routes_by_host_as_its_own_service() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_ingress_gateway_carries_tcp_with_and_without_tls() {
     let authority = isolate();
     let mut node = TestNode::start(&authority).await;
@@ -244,6 +251,7 @@ async fn serve_with_tls(address: SocketAddr, alloc_dir: &std::path::Path) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_terminating_gateway_applies_intentions_and_verifies_the_external_service() {
     let ((mut cluster, _), outside, alloc_dir) = (Cluster::new().await, free(), tempfile::tempdir().unwrap());
     serve_with_tls(outside, alloc_dir.path()).await;
@@ -270,6 +278,7 @@ async fn a_terminating_gateway_applies_intentions_and_verifies_the_external_serv
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_request_ends_when_its_instance_is_gone() {
     let (mut cluster, db) = Cluster::new().await;
     declare(&mut cluster, &[]);

@@ -112,6 +112,7 @@ fn node_on<'a>(node: &'a mut TestNode, key: &str) -> &'a mut Node {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_redirected_connection_is_encrypted_needs_no_intention_and_keeps_its_source() {
     let mut cluster = Cluster::running().await;
     let client = cluster.dial().await;
@@ -125,12 +126,14 @@ async fn a_redirected_connection_is_encrypted_needs_no_intention_and_keeps_its_s
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_program_that_dials_the_listener_itself_gets_nowhere() {
     let cluster = Cluster::running().await;
     assert!(exchange_at(cluster.caller.hooks.listener(), b"abc").await.is_err());
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_vip_is_retried_at_another_instance_but_an_instances_address_is_not() {
     let mut cluster = Cluster::running().await;
     let down = SocketAddr::from((DB, 5433));
@@ -147,6 +150,7 @@ async fn a_vip_is_retried_at_another_instance_but_an_instances_address_is_not() 
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn permissive_falls_back_to_plain_where_a_node_is_not_ready_and_strict_never_does() {
     let unready: [fn(&mut Cluster); 4] = [
         |cluster| node_on(&mut cluster.caller, "n1").tunnel_port = None,
@@ -168,6 +172,7 @@ async fn permissive_falls_back_to_plain_where_a_node_is_not_ready_and_strict_nev
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn intentions_apply_in_pooled_tunnels_and_a_denial_has_no_fallback() {
     let mut cluster = Cluster::running().await;
     db_on(&mut cluster.caller).mode = Mode::Permissive;
@@ -191,6 +196,7 @@ async fn intentions_apply_in_pooled_tunnels_and_a_denial_has_no_fallback() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn audit_mode_counts_what_no_intention_allows_and_lets_it_through() {
     let mut cluster = Cluster::running().await;
     db_on(&mut cluster.server).audit = true;
@@ -206,6 +212,7 @@ async fn audit_mode_counts_what_no_intention_allows_and_lets_it_through() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_withdrawn_intention_ends_open_connections_only_if_that_is_asked_for() {
     let (mut cluster, db) = Cluster::new().await;
     let cache = listen_at(6379).await;
@@ -226,6 +233,7 @@ async fn a_withdrawn_intention_ends_open_connections_only_if_that_is_asked_for()
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn connections_end_with_their_instance_but_not_when_the_mesh_is_turned_off() {
     let (mut cluster, db) = Cluster::new().await;
     let cache = listen_at(6379).await;
@@ -250,6 +258,7 @@ async fn connections_end_with_their_instance_but_not_when_the_mesh_is_turned_off
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_node_answers_for_ports_of_no_service_without_opening_those_of_services() {
     let mut cluster = Cluster::running().await;
     reverse(listen_at(9000).await);
@@ -278,6 +287,7 @@ async fn a_node_answers_for_ports_of_no_service_without_opening_those_of_service
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_instance_of_another_service_is_refused() {
     let mut cluster = Cluster::running().await;
     let other = SocketAddr::from((DB, 6379));
@@ -291,6 +301,7 @@ async fn an_instance_of_another_service_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_node_cannot_name_an_address_of_another_as_the_source() {
     let mut cluster = Cluster::running().await;
     let blocks = vec![(WEB, 32)];
@@ -313,6 +324,7 @@ async fn a_node_cannot_name_an_address_of_another_as_the_source() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_instance_on_the_callers_node_is_reached_without_a_tunnel_and_with_intentions() {
     let mut cluster = Cluster::running().await;
     let db = cluster.db;
@@ -329,6 +341,7 @@ async fn an_instance_on_the_callers_node_is_reached_without_a_tunnel_and_with_in
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn replacing_either_process_under_load_fails_no_connection() {
     let mut cluster = Cluster::running().await;
     for node in [&mut cluster.caller, &mut cluster.server] {

@@ -475,6 +475,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_directory_that_the_node_has_removed_needs_no_mask() {
         let dir = tempfile::tempdir().expect("dir");
         let (source, target) = (dir.path().join("source"), dir.path().join("target"));

@@ -108,6 +108,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_source_that_is_replaced_by_a_link_stays_what_it_was() {
         let root = tempfile::tempdir().expect("dir");
         let dirs = Directories::under(root.path(), "t");

@@ -83,6 +83,7 @@ async fn refusal(bench: &Bench, driver: &BuiltIn, pairs: Pairs<'_>) -> String {
 }
 
 #[test]
+#[ignore = "needs root, busybox, docker"]
 fn an_installed_engine_is_preferred_even_while_it_is_stopped() {
     let bench = Bench::new();
     let stopped = DockerOptions { socket: bench.dir.path().join("sock"), ..DockerOptions::new(Plugin::Docker, "") };
@@ -97,6 +98,7 @@ fn an_installed_engine_is_preferred_even_while_it_is_stopped() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn the_nodes_restrictions_apply_and_nothing_is_ignored() {
     let bench = Bench::new();
     let driver = driver(&bench, |_| {});
@@ -123,6 +125,7 @@ async fn the_nodes_restrictions_apply_and_nothing_is_ignored() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn links_in_the_image_or_in_the_tasks_directory_lead_nowhere_on_the_node() {
     let mut bench = Bench::new();
     let outside = bench.dir.path().join("outside");
@@ -158,6 +161,7 @@ async fn links_in_the_image_or_in_the_tasks_directory_lead_nowhere_on_the_node()
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn root_in_a_container_cannot_change_the_node() {
     let bench = Bench::new();
     let driver = driver(&bench, |_| {});
@@ -180,6 +184,7 @@ async fn root_in_a_container_cannot_change_the_node() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn added_capabilities_reach_a_program_that_a_script_starts_as_another_user() {
     let mut bench = Bench::new();
     bench.image = Some(programs::busybox(json!({ "User": "web" })));
@@ -190,6 +195,7 @@ async fn added_capabilities_reach_a_program_that_a_script_starts_as_another_user
 
 /// A task can run `task-init`'s own file, and then reach that file as the executable of one of its processes.
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn isolated_tasks_get_the_runtimes_program_read_only() {
     let bench = Bench::new();
     let builtin = driver(&bench, |_| {});
@@ -209,6 +215,7 @@ async fn isolated_tasks_get_the_runtimes_program_read_only() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_named_volume_is_filled_once_and_outlives_the_container() {
     let mut bench = Bench::new();
     let data = Layer::default().owner(33, 34).dir("data", 0o750).file("data/seed", 0o640, "seed\n");
@@ -232,6 +239,7 @@ async fn a_named_volume_is_filled_once_and_outlives_the_container() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_running_container_keeps_its_image_and_stops_by_its_signal() {
     let mut bench = Bench::new();
     bench.image = Some(programs::busybox(json!({ "StopSignal": "SIGRTMIN+3" })));
@@ -247,6 +255,7 @@ async fn a_running_container_keeps_its_image_and_stops_by_its_signal() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn output_also_goes_to_syslog() {
     let bench = Bench::new();
     let receiver = UdpSocket::bind("127.0.0.1:0").expect("binds");

@@ -27,6 +27,7 @@ macro_rules! each_driver {
             }
 
             #[tokio::test]
+            #[ignore = "needs root"]
             async fn processes() {
                 for driver in $crate::common::processes_drivers() {
                     check(Bench::new(), &*driver).await;
@@ -34,11 +35,13 @@ macro_rules! each_driver {
             }
 
             #[tokio::test]
+            #[ignore = "needs root, java"]
             async fn java() {
                 check(Bench::new(), &drivers::Java).await;
             }
 
             #[tokio::test]
+            #[ignore = "needs root, busybox"]
             async fn builtin() {
                 let bench = Bench::new();
                 let driver = $crate::builtin::driver(&bench, |_| {});
@@ -46,11 +49,13 @@ macro_rules! each_driver {
             }
 
             #[tokio::test]
+            #[ignore = "needs root, busybox, docker"]
             async fn docker() {
                 check(Bench::new(), &$crate::engines::docker()).await;
             }
 
             #[tokio::test]
+            #[ignore = "needs root, busybox, podman"]
             async fn podman() {
                 check(Bench::new(), &$crate::engines::podman()).await;
             }

@@ -44,11 +44,13 @@ pub async fn output(bench: &Bench, driver: &dyn Driver, pairs: Pairs<'_>) -> Str
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn options_reach_the_container() {
     options_reach(&engines::docker()).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, podman"]
 async fn options_reach_podmans_container() {
     options_reach(&engines::podman()).await;
 }
@@ -80,6 +82,7 @@ async fn options_reach(driver: &Docker) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn privileged_options_are_refused_unless_the_node_allows_them() {
     let bench = Bench::new();
     let device = map(&[("host_path", text("/dev/kmsg"))]);
@@ -119,11 +122,13 @@ async fn privileged_options_are_refused_unless_the_node_allows_them() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn shared_directories_can_be_mounted_in_docker() {
     shared_directories_can_be_mounted(&engines::docker()).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, podman"]
 async fn shared_directories_can_be_mounted_in_podman() {
     shared_directories_can_be_mounted(&engines::podman()).await;
 }
@@ -140,6 +145,7 @@ async fn shared_directories_can_be_mounted(driver: &Docker) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, podman"]
 async fn the_engines_own_command_shows_a_bounded_copy_of_the_log() {
     let engines = [
         (engines::docker(), Plugin::Docker, "-H", engines::docker_socket()),
@@ -170,6 +176,7 @@ async fn the_engines_own_command_shows_a_bounded_copy_of_the_log() {
 }
 
 #[test]
+#[ignore = "needs root, busybox, docker"]
 fn defaults_for_logs_and_credentials_are_nomads() {
     let bench = Bench::new();
     let driver = Docker::new(Plugin::Docker, engines::options(Plugin::Docker, Path::new("/nowhere/docker.sock")));
@@ -188,6 +195,7 @@ fn defaults_for_logs_and_credentials_are_nomads() {
 }
 
 #[test]
+#[ignore = "needs root, busybox, docker"]
 fn mount_and_host_entries_that_cannot_be_honoured_are_refused() {
     let mut bench = Bench::new();
     bench.group.network = Some(model::Network::of(NetworkMode::Bridge, Vec::new()));
@@ -207,6 +215,7 @@ fn mount_and_host_entries_that_cannot_be_honoured_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn an_owner_can_allow_what_is_refused() {
     let bench = Bench::new();
     let mut options = engines::options(Plugin::Docker, &engines::docker_socket());
@@ -237,6 +246,7 @@ impl Drop for Made<'_> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn networks_volumes_and_logs_of_the_engines_own_are_used_as_asked() {
     let bench = Bench::new();
     let socket = engines::docker_socket();
@@ -287,6 +297,7 @@ async fn networks_volumes_and_logs_of_the_engines_own_are_used_as_asked() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn the_engine_is_asked_to_label_the_tasks_directories_for_selinux_and_no_others() {
     let bench = Bench::new();
     let socket = engines::docker_socket();
@@ -312,6 +323,7 @@ async fn the_engine_is_asked_to_label_the_tasks_directories_for_selinux_and_no_o
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn a_volume_of_earlier_releases_is_not_replaced_by_an_empty_directory() {
     let bench = Bench::new();
     let socket = engines::docker_socket();
@@ -333,6 +345,7 @@ async fn a_volume_of_earlier_releases_is_not_replaced_by_an_empty_directory() {
 }
 
 #[test]
+#[ignore = "needs root, busybox, docker"]
 fn a_tasks_network_goes_before_its_groups_and_volumes_are_paths_unless_a_driver_has_them() {
     let mut bench = Bench::new();
     bench.group.network = Some(model::Network::of(NetworkMode::Bridge, Vec::new()));
@@ -354,6 +367,7 @@ fn a_tasks_network_goes_before_its_groups_and_volumes_are_paths_unless_a_driver_
 }
 
 #[test]
+#[ignore = "needs root, busybox, podman"]
 fn podmans_memory_reservation_leaves_the_limit_as_it_is() {
     let bench = Bench::new();
     let options = engines::options(Plugin::Podman, Path::new("/nowhere/podman.sock"));
@@ -367,6 +381,7 @@ fn podmans_memory_reservation_leaves_the_limit_as_it_is() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn an_image_names_its_stop_signal_and_a_health_check_that_the_task_may_have_off() {
     let host = format!("unix://{}", engines::docker_socket().display());
     let docker = |args: &[&str]| {
@@ -394,6 +409,7 @@ async fn an_image_names_its_stop_signal_and_a_health_check_that_the_task_may_hav
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn containers_have_the_tasks_directories_and_cannot_plant_logs() {
     let bench = Bench::new();
     let script = "id -u; touch /local/a /alloc/b /alloc/data/b /secrets/c && stat -c %u /local /secrets; touch /alloc/logs/x 2>/dev/null || echo kept; \
@@ -413,6 +429,7 @@ async fn containers_have_the_tasks_directories_and_cannot_plant_logs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn task_directories_stay_writable_after_a_container_switches_user() {
     let bench = Bench::new();
     let host = format!("unix://{}", engines::docker_socket().display());
@@ -431,11 +448,13 @@ async fn task_directories_stay_writable_after_a_container_switches_user() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn a_link_that_a_task_planted_is_not_mounted_when_it_starts_again() {
     planted_links_are_refused(&engines::docker()).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, podman"]
 async fn a_link_that_a_task_planted_is_not_mounted_by_podman() {
     planted_links_are_refused(&engines::podman()).await;
 }
@@ -457,6 +476,7 @@ async fn planted_links_are_refused(driver: &Docker) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn a_terminals_output_is_one_stream() {
     let mut pairs = shell("test -t 1 && echo terminal; echo problem >&2");
     pairs.push(("tty", ConfigValue::Bool(true)));
@@ -465,6 +485,7 @@ async fn a_terminals_output_is_one_stream() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, podman"]
 async fn failed_pull_names_the_image() {
     for driver in [engines::docker(), engines::podman()] {
         let bench = Bench::new();
@@ -480,6 +501,7 @@ async fn failed_pull_names_the_image() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn port_in_use_is_reported() {
     let socket = engines::docker_socket();
     let host = format!("unix://{}", socket.display());
@@ -501,6 +523,7 @@ async fn port_in_use_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn missing_engine_is_reported() {
     let bench = Bench::new();
     let driver = Docker::new(Plugin::Docker, engines::options(Plugin::Docker, Path::new("/nowhere/docker.sock")));
@@ -556,6 +579,7 @@ async fn joins_the_allocations_network(driver: &Docker, kind: Plugin, tag: &str)
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, ip"]
 async fn docker_joins_the_allocations_network() {
     let dir = tempfile::tempdir().expect("dir");
     let mut options = engines::options(Plugin::Docker, &engines::docker_socket());
@@ -565,12 +589,14 @@ async fn docker_joins_the_allocations_network() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, ip, podman"]
 async fn podman_joins_the_allocations_network() {
     let left = joins_the_allocations_network(&engines::podman(), Plugin::Podman, "pm").await;
     assert_eq!(left, Vec::<String>::new(), "a container is left");
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn only_orphaned_containers_are_removed() {
     let bench = Bench::new();
     let driver = engines::docker();
@@ -584,6 +610,7 @@ async fn only_orphaned_containers_are_removed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn writable_layer_size_is_reported() {
     let (bench, driver) = (Bench::new(), engines::docker());
     let script = "dd if=/dev/zero of=/file bs=1024 count=3000 2>/dev/null; echo wrote; exec sleep 600";
@@ -596,6 +623,7 @@ async fn writable_layer_size_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn an_image_from_a_file_is_loaded_once_and_collected_when_unused() {
     let bench = Bench::new();
     let socket = engines::docker_socket();
@@ -623,6 +651,7 @@ async fn an_image_from_a_file_is_loaded_once_and_collected_when_unused() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn a_kill_ends_a_start_that_waits_for_its_image() {
     let bench = Bench::new();
     // A registry that accepts connections but never answers.
@@ -644,6 +673,7 @@ async fn a_kill_ends_a_start_that_waits_for_its_image() {
 }
 
 #[test]
+#[ignore = "needs root, busybox, docker"]
 fn the_engine_is_found_with_its_version() {
     let driver = engines::docker();
     assert!(driver.fingerprint().healthy);

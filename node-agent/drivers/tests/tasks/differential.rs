@@ -152,6 +152,7 @@ fn cases() -> Vec<(&'static str, Option<&'static str>, Pairs<'static>)> {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, getcap"]
 async fn a_process_sees_the_same_as_under_docker() {
     let image = image();
     let socket = engines::docker_socket();

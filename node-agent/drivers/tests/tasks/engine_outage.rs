@@ -18,6 +18,7 @@ async fn running(bench: &Bench, driver: &dyn Driver, script: &str) -> TaskHandle
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn container_survives_an_engine_restart_and_is_reattached() {
     let engine = OwnDocker::start("spares", &["--live-restore"]);
     let (driver, bench, other) = (engine.driver(), Bench::new(), Bench::new());
@@ -37,6 +38,7 @@ async fn container_survives_an_engine_restart_and_is_reattached() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn container_stopped_by_an_engine_restart_reports_why() {
     let engine = OwnDocker::start("ends", &[]);
     let (driver, bench) = (engine.driver(), Bench::new());
@@ -50,6 +52,7 @@ async fn container_stopped_by_an_engine_restart_reports_why() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn container_is_killed_without_its_engine() {
     let engine = OwnDocker::start("absent", &["--live-restore"]);
     let (driver, mild, deaf) = (engine.driver(), Bench::new(), Bench::new());
@@ -69,6 +72,7 @@ async fn container_is_killed_without_its_engine() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn an_engine_that_dies_while_containers_start_leaves_none_half_made() {
     let engine = OwnDocker::start("dies", &["--live-restore"]);
     let driver = engine.driver();

@@ -35,6 +35,7 @@ fn calls(calls: &[(&str, i64, &str)]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 #[cfg(target_arch = "x86_64")]
 async fn calls_that_administer_the_machine_or_reach_into_others_are_refused() {
     let script = calls(&[
@@ -79,6 +80,7 @@ async fn calls_that_administer_the_machine_or_reach_into_others_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn other_tasks_cannot_be_read() {
     let other = Bench::new();
     let marker = format!("77001.{}", std::process::id());
@@ -125,6 +127,7 @@ impl Drop for Setting {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_nodes_own_settings_cannot_be_read() {
     let setting = Setting::place();
     let script =
@@ -135,6 +138,7 @@ async fn the_nodes_own_settings_cannot_be_read() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_not_everybody_may_read_below_etc_is_not_there_for_root_and_groups_either() {
     let group = std::fs::metadata("/etc/shadow").expect("is there").gid();
     for user in ["root".to_owned(), format!("65534:{group}")] {
@@ -168,6 +172,7 @@ async fn what_not_everybody_may_read_below_etc_is_not_there_for_root_and_groups_
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn sockets_of_the_nodes_services_do_not_answer() {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixListener};
@@ -184,6 +189,7 @@ async fn sockets_of_the_nodes_services_do_not_answer() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn devices_are_those_of_every_program() {
     let script = "cd /tmp; for d in 'sda b 8 0' 'vda b 254 0' 'mem c 1 1' 'kmsg c 1 11' 'tun c 10 200' 'fuse c 10 229'; do \
                   set -- $d; mknod /tmp/$1 $2 $3 $4 2>/dev/null; for at in /tmp/$1 /local/$1 /dev/$1; do \
@@ -195,6 +201,7 @@ async fn devices_are_those_of_every_program() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn set_user_id_programs_give_nothing() {
     let bench = Bench::new();
     // One is planted by the node's owner, and the task creates another.
@@ -209,6 +216,7 @@ async fn set_user_id_programs_give_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn kernel_settings_are_read_only() {
     let script = "for f in /proc/sys/kernel/core_pattern /proc/sys/kernel/hostname /proc/sys/vm/panic_on_oom /sys/kernel/uevent_helper \
                   /sys/power/state /proc/sysrq-trigger; do (echo x > $f) 2>/dev/null && echo wrote $f; done; \
@@ -222,12 +230,13 @@ async fn kernel_settings_are_read_only() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn endless_output_takes_no_more_disk_than_was_asked_for() {
     holds_output("256M").await;
 }
 
 #[tokio::test]
-#[ignore = "takes up to a minute: cargo xtask slow-tests"]
+#[ignore = "slow: takes up to a minute; needs root"]
 async fn ten_gigabytes_of_output_take_no_more_disk_than_was_asked_for() {
     holds_output("10G").await;
 }

@@ -10,6 +10,7 @@ async fn shell(script: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn task_runs_as_nobody_without_capabilities() {
     let output =
         shell("id -u; id -g; id -G; grep -E '^(NoNewPrivs|CapPrm|CapEff|CapAmb|Seccomp):' /proc/self/status").await;
@@ -22,6 +23,7 @@ async fn task_runs_as_nobody_without_capabilities() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_task_can_open_its_output_by_path_and_has_a_home() {
     assert_eq!(
         shell("echo a >/dev/stdout && : >/dev/stderr && touch ~/.rc && ls -d /dev/mqueue").await.trim(),
@@ -30,6 +32,7 @@ async fn a_task_can_open_its_output_by_path_and_has_a_home() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn root_keeps_only_the_listed_capabilities() {
     let bench = Bench::new();
     let mut spec = bench.script(
@@ -49,6 +52,7 @@ async fn root_keeps_only_the_listed_capabilities() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn dropping_all_capabilities_leaves_none() {
     let bench = Bench::new();
     let script = "id -u; grep -E '^Cap(Bnd|Prm|Eff):' /proc/self/status; chown 1 /local 2>/dev/null || echo refused";
@@ -65,6 +69,7 @@ async fn dropping_all_capabilities_leaves_none() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn allowed_added_capabilities_apply_to_any_user() {
     // A raw socket requires a capability for the network namespace, which is not the task's own.
     let script =
@@ -88,6 +93,7 @@ async fn allowed_added_capabilities_apply_to_any_user() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn limits_are_those_that_the_job_names() {
     for driver in [&Exec as &dyn Driver, &RawExec { enabled: true }] {
         let bench = Bench::new();
@@ -113,6 +119,7 @@ async fn limits_are_those_that_the_job_names() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn capabilities_are_confined_to_a_user_namespace_and_files_keep_their_owners() {
     let namespace = || std::fs::read_link("/proc/self/ns/user").expect("reads").display().to_string();
     let script = "readlink /proc/self/ns/user; tr -s ' ' </proc/self/uid_map; : >/alloc/data/f; chown 1234:5 /alloc/data/f; \
@@ -136,6 +143,7 @@ async fn capabilities_are_confined_to_a_user_namespace_and_files_keep_their_owne
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_task_sees_only_its_own_processes() {
     let output = shell("cat /proc/1/comm; ls /proc | grep -c '^[0-9]'; ls -l /proc/self/ns/pid").await;
     let own = std::fs::read_link("/proc/self/ns/pid").expect("reads");
@@ -145,6 +153,7 @@ async fn the_task_sees_only_its_own_processes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn names_are_the_allocations_own() {
     let output = shell(
         "cat /proc/sys/kernel/hostname /etc/hostname; grep nameserver /etc/resolv.conf; grep -c $(cat /etc/hostname) /etc/hosts; \
@@ -158,6 +167,7 @@ async fn names_are_the_allocations_own() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn names_stay_when_the_node_replaces_its_own() {
     let bench = Bench::new();
     let script =
@@ -174,6 +184,7 @@ async fn names_stay_when_the_node_replaces_its_own() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn root_is_writable_and_leftover_links_redirect_no_mount() {
     let bench = Bench::new();
     let script = "pwd; cat kept 2>/dev/null && readlink /sbin; echo kept >kept; ln -sfn /alloc/data /sbin";
@@ -188,6 +199,7 @@ async fn root_is_writable_and_leftover_links_redirect_no_mount() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn a_groups_own_names_are_what_its_tasks_find() {
     for driver in [&Exec as &dyn Driver, &engines::docker()] {
         let mut bench = Bench::new();
@@ -203,6 +215,7 @@ async fn a_groups_own_names_are_what_its_tasks_find() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_node_is_read_only_and_mostly_absent() {
     let script = "for f in /usr/x /etc/x /bin/x /run/x /dev/x /proc/sys/x /sys/x; do touch $f 2>/dev/null && echo wrote $f; done; \
                   for f in /root /home /var /srv /boot /old_root; do test -e $f && echo sees $f; done; \
@@ -216,6 +229,7 @@ async fn the_node_is_read_only_and_mostly_absent() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_root_task_cannot_write_the_nodes_files_either() {
     let bench = Bench::new();
     // `/run` is the task's own, so that a server can write its pid file.
@@ -230,6 +244,7 @@ async fn a_root_task_cannot_write_the_nodes_files_either() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn pid_1_collects_orphans() {
     // Twenty orphaned processes end; if they were not reaped, they would be listed as zombies.
     let script = "i=0; while [ $i -lt 20 ]; do (true &); i=$((i+1)); done; sleep 0.2; grep -l 'State:.Z' /proc/[0-9]*/status | wc -l";
@@ -237,6 +252,7 @@ async fn pid_1_collects_orphans() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn users_come_from_etc_passwd() {
     let bench = Bench::new();
     let mut spec = bench.script(&Exec, "id -u; stat -c %u /local /secrets");
@@ -247,6 +263,7 @@ async fn users_come_from_etc_passwd() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_prepared_network_namespace_is_joined() {
     let name = format!("mctl-drv-{}", std::process::id());
     let ip = |args: &[&str]| std::process::Command::new("ip").args(args).status().expect("runs").success();
@@ -264,6 +281,7 @@ async fn a_prepared_network_namespace_is_joined() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn raw_exec_is_off_unless_enabled() {
     assert!(!RawExec::default().fingerprint().detected);
 }

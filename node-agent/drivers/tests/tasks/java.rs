@@ -89,6 +89,7 @@ fn compile(local: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, java"]
 async fn classes_and_jars_run_isolated_and_sized_by_their_limits() {
     let args = ConfigValue::List(vec![text("a"), text("${NOMAD_ALLOC_INDEX}")]);
     let options = ConfigValue::List(vec![text("-Dcolour=red"), text("-Xshare:auto")]);
@@ -109,12 +110,14 @@ async fn classes_and_jars_run_isolated_and_sized_by_their_limits() {
 }
 
 #[test]
+#[ignore = "needs root, java"]
 fn a_task_without_a_program_is_refused() {
     let refusal = Bench::new().prepare(&Java, java(&[])).expect_err("must be refused").to_string();
     assert!(refusal.contains("jar_path") && refusal.contains("class_path"), "{refusal}");
 }
 
 #[test]
+#[ignore = "needs root, java"]
 fn the_runtime_is_found_with_its_version() {
     let status = Java.fingerprint();
     assert!(status.healthy, "{status:?}");

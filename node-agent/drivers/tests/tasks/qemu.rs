@@ -21,6 +21,7 @@ const BOOT: [u8; 17] = [
 ];
 
 #[tokio::test]
+#[ignore = "needs root, qemu"]
 async fn a_machine_boots_from_its_image() {
     assert!(Qemu.fingerprint().healthy, "apt-get install qemu-system-x86: {:?}", Qemu.fingerprint());
     let bench = Bench::new();
@@ -43,6 +44,7 @@ async fn a_machine_boots_from_its_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ports_that_the_group_does_not_have_are_refused() {
     let map = ConfigValue::Map([("ssh".to_owned(), text("22"))].into());
     let config = plugin(Plugin::Qemu, &[("image_path", text("a")), ("port_map", map)]);

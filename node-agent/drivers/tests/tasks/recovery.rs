@@ -42,6 +42,7 @@ each_driver!(a_new_agent_adopts_what_an_old_one_started, bench, driver, {
 });
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_empty_directory_has_nothing_to_adopt() {
     let dir = tempfile::tempdir().expect("dir");
     assert!(TaskHandle::adopt(dir.path()).await.expect("looks").is_none());
@@ -49,6 +50,7 @@ async fn an_empty_directory_has_nothing_to_adopt() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn corrupt_spec_without_a_state_does_not_block_a_new_task() {
     let bench = Bench::new();
     let control = bench.dirs().control;
@@ -100,6 +102,7 @@ each_driver!(a_shutdown_that_signals_everybody_leaves_a_task_its_time, bench, dr
 });
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_agent_that_comes_back_after_the_supervisor_died_clears_up() {
     let bench = Bench::new();
     let sleep = format!("86402.{}", std::process::id());
@@ -119,6 +122,7 @@ async fn an_agent_that_comes_back_after_the_supervisor_died_clears_up() {
 /// With `nohup`, in the background of a shell, or by a systemd unit with protection from the OOM
 /// killer.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn tasks_inherit_no_files_or_signal_settings_from_the_agent() {
     for driver in processes_drivers() {
         let bench = Bench::new();
@@ -144,6 +148,7 @@ async fn tasks_inherit_no_files_or_signal_settings_from_the_agent() {
 /// As on machines without version 2, or with a kernel that lacks `cgroup.kill`. The kill arrives while
 /// the shell is in only some of the hierarchies.
 #[test]
+#[ignore = "needs root"]
 fn the_freezer_kills_what_keeps_forking() {
     let bench = Bench::new();
     let found = Hierarchies::detect().expect("detects");
@@ -173,6 +178,7 @@ fn the_freezer_kills_what_keeps_forking() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_task_whose_agent_died_before_it_had_a_supervisor_never_started() {
     let bench = Bench::new();
     let spec = bench.script(&RAW, "true");

@@ -117,6 +117,7 @@ fn spec(bench: &Bench, driver: &Docker, image: &str) -> TaskSpec {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn node_credentials_are_sent_and_superseded_images_are_removed() {
     let (bench, registry, socket) = (Bench::new(), Registry::start("Basic"), engines::docker_socket());
     let host = format!("unix://{}", socket.display());
@@ -167,6 +168,7 @@ async fn node_credentials_are_sent_and_superseded_images_are_removed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker"]
 async fn a_registry_token_in_the_nodes_file_is_sent_as_a_bearer_token() {
     let (bench, registry, socket) = (Bench::new(), Registry::start("Bearer"), engines::docker_socket());
     let config = bench.dir.path().join("config.json");

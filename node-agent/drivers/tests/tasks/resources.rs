@@ -43,6 +43,7 @@ async fn output(bench: &Bench, driver: &dyn Driver, volume_mounts: Vec<VolumeMou
 }
 
 #[test]
+#[ignore = "needs root, busybox, docker"]
 fn cpu_hard_limit_is_enforced() {
     let mut bench = Bench::new();
     let cpu = [("cpu.numcores", "2"), ("cpu.totalcompute", "4000")];
@@ -66,6 +67,7 @@ fn cpu_hard_limit_is_enforced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, java, podman"]
 async fn host_volumes_are_where_and_as_they_were_asked_for() {
     for driver in [&Exec as &dyn Driver, &Java, &engines::docker(), &engines::podman()] {
         let (bench, dir) = bench_with("shared");
@@ -79,6 +81,7 @@ async fn host_volumes_are_where_and_as_they_were_asked_for() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn read_only_host_volume_cannot_be_written() {
     let (mut bench, _) = bench_with("shown");
     bench.node.inventory.volumes.get_mut("data[0]").expect("is offered").read_only = true;
@@ -92,6 +95,7 @@ async fn read_only_host_volume_cannot_be_written() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_volume_that_cannot_be_written_fails_its_task_by_name() {
     let (bench, dir) = bench_with("roots");
     fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("closes");
@@ -115,6 +119,7 @@ async fn a_volume_that_cannot_be_written_fails_its_task_by_name() {
 
 /// The container is started anyway, because its program may only need to read.
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, podman"]
 async fn failed_container_reports_an_unwritable_volume() {
     for driver in [engines::docker(), engines::podman()] {
         let (bench, dir) = bench_with("roots");
@@ -134,6 +139,7 @@ async fn failed_container_reports_an_unwritable_volume() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_planted_link_does_not_lead_a_volume_out_of_the_task() {
     let (bench, _) = bench_with("led");
     let victim = bench.dir.path().join("victim");
@@ -151,6 +157,7 @@ async fn a_planted_link_does_not_lead_a_volume_out_of_the_task() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, busybox, docker, java, podman"]
 async fn devices_and_cores_are_the_tasks_own() {
     assert!(Path::new("/dev/kmsg").exists(), "a device file to give");
     for driver in [&Exec as &dyn Driver, &Java, &engines::docker(), &engines::podman()] {
@@ -165,6 +172,7 @@ async fn devices_and_cores_are_the_tasks_own() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn optional_resources_appear_in_the_environment() {
     let bench = Bench::new();
     let env = |memory_max_mb: u64, parent: Option<&str>| {
@@ -193,6 +201,7 @@ fn optional_resources_appear_in_the_environment() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn secrets_that_look_like_references_stay_as_they_are() {
     let mut bench = Bench::new();
     let (secret, node) = ("a${node.unique.name}b${GREETING}", bench.node.name.clone());
@@ -210,6 +219,7 @@ fn secrets_that_look_like_references_stay_as_they_are() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn task_settings_interpolate_node_and_directory_variables() {
     let (mut bench, _) = bench_with("shared");
     bench.node.attributes.insert("unique.network.ip-address".to_owned(), "192.0.2.7".to_owned());

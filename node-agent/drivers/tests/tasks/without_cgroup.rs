@@ -18,6 +18,7 @@ async fn start_family(bench: &Bench) -> (TaskHandle, String) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_kill_reaches_all_processes() {
     let bench = Bench::new();
     let (task, sleep) = start_family(&bench).await;
@@ -28,6 +29,7 @@ async fn a_kill_reaches_all_processes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_killed_supervisor_leaves_nothing_running() {
     let bench = Bench::new();
     let (task, sleep) = start_family(&bench).await;

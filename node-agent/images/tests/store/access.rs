@@ -17,6 +17,7 @@ fn private_registry() -> Registry {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_private_image_needs_credentials_in_each_namespace() {
     let registry = private_registry();
     let node = TestStore::new();
@@ -33,6 +34,7 @@ fn a_private_image_needs_credentials_in_each_namespace() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn naming_the_digest_of_a_private_layer_does_not_get_it() {
     let secret = image(&["secret"]);
     let name = private_registry().publish("1", &[&secret]);
@@ -46,6 +48,7 @@ fn naming_the_digest_of_a_private_layer_does_not_get_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_archive_cannot_replace_an_image_for_other_namespaces() {
     let name = Registry::start().publish("1", &[&image(&["genuine"])]);
     let node = TestStore::new();

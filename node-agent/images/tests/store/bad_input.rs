@@ -11,6 +11,7 @@ use test_images::Layer;
 use wait::{Limit, wait_for};
 
 #[test]
+#[ignore = "needs root"]
 fn content_with_another_digest_is_refused() {
     let registry = Registry::start();
     let genuine = image(&["base", "genuine"]);
@@ -33,6 +34,7 @@ fn content_with_another_digest_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_entry_reaches_outside_its_layer() {
     let registry = Registry::start();
     let node = TestStore::new();
@@ -79,6 +81,7 @@ fn no_entry_reaches_outside_its_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_cannot_expand_beyond_the_limit() {
     let registry = Registry::start();
     let mut node = TestStore::new();
@@ -110,6 +113,7 @@ fn names_and_platforms_that_do_not_exist_are_explained() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pull_that_times_out_or_is_dropped_leaves_nothing() {
     let registry = Registry::start();
     let image = image(&["base"]).layer(Layer::default().file("large", 0o644, noise(1, 1_000_000)));

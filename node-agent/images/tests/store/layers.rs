@@ -23,6 +23,7 @@ fn compress(tool: &str, plain: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn entries_keep_their_attributes_but_cannot_instruct_overlayfs() {
     // CAP_DAC_OVERRIDE and CAP_FOWNER make a line feed.
     let capabilities = [1, 0, 0, 2, b'\n', 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -58,6 +59,7 @@ fn entries_keep_their_attributes_but_cannot_instruct_overlayfs() {
 }
 
 #[test]
+#[ignore = "needs root, zstd"]
 fn layers_may_be_plain_or_compressed_with_zstd() {
     let layer = |text| Layer::default().file("text", 0o644, text);
     let image = image(&["gzip"])
@@ -71,6 +73,7 @@ fn layers_may_be_plain_or_compressed_with_zstd() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_archive_may_be_compressed_and_must_have_the_name() {
     let archive = image(&["lower"])
         .layer_with(Layer::default().file("upper", 0o644, "x"), <[u8]>::to_vec)

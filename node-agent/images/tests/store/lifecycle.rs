@@ -16,6 +16,7 @@ fn tags(node: &TestStore) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_latest_and_forced_pulls_ask_the_registry_again() {
     let registry = Registry::start();
     let node = TestStore::new();
@@ -43,6 +44,7 @@ fn only_latest_and_forced_pulls_ask_the_registry_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn concurrent_requests_share_one_download() {
     let registry = Registry::start();
     let image = image(&["a"]);
@@ -57,6 +59,7 @@ fn concurrent_requests_share_one_download() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_that_were_not_synced_before_a_reboot_are_pulled_again() {
     let registry = Registry::start();
     let node = TestStore::new();
@@ -86,6 +89,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unused_images_make_room_when_the_disk_fills() {
     let registry = Registry::start();
     let node = TestStore::new();

@@ -26,6 +26,7 @@ fn with_tokens() -> (Registry, Registry) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_token_is_fetched_once_with_a_password_or_an_identity_token() {
     let (registry, tokens) = with_tokens();
     let name = registry.publish("1", &[&image(&["a", "b"])]);
@@ -41,6 +42,7 @@ fn a_token_is_fetched_once_with_a_password_or_an_identity_token() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_nodes_credentials_are_used_for_all_namespaces() {
     let (registry, _tokens) = with_tokens();
     let name = registry.publish("1", &[&image(&["a"])]);
@@ -52,6 +54,7 @@ fn the_nodes_credentials_are_used_for_all_namespaces() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn refused_credentials_are_dropped_only_on_request() {
     let registry = Registry::start();
     let challenge = format!(r#"www-authenticate: Bearer realm="http://{}/token""#, registry.host);
@@ -68,6 +71,7 @@ fn refused_credentials_are_dropped_only_on_request() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_redirect_to_another_host_carries_no_credentials() {
     let registry = Registry::start();
     let storage = Registry::start();
@@ -89,6 +93,7 @@ fn a_redirect_to_another_host_carries_no_credentials() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_rate_limit_is_waited_for_unless_it_lasts_too_long() {
     let registry = Registry::start();
     let name = registry.publish("1", &[&image(&["a"])]);
@@ -103,6 +108,7 @@ fn a_rate_limit_is_waited_for_unless_it_lasts_too_long() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_broken_download_and_a_failing_server_are_retried() {
     let registry = Registry::start();
     let image = image(&["a"]);
@@ -120,6 +126,7 @@ fn a_broken_download_and_a_failing_server_are_retried() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn mirrors_come_first_and_get_no_credentials_of_the_task() {
     let [registry, empty, mirror] = [(); 3].map(|()| Registry::start());
     let name = registry.publish("1", &[&image(&["origin"])]);
@@ -136,6 +143,7 @@ fn mirrors_come_first_and_get_no_credentials_of_the_task() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_nodes_platform_is_chosen_from_an_index() {
     let registry = Registry::start();
     for media_types in [MediaTypes::Docker, MediaTypes::Oci] {

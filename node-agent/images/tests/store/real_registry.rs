@@ -22,6 +22,7 @@ impl Drop for Server {
 }
 
 #[test]
+#[ignore = "needs root, registry"]
 fn a_private_ca_and_a_password_are_both_needed() {
     let mut node = TestStore::new();
     let dir = node.dir.path().join("registry");

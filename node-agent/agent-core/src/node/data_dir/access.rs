@@ -143,6 +143,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn only_granted_users_can_enter() {
         let dir = open_directory();
         let users = [7001, 7002, 7003].map(|uid| User { uid, gid: 7000 });
@@ -155,6 +156,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn without_acls_one_group_enters() {
         let dir = open_directory();
         let users = [7001, 7002].map(|id| User { uid: id, gid: id });

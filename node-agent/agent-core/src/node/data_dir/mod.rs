@@ -311,6 +311,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn new_and_existing_allocation_directories_are_restricted() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(&dir.path().join("new")).unwrap();

@@ -130,6 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs ssh"]
     async fn ssh_gets_the_key_whatever_its_path_contains() {
         let key = tempfile::Builder::new().prefix("a b'\"$(x)").tempfile().unwrap();
         let mut shell = Command::new("/bin/sh");

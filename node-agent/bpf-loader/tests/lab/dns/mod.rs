@@ -186,6 +186,7 @@ fn content(message: &Message) -> (String, BTreeSet<String>) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn the_kernel_answers_for_addresses_of_names_as_the_resolver_does() {
     let zone = zone();
     let (_rig, mut datapath) = filled(&zone);
@@ -241,6 +242,7 @@ fn ask_damaged(datapath: &mut Datapath, zone: &Zone) {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn names_follow_their_instances_and_outlive_the_agent() {
     let zone = zone();
     let (rig, datapath) = filled(&zone);

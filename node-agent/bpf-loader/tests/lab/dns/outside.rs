@@ -79,6 +79,7 @@ fn web() -> Vec<u8> {
 
 // One test, because these programs have settings of their own and take seconds to load.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn xdp_answers_only_what_the_resolver_would_and_only_its_recent_clients() {
     let mut node = Node::new();
     let first = node.with_lease(|_, client| client);

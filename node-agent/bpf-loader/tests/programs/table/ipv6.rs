@@ -169,6 +169,7 @@ impl Table {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn ipv6_packets_get_the_verdict_of_their_ipv4_counterparts() {
     let mut rig = Table::of(services_ipv6());
     let mut rows = 0_u16;
@@ -247,6 +248,7 @@ fn restored(reply: &[u8], (src, port): (Ip6, u16)) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn ipv6_replies_are_restored_as_by_the_host_build() {
     let mut rig = Table::of(services_ipv6());
     let mapped = |address: [u8; 4]| overlay_prefix().map_ipv4(addr(address));

@@ -313,6 +313,7 @@ fn cells(table: &'static str) -> impl Iterator<Item = (u16, &'static str, &'stat
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn every_packet_gets_the_verdict_of_the_model() {
     let mut rig = Table::new();
     let mut rows = 0_u16;
@@ -411,6 +412,7 @@ fn reply(port: u16) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_virtual_address_answers_echoes() {
     let mut rig = Table::new();
     let echo = icmp(VIP, [8, 0], b"0123456789012345678901234567");
@@ -431,6 +433,7 @@ fn a_virtual_address_answers_echoes() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn generated_replies_keep_the_vlan_tag() {
     let mut rig = Table::new();
     let echo = icmp(VIP, [8, 0], b"0123456789012345678901234567");
@@ -446,6 +449,7 @@ fn generated_replies_keep_the_vlan_tag() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn hairpin_backend_sees_the_service_as_its_client() {
     let mut rig = Table::new();
     for (column, proto) in [("syn", TCP), ("plain", PROTO_UDP)] {
@@ -467,6 +471,7 @@ fn hairpin_backend_sees_the_service_as_its_client() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_client_inside_the_node_gets_replies_from_its_original_destination() {
     let mut rig = Table::new();
     let endpoint = Endpoint { ifindex: 1, mac: [3; 6], host_mac: [5; 6] };
@@ -491,6 +496,7 @@ fn a_client_inside_the_node_gets_replies_from_its_original_destination() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn fragments_from_an_allocation_follow_the_first() {
     let mut rig = Table::new();
     for port in [80, 81] {
@@ -504,6 +510,7 @@ fn fragments_from_an_allocation_follow_the_first() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_service_may_have_every_port_of_its_address() {
     const WHOLE: [u8; 4] = [10, 43, 0, 9];
     let mut rig = Table::new();
@@ -536,6 +543,7 @@ fn a_service_may_have_every_port_of_its_address() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn an_error_about_a_reply_reaches_the_backend_that_sent_it_and_back() {
     let mut rig = Table::new();
     for port in [80, 90] {
@@ -569,6 +577,7 @@ fn an_error_about_a_reply_reaches_the_backend_that_sent_it_and_back() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn later_fragments_follow_the_first_both_ways() {
     let mut rig = Table::new();
     let ways =
@@ -600,6 +609,7 @@ fn later_fragments_follow_the_first_both_ways() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn icmp_errors_of_the_host_come_from_the_original_destination() {
     let mut rig = Table::new();
     let client = (CLIENT, 39_000);
@@ -614,6 +624,7 @@ fn icmp_errors_of_the_host_come_from_the_original_destination() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
     let mut rig = Table::new();
     let sent = rig.run(&Segment { payload: 1300, ..Segment::new((CLIENT, 32_000), (VIP, 81), ACK) }.frame());
@@ -629,6 +640,7 @@ fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn virtual_addresses_accept_only_the_overlay_nodes_and_allowed_sources() {
     let mut rig = Table::new();
     let connect = |rig: &mut Table, client: [u8; 4], expected: &str| {
@@ -657,6 +669,7 @@ fn too_big_between_nodes(sent: &[u8], mtu: u16) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn backend_learns_the_path_mtu_to_the_entry_node() {
     let mut rig = Table::new();
     for (port, backend) in [(80, (LOCAL, 8080)), (82, HOST)] {
@@ -682,6 +695,7 @@ fn backend_learns_the_path_mtu_to_the_entry_node() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn reported_mtu_is_never_below_the_minimum() {
     let mut rig = Table::new();
     let sent = rig.run(&Segment { payload: 1300, ..Segment::new((CLIENT, 43_000), (VIP, 81), ACK) }.frame()).frame;
@@ -704,6 +718,7 @@ fn reported_mtu_is_never_below_the_minimum() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_datagram_too_big_for_the_tunnel_is_answered_to_the_process_that_sent_it() {
     let mut rig = Table::new();
     let target = Target { addr: addr(HOST.0), port: Be16::new(HOST.1), proto: PROTO_UDP };
@@ -736,6 +751,7 @@ fn large(segment: &Segment) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn oversized_packet_without_df_is_fragmented() {
     let mut rig = Table::new();
     let mut image = rig.image.clone();
@@ -766,6 +782,7 @@ fn oversized_packet_without_df_is_fragmented() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn replies_and_overlay_packets_of_allocations_are_fragmented() {
     let mut rig = Table::new();
     let (client, server) = ((CLIENT, 48_000), (LOCAL, 8080));
@@ -781,6 +798,7 @@ fn replies_and_overlay_packets_of_allocations_are_fragmented() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn datagrams_stay_with_a_backend_that_drains_and_leave_one_that_fails() {
     let mut rig = Table::new();
     let goes_here = |rig: &mut Table, client: u16| {
@@ -801,6 +819,7 @@ fn datagrams_stay_with_a_backend_that_drains_and_leave_one_that_fails() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn udp_flow_selects_a_new_backend_after_port_unreachable() {
     let mut rig = Table::new();
     let client = (CLIENT, 46_000);
@@ -826,6 +845,7 @@ fn udp_flow_selects_a_new_backend_after_port_unreachable() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_client_stays_with_its_backend_when_the_ring_changes() {
     let mut rig = Table::new();
     rig.image.backends.insert(7, backend(REMOTE, 7, 1));
@@ -845,6 +865,7 @@ fn a_client_stays_with_its_backend_when_the_ring_changes() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn affinity_ignores_a_backend_id_reused_by_another_service() {
     let mut rig = Table::new();
     let connect = |rig: &mut Table, port| rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame()).action;
@@ -858,6 +879,7 @@ fn affinity_ignores_a_backend_id_reused_by_another_service() {
 
 /// A program on the port had connections before a tag opened that port for instances.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     const OWN: [u8; 4] = [127, 0, 0, 1];
     let mut rig = Table::new();
@@ -881,6 +903,7 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn replies_of_a_direct_flow_do_not_go_by_the_entry() {
     let mut rig = Table::new();
     let target = Target { addr: addr(LOCAL), port: Be16::new(8080), proto: TCP };
@@ -899,6 +922,7 @@ fn replies_of_a_direct_flow_do_not_go_by_the_entry() {
 
 /// From just an Ethernet header to more than any MTU, with valid and invalid headers.
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
     let mut rig = Table::new();
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -920,6 +944,7 @@ fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn fragments_from_an_allocation_lose_their_padding() {
     let mut rig = Table::new();
     let mut frame = packet_of("piece", TCP, 20_000, 81);
@@ -930,6 +955,7 @@ fn fragments_from_an_allocation_lose_their_padding() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn random_frames_get_the_same_verdict_in_the_kernel_and_the_model() {
     let seeds: Vec<Vec<u8>> = [("syn", 80), ("ack", 81), ("options", 82), ("piece", 81), ("plain", 80), ("big", 89)]
         .iter()

@@ -94,6 +94,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn writes_use_the_reserve_on_a_full_disk_and_resume_once_space_is_freed() {
     let disk = SmallDisk::mount();
     let store = Store::open(&disk.0.path().join("state.redb")).unwrap();
