@@ -137,6 +137,7 @@ fn total(node: &Pooled, counter: fn(&TrafficCounters) -> u64) -> u64 {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
     let mut cluster = Cluster::new();
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL);
@@ -198,6 +199,7 @@ fn every_way_to_a_remote_instance_is_redirected_with_its_target() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
     let mut cluster = Cluster::new();
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL);
@@ -208,7 +210,8 @@ fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
 
     let port = new.listeners[0].local_addr().unwrap();
     drop(new);
-    let squatter = within(cluster.lab.ns("a1"), move || TcpListener::bind(port).unwrap());
+    // A child that another test has forked keeps the listener open until it executes its program.
+    let squatter = within(cluster.lab.ns("a1"), move || wait_for(|| TcpListener::bind(port)));
     assert_eq!(cluster.seen("a1", (VIP, 80)).unwrap().ip(), ip(LOCAL));
     set_flags(&mut cluster.n1, (REMOTE, 8080), PORT_TUNNEL | PORT_STRICT);
     for to in [(VIP, 80), (VIP, 82), (REMOTE, 8080)] {
@@ -226,6 +229,7 @@ fn without_the_mesh_process_permissive_is_plain_and_strict_is_refused() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn a_strict_port_accepts_only_what_this_node_has_opened_or_published() {
     let mut cluster = Cluster::new();
     let mut established = cluster.connect("a1", (REMOTE, 8080)).unwrap();
@@ -299,6 +303,7 @@ fn a_strict_port_accepts_only_what_this_node_has_opened_or_published() {
 }
 
 #[test]
+#[ignore = "needs ebpf, ip"]
 fn intentions_apply_on_one_node_without_the_mesh_process() {
     let mut cluster = Cluster::new();
     serve(cluster.lab.ns("n1"));
