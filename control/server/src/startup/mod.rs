@@ -175,6 +175,11 @@ impl Server {
         self.state.callers().publish_root_key(address);
     }
 
+    /// The secret with which root on this machine uses the HTTP API. It is valid even if this process may not publish it.
+    pub fn root_key(&self) -> &str {
+        self.state.callers().root_key()
+    }
+
     pub fn id(&self) -> ServerId {
         self.state.id()
     }

@@ -116,7 +116,7 @@ pub async fn request(server: &Server, method: &str, path: &str, body: &str, host
 
 /// The token that root's `meshctl` sends on this machine.
 pub fn root_of(server: &Server) -> String {
-    http_util::root_key(server.http_address().unwrap()).expect("this test is run by root")
+    server.root_key().to_owned()
 }
 
 pub async fn with_token(server: &Server, token: &str, method: &str, path: &str, body: &Value) -> Reply {

@@ -74,7 +74,9 @@ pub struct Callers {
     pub settings: AclSettings,
     /// Where Consul's policies must apply.
     datacenter: String,
-    root: OnceLock<RootKey>,
+    /// The key of this machine's root. Other processes know it only from `root_key_file`.
+    root_key: String,
+    root_key_file: OnceLock<RootKey>,
     /// The digest of Consul's initial management token, and whether the start-up has stored it.
     initial_digest: Option<[u8; 32]>,
     pub is_set_up: watch::Sender<bool>,
@@ -175,7 +177,8 @@ impl Callers {
         let callers = Self {
             settings: AclSettings { nomad: config.nomad, consul: config.consul },
             datacenter: config.consul_datacenter.as_deref().unwrap_or(datacenter).to_owned(),
-            root: OnceLock::new(),
+            root_key: new_secret(),
+            root_key_file: OnceLock::new(),
             initial_digest: config.tokens.initial_management.as_ref().map(|secret| pki::sha256(secret.as_bytes())),
             is_set_up: watch::Sender::new(false),
             cache: Mutex::default(),
@@ -189,8 +192,8 @@ impl Callers {
         if self.settings.nomad == Some(false) && self.settings.consul == Some(ConsulAclMode::Disabled) {
             return;
         }
-        match RootKey::publish(http, new_secret()) {
-            Ok(key) => drop(self.root.set(key)),
+        match RootKey::publish(http, self.root_key.clone()) {
+            Ok(file) => drop(self.root_key_file.set(file)),
             // The key is for root, and only root may publish it.
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                 tracing::debug!(%error, "not publishing a local root key for the HTTP API");
@@ -199,6 +202,10 @@ impl Callers {
                 tracing::warn!(%error, "failed to publish the local root key for the HTTP API; `meshctl` on this machine needs a token");
             }
         }
+    }
+
+    pub fn root_key(&self) -> &str {
+        &self.root_key
     }
 
     pub fn enforcement(&self, catalog: &Catalog) -> Enforcement {
@@ -256,7 +263,8 @@ impl Callers {
     }
 
     fn is_root(&self, secret: &str) -> bool {
-        self.root.get().is_some_and(|key| key.matches(secret))
+        // The time that it takes to compare digests tells nothing about the key.
+        pki::sha256(secret.as_bytes()) == pki::sha256(self.root_key.as_bytes())
     }
 
     /// The mode of Consul's API, or none on Nomad's.
