@@ -79,31 +79,38 @@ pub(crate) const SCHEMAS: [&BlockSchema; 67] = [
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::job::MESH_BLOCKS;
+    use crate::known_keys::known_keys;
 
-    /// The topology blocks occur only in volume specifications, and their names are ambiguous without a path. The file
-    /// of a host volume is not a block.
-    const OMITTED: usize = 4;
+    /// The author of a file chooses the keys of these blocks, so they have no schema.
+    const FREE_FORM: &str = "args canary_meta content context env header headers locals meta options parameters policy \
+                             secrets tagged_addresses ulimit variables";
 
+    /// It occurs only in volume specifications, and the names of the blocks in it are ambiguous without a path.
+    const OMITTED: &str = "topology_request";
+
+    /// A block without a schema would be missing from the reference, and its JSON would take any key.
     #[test]
-    fn no_block_is_missing() {
-        let sources = [
-            include_str!("connect.rs"),
-            include_str!("files.rs"),
-            include_str!("group.rs"),
-            include_str!("multiregion.rs"),
-            include_str!("placement.rs"),
-            include_str!("policy.rs"),
-            include_str!("scaling.rs"),
-            include_str!("service.rs"),
-            include_str!("task.rs"),
-            include_str!("update.rs"),
-            include_str!("volume.rs"),
-            include_str!("identity.rs"),
-            include_str!("../dynamic.rs"),
-            include_str!("../job.rs"),
-            include_str!("../variables.rs"),
-        ];
-        let defined: usize = sources.iter().map(|source| source.matches(": BlockSchema =").count()).sum();
-        assert_eq!(SCHEMAS.len() + OMITTED, defined);
+    fn every_block_that_the_parser_accepts_has_one_schema() {
+        for outer in SCHEMAS {
+            for &block in outer.blocks {
+                let is_free_form = FREE_FORM.split_whitespace().any(|name| name == block);
+                let is_of_mesh = MESH_BLOCKS.iter().any(|(of, name, ..)| *of == outer.name && *name == block);
+                if is_free_form || is_of_mesh || block == OMITTED {
+                    continue;
+                }
+                let schemas = SCHEMAS.iter().filter(|schema| schema.name == block).count();
+                assert_eq!(schemas, 1, "`{block}` in `{}`", outer.name);
+            }
+        }
+    }
+
+    /// The test above follows the names of blocks, which lead to none of these.
+    #[test]
+    fn keys_of_files_and_of_blocks_with_other_names_are_known() {
+        let known = known_keys();
+        for key in ["job", "a volume's file.plugin_id", "dynamic.for_each", "secret's config.engine"] {
+            assert!(known.iter().any(|(name, _)| name == key), "{key}");
+        }
     }
 }

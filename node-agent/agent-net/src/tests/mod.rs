@@ -27,7 +27,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use wait::{Limit, wait_for, wait_for_async};
 
 const TAG: &str = "urlprefix-:80 proto=tcp";
@@ -466,14 +466,22 @@ async fn an_address_that_comes_to_a_node_is_served_at_once() {
     let instances = vec![lab.instance(1, id, alloc_net.address.expect("an address"))];
     one.set_routing(lab.routing(2, instances)).await.expect("routed");
     assert_eq!(answers(&client, "10.77.0.11:80"), set(["a1 10.77.0.50"]));
-    // The regular check every two seconds could be in time once, but not three times.
-    for last in [90, 91, 92] {
-        let started = Instant::now();
-        within(&node, || sh(&format!("ip addr add 10.77.0.{last}/24 dev u0")));
-        while fetch(&client, &format!("10.77.0.{last}:80")).is_err() {
-            assert!(started.elapsed() < Duration::from_secs(1), "connections to 10.77.0.{last} are reset");
-        }
-    }
+
+    // The regular check would find the address too. It also loosens rp_filter, which tells whether it has run.
+    let filter = "/proc/sys/net/ipv4/conf/u0/rp_filter";
+    let mut last_byte = 90;
+    wait_for_async("an address to be served before the next regular check", Limit::secs(60), async || {
+        last_byte += 1;
+        within(&node, || std::fs::write(filter, "1")).expect("is set");
+        // The stack reports only between its checks, so none is half done after a report.
+        one.report().await.expect("a report");
+        within(&node, || sh(&format!("ip addr add 10.77.0.{last_byte}/24 dev u0")));
+        let address = format!("10.77.0.{last_byte}:80");
+        wait_for("an answer at the new address", Limit::secs(15).without_pause(), || fetch(&client, &address));
+        one.report().await.expect("a report");
+        within(&node, || std::fs::read_to_string(filter)).expect("is read").trim() == "1"
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -64,6 +64,7 @@ fn what_the_ingress_cannot_do_is_refused() {
 #[test]
 fn clientca_requires_client_certificates() {
     let text = "proxy.addr = :443;cs=a\nproxy.cs = cs=a;type=path;cert=/c;clientca=/ca";
-    let ingress = format!("{:?}", translated(Dialect::Fabio, &[text]).0.ingress);
-    assert!(ingress.contains("ClientCertificates") && ingress.contains("\"/ca\""), "{ingress}");
+    let (settings, _) = translated(Dialect::Fabio, &[text]);
+    let for_all_hosts = crate::ClientCertificates { ca_file: "/ca".into(), hosts: Vec::new(), required: true };
+    assert_eq!(settings.ingress.client_certificates, Some(for_all_hosts));
 }

@@ -123,7 +123,8 @@ impl Scene {
         let ipv6 =
             addresses.split_whitespace().nth(3).and_then(|net| net.split('/').next()).context("no IPv6 address")?;
         let refused = nodes[0].machine.run(&["timeout", "8", "bash", "-c", &format!(": </dev/tcp/{ipv6}/1")]);
-        ensure!(format!("{refused:?}").contains("refused"), "no answer over IPv6: {refused:?}");
+        let error = refused.err().context("port 1 is open")?.to_string();
+        ensure!(error.contains("refused"), "no answer over IPv6: {error}");
 
         // A port of the node that is no service's stays closed, for other machines and for the node's own allocations.
         let _listener = nodes[1].machine.enter(|| TcpListener::bind("0.0.0.0:7482"))?.join().ok().flatten();
