@@ -1,9 +1,9 @@
 //! Clusters, jobs and agents that tests of several subjects start from.
 
-use crate::support::{self, enrol, eventually, get, init, join, put, request, token};
+use crate::support::{self, enrol, eventually, get, put, request, token};
 use model::{NodeId, Role};
 use serde_json::{Value, json};
-use server::Server;
+use server::{Mode, Server, ServerConfig};
 use wire::pb;
 use wire::session::ServerMessage;
 
@@ -49,9 +49,23 @@ pub async fn wait_for_voters(server: &Server, count: usize) {
 }
 
 pub async fn three(dir: &std::path::Path) -> [Server; 3] {
-    let s1 = init(dir).await;
-    let s2 = join(dir, "s2", &s1).await;
-    let s3 = join(dir, "s3", &s2).await;
+    three_with(dir, |_| {}).await
+}
+
+/// Like [`three`], with a change to each server's configuration.
+pub async fn three_with(dir: &std::path::Path, change: fn(&mut ServerConfig)) -> [Server; 3] {
+    let start = async |name: &str, through: Option<&Server>| {
+        let mode = match through {
+            Some(peer) => Mode::Join { servers: vec![peer.rpc_address()], token: token(peer, Role::Server).await },
+            None => Mode::init(),
+        };
+        let mut config = support::config(dir, name, mode);
+        change(&mut config);
+        Server::start(config, http_api::new).await.unwrap()
+    };
+    let s1 = start("s1", None).await;
+    let s2 = start("s2", Some(&s1)).await;
+    let s3 = start("s3", Some(&s2)).await;
     for server in [&s1, &s2, &s3] {
         wait_for_voters(server, 3).await;
     }

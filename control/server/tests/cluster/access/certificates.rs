@@ -181,6 +181,15 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
         config.certificate_validity = VALIDITY;
         config
     };
+
+    // The certificate of this server, which has a cluster of its own, expires while the others are at work.
+    let alone = Server::start(brief("t1", Mode::init()), http_api::new).await.unwrap();
+    let mut resume = brief("t1", Mode::Resume);
+    resume.rpc_bind = alone.rpc_address();
+    resume.http_bind = alone.http_address();
+    alone.shutdown().await;
+    let before = credentials_of(dir.path(), "t1").leaf;
+
     let s1 = Server::start(brief("s1", Mode::init()), http_api::new).await.unwrap();
     let mut others = Vec::new();
     for name in ["s2", "s3"] {
@@ -238,20 +247,14 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     let mode = std::fs::metadata(dir.path().join("s1/server.pem")).unwrap();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode.permissions()) & 0o777, 0o600);
 
-    // A single server that was stopped until its certificate expired signs itself a new one.
-    let alone = Server::start(brief("t1", Mode::init()), http_api::new).await.unwrap();
-    let (rpc, http) = (alone.rpc_address(), alone.http_address());
-    alone.shutdown().await;
-    let before = credentials_of(dir.path(), "t1").leaf;
     for server in others {
         server.shutdown().await;
     }
     s1.shutdown().await;
-    tokio::time::sleep(VALIDITY + Duration::from_millis(1100)).await;
-    let mut resume = brief("t1", Mode::Resume);
-    (resume.rpc_bind, resume.http_bind) = (rpc, http);
+
+    // A single server that was stopped until its certificate expired signs itself a new one.
     let again = Server::start(resume, http_api::new).await.unwrap();
     assert_ne!(credentials_of(dir.path(), "t1").leaf, before);
-    enrol(rpc, &token(&again, Role::Agent).await, "n2", None).await.unwrap();
+    enrol(again.rpc_address(), &token(&again, Role::Agent).await, "n2", None).await.unwrap();
     again.shutdown().await;
 }

@@ -163,22 +163,22 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     // Blocking queries and streams end with an error when their token is deleted.
     let index = with_token(&other, client, "GET", "/v1/deployments", &nothing).await;
     let waiting = format!("/v1/deployments?index={}&wait=120s", index.header("x-nomad-index").unwrap());
-    let began = std::time::Instant::now();
+    let stream = "/v1/event/stream?topic=Key&topic=Namespace&index=1";
     let (waited, streamed, ()) = tokio::join!(
-        with_token(&other, client, "GET", &waiting, &nothing),
-        with_token(&other, client, "GET", "/v1/event/stream?topic=Key&topic=Namespace&index=1", &nothing),
+        tokio::time::timeout(support::TIMEOUT, with_token(&other, client, "GET", &waiting, &nothing)),
+        tokio::time::timeout(support::TIMEOUT, with_token(&other, client, "GET", stream, &nothing)),
         async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let path = format!("/v1/acl/token/{accessor}");
             check(with_token(&server, management, "DELETE", &path, &nothing).await, 200, "null");
         }
     );
-    check(waited, 403, "ACL token not found");
+    check(waited.expect("the query ends with its token"), 403, "ACL token not found");
+    let streamed = streamed.expect("the stream ends with its token");
     // The stream had what the token may read, and nothing else.
     for (text, is_streamed) in [("\"app/a\"", true), ("\"other\"", false), ("\"dev\"", false)] {
         assert_eq!(streamed.body.contains(text), is_streamed, "{text}: {} {}", streamed.status, streamed.body);
     }
-    assert!(began.elapsed() < Duration::from_secs(60), "it waited for {:?}", began.elapsed());
 
     // That also holds for streams as gRPC.
     let mut client = followers(&other).await;
@@ -361,11 +361,10 @@ async fn responses_are_filtered_by_acl_and_searches_never_block() {
     };
     assert_eq!((nodes(&root).await, nodes(pools).await), (1, 0), "reading pools does not allow reading nodes");
 
-    let began = std::time::Instant::now();
     let search = json!({ "Prefix": "def", "Context": "node_pools" });
-    let found = with_token(&server, pools, "PUT", "/v1/search?index=1&wait=120s", &search).await.json();
+    let searching = with_token(&server, pools, "PUT", "/v1/search?index=1&wait=120s", &search);
+    let found = tokio::time::timeout(support::TIMEOUT, searching).await.expect("it does not block").json();
     assert_eq!(found["Matches"]["node_pools"], json!(["default"]));
-    assert!(began.elapsed() < Duration::from_secs(60), "it waited for {:?}", began.elapsed());
     drop(session);
     server.shutdown().await;
 }

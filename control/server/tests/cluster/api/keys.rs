@@ -1,39 +1,48 @@
 //! Keys, locks and variables, as clients and agents see them.
 
-use crate::fixtures::{agent, allocations, put_empty, register, three};
+use crate::fixtures::{agent, allocations, put_empty, register, three, three_with};
 use crate::support::{FakeAgent, channel, eventually, get, init, node, put, raw, request};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::Code;
 use wire::pb;
 
 #[tokio::test]
 async fn a_lock_is_held_until_its_session_releases_it_or_expires() {
+    const TTL: Duration = Duration::from_secs(1);
     let dir = tempfile::tempdir().unwrap();
-    let [leader, follower, third] = three(dir.path()).await;
-    eventually("the cluster knows of sessions", || async {
-        (put(&follower, "/v1/session/create", &json!({ "TTL": "10s" })).await.status == 200).then_some(())
+    let [leader, follower, third] = three_with(dir.path(), |config| config.session_ttl_min = Some(TTL)).await;
+    eventually("the cluster knows of short sessions", || async {
+        (put(&follower, "/v1/session/create", &json!({ "TTL": "1s" })).await.status == 200).then_some(())
     })
     .await;
     let open = async |server, body: serde_json::Value| {
         let opened = put(server, "/v1/session/create", &body).await.json();
         opened["ID"].as_str().expect("an id").to_owned()
     };
-    let silent = open(&follower, json!({ "Name": "silent", "TTL": "10s", "LockDelay": "1s" })).await;
+    let holder = open(&follower, json!({ "Name": "holder", "TTL": "1h" })).await;
     let next = open(&leader, json!({ "Name": "next" })).await;
     let take =
         async |server, id: &str| raw(server, "PUT", &format!("/v1/kv/leader?acquire={id}"), b"me").await.1 == b"true";
-    let taken_at = std::time::Instant::now();
-    assert!(take(&third, &silent).await);
+    assert!(take(&third, &holder).await);
     assert!(!take(&leader, &next).await);
     let entry = get(&third, "/v1/kv/leader").await.json();
-    assert_eq!((&entry[0]["Session"], &entry[0]["LockIndex"]), (&json!(silent), &json!(1)));
+    assert_eq!((&entry[0]["Session"], &entry[0]["LockIndex"]), (&json!(holder), &json!(1)));
     assert_eq!(put(&third, &format!("/v1/session/renew/{next}"), &json!({})).await.json()[0]["Name"], "next");
+    assert_eq!(raw(&third, "PUT", &format!("/v1/kv/leader?release={holder}"), b"").await.1, b"true");
+    assert_eq!(put(&third, &format!("/v1/session/destroy/{holder}"), &json!({})).await.body, "true");
 
-    // The session is not renewed, so it ends after twice its TTL. Its key becomes free one second later.
-    tokio::time::sleep(Duration::from_secs(15)).await;
+    // On a busy machine, so short a session may end before it has taken the key.
+    let (silent, opened_at) = eventually("a short session holds the key", || async {
+        let opened_at = Instant::now();
+        let silent = open(&follower, json!({ "Name": "silent", "TTL": "1s", "LockDelay": "200ms" })).await;
+        take(&third, &silent).await.then_some((silent, opened_at))
+    })
+    .await;
+
+    // The session is not renewed, so it ends after twice its TTL. A busy machine can only make that later.
     eventually("the silent session's key is free", || async { take(&follower, &next).await.then_some(()) }).await;
-    assert!(taken_at.elapsed() >= Duration::from_secs(20), "it ended before its time");
+    assert!(opened_at.elapsed() >= 2 * TTL, "it ended before its time");
     let (status, text) = raw(&third, "PUT", &format!("/v1/kv/leader?acquire={silent}"), b"me").await;
     assert_eq!((status, text.starts_with(b"invalid session")), (500, true));
     assert_eq!(put(&third, &format!("/v1/session/renew/{silent}"), &json!({})).await.status, 404);
@@ -64,14 +73,12 @@ async fn keys_and_variables_are_kept_compared_and_watched_on_every_server() {
     // A blocking query for one key is not woken by changes of another.
     let index = get(&third, "/v1/kv/app/a").await.json()[0]["ModifyIndex"].as_u64().unwrap();
     let path = format!("/v1/kv/app/a?index={index}&wait=10s");
-    let began = std::time::Instant::now();
     let (answer, ()) = tokio::join!(get(&third, &path), async {
         raw(&leader, "PUT", "/v1/kv/other", b"x").await;
         tokio::time::sleep(Duration::from_millis(300)).await;
         raw(&leader, "PUT", "/v1/kv/app/a", b"three").await;
     });
-    assert!(began.elapsed() >= Duration::from_millis(300), "it was woken by another key");
-    assert_eq!(answer.json()[0]["Value"], "dGhyZWU=");
+    assert_eq!(answer.json()[0]["Value"], "dGhyZWU=", "it was woken by another key");
     raw(&leader, "PUT", "/v1/kv/app/b/c", b"").await;
     assert_eq!(get(&follower, "/v1/kv/app/?keys&separator=/").await.json(), json!(["app/a", "app/b/"]));
     assert_eq!(raw(&leader, "DELETE", "/v1/kv/app/?recurse", b"").await.1, b"true");

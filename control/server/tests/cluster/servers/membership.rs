@@ -110,16 +110,13 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
         wait_for_voters(server, 3).await;
     }
 
-    // A later server joins the existing cluster. One without the secret cannot join.
+    // A later server joins the existing cluster.
     let s4 = start("s4", 3).await.unwrap();
     eventually("the fourth belongs", || async {
         let servers = get(&s1, "/v1/operator/raft/configuration").await.json()["Servers"].as_array()?.len();
         (servers == 4).then_some(())
     })
     .await;
-    let anonymous = forming(dir.path(), "s5", ports[4], &ports[..3], &ClusterSecret::generate().unwrap());
-    let waits = tokio::time::timeout(Duration::from_secs(3), Server::start(anonymous, http_api::new)).await;
-    assert!(waits.is_err(), "it must not get in, nor found a cluster of its own");
 
     // The same configuration also restarts a server.
     s4.shutdown().await;
@@ -131,7 +128,14 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
     assert_eq!(delete(&s1, &format!("/v1/operator/raft/peer?id={was}")).await.status, 200);
     tokio::time::timeout(Duration::from_secs(10), s4.removed()).await.expect("the event arrives");
     s4.shutdown().await;
-    assert!(tokio::time::timeout(Duration::from_secs(3), start("s4", 3)).await.is_err(), "it stays out");
+    // Meanwhile, a server without the secret tries to join.
+    let anonymous = forming(dir.path(), "s5", ports[4], &ports[..3], &ClusterSecret::generate().unwrap());
+    let (removed, anonymous) = tokio::join!(
+        tokio::time::timeout(Duration::from_secs(3), start("s4", 3)),
+        tokio::time::timeout(Duration::from_secs(3), Server::start(anonymous, http_api::new)),
+    );
+    assert!(removed.is_err(), "it stays out");
+    assert!(anonymous.is_err(), "it must not get in, nor found a cluster of its own");
     let mut patient = forming(dir.path(), "s4", ports[3], &ports[..1], &secret);
     patient.timing.stay_out = Duration::ZERO;
     let s4 = Server::start(patient, http_api::new).await.unwrap();
