@@ -46,8 +46,15 @@ pub use process::Process;
 
 use anyhow::{Context, Result, bail};
 use std::process::Command;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use wait::{Limit, try_wait_for};
+
+/// The bounds of the pause between two checks of [`wait_for`].
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+static MEASURES_WAITS: AtomicBool = AtomicBool::new(false);
 
 /// Runs a command and returns its standard output. The error contains the command and its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
@@ -65,14 +72,25 @@ pub fn sh(line: &str) -> Result<String> {
     run(Command::new(program).args(words))
 }
 
-/// Calls `check` every 50 ms until it returns a value. The error after `limit` says what was waited for, and has
-/// the error of the last call, if it failed, as its cause.
+/// Makes [`wait_for`] keep its shortest pause from now on, for programs that measure how long they wait.
+pub fn measure_waits() {
+    MEASURES_WAITS.store(true, Ordering::Relaxed);
+}
+
+/// Calls `check` until it returns a value. The error after `limit` says what was waited for, and has the error of the
+/// last call, if it failed, as its cause.
 pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let mut last_error = None;
-    let waited = try_wait_for(what, Limit::of(limit).every_ms(50), || {
+    let began = Instant::now();
+    let mut pause = Duration::ZERO;
+    let waited = try_wait_for(what, Limit::of(limit).without_pause(), || {
+        std::thread::sleep(pause);
+        let check_began = Instant::now();
+        let outcome = check();
+        pause = next_pause(began.elapsed(), check_began.elapsed());
         // An error that has passed would be taken for the cause of a timeout.
         last_error = None;
-        check().unwrap_or_else(|error| {
+        outcome.unwrap_or_else(|error| {
             last_error = Some(error);
             None
         })
@@ -81,6 +99,15 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Resul
         Some(error) => error.context(timed_out),
         None => timed_out.into(),
     })
+}
+
+/// Most checks start `meshctl`, which takes about as much CPU time as the shortest pause lasts. So a costly check is
+/// repeated less often as a wait goes on, which prolongs that wait by at most an eighth.
+fn next_pause(waited: Duration, check_took: Duration) -> Duration {
+    if MEASURES_WAITS.load(Ordering::Relaxed) {
+        return PAUSE_MIN;
+    }
+    (waited / 8).min(check_took * 8).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 /// Processes whose command line contains `text`.

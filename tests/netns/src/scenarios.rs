@@ -1,6 +1,7 @@
 //! Scenarios that share one lab. `SCENARIO=word` runs only those whose name contains the word.
 
 use anyhow::Result;
+use std::panic::resume_unwind;
 use std::time::Instant;
 
 /// A name, and what runs in the lab.
@@ -15,6 +16,14 @@ pub fn run<Lab: Sync>(lab: &Lab, scenarios: &[Scenario<Lab>]) -> Vec<String> {
             .into_iter()
             .map(|(name, thread)| thread.join().unwrap_or_else(|_| Some(format!("{name}: panicked"))));
         failures.flatten().collect()
+    })
+}
+
+/// Does the same for all items at the same time, for steps that only wait. Fails if one of them does.
+pub fn side_by_side<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| step(item))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
 

@@ -2,6 +2,7 @@
 //! encrypted, and intentions decide who may connect.
 
 use anyhow::{Context, Result, ensure};
+use netns::scenarios::side_by_side;
 use netns::{Cluster, ClusterOptions, wait_for};
 use serde_json::Value;
 use std::fs;
@@ -140,11 +141,11 @@ fn services_reach_their_upstreams_encrypted_and_as_intentions_allow() -> Result<
     cluster.meshctl(&["intention", "create", "talk", "*"])?;
     let services = service("db", 9001, &[], CHECK) + &service("echo", 9002, &[], "") + PLAIN;
     run(&cluster, "db", &job("db", "n2", &services, SERVE))?;
-    for name in ["web", "other"] {
-        let idle = job(name, "n1", &service(name, 8080, &[("db", 5432)], ""), "exec sleep 100000");
-        run(&cluster, name, &idle)?;
-    }
-    run(&cluster, "talk", &job("talk", "n1", &service("talk", 8080, &[("echo", 7000)], ""), TALK))?;
+    let idle = "exec sleep 100000";
+    let callers = [("web", ("db", 5432), idle), ("other", ("db", 5432), idle), ("talk", ("echo", 7000), TALK)];
+    side_by_side(&callers, |&(name, upstream, script)| {
+        run(&cluster, name, &job(name, "n1", &service(name, 8080, &[upstream], ""), script))
+    })?;
 
     // Access control is on, so nothing is allowed that no intention allows.
     ensure!(fetched(&cluster, "web")?.is_empty(), "it was let in without an intention");

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use netns::mesh::{api, set_mode};
+use netns::scenarios::side_by_side;
 use netns::{Cluster, ClusterOptions, Lab, Machine, Process, artifacts, wait_for};
 use serde_json::{Value, json};
 use std::fs;
@@ -388,9 +389,8 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     cluster.start_agents()?;
     let mut fleet = Fleet { cluster, registry, storage, neighbour };
 
-    fleet.run("web", "n1", WEB)?;
-    fleet.run("cache", "n2", CACHE)?;
-    fleet.run("db", "n2", DATABASE)?;
+    let jobs = [("web", "n1", WEB), ("cache", "n2", CACHE), ("db", "n2", DATABASE)];
+    side_by_side(&jobs, |(name, node, group)| fleet.run(name, node, group).map(drop))?;
     fleet.ports_are_published()?;
     fleet.services_reach_each_other()?;
     fleet.a_udp_port_follows_its_container()?;

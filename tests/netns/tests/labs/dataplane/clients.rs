@@ -10,9 +10,10 @@ use netns::instances::wait_for_backends;
 use netns::{enter, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::io::Read;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -186,7 +187,7 @@ fn shell(lab: &Services, line: &str) -> Result<String> {
 }
 
 /// Runs a shell's line in a network namespace.
-fn inside(namespace: &Path, line: &str) -> Result<String> {
+pub fn inside(namespace: &Path, line: &str) -> Result<String> {
     let inside = format!("--net={}", namespace.display());
     let output = netns::run(Command::new("nsenter").args([&inside, "bash", "-o", "pipefail", "-c", line]))?;
     Ok(output.trim().to_owned())
@@ -212,9 +213,28 @@ fn downloads(lab: &Services) -> Result<()> {
             ensure!(got == four, "{edge}: {got}, not {four}");
         }
     }
-    let gigabyte = format!("curl -sSf -m 120 http://{}:7010/cgi-bin/gigabyte | sha256sum", NODES[0]);
-    let (got, wanted) = (shell(lab, &gigabyte)?, sum_of(lab, TIMES)?);
-    ensure!(got == wanted, "a gigabyte: {got}, not {wanted}");
+    download_a_gigabyte(lab).context("a gigabyte")
+}
+
+/// Compares the bytes themselves, which takes a fraction of the time of two checksums.
+fn download_a_gigabyte(lab: &Services) -> Result<()> {
+    let file = shell(lab, &format!("seq 1 {LINES}"))? + "\n";
+    let url = format!("http://{}:7010/cgi-bin/gigabyte", NODES[0]);
+    let mut curl = lab.cluster.client.command(&["curl", "-sSf", "-m", "120", &url]).stdout(Stdio::piped()).spawn()?;
+    let compared = expect_copies(curl.stdout.take().context("curl has no output")?, file.as_bytes());
+    let status = curl.wait()?;
+    compared?;
+    ensure!(status.success(), "curl exited with {status}");
+    Ok(())
+}
+
+fn expect_copies(mut download: impl Read, file: &[u8]) -> Result<()> {
+    let mut copy = vec![0; file.len()];
+    for number in 0..TIMES {
+        download.read_exact(&mut copy).with_context(|| format!("copy {number} is incomplete"))?;
+        ensure!(copy == file, "copy {number} differs");
+    }
+    ensure!(download.read(&mut copy)? == 0, "it is too long");
     Ok(())
 }
 
