@@ -73,11 +73,13 @@ impl Path {
 
 type Event = fn(&mut Trial) -> Result<()>;
 
+const ROLLING_UPDATE: &str = "rolling update";
+
 const EVENTS: [(&str, Event); 7] = [
     ("scale from 2 to 6", Trial::scale_out),
     ("instance turns critical", Trial::fail_instance),
     ("scale from 6 to 3", Trial::scale_in),
-    ("rolling update", Trial::roll_out),
+    (ROLLING_UPDATE, Trial::roll_out),
     ("canary", Trial::canary),
     ("agent upgrade", Trial::upgrade_agent),
     ("node drain", Trial::drain_node),
@@ -86,8 +88,22 @@ const EVENTS: [(&str, Event); 7] = [
 impl Scenario {
     /// Runs all events in a lab of its own. [`Report::check`] tells whether the targets were met.
     pub fn run(self) -> Result<Report> {
+        self.run_events(&EVENTS)
+    }
+
+    /// As [`Self::run`], with one more rolling update, which stops instances that exit in the other way.
+    pub fn run_with_both_exits(self) -> Result<Report> {
+        let mut events = EVENTS.to_vec();
+        // The usual update stops instances of the scenario's own kind, and the added one brings that kind back.
+        let update = events.iter().position(|(name, _)| *name == ROLLING_UPDATE).context("no rolling update")?;
+        events[update].1 = Trial::change_exit;
+        events.insert(update + 1, ("update, the other exit", Trial::change_exit));
+        self.run_events(&events)
+    }
+
+    fn run_events(self, events: &[(&'static str, Event)]) -> Result<Report> {
         let mut trial = Trial::start(self)?;
-        let rows = EVENTS.iter().map(|(name, event)| trial.measure(name, *event).context(*name));
+        let rows = events.iter().map(|(name, event)| trial.measure(name, *event).context(*name));
         let report = Report { title: self.title(), rows: rows.collect::<Result<_>>()? };
         if report.is_met() || !self.is_declared {
             trial.cluster.lab.passed();
@@ -211,6 +227,14 @@ impl Trial {
     fn roll_out(&mut self) -> Result<()> {
         self.job.release += 1;
         self.deploy()
+    }
+
+    fn change_exit(&mut self) -> Result<()> {
+        self.job.scenario.exit = match self.job.scenario.exit {
+            Exit::Graceful => Exit::Abrupt,
+            Exit::Abrupt => Exit::Graceful,
+        };
+        self.roll_out()
     }
 
     fn canary(&mut self) -> Result<()> {

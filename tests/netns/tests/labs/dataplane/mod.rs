@@ -3,19 +3,23 @@
 //! namespace, and the output of `meshctl route`.
 
 mod clients;
+mod example;
 mod forwarding;
 mod ingress;
 mod reports;
+mod restarts;
+mod tasks;
 
 use anyhow::{Context, Result, ensure};
 use netns::docker::Engine;
 use netns::instances::{self, Instance};
+use netns::scenarios::side_by_side;
 use netns::traffic::echo::{Echo, EchoReply, Line, by_tcp, by_udp};
 use netns::{Cluster, ClusterOptions, Machine, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +34,8 @@ const APPLIANCE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), 9
 
 /// The port at which a service's nodes are dialled for direct replies, counted from its other one.
 const DIRECT: u16 = 5;
+/// The port of the service that prefers instances in its entry node's zone.
+const NEAR: u16 = 7009;
 
 /// A job with one allocation per node. The test's own server runs in the allocations' namespaces. They are a second
 /// service as well, whose replies go straight to clients.
@@ -79,6 +85,20 @@ job "{name}" {{
     )
 }
 
+/// As [`job`], with a third service, which stays in its zone.
+fn bridged() -> String {
+    let near = format!(
+        r#"service {{
+      name = "near"
+      port = "echo"
+      tags = ["urlprefix-:{NEAR} proto=tcp", "urlprefix-:{NEAR} proto=udp"]
+      meta = {{ "mesh.zone" = "prefer" }}
+    }}
+    task "t""#
+    );
+    job("bridged", "bridge", "to = 7000", 7000).replace("task \"t\"", &near)
+}
+
 /// As [`job`], for a service with every port of its address. No program leads the sockets of its allocations, so what
 /// they send is balanced packet by packet.
 fn whole() -> String {
@@ -93,7 +113,7 @@ struct Services {
     whole: Vec<Instance>,
     vip: SocketAddrV4,
     _world: Echo,
-    _engine: Engine,
+    engine: Engine,
 }
 
 impl Services {
@@ -104,11 +124,11 @@ impl Services {
         cluster.start_servers()?;
         cluster.start_agents()?;
         let world = Echo::serve(&cluster.client.path(), WORLD.port(), "world")?;
-        let bridged = run(&cluster, "bridged", &job("bridged", "bridge", "to = 7000", 7000))?;
+        let bridged = run(&cluster, "bridged", &bridged())?;
         let hosted = run(&cluster, "hosted", &job("hosted", "host", "", 7001))?;
         let whole = run(&cluster, "whole", &whole())?;
         let vip = frontend(&cluster, "bridged")?;
-        Ok(Services { cluster, bridged, hosted, whole, vip, _world: world, _engine: engine })
+        Ok(Services { cluster, bridged, hosted, whole, vip, _world: world, engine })
     }
 
     fn client(&self) -> PathBuf {
@@ -164,14 +184,17 @@ fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
 }
 
 #[test]
-#[ignore = "needs lab, docker, iperf3, nft, ping"]
+#[ignore = "needs lab, docker, iperf3, java, nft, nginx, ping"]
 fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     let mut lab = Services::set_up()?;
-    world_sees_the_nodes_address(&mut lab).context("what allocations send outside")?;
+    world_sees_the_nodes_address(&lab).context("what allocations send outside")?;
+    restarts::tasks_maps_and_connections_outlive_agents(&mut lab).context("killed agents")?;
     allocations_see_each_other(&lab).context("between allocations")?;
     unsolicited_traffic_is_dropped(&lab).context("from outside")?;
     every_edge(&lab).context("the nodes' addresses")?;
+    a_service_stays_in_its_zone(&lab).context("zones")?;
     virtual_addresses(&lab).context("virtual addresses")?;
+    sockets_are_connected_to_instances(&lab).context("a socket's real peer")?;
     every_port_of_an_address(&lab).context("a service with every port")?;
     one_port_towards_every_entry(&lab).context("connections that look the same")?;
     edge_address_dialled_from_inside(&lab).context("an edge address dialled from inside")?;
@@ -187,13 +210,14 @@ fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     trace_predicts_forwarding(&lab).context("route trace")?;
     drops_are_reported(&lab).context("route drops")?;
     replaced_uplink_forwards(&lab).context("a replaced uplink")?;
+    other_jobs(&lab)?;
     nothing_is_left(&mut lab).context("after the agents")?;
     foreign_program_is_left_alone(&mut lab).context("an uplink with another program")?;
     lab.cluster.lab.passed();
-    Ok(())
+    the_machine_is_left_clean(lab).context("after the lab")
 }
 
-fn world_sees_the_nodes_address(lab: &mut Services) -> Result<()> {
+fn world_sees_the_nodes_address(lab: &Services) -> Result<()> {
     for allocation in &lab.bridged {
         for reply in [by_tcp(&allocation.namespace, 0, WORLD)?, by_udp(&allocation.namespace, 0, WORLD)?] {
             ensure!(reply.client.ip() == NODES[allocation.node], "the world saw {reply:?}");
@@ -202,19 +226,6 @@ fn world_sees_the_nodes_address(lab: &mut Services) -> Result<()> {
         let reply = by_tcp(&allocation.namespace, 7000 + 1, WORLD)?;
         ensure!(reply.client.port() > 32_767, "the answers would have met a route: {reply:?}");
     }
-    let node = lab.bridged[0].node;
-    let mut held = Line::open(&lab.bridged[0].namespace, 0, WORLD)?;
-    let before = held.request()?;
-    lab.cluster.nodes[node].agent.take().context("the agent is not running")?.kill()?;
-    ensure!(
-        held.request()? == before && by_tcp(&lab.bridged[0].namespace, 0, WORLD).is_ok(),
-        "while the agent is away"
-    );
-    lab.cluster.start_agent(node, None)?;
-    wait_for("the agent to be back", netns::cluster::START_TIMEOUT, || {
-        Ok(lab.route(node, &[]).is_ok_and(|output| output["generation"].as_u64() > Some(0)).then_some(()))
-    })?;
-    ensure!(held.request()? == before, "after the agent's restart");
     Ok(())
 }
 
@@ -231,15 +242,16 @@ fn allocations_see_each_other(lab: &Services) -> Result<()> {
 /// Traffic from outside does not reach allocations, even if the router has a route to them, as a neighbour on
 /// the segment could add.
 fn unsolicited_traffic_is_dropped(lab: &Services) -> Result<()> {
-    for allocation in &lab.bridged {
+    side_by_side(&lab.bridged, |allocation| {
         let route = format!("{}/32 via {}", allocation.address.ip(), NODES[allocation.node]);
         lab.cluster.router.sh(&format!("ip route add {route}"))?;
-        let reached = by_tcp(&lab.client(), 0, allocation.address);
-        ensure!(reached.is_err(), "{reached:?}");
-        ensure!(by_udp(&lab.client(), 0, allocation.address).is_err(), "a datagram came in");
-        lab.cluster.router.sh(&format!("ip route del {route}"))?;
-    }
-    Ok(())
+        side_by_side(&[by_tcp::<SocketAddrV4>, by_udp::<SocketAddrV4>], |ask| {
+            let reached = ask(&lab.client(), 0, allocation.address);
+            ensure!(reached.is_err(), "{reached:?}");
+            Ok(())
+        })?;
+        lab.cluster.router.sh(&format!("ip route del {route}")).map(drop)
+    })
 }
 
 /// Clients outside reach every instance through every node. In both address families, with replies that go through the
@@ -266,6 +278,25 @@ fn serves(lab: &Services, edge: SocketAddr, serving: &[Instance]) -> Result<()> 
     Ok(())
 }
 
+/// The first two nodes are in one zone, and the last is in another.
+fn a_service_stays_in_its_zone(lab: &Services) -> Result<()> {
+    for (entry, zone) in [(0, &[0, 1][..]), (2, &[2])] {
+        let in_zone = lab.bridged.iter().filter(|instance| zone.contains(&instance.node));
+        let in_zone: BTreeSet<String> = in_zone.map(|instance| instance.name.clone()).collect();
+        wait_for("the zone's instances, for both protocols", TIMEOUT, || {
+            Ok((instances::active_backends(&lab.cluster, entry, "near")? == 2 * zone.len()).then_some(()))
+        })?;
+        for address in [IpAddr::V4(NODES[entry]), edge_ipv6(entry)] {
+            let edge = SocketAddr::new(address, NEAR);
+            for ask in [by_tcp::<SocketAddr>, by_udp::<SocketAddr>] {
+                let replies = answering(&edge.to_string(), |port| ask(&lab.client(), port, edge))?;
+                ensure!(served_by(&replies) == in_zone, "{edge}: {replies:?}");
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Allocations and the nodes themselves reach every instance at the service's own address, whether a program leads
 /// their sockets or their packets.
 fn virtual_addresses(lab: &Services) -> Result<()> {
@@ -286,6 +317,19 @@ fn virtual_addresses(lab: &Services) -> Result<()> {
             }
         }
     }
+    Ok(())
+}
+
+/// A program sees the virtual address that it has dialled, while its socket is connected to an instance. So no packet
+/// needs to be rewritten.
+fn sockets_are_connected_to_instances(lab: &Services) -> Result<()> {
+    let from = &lab.bridged[0].namespace;
+    let mut line = Line::open(from, 0, lab.vip)?;
+    let reply = line.request()?;
+    ensure!(reply.from == lab.vip.into(), "{reply:?}");
+    let instance = lab.bridged.iter().find(|instance| instance.name == reply.by).context("an unknown instance")?;
+    let socket = clients::inside(from, &format!("ss -4Htn state established sport = :{}", reply.client.port()))?;
+    ensure!(socket.ends_with(&instance.address.to_string()), "{} has answered {socket}", instance.address);
     Ok(())
 }
 
@@ -323,6 +367,8 @@ fn one_port_towards_every_entry(lab: &Services) -> Result<()> {
     }
     let replaced = held.iter().filter(|(_, reply)| !(25_000..25_020).contains(&reply.client.port())).count();
     ensure!(replaced > 0, "no two of {} connections met", held.len());
+    let counted = (0..NODES.len()).map(|node| lab.drops(node, "flow_aliased")).sum::<Result<u64>>()?;
+    ensure!(counted > 0, "{replaced} ports were replaced, and none was counted");
     held.iter_mut().try_for_each(|(line, before)| {
         let reply = line.request()?;
         ensure!(reply == *before, "{before:?} became {reply:?}");
@@ -445,7 +491,7 @@ fn allocations_by_ipv6(lab: &Services) -> Result<()> {
             ensure!(reply.by == to.name, "{reply:?}");
         }
     }
-    for allocation in &lab.bridged {
+    side_by_side(&lab.bridged, |allocation| {
         let reply = by_tcp(&allocation.namespace, 0, SocketAddr::new(CLIENT_IPV6.into(), WORLD.port()))?;
         ensure!(reply.client.ip() == edge_ipv6(allocation.node), "the world saw {reply:?}");
         let own = mapped(allocation.address.ip());
@@ -453,9 +499,8 @@ fn allocations_by_ipv6(lab: &Services) -> Result<()> {
         lab.cluster.router.sh(&format!("ip -6 route add {route}"))?;
         let reached = by_tcp(&lab.client(), 0, SocketAddr::new(own, allocation.address.port()));
         ensure!(reached.is_err(), "came in unasked: {reached:?}");
-        lab.cluster.router.sh(&format!("ip -6 route del {route}"))?;
-    }
-    Ok(())
+        lab.cluster.router.sh(&format!("ip -6 route del {route}")).map(drop)
+    })
 }
 
 /// Ports of services are served at all IPv6 addresses of the uplink.
@@ -537,6 +582,15 @@ fn replaced_uplink_forwards(lab: &Services) -> Result<()> {
     Ok(())
 }
 
+/// Replaces the jobs so far, which have an instance on every node and so would hold up a drain.
+fn other_jobs(lab: &Services) -> Result<()> {
+    for job in ["bridged", "hosted", "whole", "shop"] {
+        lab.cluster.meshctl(&["job", "stop", "-detach", "-purge", job])?;
+    }
+    tasks::all(lab).context("further kinds of tasks")?;
+    example::all(lab).context("the example")
+}
+
 fn nothing_is_left(lab: &mut Services) -> Result<()> {
     let tables = lab.node(0).sh("nft list tables")?;
     ensure!(tables.contains("meshctl-"), "the rules were not there: {tables}");
@@ -567,4 +621,39 @@ fn foreign_program_is_left_alone(lab: &mut Services) -> Result<()> {
     ensure!(output.contains("eth0 (check for another program there"), "{output}");
     ensure!(lab.node(1).sh("ip link show eth0")?.contains("xdp"), "the other program is gone");
     Ok(())
+}
+
+/// Removes the lab, on two of whose nodes tasks still run.
+fn the_machine_is_left_clean(lab: Services) -> Result<()> {
+    let pin_root = lab.cluster.lab.pin_root();
+    let mut marks = vec![lab.cluster.lab.name().to_owned()];
+    let nodes: Vec<Value> = serde_json::from_value(netns::mesh::api(&lab.cluster, "/v1/nodes")?)?;
+    for node in &nodes {
+        marks.push(node["ID"].as_str().context("a node without an ID")?[..8].to_owned());
+    }
+    drop(lab);
+
+    let namespaces = netns::sh("ip netns list")?;
+    let cgroups = directories_below(Path::new("/sys/fs/cgroup"));
+    for mark in &marks {
+        ensure!(!namespaces.contains(mark), "a namespace of {mark} is left:\n{namespaces}");
+        let cgroup = cgroups.iter().find(|cgroup| cgroup.to_string_lossy().contains(mark));
+        ensure!(cgroup.is_none(), "{cgroup:?} is left");
+        let processes = netns::pids_with_argument(mark)?;
+        ensure!(processes.is_empty(), "processes of {mark} are left: {processes:?}");
+    }
+    ensure!(!pin_root.exists(), "{} is left", pin_root.display());
+    Ok(())
+}
+
+/// Ignores errors, because other labs remove their directories meanwhile.
+fn directories_below(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            found.extend(directories_below(&entry.path()));
+            found.push(entry.path());
+        }
+    }
+    found
 }
