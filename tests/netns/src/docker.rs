@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// An image with Debian's static busybox under a few of its names.
+/// An image with busybox under a few of its names.
 pub const IMAGE: &str = "localhost/lab:1";
 
 const APPLETS: [&str; 6] = ["sh", "httpd", "sleep", "cat", "echo", "mkdir"];
@@ -65,9 +65,8 @@ impl Engine {
 
     fn import(&self) -> Result<()> {
         let root = self.dir.join("image");
-        fs::create_dir_all(root.join("bin"))?;
         fs::create_dir_all(root.join("etc"))?;
-        fs::copy("/bin/busybox", root.join("bin/busybox")).context("busybox-static is not installed")?;
+        test_images::programs::copy_busybox(&root);
         APPLETS.iter().try_for_each(|name| symlink("busybox", root.join("bin").join(name)))?;
         fs::write(root.join("etc/passwd"), "root:x:0:0::/:/bin/sh\n")?;
         let archive = self.dir.join("image.tar");
