@@ -223,6 +223,8 @@ enum Command {
 
 fn main() -> Result<ExitCode> {
     std::env::set_current_dir(build::root())?;
+    // The demo, the stress tests and the benchmarks report how long they have waited.
+    netns::measure_waits();
     match Options::parse().command {
         Command::Dev { arguments } => dev::run(&arguments),
         Command::Setup => suite::set_up(),

@@ -38,7 +38,7 @@ const LONGEST: [&str; 22] = [
     "task_api",
 ];
 
-/// A job that takes longer has a test that hangs. The longest needs a quarter of this.
+/// A job that takes longer has a test that hangs. The longest needs a third of this.
 const TIME_LIMIT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -51,7 +51,9 @@ const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 
 const TEST_THREADS: &str = "RUST_TEST_THREADS";
 /// Tests with needs start whole clusters or containers. With a job for each core, two of them in a job fill the machine.
-const THREADS_WITH_NEEDS: &str = "2";
+const THREADS_WITH_NEEDS: usize = 2;
+/// The tests of the program `cluster` mostly wait for elections and timeouts.
+const THREADS_OF_CLUSTER: usize = 4;
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Job {
@@ -103,6 +105,14 @@ impl Job {
         }
     }
 
+    /// `None` for the harness's default, which is one for each core.
+    fn threads(&self) -> Option<usize> {
+        if self.program.is("cluster") {
+            return Some(THREADS_OF_CLUSTER);
+        }
+        self.tests.iter().any(|test| !test.condition.needs.is_empty()).then_some(THREADS_WITH_NEEDS)
+    }
+
     /// Returns the exit status, which is `None` if the process was killed at the time limit, and the output.
     fn execute(&self, harness_arguments: &[String]) -> Result<(Option<ExitStatus>, String)> {
         let Program { path, package, .. } = &self.program;
@@ -110,8 +120,8 @@ impl Job {
         command.args(["--include-ignored", "--exact"]).args(self.tests.iter().map(|test| &test.name));
         // The harness refuses a flag that is given twice.
         command.args(harness_arguments.iter().filter(|argument| *argument != "--exact"));
-        if self.tests.iter().any(|test| !test.condition.needs.is_empty()) {
-            command.env(TEST_THREADS, std::env::var_os(TEST_THREADS).unwrap_or(THREADS_WITH_NEEDS.into()));
+        if let Some(threads) = self.threads() {
+            command.env(TEST_THREADS, std::env::var_os(TEST_THREADS).unwrap_or(threads.to_string().into()));
         }
         command.env("PATH", setup::search_path());
         // Where RUST_BACKTRACE is set, every `meshctl` that fails, as those that poll do, would spend 0.4 s on a backtrace.
