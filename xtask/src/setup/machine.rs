@@ -26,10 +26,9 @@ impl Plan {
         let possible = tests.iter().filter(|needs| missing.among(needs).is_empty());
         let wanted: BTreeSet<Need> = possible.flatten().copied().collect();
 
-        let mut to_install = packages::missing(&needs::packages(&wanted));
-        if !to_install.is_empty() && !(packages::can_install() && packages::confirm(&to_install)?) {
-            to_install.clear();
-        }
+        let absent = packages::missing(&needs::packages(&wanted));
+        let will_install = !absent.is_empty() && packages::can_install() && packages::confirm(&absent)?;
+        let to_install = if will_install { absent } else { Vec::new() };
         Ok(Plan { wanted, to_install, missing })
     }
 
