@@ -224,6 +224,13 @@ impl DataPath for NetStack {
         self.call(|reply| Command::Connections(connections::Request::Count { report: Box::new(report), reply }))
     }
 
+    fn prepare_connections(&self, group: &model::TaskGroup) -> BoxFuture<'_, Result<(), NetError>> {
+        if !dataplane::connections::declares_http(group) {
+            return Box::pin(async { Ok(()) });
+        }
+        self.call(|reply| Command::Connections(connections::Request::LoadHooks { reply }))
+    }
+
     fn drain_connections(&self, alloc_id: AllocId, grace: Duration) -> BoxFuture<'_, Result<(), NetError>> {
         self.call(move |reply| Command::Connections(connections::Request::Drain { alloc_id, grace, reply }))
     }

@@ -6,7 +6,10 @@
 
 use crate::routes::BackendState;
 use crate::tags;
-use model::{AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, overlay_address};
+use model::{
+    AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, TaskGroup, overlay_address,
+};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +52,19 @@ pub struct Load {
 
 /// The service's meta, overridden by the options of its kernel ports' tags.
 pub fn policy_of(instance: &Instance) -> ConnectionPolicy {
-    let policy = ConnectionPolicy::of_meta(&instance.meta);
-    instance.tags.iter().fold(policy, |policy, tag| tags::connection_policy(tag, policy))
+    policy(&instance.meta, &instance.tags)
+}
+
+/// Whether an instance of this group will declare HTTP, as a canary or otherwise.
+pub fn declares_http(group: &TaskGroup) -> bool {
+    group.all_services().any(|service| {
+        let canary_tags = service.canary_tags.as_deref().unwrap_or_default();
+        policy(&service.meta, &service.tags).is_http || policy(&service.canary_meta, canary_tags).is_http
+    })
+}
+
+fn policy(meta: &BTreeMap<String, String>, tags: &[String]) -> ConnectionPolicy {
+    tags.iter().fold(ConnectionPolicy::of_meta(meta), |policy, tag| tags::connection_policy(tag, policy))
 }
 
 /// The service's instances on this node whose connections need attention.

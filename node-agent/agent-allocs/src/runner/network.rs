@@ -75,6 +75,11 @@ async fn try_set_up_network(
         NetworkMode::None => return Ok(context.data_path.create_netns(alloc.id).await?),
     };
     context.service_mesh.join(alloc, &network).await?;
+    if let Some(group) = alloc.task_group()
+        && let Err(error) = context.data_path.prepare_connections(group).await
+    {
+        tracing::warn!(error = one_line(&error), "failed to prepare the HTTP hooks; starting the tasks anyway");
+    }
     Ok(network)
 }
 

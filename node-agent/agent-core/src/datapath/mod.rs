@@ -9,7 +9,7 @@ pub use error::NetError;
 use bpf_loader::TrafficTable;
 use dataplane::KernelPort;
 use futures::future::BoxFuture;
-use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
+use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot, TaskGroup};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -105,6 +105,11 @@ pub trait DataPath: Send + Sync {
     /// Adds to a report how many connections the instances hold, which requires querying their nodes.
     fn count_connections(&self, report: RouteReport) -> BoxFuture<'_, Result<RouteReport, NetError>> {
         Box::pin(async { Ok(report) })
+    }
+    /// Waits until the node can follow the HTTP connections of this group's instances. Returns at once if it declares no
+    /// HTTP.
+    fn prepare_connections(&self, _group: &TaskGroup) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
     }
     /// Waits until clients' HTTP connections have left the allocation's draining instances, or their `drain_timeout`
     /// and then `grace` have passed. Returns at once if it declares no HTTP.

@@ -38,6 +38,9 @@ pub struct NodeView {
 
 #[derive(Debug)]
 pub enum Request {
+    /// Answered when the HTTP hooks are loaded, or have failed to load. They follow only connections whose handshake they
+    /// have seen, and the kernel may take longer to verify them than a task takes to pass its first check.
+    LoadHooks { reply: Reply<()> },
     /// Answered when the allocation's draining instances have no HTTP connections left, or their time is up. Requests
     /// that are under way after `drain_timeout` get at least `grace`.
     Drain { alloc_id: AllocId, grace: Duration, reply: Reply<()> },

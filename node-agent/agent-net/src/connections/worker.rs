@@ -47,8 +47,10 @@ pub struct Worker {
     instances: BTreeMap<SocketAddrV4, Instance>,
     /// See [`Request::SetUnresponsive`].
     unresponsive: BTreeSet<AllocId>,
-    /// Loaded when the first instance declares HTTP.
+    /// Loaded when the first allocation or instance declares HTTP.
     hooks: Option<HttpHooks>,
+    /// See [`Request::LoadHooks`].
+    are_hooks_requested: bool,
     /// Receives other nodes' stats requests, while there are managed instances.
     socket: Option<UdpSocket>,
     drains: Vec<Drain>,
@@ -74,6 +76,7 @@ impl Worker {
             instances: BTreeMap::new(),
             unresponsive: BTreeSet::new(),
             hooks: None,
+            are_hooks_requested: false,
             socket: None,
             drains: Vec::new(),
             rounds: 0,
@@ -184,18 +187,23 @@ impl Worker {
 
     /// Brings the programs and the socket in sync with the instances. What fails is tried again in the next round.
     async fn sync(&mut self) {
-        let outcome = self.sync_hooks();
-        self.hooks_problem
-            .record(outcome, "failed to attach the HTTP hooks, so connections stay on critical and draining instances");
+        self.sync_hooks();
         let outcome = self.sync_socket().await;
         let effect = format!("connections are not rebalanced: failed to bind UDP port {} in the overlay", stats::PORT);
         self.socket_problem.record(outcome, &effect);
     }
 
-    fn sync_hooks(&mut self) -> Result<(), HookError> {
+    fn sync_hooks(&mut self) {
+        let outcome = self.try_sync_hooks();
+        self.hooks_problem
+            .record(outcome, "failed to attach the HTTP hooks, so connections stay on critical and draining instances");
+    }
+
+    fn try_sync_hooks(&mut self) -> Result<(), HookError> {
         let interfaces = self.interfaces();
         let node_id = self.node_id.to_string();
-        if self.hooks.is_none() && (!interfaces.is_empty() || HttpHooks::exist(&self.pin_root, &node_id)) {
+        let is_wanted = std::mem::take(&mut self.are_hooks_requested) || !interfaces.is_empty();
+        if self.hooks.is_none() && (is_wanted || HttpHooks::exist(&self.pin_root, &node_id)) {
             let mut hooks = HttpHooks::load(&self.pin_root, &node_id, self.features)?;
             // Forget what an earlier agent followed, and is gone or no longer declares HTTP.
             for address in hooks.instances() {
@@ -242,6 +250,14 @@ impl Worker {
 
     fn on_request(&mut self, request: Request) {
         match request {
+            Request::LoadHooks { reply } => {
+                // A restarted agent leaves an earlier one's hooks alone until it knows the instances again.
+                if !HttpHooks::exist(&self.pin_root, &self.node_id.to_string()) {
+                    self.are_hooks_requested = true;
+                    self.sync_hooks();
+                }
+                drop(reply.send(Ok(())));
+            }
             Request::Drain { alloc_id, grace, reply } => self.drain(Drain { alloc_id, grace, reply }),
             Request::Count { report, reply } => self.count(*report, reply),
             Request::SetUnresponsive { ids, reply } => {

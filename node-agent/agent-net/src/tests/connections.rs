@@ -105,6 +105,23 @@ impl Service {
 
 #[tokio::test(flavor = "current_thread")]
 #[ignore = "needs ebpf, ip"]
+async fn the_hooks_are_loaded_before_a_group_that_declares_http_has_an_instance() {
+    let lab = NetStackLab::new();
+    let stack = lab.start(1);
+    let config = lab.config(1);
+    let are_loaded = || bpf_loader::HttpHooks::exist(&config.data_path.pin_root, &config.node_id.to_string());
+    let alloc = agent_core::fixtures::allocation(1);
+    let mut group = alloc.task_group().expect("a group").clone();
+    stack.prepare_connections(&group).await.expect("prepared");
+    assert!(!are_loaded(), "other groups do not pay for them");
+
+    group.services[0].tags = vec![HTTP.to_owned()];
+    stack.prepare_connections(&group).await.expect("prepared");
+    assert!(are_loaded());
+}
+
+#[tokio::test(flavor = "current_thread")]
+#[ignore = "needs ebpf, ip"]
 async fn http_connections_leave_critical_draining_and_overloaded_instances() {
     let mut service = Service::start().await;
     let mut client = Client::new(&service.lab);
