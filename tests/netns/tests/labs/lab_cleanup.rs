@@ -18,7 +18,8 @@ fn lab_of_a_killed_process_is_removed_by_the_next() -> Result<()> {
     }
     let own = std::env::current_exe()?;
     let mut child = Command::new(own)
-        .args(["--exact", "lab_cleanup::lab_of_a_killed_process_is_removed_by_the_next", "--nocapture"])
+        .args(["--include-ignored", "--nocapture"])
+        .args(["--exact", "lab_cleanup::lab_of_a_killed_process_is_removed_by_the_next"])
         .env(VICTIM, "1")
         .spawn()?;
     let name = format!("victim{}x0", child.id());

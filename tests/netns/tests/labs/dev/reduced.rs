@@ -40,7 +40,10 @@ job "cache" {
 
 /// Checks all that the reduced mode promises while the example runs. `cause` is part of the reason that it gives.
 fn check_example(local: &Local, dev: &Running, cause: &str) -> Result<()> {
-    let output = dev.output();
+    // The server rightly warns if the machine has a network in the cluster's address range, as Podman's bridge is.
+    let printed = dev.output();
+    let lines: Vec<&str> = printed.lines().filter(|line| !line.contains("overlaps a local network")).collect();
+    let output = lines.join("\n");
     let notice: Vec<&str> = output.lines().take_while(|line| !line.contains("HTTP on")).collect();
     ensure!(notice.len() == 2, "expected two lines before the addresses:\n{output}");
     ensure!(notice[0].contains(cause) && notice[0].contains("off: virtual addresses"), "no {cause:?} in:\n{output}");
