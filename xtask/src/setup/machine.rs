@@ -61,9 +61,17 @@ impl Plan {
 }
 
 impl Missing {
-    /// The lines for those of a test's needs that the machine lacks.
+    /// The lines for those of a test's needs that the machine lacks. A missing privilege is the only line, because the
+    /// programs of such a test have not been looked for.
     pub fn among(&self, needs: &BTreeSet<Need>) -> Vec<&str> {
-        needs.iter().filter_map(|need| self.0.get(need)).map(String::as_str).collect()
+        let mut lines = Vec::new();
+        for (need, line) in self.0.iter().filter(|(need, _)| needs.contains(need)) {
+            lines.push(line.as_str());
+            if matches!(need, Need::Root | Need::Ebpf) {
+                break;
+            }
+        }
+        lines
     }
 
     pub fn lines(&self) -> Vec<&str> {

@@ -65,7 +65,7 @@ mod tests {
     use crate::suite::condition::Condition;
 
     fn check(speed: Speed) -> (Vec<String>, Skips) {
-        let reasons = ["needs root", "needs ebpf", "needs ebpf, meshctl", "slow: a minute", "slow: long; needs ebpf"];
+        let reasons = ["needs root", "needs meshctl", "needs ebpf, meshctl", "slow: a minute", "slow: long; needs ebpf"];
         let tests = reasons.map(|reason| Test { name: reason.into(), condition: Condition::parse(reason).unwrap() });
         let missing = Missing::from([(Need::Ebpf, "eBPF: too old"), (Need::Binaries, "no binary")]);
         let mut skips = Skips::default();
@@ -78,7 +78,7 @@ mod tests {
         let (runnable, skips) = check(Speed::Normal);
         assert_eq!(runnable, ["needs root"]);
         assert_eq!(skips.total(), 4);
-        let expected = "skipped 2 for what this machine lacks:\n     2  eBPF: too old\n     1  no binary\n\
+        let expected = "skipped 2 for what this machine lacks:\n     1  eBPF: too old\n     1  no binary\n\
                         skipped 2 as slow: `cargo xtask slow-tests` runs them\n";
         assert_eq!(skips.to_string(), expected);
     }

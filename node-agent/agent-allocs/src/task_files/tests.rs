@@ -256,6 +256,7 @@ async fn secrets_are_in_memory_and_environment_templates_are_parsed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn artifacts_are_fetched_once_and_templates_may_come_with_them() {
     let harness = Harness::new();
     let store = harness.dir.path().join("store/web.tpl");
@@ -351,6 +352,7 @@ async fn invalid_templates_and_destinations_fail_the_task_with_their_name() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn files_beside_the_tasks_directories_are_where_its_program_looks() {
     let harness = Harness::new();
     harness.routing.send_replace(Some(routing_with(1, &[])));
@@ -375,6 +377,7 @@ async fn files_beside_the_tasks_directories_are_where_its_program_looks() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_isolated_task_sees_every_file_that_it_is_given() {
     let harness = Harness::new();
     harness.routing.send_replace(Some(routing_with(1, &[])));

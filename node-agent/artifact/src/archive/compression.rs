@@ -140,6 +140,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bzip2, xz, zstd"]
     fn damage_never_gives_other_data() {
         let plain = sample(600, 20, 6);
         for (compression, tool) in TOOLS {

@@ -120,6 +120,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_socket_is_in_the_cgroup_of_the_process_that_created_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
