@@ -65,7 +65,8 @@ mod tests {
     use crate::suite::condition::Condition;
 
     fn check(speed: Speed) -> (Vec<String>, Skips) {
-        let reasons = ["needs root", "needs meshctl", "needs ebpf, meshctl", "slow: a minute", "slow: long; needs ebpf"];
+        let reasons =
+            ["needs root", "needs meshctl", "needs ebpf, meshctl", "slow: a minute", "slow: long; needs ebpf"];
         let tests = reasons.map(|reason| Test { name: reason.into(), condition: Condition::parse(reason).unwrap() });
         let missing = Missing::from([(Need::Ebpf, "eBPF: too old"), (Need::Binaries, "no binary")]);
         let mut skips = Skips::default();
