@@ -320,7 +320,7 @@ fn virtual_addresses(lab: &Services) -> Result<()> {
     Ok(())
 }
 
-/// A program sees the virtual address that it has dialled, while its socket is connected to an instance. So no packet
+/// A program sees the virtual address that it asked for, while its socket is connected to an instance. So no packet
 /// needs to be rewritten.
 fn sockets_are_connected_to_instances(lab: &Services) -> Result<()> {
     let from = &lab.bridged[0].namespace;
