@@ -72,7 +72,9 @@ fn answer(mut stream: std::net::TcpStream, files: &BTreeMap<String, Vec<u8>>, ow
         }
         (None, None) => b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".to_vec(),
     };
-    let _ = stream.write_all(&reply);
+    // Without this header, git sends its next request on the connection while that is being closed.
+    let (status_line, rest) = reply.split_at(reply.iter().position(|byte| *byte == b'\n').unwrap() + 1);
+    let _ = stream.write_all(&[status_line, b"Connection: close\r\n", rest].concat());
 }
 
 impl Bench {
