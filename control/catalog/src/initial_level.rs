@@ -50,6 +50,8 @@ pub(crate) struct LevelRules {
     pub stores_pending_restarts: bool,
     /// From [`features::TASK_FINDINGS`] on, tasks keep what their nodes observe about them.
     pub stores_findings: bool,
+    /// From [`features::GATED_RELOADS`] on, tasks keep their reloads, and updates in place wait to be confirmed.
+    pub stores_reloads: bool,
 }
 
 impl LevelRules {
@@ -73,6 +75,7 @@ impl LevelRules {
             resets_progress_deadlines: on,
             stores_pending_restarts: feature_level >= features::DISRUPTION_GATE,
             stores_findings: feature_level >= features::TASK_FINDINGS,
+            stores_reloads: feature_level >= features::GATED_RELOADS,
         }
     }
 }

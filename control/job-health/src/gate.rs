@@ -2,7 +2,7 @@
 
 use crate::cause::{Cause, CauseKind, Severity};
 use catalog::Catalog;
-use model::{Allocation, DesiredStatus, Job, JobKind, TaskGroup, Timestamp};
+use model::{Allocation, DeploymentStatus, DesiredStatus, Job, JobKind, RestartKind, TaskGroup, Timestamp};
 use scheduler::{Availability, Closed, Disruption, Gate, Limit};
 
 pub(crate) fn gate_causes(catalog: &Catalog, job: &Job, now: Timestamp) -> Vec<Cause> {
@@ -23,8 +23,19 @@ pub(crate) fn gate_causes(catalog: &Catalog, job: &Job, now: Timestamp) -> Vec<C
         let restarting: Vec<&Allocation> = working().filter(|alloc| alloc.awaits_restart_permit()).collect();
         if let Some(restart) = restarting.first().and_then(|alloc| alloc.pending_restart()) {
             let waiting = Waiting { allocs: &restarting, disruption: Disruption::Restart, group };
-            causes.extend(waiting.cause(&gate, &running, &format!("a restart waits ({})", restart.reason), now));
+            let what = if restart.kind == RestartKind::Reload { "a reload" } else { "a restart" };
+            causes.extend(waiting.cause(&gate, &running, &format!("{what} waits ({})", restart.reason), now));
         }
+        let is_rolling_out = catalog.deployments().latest(&job.id).is_none_or(|latest| {
+            latest.job_version != job.version
+                || (latest.status == DeploymentStatus::Running && !latest.awaits_promotion())
+        });
+        let is_surplus = |alloc: &Allocation| alloc.slot >= catalog.jobs().slots(job, group);
+        let outdated: Vec<&Allocation> = working()
+            .filter(|alloc| is_surplus(alloc) || (is_rolling_out && alloc.job.version != job.version))
+            .collect();
+        let waiting = Waiting { allocs: &outdated, disruption: Disruption::Update, group };
+        causes.extend(waiting.cause_of_update(&gate, job, now));
         if job.kind == JobKind::Service {
             let leaving: Vec<&Allocation> = working().filter(is_draining).collect();
             let waiting = Waiting { allocs: &leaving, disruption: Disruption::Move, group };
@@ -56,10 +67,22 @@ impl Waiting<'_> {
         Some(Cause { count: self.allocs.len() as u32, ..cause.in_alloc(first) })
     }
 
+    /// Waiting for the new version's allocations is the normal course of a rollout, and their faults have causes of their
+    /// own. So this reports only that another allocation is in the way.
+    fn cause_of_update(&self, gate: &Gate<'_>, job: &Job, now: Timestamp) -> Option<Cause> {
+        let first = self.allocs.first()?;
+        let closed = gate.check(first, self.disruption).err()?;
+        let (blocker, state) = closed.blocker?;
+        let has_old_fault = blocker.created_at < job.submitted_at && state == Availability::Unhealthy;
+        let cause = has_old_fault.then(|| self.explain(&closed, "the update waits", now))?;
+        Some(Cause { count: self.allocs.len() as u32, ..cause.in_alloc(first) })
+    }
+
     fn explain(&self, closed: &Closed<'_>, what: &str, now: Timestamp) -> Cause {
         let limit = match closed.limit {
             Limit::Budget(max) => format!("`disruption` allows {max} unavailable"),
             Limit::MaxParallel(max) => format!("`max_parallel` allows {max} unavailable"),
+            Limit::StartFirst => "`order = \"start-first\"` allows none unavailable".to_owned(),
             Limit::EarlierRestart => "restarts go on only while restarted allocations become healthy".to_owned(),
         };
         let Some((blocker, state)) = closed.blocker else {

@@ -1,25 +1,31 @@
-//! The gate that every voluntary stop or restart of a working allocation passes: updates, `job restart`, changed
-//! templates and secrets, drains and rebalancing.
+//! The gate that every voluntary stop, restart, signal and update in place of a working allocation passes: for updates,
+//! scaling down, `job restart`, changed templates and secrets, drains and rebalancing.
 //!
 //! It counts the slots that do not serve, whatever the cause, and compares them with the job's `disruption` budget and
 //! the group's `max_parallel`. A group whose job sets no limit passes freely; see [`Job::gates`].
+//!
+//! An allocation without a slot is *surplus*: its group was scaled down or renamed, or its system job has left its node.
+//! As long as it serves, it stands in for a slot that does not.
 
 use crate::deployment::watcher::healthy_since;
-use model::{AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, TaskGroup, Timestamp};
+use crate::feasibility::may_run;
+use crate::reconcile::slots::newest_by;
+use crate::reconcile::was_replaced;
+use model::{AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, TaskGroup, Timestamp, UpdateOrder};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How soon to look again while an allocation restarts. Its reports may be merged so that it never looks unhealthy.
-const RESTART_POLL: Duration = Duration::from_secs(2);
+pub(crate) const RESTART_POLL: Duration = Duration::from_secs(2);
 
 /// Why an allocation is to be taken out of service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disruption {
-    /// A newer version of the job replaces it.
+    /// A newer version of the job replaces it, changes it or has no place for it.
     Update,
     /// Its node drains, or another node suits it better.
     Move,
-    /// Its node has asked to restart it.
+    /// Its node has asked to restart or reload it.
     Restart,
 }
 
@@ -41,6 +47,8 @@ pub enum Limit {
     MaxParallel(u32),
     /// An allocation that has restarted must be healthy again before further ones restart.
     EarlierRestart,
+    /// A start-first group gives up an allocation only when another one serves in its place.
+    StartFirst,
 }
 
 /// Worst first.
@@ -49,6 +57,7 @@ pub enum Availability {
     /// It does not run, fails its checks, or is on an unreachable node.
     Unhealthy,
     Stopping,
+    /// It restarts, or has reloaded and its checks have not run since.
     Restarting,
     /// It is healthy, and will have been so for `min_healthy_time` at this time.
     Proving(Timestamp),
@@ -58,6 +67,13 @@ pub enum Availability {
 /// The group, the slot and, for a system job, the node.
 type SlotKey<'a> = (&'a str, u32, Option<NodeId>);
 
+struct Surplus<'a> {
+    alloc: &'a Allocation,
+    /// The group of the newest version that takes over its work.
+    heir: &'a TaskGroup,
+    state: Availability,
+}
+
 pub struct Gate<'a> {
     job: &'a Job,
     /// How many allocations each group should have.
@@ -65,6 +81,7 @@ pub struct Gate<'a> {
     /// A slot has two allocations while one replaces the other.
     slots: BTreeMap<SlotKey<'a>, Vec<(&'a Allocation, Availability)>>,
     slot_of: BTreeMap<AllocId, SlotKey<'a>>,
+    surplus: BTreeMap<AllocId, Surplus<'a>>,
     /// The groups in which an allocation has been recovering from a permitted restart since before this plan.
     recovering: BTreeMap<&'a str, (&'a Allocation, Availability)>,
     now: Timestamp,
@@ -84,6 +101,7 @@ impl<'a> Gate<'a> {
             wanted: BTreeMap::new(),
             slots: BTreeMap::new(),
             slot_of: BTreeMap::new(),
+            surplus: BTreeMap::new(),
             recovering: BTreeMap::new(),
             now,
         };
@@ -94,16 +112,18 @@ impl<'a> Gate<'a> {
         // Canaries are additional, so they neither count nor need a permit.
         let is_system = job.kind.is_system();
         for alloc in allocs.iter().filter(|alloc| alloc.is_live() && (is_system || !alloc.is_canary())) {
-            let Some(group) = job.group(&alloc.group) else { continue };
+            let Some(group) = heir_of(job, alloc) else { continue };
             let reachable = node(alloc.node_id).filter(|node| node.status.is_reachable());
             // A system job is not missed on a node that is away, or that it is leaving for good.
-            let is_leaving = |node: &Node| node.drain.is_some() && alloc.desired == DesiredStatus::Stop;
-            let has_slot =
-                if is_system { reachable.is_some_and(|node| !is_leaving(node)) } else { alloc.slot < slots(group) };
-            if !has_slot {
+            let is_leaving = alloc.desired == DesiredStatus::Stop && !was_replaced(alloc);
+            if is_system && reachable.is_none_or(|node| is_leaving && !takes(job, group, node)) {
                 continue;
             }
             let state = if reachable.is_some() { availability(alloc, group, now) } else { Availability::Unhealthy };
+            if group.name != alloc.group || (!is_system && alloc.slot >= slots(group)) {
+                gate.surplus.insert(alloc.id, Surplus { alloc, heir: group, state });
+                continue;
+            }
             let key = (group.name.as_str(), alloc.slot, is_system.then_some(alloc.node_id));
             gate.slots.entry(key).or_default().push((alloc, state));
             gate.slot_of.insert(alloc.id, key);
@@ -114,20 +134,65 @@ impl<'a> Gate<'a> {
         }
 
         for group in &job.groups {
-            let on_nodes = || gate.slots.keys().filter(|(name, ..)| *name == group.name).count() as u32;
-            let wanted = if is_system { on_nodes() } else { slots(group) };
+            let wanted = if is_system { gate.nodes_with_slot(group, allocs, node) } else { slots(group) };
             gate.wanted.insert(&group.name, wanted);
         }
         gate
     }
 
+    /// The nodes on which a system group runs, or has run until it failed or was to be replaced. A node on which it has
+    /// never found room holds up nothing.
+    fn nodes_with_slot(
+        &self,
+        group: &TaskGroup,
+        allocs: &[&'a Allocation],
+        node: &dyn Fn(NodeId) -> Option<&'a Node>,
+    ) -> u32 {
+        let is_missed = |last: &&Allocation| {
+            !self.slots.contains_key(&(group.name.as_str(), last.slot, Some(last.node_id)))
+                && (last.ended_by_itself() || was_replaced(last))
+                && node(last.node_id).is_some_and(|node| takes(self.job, group, node))
+        };
+        let missed = newest_by(allocs, self.job, group, |alloc| alloc.node_id).into_values().filter(is_missed);
+        let occupied = self.slots.keys().filter(|(name, ..)| *name == group.name);
+        (occupied.count() + missed.count()) as u32
+    }
+
+    /// Records that the newest version of a system job has no place on the allocation's node.
+    pub(crate) fn mark_surplus(&mut self, id: AllocId) {
+        let Some(key) = self.slot_of.remove(&id) else { return };
+        let Some((members, heir)) = self.slots.get_mut(&key).zip(self.job.group(key.0)) else { return };
+        for (alloc, state) in members.extract_if(.., |(alloc, _)| alloc.id == id) {
+            self.surplus.insert(id, Surplus { alloc, heir, state });
+        }
+    }
+
+    /// Tells on how many nodes a system group is to run. Its surplus allocations stand in for all of them, also for those
+    /// on which it has never run.
+    pub(crate) fn expect_nodes(&mut self, group: &'a TaskGroup, nodes: u32) {
+        if self.surplus.values().any(|surplus| surplus.heir.name == group.name) {
+            self.wanted.insert(&group.name, nodes);
+        }
+    }
+
     /// Whether the allocation may be taken out of service now.
     pub fn check(&self, alloc: &Allocation, disruption: Disruption) -> Result<(), Closed<'a>> {
-        let Some(group) = self.job.group(&alloc.group).filter(|group| self.job.gates(group)) else { return Ok(()) };
-        if !self.is_only_one_serving(alloc) {
+        let surplus = self.surplus.get(&alloc.id);
+        let group = surplus.map(|surplus| surplus.heir).or_else(|| self.job.group(&alloc.group));
+        let Some(group) = group.filter(|group| self.job.gates(group)) else { return Ok(()) };
+
+        // Let through what costs the clients nothing. A system job has no other node to move to.
+        let is_needed = match surplus {
+            Some(surplus) => self.stands_in(surplus),
+            None => self.is_only_one_serving(alloc),
+        };
+        if !is_needed || (disruption == Disruption::Move && self.job.kind.is_system()) {
             return Ok(());
         }
 
+        if surplus.is_some() && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst) {
+            return Err(self.closed(Some(&group.name), Limit::StartFirst));
+        }
         if let Some(&blocker) = self.recovering.get(group.name.as_str()).filter(|_| disruption == Disruption::Restart) {
             return Err(Closed {
                 limit: Limit::EarlierRestart,
@@ -139,63 +204,78 @@ impl<'a> Gate<'a> {
             Disruption::Move => Some(group.migrate.max_parallel),
             _ => group.update.filter(|policy| policy.sets_limit()).map(|policy| policy.max_parallel),
         };
-        if let Some(max) = max_parallel {
-            self.check_limit(Some(&group.name), disruption, max, Limit::MaxParallel(max))?;
+        if let Some(max) = max_parallel.filter(|max| self.unavailable(&group.name) >= *max) {
+            return Err(self.closed(Some(&group.name), Limit::MaxParallel(max)));
         }
         if let Some(budget) = self.job.disruption {
             // An update or a restart cannot be avoided, so even a budget of zero lets them through one at a time.
             let max = budget.max_unavailable.max(u32::from(disruption != Disruption::Move));
-            self.check_limit(None, disruption, max, Limit::Budget(budget.max_unavailable))?;
+            if self.wanted.keys().map(|group| self.unavailable(group)).sum::<u32>() >= max {
+                return Err(self.closed(None, Limit::Budget(budget.max_unavailable)));
+            }
         }
         Ok(())
     }
 
-    /// Records that the plan stops or restarts the allocation.
+    /// Records that the plan stops, restarts or reloads the allocation.
     pub fn take(&mut self, id: AllocId, state: Availability) {
         let members = self.slot_of.get(&id).and_then(|key| self.slots.get_mut(key));
         for member in members.into_iter().flatten().filter(|(alloc, _)| alloc.id == id) {
             member.1 = state;
+        }
+        if let Some(surplus) = self.surplus.get_mut(&id) {
+            surplus.state = state;
         }
     }
 
     /// Whether the allocation's slot would stop serving without it.
     fn is_only_one_serving(&self, alloc: &Allocation) -> bool {
         let Some(members) = self.slot_of.get(&alloc.id).and_then(|key| self.slots.get(key)) else { return false };
-        let serves = |(member, state): &(&Allocation, Availability)| {
-            member.id == alloc.id && matches!(state, Availability::Proving(_) | Availability::Available)
-        };
+        let serves = |(member, state): &(&Allocation, Availability)| member.id == alloc.id && state.serves();
         let takes_over =
             |(member, state): &(&Allocation, Availability)| member.id != alloc.id && *state == Availability::Available;
         members.iter().any(serves) && !members.iter().any(takes_over)
     }
 
-    /// Checks that fewer than `max` slots of one group, or of all, are unavailable.
-    fn check_limit(
-        &self,
-        group: Option<&str>,
-        disruption: Disruption,
-        max: u32,
-        limit: Limit,
-    ) -> Result<(), Closed<'a>> {
-        let is_counted = |name: &str| group.is_none_or(|group| group == name);
-        let wanted: u32 = self.wanted.iter().filter(|(name, _)| is_counted(name)).map(|(_, count)| count).sum();
-        let mut available = 0;
+    /// Whether its heir would have too few available allocations without this one.
+    fn stands_in(&self, surplus: &Surplus<'_>) -> bool {
+        let heir = surplus.heir.name.as_str();
+        let wanted = self.wanted.get(heir).copied().unwrap_or(0) as usize;
+        // Counting stops early, because a group may lose thousands of allocations in one plan.
+        let others = self.available(heir).filter(|alloc| alloc.id != surplus.alloc.id);
+        surplus.state.serves() && others.take(wanted).count() < wanted
+    }
+
+    fn unavailable(&self, group: &str) -> u32 {
+        let wanted = self.wanted.get(group).copied().unwrap_or(0);
+        wanted.saturating_sub(self.available(group).count() as u32)
+    }
+
+    fn available(&self, group: &str) -> impl Iterator<Item = &'a Allocation> {
+        self.states(Some(group)).filter(|(_, state)| *state == Availability::Available).map(|(alloc, _)| alloc)
+    }
+
+    /// The best allocation of each slot, and the surplus ones, of one group or of all.
+    fn states(&self, group: Option<&str>) -> impl Iterator<Item = (&'a Allocation, Availability)> {
+        let is_counted = move |name: &str| group.is_none_or(|group| group == name);
+        let slots = self.slots.iter().filter(move |((name, ..), _)| is_counted(name));
+        let best = slots.filter_map(|(_, members)| members.iter().max_by_key(|(_, state)| *state).copied());
+        let surplus = self.surplus.values().filter(move |surplus| is_counted(&surplus.heir.name));
+        best.chain(surplus.map(|surplus| (surplus.alloc, surplus.state)))
+    }
+
+    /// Explains why the limit of one group, or of the job, is reached.
+    fn closed(&self, group: Option<&str>, limit: Limit) -> Closed<'a> {
         let mut closed = Closed { limit, blocker: None, retry_at: None };
-        for (_, members) in self.slots.iter().filter(|((name, ..), _)| is_counted(name)) {
-            let Some(&(alloc, state)) = members.iter().max_by_key(|(_, state)| *state) else { continue };
-            // Updates and moves have their own rules for how long a new allocation has to prove itself.
-            let has_restarted = alloc.task_states.values().any(|task| task.restarts > 0);
-            let is_judged_elsewhere = disruption != Disruption::Restart && !has_restarted;
-            if state == Availability::Available || (matches!(state, Availability::Proving(_)) && is_judged_elsewhere) {
-                available += 1;
-                continue;
-            }
-            if closed.blocker.is_none_or(|(_, worst)| state < worst) {
+        for (alloc, state) in self.states(group).filter(|(_, state)| *state != Availability::Available) {
+            // A surplus allocation is not missed, but may become available.
+            let is_missed = !self.surplus.contains_key(&alloc.id);
+            if is_missed && closed.blocker.is_none_or(|(_, worst)| state < worst) {
                 closed.blocker = Some((alloc, state));
             }
             closed.retry_at = closed.retry_at.into_iter().chain(self.retry_at(state)).min();
         }
-        if wanted.saturating_sub(available) < max { Ok(()) } else { Err(closed) }
+        closed
     }
 
     fn retry_at(&self, state: Availability) -> Option<Timestamp> {
@@ -207,19 +287,45 @@ impl<'a> Gate<'a> {
     }
 }
 
-/// The state of an allocation on a reachable node, by the newest version of its group.
+impl Availability {
+    fn serves(self) -> bool {
+        matches!(self, Self::Proving(_) | Self::Available)
+    }
+}
+
+/// The group of the newest version that does the allocation's work. If its own group is gone, that is one which has
+/// taken over one of its services, or else one that is new.
+fn heir_of<'a>(job: &'a Job, alloc: &Allocation) -> Option<&'a TaskGroup> {
+    if let Some(own) = job.group(&alloc.group) {
+        return Some(own);
+    }
+    let former = alloc.task_group()?;
+    let shares_service = |group: &&TaskGroup| {
+        group.all_services().any(|service| former.all_services().any(|own| own.name == service.name))
+    };
+    let is_new = |group: &&TaskGroup| alloc.job.group(&group.name).is_none();
+    job.groups.iter().find(shares_service).or_else(|| job.groups.iter().find(is_new))
+}
+
+/// Whether the node would get a new allocation of the system group.
+fn takes(job: &Job, group: &TaskGroup, node: &Node) -> bool {
+    group.count > 0 && node.is_schedulable() && may_run(job, group, node)
+}
+
+/// The state of an allocation on a reachable node, by the newest version of its group. Its checks count whatever
+/// `health_check` says, because they decide whether clients reach it.
 fn availability(alloc: &Allocation, group: &TaskGroup, now: Timestamp) -> Availability {
     if alloc.desired == DesiredStatus::Stop {
         return Availability::Stopping;
     }
-    if alloc.is_restarting() {
+    if alloc.is_restarting() || (alloc.is_reloading() && alloc.is_healthy()) {
         return Availability::Restarting;
     }
-    let (health_check, min_healthy_time) = match group.update {
-        Some(policy) if policy.health_check != HealthCheck::Manual => (policy.health_check, policy.min_healthy_time),
-        _ => (group.migrate.health_check, group.migrate.min_healthy_time),
+    let min_healthy_time = match group.update {
+        Some(policy) if policy.health_check != HealthCheck::Manual => policy.min_healthy_time,
+        _ => group.migrate.min_healthy_time,
     };
-    let Some(since) = healthy_since(alloc, health_check) else { return Availability::Unhealthy };
+    let Some(since) = healthy_since(alloc, HealthCheck::Checks) else { return Availability::Unhealthy };
     let proven_at = since.unless_future(now).plus(min_healthy_time);
     if proven_at <= now { Availability::Available } else { Availability::Proving(proven_at) }
 }

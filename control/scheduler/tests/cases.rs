@@ -24,7 +24,8 @@
 //!                 volume=SOURCE[:ro][:single][:per_alloc][:sticky] csi=SOURCE:MODE[:ro][:per_alloc] vault=yes identity=NAME intentions=enforce]…
 //! stop JOB [purge]       restart JOB
 //! report ALLOC|* pending|running|unhealthy|failed|complete|cut-off      cut-off: stopped by its node, which reached no server
-//! wants ALLOC|* restart|reschedule     its node asks for a permit        restarted ALLOC running|unhealthy
+//! wants ALLOC|* reload|restart|reschedule     its node asks for a permit        restarted ALLOC running|unhealthy
+//! reloaded ALLOC unverified|verified      its node has used a permit to reload
 //! advance 30s       reboot NODE (a new session)
 //! set-back|set-forward 3600s      somebody sets the clock
 //! halt ALLOC      a user stops it
@@ -188,6 +189,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         }
         ["report", name, status] => report(cluster, name, status),
         ["wants", name, kind] => want_restart(cluster, name, kind),
+        ["reloaded", name, state] => reloaded(cluster, name, state),
         ["restarted", name, status] => restarted(cluster, name, status),
         ["halt", name] => {
             let alloc_ids = vec![newest_named(cluster, name).id];
@@ -756,7 +758,11 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
 }
 
 fn want_restart(cluster: &mut Cluster, name: &str, kind: &str) {
-    let kind = if kind == "reschedule" { model::RestartKind::Reschedule } else { model::RestartKind::Task };
+    let kind = match kind {
+        "reload" => model::RestartKind::Reload,
+        "reschedule" => model::RestartKind::Reschedule,
+        _ => model::RestartKind::Task,
+    };
     let restart = model::PendingRestart { kind, reason: "a template changed".to_owned(), deadline: Timestamp::NEVER };
     for alloc in if name == "*" { cluster.live() } else { vec![newest_named(cluster, name)] } {
         report_tasks(cluster, &alloc, Health::Passing, |task| task.pending_restart = Some(Box::new(restart.clone())));
@@ -772,6 +778,20 @@ fn restarted(cluster: &mut Cluster, name: &str, status: &str) {
         task.restarts += 1;
         task.last_restart = now;
         task.started_at = now;
+    });
+}
+
+fn reloaded(cluster: &mut Cluster, name: &str, state: &str) {
+    let now = cluster.now;
+    let alloc = newest_named(cluster, name);
+    report_tasks(cluster, &alloc, Health::Passing, |task| {
+        let reload = task.reload.get_or_insert_default();
+        if task.pending_restart.take().is_some() {
+            reload.begin_permitted();
+        }
+        if state == "verified" {
+            reload.verified_at = now;
+        }
     });
 }
 

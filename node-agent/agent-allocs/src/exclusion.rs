@@ -5,13 +5,13 @@
 
 use cluster_state::scheduling::claims::{Claims, claims_of};
 use cluster_state::scheduling::inventory::InventoryUsage;
-use model::Allocation;
+use model::{Allocation, DesiredStatus, TaskGroup};
 use std::fmt;
 
 /// Why two allocations exclude each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// They use this volume, whose access mode does not allow both.
+    /// They use this volume, and its access mode does not allow both, or one is the successor of the other.
     Volume(String),
     /// They are the same instance of a batch job.
     BatchInstance,
@@ -28,10 +28,27 @@ pub fn conflict(running: &Allocation, new: &Allocation) -> Option<Conflict> {
     if is_same_instance && new.job.kind.is_batch() {
         return Some(Conflict::BatchInstance);
     }
+    if is_same_instance
+        && running.desired == DesiredStatus::Stop
+        && let Some(volume) = written_by_both(running, new)
+    {
+        return Some(Conflict::Volume(volume));
+    }
     if !InventoryUsage::applies_to(running) {
         return None;
     }
     host_volume_conflict(running, new).or_else(|| csi_volume_conflict(running, new)).map(Conflict::Volume)
+}
+
+/// An access mode that lets several instances write is no reason for an instance to overlap with its own successor.
+fn written_by_both(running: &Allocation, new: &Allocation) -> Option<String> {
+    let held: Vec<String> = written_host_volumes(running).collect();
+    written_host_volumes(new).find(|volume| held.contains(volume))
+}
+
+fn written_host_volumes(alloc: &Allocation) -> impl Iterator<Item = String> {
+    let volumes = alloc.task_group().into_iter().flat_map(TaskGroup::host_volumes);
+    volumes.filter(|volume| volume.writes()).map(|volume| volume.source_of(alloc.slot))
 }
 
 fn host_volume_conflict(running: &Allocation, new: &Allocation) -> Option<String> {
@@ -87,6 +104,14 @@ mod tests {
         assert_eq!(conflict(&shared, &shared), None);
         assert_eq!(conflict(&single, &host("other", VolumeAccess::SingleWriter)), None);
         assert_eq!(conflict(&single, &host("data", VolumeAccess::Reader)), None);
+    }
+
+    #[test]
+    fn an_instance_that_writes_a_host_volume_ends_before_its_successor_starts() {
+        let new = with_volume(VolumeKind::Host, "data", VolumeAccess::Writer);
+        let stopping = Allocation { desired: DesiredStatus::Stop, ..new.clone() };
+        assert_eq!(conflict(&stopping, &new), Some(Conflict::Volume("data".to_owned())));
+        assert_eq!(conflict(&Allocation { slot: 1, ..stopping }, &new), None);
     }
 
     #[test]

@@ -48,6 +48,9 @@ pub(crate) fn deployment_progress(deployment: &Deployment) -> &str {
     let mut with_canaries = deployment.groups.values().filter(|group| group.desired_canaries > 0);
     if with_canaries.all(|group| group.auto_promote) {
         "Deployment is running pending automatic promotion"
+    } else if deployment.groups.values().any(|group| group.awaits_promotion() && group.healthy < group.desired_canaries)
+    {
+        "Deployment is running and waiting for healthy canaries"
     } else {
         "Deployment is running but requires manual promotion"
     }
@@ -80,10 +83,13 @@ mod tests {
     use cluster_state::DeploymentGroup;
     use model::{DeploymentId, Job, Timestamp, UpdatePolicy};
 
-    fn described(auto_promote: &[bool], canaries: u32, status: DeploymentStatus) -> String {
+    fn described(auto_promote: &[bool], canaries: u32, healthy: u32, status: DeploymentStatus) -> String {
         let group = |(number, &auto_promote): (usize, &bool)| {
             let policy = UpdatePolicy { auto_promote, ..UpdatePolicy::default() };
-            (number.to_string(), DeploymentGroup::new(&policy, 3, canaries, Timestamp(1)))
+            (
+                number.to_string(),
+                DeploymentGroup { healthy, ..DeploymentGroup::new(&policy, 3, canaries, Timestamp(1)) },
+            )
         };
         let groups = auto_promote.iter().enumerate().map(group).collect();
         let begun = Deployment::begin(DeploymentId::from_random(1), &Job::named("web"), groups, Timestamp(1));
@@ -92,9 +98,10 @@ mod tests {
 
     #[test]
     fn a_running_deployment_says_who_promotes_its_canaries() {
-        assert!(described(&[true, false], 1, DeploymentStatus::Running).ends_with("but requires manual promotion"));
-        assert!(described(&[true, true], 1, DeploymentStatus::Running).ends_with("pending automatic promotion"));
-        assert_eq!(described(&[false], 0, DeploymentStatus::Running), "stored");
-        assert_eq!(described(&[false], 1, DeploymentStatus::Paused), "stored");
+        assert!(described(&[true, false], 1, 1, DeploymentStatus::Running).ends_with("but requires manual promotion"));
+        assert!(described(&[true, true], 1, 1, DeploymentStatus::Running).ends_with("pending automatic promotion"));
+        assert!(described(&[false], 2, 1, DeploymentStatus::Running).ends_with("waiting for healthy canaries"));
+        assert_eq!(described(&[false], 0, 0, DeploymentStatus::Running), "stored");
+        assert_eq!(described(&[false], 1, 1, DeploymentStatus::Paused), "stored");
     }
 }

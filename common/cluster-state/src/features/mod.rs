@@ -9,7 +9,7 @@ mod job;
 pub use job::{adapt_job, job_level};
 
 /// The newest level that this build supports.
-pub const FEATURE_LEVEL: u32 = 12;
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
 pub const BASELINE: u32 = 8;
@@ -116,3 +116,5 @@ pub const SHORT_SESSION_TTLS: u32 = 12;
 pub const AUTOSCALING: u32 = 12;
 /// Services and the ingress take addresses from pools.
 pub const ADDRESS_POOLS: u32 = 12;
+/// Signals, scripts and updates in place pass the gate, and nodes report when they have verified them.
+pub const GATED_RELOADS: u32 = 13;

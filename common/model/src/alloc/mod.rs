@@ -3,12 +3,14 @@
 
 pub mod environment;
 pub mod findings;
+pub mod reload;
 pub mod resources;
 pub mod restart;
 pub mod score;
 mod services;
 
 use crate::alloc::findings::Findings;
+use crate::alloc::reload::Reload;
 use crate::alloc::resources::HostPort;
 use crate::alloc::restart::PendingRestart;
 use crate::alloc::score::PlacementMetrics;
@@ -52,6 +54,8 @@ pub struct Allocation {
     pub no_shutdown_delay: bool,
     /// The last permission to restart; see [`restart`].
     pub restart_permit: Option<u32>,
+    /// An update in place may affect what the allocation serves, and its node has not reported it yet; see [`reload`].
+    pub has_unconfirmed_update: bool,
     pub client: ClientStatus,
     pub client_description: String,
     pub task_states: ByName<TaskState>,
@@ -112,6 +116,7 @@ pub struct TaskState {
     pub leaving: bool,
     /// A restart that waits for the servers' permission.
     pub pending_restart: Option<Box<PendingRestart>>,
+    pub reload: Option<Box<Reload>>,
     pub findings: Option<Box<Findings>>,
     /// The newest events, oldest first; at most [`TaskState::EVENTS_MAX`].
     pub events: Vec<TaskEvent>,
@@ -203,6 +208,11 @@ impl AllocUpdate {
             let before = before.filter(|before| (before.restarts, before.phase) == (state.restarts, state.phase));
             translate(&mut state.started_at, before.map(|before| before.started_at));
             translate(&mut state.finished_at, before.map(|before| before.finished_at));
+            if let Some(reload) = &mut state.reload {
+                let before = before.and_then(|before| before.reload.as_deref());
+                let before = before.filter(|old| (old.count, old.job_version) == (reload.count, reload.job_version));
+                translate(&mut reload.verified_at, before.map(|before| before.verified_at));
+            }
         }
         for (name, check) in self.checks.iter_mut() {
             let before =
@@ -232,6 +242,7 @@ impl Allocation {
             desired_description: String::new(),
             no_shutdown_delay: false,
             restart_permit: None,
+            has_unconfirmed_update: false,
             client: ClientStatus::Pending,
             client_description: String::new(),
             task_states: ByName::default(),

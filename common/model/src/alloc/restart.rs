@@ -4,7 +4,7 @@
 //!  node: TaskState::pending_restart --report--> scheduler --plan--> Allocation::restart_permit --push--> node restarts
 //! ```
 //!
-//! A permit names the allocation's number of restarts so far. The restart raises that number, so the permit expires
+//! A permit names the allocation's number of restarts and reloads so far. The restart raises that number, so the permit expires
 //! by itself and can never be used twice, whatever reports are merged or lost.
 
 use crate::alloc::{Allocation, DesiredStatus, TaskState};
@@ -22,6 +22,8 @@ pub struct PendingRestart {
 /// What restarts. Each kind includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RestartKind {
+    /// The task keeps running, and gets a signal or runs a script; see [`super::reload`].
+    Reload,
     Task,
     /// All tasks, from the prestart tasks on.
     Allocation,
@@ -31,7 +33,9 @@ pub enum RestartKind {
 
 /// The number that a permit has to name.
 pub fn restart_count<'a>(tasks: impl Iterator<Item = &'a TaskState>) -> u32 {
-    tasks.fold(0, |count, state| count.wrapping_add(state.restarts))
+    let of_task =
+        |state: &TaskState| state.restarts.wrapping_add(state.reload.as_ref().map_or(0, |reload| reload.count));
+    tasks.map(of_task).fold(0, u32::wrapping_add)
 }
 
 impl Allocation {

@@ -12,6 +12,7 @@ pub mod placement;
 pub mod policy;
 pub mod scaling;
 mod service_mesh;
+mod serving;
 pub mod source;
 pub mod version;
 pub mod workload;

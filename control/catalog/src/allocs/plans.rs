@@ -169,7 +169,11 @@ impl Catalog {
         };
         let deployment =
             deployment_membership(self.deployments.active(job_id).map(AsRef::as_ref), at, &job, &alloc.group, false);
-        let updated = Allocation { job: job.clone(), deployment, ..Allocation::clone(&alloc) };
+        let needs_confirmation = self.rules().stores_reloads
+            && self.nodes.get(alloc.node_id).is_some_and(|node| node.verifies_reloads())
+            && job.gates_update_from(&alloc.job, &alloc.group);
+        let has_unconfirmed_update = alloc.has_unconfirmed_update || needs_confirmation;
+        let updated = Allocation { job, deployment, has_unconfirmed_update, ..Allocation::clone(&alloc) };
         if !self.can_resize(&alloc, &updated) {
             return false;
         }

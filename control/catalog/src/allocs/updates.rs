@@ -5,8 +5,8 @@ use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
 use cluster_state::Refusal;
 use model::{
-    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, Findings, NetworkMode, Node, NodeId, TaskGroup,
-    TaskState,
+    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, Findings, NetworkMode, Node, NodeId, RestartKind,
+    TaskGroup, TaskState,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,6 +33,7 @@ impl Catalog {
                             .address
                             .filter(|own| self.is_valid_alloc_address(&alloc, &node, *own))
                             .or(alloc.address),
+                        has_unconfirmed_update: alloc.has_unconfirmed_update && !confirms_update(&alloc, &node, update),
                         ..merge(&alloc, update, self.rules())
                     };
                     if !merged.is_live() {
@@ -60,6 +61,12 @@ impl Catalog {
         let is_of_node = || node.blocks.iter().any(|block| block.contains(&address));
         if is_cni { self.cluster.unroutable(address).is_none() } else { is_of_node() }
     }
+}
+
+/// Whether the report tells of the allocation's newest version. An agent that was rolled back will never do so.
+fn confirms_update(alloc: &Allocation, node: &Node, update: &AllocUpdate) -> bool {
+    let mut reloads = update.task_states.values().filter_map(|state| state.reload.as_deref());
+    !node.verifies_reloads() || reloads.any(|reload| reload.job_version == Some(alloc.job.version))
 }
 
 /// Merges a node's report into the allocation, limited to the tasks and checks that its job declares. The address is
@@ -91,13 +98,17 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
     let mut pending_restart = state.pending_restart.clone().filter(|_| rules.stores_pending_restarts);
     if let Some(restart) = &mut pending_restart {
         restart.reason = truncated(&restart.reason);
+        if !rules.stores_reloads {
+            restart.kind = restart.kind.max(RestartKind::Task);
+        }
     }
+    let reload = state.reload.clone().filter(|_| rules.stores_reloads);
     let mut findings = state.findings.clone().filter(|_| rules.stores_findings);
     if let Some(findings) = &mut findings {
         findings.listeners.truncate(Findings::LISTENERS_MAX);
         findings.missing_keys = truncated(&findings.missing_keys);
     }
-    TaskState { events, pending_restart, findings, ..state.clone() }
+    TaskState { events, pending_restart, reload, findings, ..state.clone() }
 }
 
 fn declared_checks(group: Option<&TaskGroup>, reported: &ByName<CheckState>) -> ByName<CheckState> {

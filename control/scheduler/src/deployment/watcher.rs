@@ -140,12 +140,13 @@ pub(crate) fn healthy_since(alloc: &Allocation, health_check: HealthCheck) -> Op
     let states = states?;
     let runs = alloc.client == ClientStatus::Running && states.iter().all(|state| state.phase == TaskPhase::Running);
     let checks_count = health_check == HealthCheck::Checks;
-    if !runs || (checks_count && !alloc.is_healthy()) {
+    if !runs || alloc.is_reloading() || (checks_count && !alloc.is_healthy()) {
         return None;
     }
     let started = states.iter().map(|state| state.started_at);
     let passing = alloc.checks.values().filter(|_| checks_count).map(|check| check.changed_at);
-    started.chain(passing).max().map(|since| since.min(alloc.modified_at))
+    let reloaded = alloc.reloads().map(|reload| reload.verified_at);
+    started.chain(passing).chain(reloaded).max().map(|since| since.min(alloc.modified_at))
 }
 
 /// The deployment as it will be once the health changes in `update` are applied.

@@ -103,7 +103,7 @@ impl<'a> Reconciler<'_, 'a> {
             if leaves.id == replacement.id {
                 staying.insert(place, original);
             }
-            self.stop(leaves, RECONNECTED);
+            self.stop_when_possible(leaves, RECONNECTED);
             of_group.retain(|alloc| alloc.id != leaves.id);
         }
     }

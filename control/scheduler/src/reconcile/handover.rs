@@ -105,7 +105,7 @@ impl<'a> Reconciler<'_, 'a> {
             let proven_at = healthy_at(new, &group.migrate, update, self.now);
             let is_proven = proven_at.is_some_and(|time| time <= self.now);
             if is_proven || !old.is_healthy() || self.is_past_drain_deadline(old) {
-                self.stop(old, self.reason_to_leave(old));
+                slot.busy = !self.try_stop(old, self.reason_to_leave(old));
                 continue;
             }
 
@@ -127,13 +127,15 @@ impl<'a> Reconciler<'_, 'a> {
 
     /// Gives the slot back to the predecessor. The next plan decides what becomes of it.
     fn abandon_handover(&mut self, slot: &mut Slot<'a>, old: &'a Allocation, new: &Allocation, reason: &str) {
-        self.stop(new, reason);
+        slot.busy = true;
+        if !self.try_stop(new, reason) {
+            return;
+        }
         for holder in [&mut slot.current, &mut slot.outdated].into_iter().flatten() {
             if holder.id == new.id {
                 *holder = old;
             }
         }
-        slot.busy = true;
         self.follow_up_at(self.now);
     }
 

@@ -2,7 +2,7 @@
 //! rebalanced. At most as many at once as the group's `migrate` block and the gate
 //! allow; only the deadline of a drain overrides them.
 
-use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler, count_slots, stopped};
+use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler, count_slots};
 use crate::deployment::max_parallel::ReplaceLimit;
 use crate::deployment::stage::GroupUpdate;
 use crate::deployment::watcher::healthy_since;
@@ -58,7 +58,7 @@ impl<'a> Reconciler<'_, 'a> {
                 // Two allocations share the slot: stop this one. The next evaluation fills the slot
                 // if the other one goes, too.
                 None => {
-                    self.stop(alloc, DRAINED);
+                    self.stop_when_possible(alloc, DRAINED);
                     self.follow_up_at(self.now);
                 }
             }
@@ -96,7 +96,7 @@ impl<'a> Reconciler<'_, 'a> {
             let has_slot_to_itself = plan.slots.slots[slot as usize].alone().is_some();
             if alloc.is_healthy() && has_slot_to_itself && self.hands_over(plan, alloc) {
                 self.place_beside(plan, alloc);
-            } else if self.passes_gate(alloc, Disruption::Move) {
+            } else {
                 self.stop_and_place(plan, alloc);
             }
         }
@@ -129,8 +129,10 @@ impl<'a> Reconciler<'_, 'a> {
         Some(next)
     }
 
-    /// Stops the allocation and places its successor. Before the deadline of a drain it stays if no node has room.
+    /// Stops the allocation and places its successor. Before the deadline of a drain it stays if the gate is closed,
+    /// or no node has room.
     fn stop_and_place(&mut self, plan: &mut GroupPlan<'_, 'a>, alloc: &'a Allocation) {
+        let Some(permit) = self.ask_gate(alloc, Disruption::Move) else { return };
         let GroupPlan { group, update, .. } = *plan;
         let is_draining = self.drain_of(alloc).is_some();
         let avoid = (!is_draining).then_some(alloc.node_id);
@@ -141,7 +143,7 @@ impl<'a> Reconciler<'_, 'a> {
         let request = self.request_of(plan.request, &job);
         let leaves_anyway = self.is_past_drain_deadline(alloc) || (self.drains_without_capacity && is_draining);
         if self.place_successor(request, group, &empty, &job, self.membership(update, false)) || leaves_anyway {
-            self.plan.stops.push(stopped(alloc, if is_draining { DRAINED } else { MOVED }));
+            self.stop_for_successor(permit, if is_draining { DRAINED } else { MOVED });
             self.changes(&group.name).migrate += 1;
             plan.slots.slots[alloc.slot as usize].busy = true;
         } else {

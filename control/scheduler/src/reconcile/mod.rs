@@ -5,13 +5,15 @@
 //! is filled at once. After a failure, the slot stays empty for a while. Allocations on draining
 //! nodes are moved in [`migrate`]. A slot of a batch job stays empty until its last allocation has ended.
 //!
-//! Whatever stops or restarts a working allocation by choice asks [`Reconciler::passes_gate`] first.
+//! Whatever stops, restarts or updates a running allocation goes through [`disrupt`].
 
 pub(crate) mod dependencies;
 mod disconnect;
+mod disrupt;
 mod handover;
 pub(crate) mod job_diff;
 mod migrate;
+mod outdated;
 mod preempt;
 pub(crate) mod regional;
 mod restarts;
@@ -22,25 +24,26 @@ use crate::cluster::proposed::ProposedState;
 use crate::deployment::max_parallel::SlotCounts;
 use crate::deployment::stage::{GroupUpdate, Scope, Stage, deployment_of};
 use crate::feasibility::Feasibility;
-use crate::gate::{Disruption, Gate};
+use crate::gate::Gate;
 use crate::placement::preemption::Victims;
 use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
-use crate::reconcile::job_diff::{GroupChange, group_change};
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
 use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, SchedulerSettings, features};
 use disconnect::{Connectivity, connectivity};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
-    NodeCounts, NodeId, TaskGroup, Timestamp, UpdateOrder,
+    NodeCounts, NodeId, TaskGroup, Timestamp,
 };
+use outdated::Update;
 use preempt::AfterStops;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The stop reason of updated allocations. Servers of other releases compare the stored text, so it must never change.
 const REPLACED: &str = "a newer version of the job replaces it";
+const DEPLOYMENT_FAILED: &str = "its deployment failed";
 const DRAINED: &str = "its node is draining";
 const MOVED: &str = "moved to a better node by rebalancing";
 
@@ -76,8 +79,8 @@ struct Reconciler<'p, 'a> {
     expected: Option<AfterStops<'a>>,
     victims: Victims,
     gate: Gate<'a>,
-    /// How many of the plan's stops the gate has been told of.
-    stops_seen_by_gate: usize,
+    /// The outdated allocations that keep running when their turn comes.
+    rolled_in_place: BTreeSet<AllocId>,
     now: Timestamp,
     clock_jump: ClockJump,
     drains_without_capacity: bool,
@@ -100,14 +103,6 @@ struct GroupPlan<'g, 'a> {
     request: &'g mut PlacementRequest<'a>,
     /// The newest allocation of each slot, whatever its status.
     last: &'g BTreeMap<u32, &'a Allocation>,
-}
-
-/// A replacement for an outdated allocation, placed beside it or after its end.
-struct Replacement<'a> {
-    slot: u32,
-    old: &'a Allocation,
-    stop_old: bool,
-    canary: bool,
 }
 
 /// Stops all allocations of a job that is not to run.
@@ -177,7 +172,7 @@ pub(crate) fn reconcile<'a>(
         expected: None,
         victims: Victims::default(),
         gate,
-        stops_seen_by_gate: 0,
+        rolled_in_place: BTreeSet::new(),
         now,
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
@@ -185,9 +180,6 @@ pub(crate) fn reconcile<'a>(
         seed,
         plan_bits,
     };
-    for alloc in running.iter().filter(|alloc| job.group(&alloc.group).is_none()) {
-        reconciler.stop(alloc, "its group is no longer part of the job");
-    }
     match job.kind {
         JobKind::System | JobKind::Sysbatch => reconciler.reconcile_nodes(job, &running, view),
         JobKind::Service | JobKind::Batch => reconciler.reconcile_slots(job, &running, view),
@@ -197,6 +189,7 @@ pub(crate) fn reconcile<'a>(
 
 impl<'a> Reconciler<'_, 'a> {
     fn reconcile_slots(&mut self, job: &'a Job, running: &[&'a Allocation], view: &ClusterView<'a>) {
+        self.stop_removed_groups(running);
         let slots_of: Vec<GroupSlots<'a>> = job.groups.iter().map(|group| self.assign_slots(group, running)).collect();
         let scope = |name: &str| {
             let of_group = job.groups.iter().zip(&slots_of).find(|(group, _)| group.name == name);
@@ -211,6 +204,14 @@ impl<'a> Reconciler<'_, 'a> {
             self.reconcile_group(job, group, slots_of, &update, view);
         }
         self.start_deployment(deployment);
+    }
+
+    fn stop_removed_groups(&mut self, running: &[&Allocation]) {
+        for alloc in running {
+            if self.job.group(&alloc.group).is_none() {
+                self.stop_when_possible(alloc, "its group is no longer part of the job");
+            }
+        }
     }
 
     /// The deployment of the job's newest version, existing or new.
@@ -246,8 +247,8 @@ impl<'a> Reconciler<'_, 'a> {
         DeploymentId::from_random(bits)
     }
 
-    /// Assigns the group's allocations to slots and stops those without one. Allocations that need
-    /// no restart adopt the newest version.
+    /// Assigns the group's allocations to slots and stops those without one. Allocations that the newest
+    /// version cannot disturb adopt it.
     fn assign_slots(&mut self, group: &'a TaskGroup, running: &[&'a Allocation]) -> GroupSlots<'a> {
         let mut slots = vec![Slot::default(); self.regional.slots(group) as usize];
         let mut of_group: Vec<&Allocation> =
@@ -270,15 +271,18 @@ impl<'a> Reconciler<'_, 'a> {
                 continue;
             }
             if alloc.is_canary() && alloc.job.version != self.job.version {
-                self.stop(alloc, "its version was never promoted");
+                self.stop_when_possible(alloc, "its version was never promoted");
                 continue;
             }
             let change = self.change_of(&feasibility, alloc);
             let Some(slot) = slots.get_mut(alloc.slot as usize) else {
-                self.stop(alloc, "not needed after scaling down");
+                self.stop_when_possible(alloc, "not needed after scaling down");
                 continue;
             };
-            let place = if change == Some(GroupChange::Destructive) { &mut slot.outdated } else { &mut slot.current };
+            let place = match change {
+                None | Some(Update::Immediate) => &mut slot.current,
+                Some(Update::Rolled | Update::Replaced) => &mut slot.outdated,
+            };
             let may_hand_over = slot.predecessor.is_none() && is_reached(alloc);
             if let Some((old, new)) =
                 place.filter(|_| may_hand_over).and_then(|holder| self.as_handover(group, holder, alloc))
@@ -288,42 +292,13 @@ impl<'a> Reconciler<'_, 'a> {
                 continue;
             }
             match place {
-                Some(_) if is_reached(alloc) => self.stop(alloc, "another allocation holds its slot"),
+                Some(_) if is_reached(alloc) => self.stop_when_possible(alloc, "another allocation holds its slot"),
                 Some(_) => self.proposed.release_slot(alloc),
                 None => *place = Some(alloc),
             }
         }
         slots.iter().filter_map(|slot| slot.current).for_each(|alloc| self.update_in_place(alloc));
         GroupSlots { slots }
-    }
-
-    /// How an allocation gets to the newest version; `None` if it already has it.
-    fn change_of(&self, feasibility: &Feasibility<'_>, alloc: &Allocation) -> Option<GroupChange> {
-        if alloc.job.version == self.job.version {
-            return None;
-        }
-        let in_place = match group_change(&alloc.job, &self.job, &alloc.group) {
-            GroupChange::InPlace => true,
-            GroupChange::Resized => self.proposed.can_resize(alloc, &self.updated(alloc)),
-            GroupChange::Destructive => false,
-        };
-        let allowed = self.proposed.node(alloc.node_id).is_some_and(|node| feasibility.allows_existing(node));
-        Some(if in_place && allowed { GroupChange::InPlace } else { GroupChange::Destructive })
-    }
-
-    /// The allocation as it will be with the newest version.
-    fn updated(&self, alloc: &Allocation) -> Allocation {
-        Allocation { job: Arc::clone(&self.job), ..alloc.clone() }
-    }
-
-    fn update_in_place(&mut self, alloc: &Allocation) {
-        if alloc.job.version != self.job.version && !self.keeps_previous() {
-            if alloc.task_group().map(TaskGroup::resources) != self.job.group(&alloc.group).map(TaskGroup::resources) {
-                self.proposed.resize(alloc, &self.updated(alloc));
-            }
-            self.plan.in_place.push(alloc.id);
-            self.changes(&alloc.group).in_place += 1;
-        }
     }
 
     fn reconcile_group(
@@ -336,7 +311,7 @@ impl<'a> Reconciler<'_, 'a> {
     ) {
         self.resolve_handovers(group, &mut slots_of, update);
         self.resolve_pairs(&mut slots_of, update);
-        self.count_kept(group, &slots_of);
+        self.count_kept(group, &slots_of, update.stage);
         self.count_postponed(group, update.stage, 0);
         if slots_of.slots.iter().all(|slot| slot.alone().is_some_and(|alloc| self.is_settled(slot, alloc))) {
             return;
@@ -350,12 +325,12 @@ impl<'a> Reconciler<'_, 'a> {
         let established = newest_by(&established, job, group, |alloc| alloc.slot);
         self.hold_slots_of_stopping(group, &mut slots_of, view);
         self.fill_empty(&mut request, group, &mut slots_of, update, &established);
+        let mut plan = GroupPlan { group, update, slots: &mut slots_of, request: &mut request, last: &last };
         match update.stage {
-            Stage::Canaries(wanted) => self.place_canaries(&mut request, group, &mut slots_of, update, wanted, &last),
-            Stage::Rolling => self.replace_outdated(&mut request, group, &mut slots_of, update, &last),
+            Stage::Canaries(wanted) => self.place_canaries(&mut plan, wanted),
+            Stage::Rolling => self.roll_out(&mut plan),
             Stage::Paused | Stage::Failed => {}
         }
-        let mut plan = GroupPlan { group, update, slots: &mut slots_of, request: &mut request, last: &last };
         self.migrate(&mut plan);
         self.restart_in_slots(&mut plan);
         request.attach_metrics(&mut self.plan.placements[first..]);
@@ -407,31 +382,28 @@ impl<'a> Reconciler<'_, 'a> {
         for slot in &mut slots_of.slots {
             let Some(new) = slot.current else { continue };
             let Some(old) = slot.outdated else {
-                if update.stage == Stage::Failed && new.is_canary() {
-                    self.stop(new, "its deployment failed");
+                if update.stage == Stage::Failed && new.is_canary() && self.try_stop(new, DEPLOYMENT_FAILED) {
                     slot.current = None;
                 }
                 continue;
             };
+            let has_failed = update.stage == Stage::Failed || (new.is_canary() && update.deployment.is_none());
             if !new.is_canary() && is_healthy(new, update) {
-                self.stop(old, REPLACED);
-                slot.outdated = None;
-            } else if update.stage == Stage::Failed || (new.is_canary() && update.deployment.is_none()) {
-                self.stop(new, "its deployment failed");
+                if self.try_stop(old, REPLACED) {
+                    slot.outdated = None;
+                }
+            } else if has_failed && self.try_stop(new, DEPLOYMENT_FAILED) {
                 slot.current = None;
             }
         }
     }
 
-    fn count_kept(&mut self, group: &TaskGroup, slots_of: &GroupSlots<'a>) {
-        let version = self.job.version;
-        let unchanged =
-            slots_of.slots.iter().filter_map(|slot| slot.current).filter(|alloc| alloc.job.version == version);
-        let (ignore, destructive) =
-            (unchanged.count(), slots_of.slots.iter().filter(|slot| slot.outdated.is_some()).count());
-        let changes = self.changes(&group.name);
-        changes.ignore = ignore as u32;
-        changes.destructive = destructive as u32;
+    fn count_kept(&mut self, group: &TaskGroup, slots_of: &GroupSlots<'a>, stage: Stage) {
+        let current = slots_of.slots.iter().filter_map(|slot| slot.current);
+        let unchanged = current.filter(|alloc| alloc.job.version == self.job.version).count();
+        self.changes(&group.name).ignore = unchanged as u32;
+        let outdated: Vec<&Allocation> = slots_of.slots.iter().filter_map(|slot| slot.outdated).collect();
+        self.count_outdated(group, &outdated, stage);
     }
 
     /// Until canaries are promoted, the others stay as they are; `replaced` of them free capacity for canaries.
@@ -516,95 +488,6 @@ impl<'a> Reconciler<'_, 'a> {
             known.group(&last.group).filter(|group| slot < self.regional.slots(group)).map(|_| known)
         });
         Arc::clone(before.unwrap_or(&self.job))
-    }
-
-    fn place_canaries(
-        &mut self,
-        request: &mut PlacementRequest<'a>,
-        group: &'a TaskGroup,
-        slots_of: &mut GroupSlots<'a>,
-        update: &GroupUpdate,
-        wanted: u32,
-        last: &BTreeMap<u32, &'a Allocation>,
-    ) {
-        let placed = slots_of.slots.iter().filter(|slot| slot.current.is_some_and(Allocation::is_canary)).count();
-        let missing = (wanted as usize).saturating_sub(placed);
-        self.changes(&group.name).canary = missing as u32;
-        let free = outdated_alone(slots_of).take(missing);
-        for (slot, old) in free.collect::<Vec<_>>() {
-            let canary = Replacement { slot, old, stop_old: false, canary: true };
-            slots_of.slots[slot as usize].busy = self.replace(request, group, update, &canary, last);
-        }
-    }
-
-    fn replace_outdated(
-        &mut self,
-        request: &mut PlacementRequest<'a>,
-        group: &'a TaskGroup,
-        slots_of: &mut GroupSlots<'a>,
-        update: &GroupUpdate,
-        last: &BTreeMap<u32, &'a Allocation>,
-    ) {
-        let (healthy, unhealthy): (Vec<_>, Vec<_>) =
-            outdated_alone(slots_of).partition(|(_, alloc)| alloc.is_healthy());
-        let limit = count_slots(slots_of, |alloc| is_healthy(alloc, update))
-            .replace_limit(update.max_parallel, unhealthy.len());
-        let stop_first = update.order == UpdateOrder::StopFirst;
-        let unhealthy = unhealthy.into_iter().take(limit.unhealthy).map(|chosen| (chosen, true));
-        let healthy = healthy.into_iter().take(limit.healthy).map(|chosen| (chosen, stop_first));
-        for ((slot, old), stop_old) in unhealthy.chain(healthy) {
-            if stop_old && !self.passes_gate(old, Disruption::Update) {
-                break;
-            }
-            let replacement = Replacement { slot, old, stop_old, canary: false };
-            slots_of.slots[slot as usize].busy = self.replace(request, group, update, &replacement, last);
-        }
-    }
-
-    /// Replaces an outdated allocation. Returns whether its successor was placed or, if it fits
-    /// only after the old one has ended, whether the old one is being stopped.
-    fn replace(
-        &mut self,
-        request: &mut PlacementRequest<'a>,
-        group: &TaskGroup,
-        update: &GroupUpdate,
-        replacement: &Replacement<'a>,
-        last: &BTreeMap<u32, &'a Allocation>,
-    ) -> bool {
-        let Replacement { slot, old, stop_old, canary } = *replacement;
-        // If a replacement was already tried in this slot and failed, the usual reschedule delay applies.
-        let tried = last.get(&slot).copied().filter(|tried| tried.id != old.id);
-        let (reschedules, avoid) = match self.history.refill(slot, tried, &self.job) {
-            Refill::NotBefore(time) => {
-                self.follow_up_at(time);
-                return false;
-            }
-            Refill::Now(empty) => (empty.reschedules, empty.avoid),
-            Refill::Never => return false,
-        };
-        if stop_old {
-            self.proposed.release_slot(old);
-        }
-        let pinned = self.sticky_node_after(request, Some(old).filter(|_| stop_old));
-        let empty = EmptySlot { slot, last: Some(old), reschedules, avoid, pinned_node: pinned };
-        let job = self.job.clone();
-        let membership = self.membership(update, canary);
-        let placed = self.place_successor(request, group, &empty, &job, membership);
-        // If there is no capacity for both at once, stop the old one first; the slot is filled after its end.
-        if stop_old && (placed || self.would_fit_without(request, group, old)) {
-            self.plan.stops.push(stopped(old, REPLACED));
-            return true;
-        }
-        if stop_old {
-            self.proposed.hold_slot(old);
-        }
-        placed
-    }
-
-    /// Whether stopping the old allocation would free capacity for its successor. It would not help
-    /// with a quota, where the old one no longer counts.
-    fn would_fit_without(&mut self, request: &PlacementRequest<'_>, group: &TaskGroup, old: &Allocation) -> bool {
-        !self.is_over_quota(group) && request.would_fit_without(&mut self.proposed, old)
     }
 
     /// Whether an allocation of the group could not be placed because of the quota.
@@ -715,12 +598,6 @@ impl<'a> Reconciler<'_, 'a> {
         }
     }
 
-    fn stop(&mut self, alloc: &Allocation, reason: &str) {
-        self.proposed.release_slot(alloc);
-        self.plan.stops.push(stopped(alloc, reason));
-        self.changes(&alloc.group).stop += 1;
-    }
-
     fn changes(&mut self, group: &str) -> &mut GroupChanges {
         self.changes.entry(group.to_owned()).or_default()
     }
@@ -763,11 +640,6 @@ fn count_slots(slots_of: &GroupSlots<'_>, is_healthy: impl Fn(&Allocation) -> bo
         healthy: slots_of.slots.iter().filter(works_at_all).count(),
         in_flight: slots_of.slots.iter().filter(in_flight).count(),
     }
-}
-
-/// Slots with only an outdated allocation and nothing newer beside it, by number.
-fn outdated_alone<'a>(slots_of: &GroupSlots<'a>) -> impl Iterator<Item = (u32, &'a Allocation)> {
-    (0..).zip(&slots_of.slots).filter_map(|(number, slot)| Some((number, slot.outdated_alone()?)))
 }
 
 /// The live allocations of the job, ordered by group, slot and id, so that the plan does not depend

@@ -1,28 +1,13 @@
-//! Permits the restarts that nodes have asked for, as far as the gate allows.
+//! Permits the restarts and reloads that nodes have asked for, as far as the gate allows.
 
 use super::handover::Successor;
 use super::{GroupPlan, Reconciler};
-use crate::gate::{Availability, Disruption};
+use crate::gate::Disruption;
 use model::{Allocation, RestartKind};
 
 pub(super) const RESTARTED: &str = "replaced in order to restart it";
 
 impl<'a> Reconciler<'_, 'a> {
-    /// Whether the allocation may be stopped or restarted now. If not, an evaluation follows when that may change.
-    pub(super) fn passes_gate(&mut self, alloc: &Allocation, disruption: Disruption) -> bool {
-        // Every stop counts, also those that did not have to ask.
-        for stop in &self.plan.stops[self.stops_seen_by_gate..] {
-            self.gate.take(stop.alloc_id, Availability::Stopping);
-        }
-        self.stops_seen_by_gate = self.plan.stops.len();
-
-        let Err(closed) = self.gate.check(alloc, disruption) else { return true };
-        if let Some(time) = closed.retry_at {
-            self.follow_up_at(time);
-        }
-        false
-    }
-
     /// Restarts the allocations in a group's slots. A start-first group replaces an allocation instead if it is the only
     /// one, or is to be rescheduled.
     pub(super) fn restart_in_slots(&mut self, plan: &mut GroupPlan<'_, 'a>) {
@@ -30,7 +15,12 @@ impl<'a> Reconciler<'_, 'a> {
         for number in 0..plan.slots.slots.len() {
             let slot = plan.slots.slots[number];
             for alloc in slot.holders().filter(|alloc| alloc.awaits_restart_permit()) {
-                let needs_successor = plan.slots.slots.len() == 1 || is_reschedule(alloc);
+                let needs_successor = match kind_of(alloc) {
+                    Some(RestartKind::Reschedule) => true,
+                    Some(RestartKind::Task | RestartKind::Allocation) => plan.slots.slots.len() == 1,
+                    // Some programs reload whenever an upstream changes. Replacing them each time would disturb more.
+                    Some(RestartKind::Reload) | None => false,
+                };
                 let is_replaceable = needs_successor && slot.alone().is_some() && alloc.is_healthy();
                 if !is_replaceable || self.try_successor(plan, alloc) == Successor::Impossible {
                     waiting.push(alloc);
@@ -49,19 +39,18 @@ impl<'a> Reconciler<'_, 'a> {
             if (is_closed && works) || self.plan.stops.iter().any(|stop| stop.alloc_id == alloc.id) {
                 continue;
             }
-            if !self.passes_gate(alloc, Disruption::Restart) {
-                is_closed = true;
-            } else if is_reschedule(alloc) {
-                self.stop(alloc, RESTARTED);
-                self.follow_up_at(self.now);
-            } else {
-                self.plan.restarts.push(alloc.id);
-                self.gate.take(alloc.id, Availability::Restarting);
+            match self.ask_gate(alloc, Disruption::Restart) {
+                None => is_closed = true,
+                Some(permit) if kind_of(alloc) == Some(RestartKind::Reschedule) => {
+                    self.stop(permit, RESTARTED);
+                    self.follow_up_at(self.now);
+                }
+                Some(permit) => self.restart(permit),
             }
         }
     }
 }
 
-fn is_reschedule(alloc: &Allocation) -> bool {
-    alloc.pending_restart().is_some_and(|restart| restart.kind == RestartKind::Reschedule)
+fn kind_of(alloc: &Allocation) -> Option<RestartKind> {
+    alloc.pending_restart().map(|restart| restart.kind)
 }

@@ -5,14 +5,14 @@
 //! They replace the old allocation there, because a node has no capacity for two, and a failed version
 //! is reverted by registering the previous one again.
 
-use super::{DRAINED, REPLACED, Reconciler, is_healthy, stopped, was_replaced};
+use super::{DRAINED, REPLACED, Reconciler, is_healthy, was_replaced};
 use crate::ClusterView;
 use crate::deployment::max_parallel::SlotCounts;
 use crate::deployment::stage::{GroupUpdate, Scope, Stage};
 use crate::feasibility::{ClassCache, Feasibility, may_run, unschedulable_reason};
 use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
-use crate::reconcile::job_diff::GroupChange;
+use crate::reconcile::outdated::Update;
 use crate::reconcile::slots::{EmptySlot, Refill, newest_by};
 use model::{AllocDeployment, Allocation, Job, JobKind, Node, NodeId, TaskGroup};
 use std::collections::BTreeMap;
@@ -31,6 +31,8 @@ struct SystemAllocs<'a> {
     /// Allocations to be replaced. Those on nodes that accept no new allocations now stay as they
     /// are and are in no list, so that the deployment does not wait for them.
     outdated: Vec<&'a Allocation>,
+    /// Allocations on nodes that are not feasible any more.
+    surplus: Vec<&'a Allocation>,
     /// Whether no node is feasible.
     no_feasible_node: bool,
 }
@@ -39,6 +41,10 @@ impl<'a> Reconciler<'_, 'a> {
     pub(super) fn reconcile_nodes(&mut self, job: &'a Job, running: &[&'a Allocation], view: &ClusterView<'a>) {
         let by_group: Vec<SystemAllocs<'a>> =
             job.groups.iter().map(|group| self.assign_nodes(job, group, running, view)).collect();
+        for (group, allocs) in job.groups.iter().zip(&by_group) {
+            self.stop_surplus(group, allocs);
+        }
+        self.stop_removed_groups(running);
         let scope = |name: &str| {
             let of_group = job.groups.iter().zip(&by_group).find(|(group, _)| group.name == name);
             of_group.map_or(Scope::default(), |(_, allocs)| allocs.scope())
@@ -49,6 +55,20 @@ impl<'a> Reconciler<'_, 'a> {
             self.reconcile_system_group(job, group, &allocs, &update, view);
         }
         self.start_deployment(deployment);
+    }
+
+    fn stop_surplus(&mut self, group: &'a TaskGroup, allocs: &SystemAllocs<'a>) {
+        // A version that can run nowhere is taken for a mistake. It waits for a node, as that of a service job does.
+        if allocs.no_feasible_node && self.job.gates(group) {
+            return;
+        }
+        for alloc in &allocs.surplus {
+            self.gate.mark_surplus(alloc.id);
+        }
+        self.gate.expect_nodes(group, allocs.scope().total as u32);
+        for alloc in &allocs.surplus {
+            self.stop_when_possible(alloc, "its node is not feasible for the job");
+        }
     }
 
     fn reconcile_system_group(
@@ -68,6 +88,7 @@ impl<'a> Reconciler<'_, 'a> {
         }
         let mut canaries = allocs.canaries_missing(update.stage);
         self.changes(&group.name).canary = canaries as u32;
+        self.count_outdated(group, &allocs.outdated, update.stage);
         self.count_postponed(group, update.stage, canaries);
         let in_flight = self.fill_free_nodes(&mut request, group, &allocs.free, update, &mut canaries, view);
         match update.stage {
@@ -89,7 +110,7 @@ impl<'a> Reconciler<'_, 'a> {
         request.attach_metrics(&mut self.plan.placements[first..]);
     }
 
-    /// Assigns one allocation to each node. Stops those on infeasible nodes, and duplicates.
+    /// Assigns one allocation to each node. Stops those on draining nodes, and duplicates.
     fn assign_nodes(
         &mut self,
         job: &'a Job,
@@ -106,6 +127,7 @@ impl<'a> Reconciler<'_, 'a> {
             .map(|state| (state.node.id, state.node.as_ref()))
             .collect();
         let mut assigned = BTreeMap::new();
+        let mut surplus = Vec::new();
         let mut of_group: Vec<&Allocation> =
             running.iter().copied().filter(|alloc| alloc.group == group.name).collect();
         of_group.sort_by_key(|alloc| {
@@ -113,15 +135,17 @@ impl<'a> Reconciler<'_, 'a> {
         });
         for alloc in of_group {
             let may_stay = || view.state.node(alloc.node_id).is_some_and(|node| may_stay(&feasibility, alloc, node));
-            if group.count == 0 || !(feasible.contains_key(&alloc.node_id) || may_stay()) {
-                self.stop(alloc, "its node is not feasible for the job");
-            } else if self.should_drain(alloc, view) {
-                self.stop(alloc, DRAINED);
+            if self.should_drain(alloc, view)
+                && let Some(permit) = self.ask_gate(alloc, Disruption::Move)
+            {
+                self.stop(permit, DRAINED);
                 self.changes(&group.name).migrate += 1;
+            } else if group.count == 0 || !(feasible.contains_key(&alloc.node_id) || may_stay()) {
+                surplus.push(alloc);
             } else if let Entry::Vacant(place) = assigned.entry(alloc.node_id) {
                 place.insert(alloc);
             } else {
-                self.stop(alloc, "another allocation runs on its node");
+                self.stop_when_possible(alloc, "another allocation runs on its node");
             }
         }
         let (outdated, current) = self.partition_outdated(&feasibility, &assigned);
@@ -138,6 +162,7 @@ impl<'a> Reconciler<'_, 'a> {
             free: feasible.into_values().filter(is_free).collect(),
             current,
             outdated,
+            surplus,
             no_feasible_node: nowhere,
         }
     }
@@ -157,21 +182,28 @@ impl<'a> Reconciler<'_, 'a> {
         feasibility: &Feasibility<'_>,
         assigned: &BTreeMap<NodeId, &'a Allocation>,
     ) -> (Vec<&'a Allocation>, Vec<&'a Allocation>) {
-        let (mut outdated, mut current) = (Vec::new(), Vec::new());
-        for alloc in assigned.values() {
+        let mut outdated = Vec::new();
+        let mut on_closed_nodes = Vec::new();
+        let mut current = Vec::new();
+        for alloc in assigned.values().copied() {
             let change = self.change_of(feasibility, alloc);
-            if change == Some(GroupChange::Destructive) {
-                self.changes(&alloc.group).destructive += 1;
-                let takes_new = |node: &Node| unschedulable_reason(node).is_none() && feasibility.allows(node);
-                outdated.extend(self.proposed.node(alloc.node_id).is_some_and(takes_new).then_some(*alloc));
-                continue;
+            let takes_new = |node: &Node| unschedulable_reason(node).is_none() && feasibility.allows(node);
+            match change {
+                None => {
+                    self.changes(&alloc.group).ignore += 1;
+                    current.push(alloc);
+                }
+                Some(Update::Immediate) => {
+                    self.update_in_place(alloc);
+                    current.push(alloc);
+                }
+                Some(_) if self.proposed.node(alloc.node_id).is_some_and(takes_new) => outdated.push(alloc),
+                Some(Update::Rolled) => on_closed_nodes.push(alloc),
+                Some(Update::Replaced) => self.changes(&alloc.group).destructive += 1,
             }
-            if change.is_none() {
-                self.changes(&alloc.group).ignore += 1;
-            }
-            self.update_in_place(alloc);
-            current.push(*alloc);
         }
+        // These come last, because they cannot be replaced by canaries.
+        outdated.extend(on_closed_nodes);
         (outdated, current)
     }
 
@@ -251,15 +283,17 @@ impl<'a> Reconciler<'_, 'a> {
         canary: bool,
     ) {
         for old in outdated {
-            if !canary && !self.passes_gate(old, Disruption::Update) {
-                break;
+            let Some(permit) = self.ask_gate(old, Disruption::Update) else { break };
+            if !canary && self.rolled_in_place.contains(&old.id) {
+                self.roll_in_place(permit);
+                continue;
             }
             self.proposed.release_slot(old);
             let empty = EmptySlot { slot: SLOT, last: Some(old), reschedules: 0, avoid: None, pinned_node: None };
             let (job, membership) = (self.job.clone(), self.membership(update, canary));
             let placed = self.place_on(request, group, &empty, old.node_id, (&job, membership));
             if placed || self.would_fit_without(request, group, old) {
-                self.plan.stops.push(stopped(old, REPLACED));
+                self.stop_for_successor(permit, REPLACED);
             } else {
                 self.proposed.hold_slot(old);
             }

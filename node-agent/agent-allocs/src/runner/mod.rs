@@ -127,6 +127,7 @@ pub fn new(
         kill_pending: BTreeSet::new(),
         resize_pending: BTreeSet::new(),
         task_work: BTreeMap::new(),
+        reload_turns: BTreeMap::new(),
         cpu_meters: BTreeMap::new(),
         service_ports: tokio::sync::watch::Sender::default(),
         checks: BTreeMap::new(),
@@ -176,6 +177,8 @@ struct Runner {
     /// The background work that ends with a task: following its templates, serving its API socket, probing it if it is
     /// a CSI plugin, and delivering its kill request.
     task_work: BTreeMap<String, Vec<AbortHandle>>,
+    /// Tells the watch of a task's files that its reloads may begin.
+    reload_turns: BTreeMap<String, mpsc::UnboundedSender<()>>,
     cpu_meters: BTreeMap<String, CpuMeter>,
     /// The ports at which the observers look for listeners.
     service_ports: tokio::sync::watch::Sender<BTreeSet<u16>>,
@@ -334,6 +337,7 @@ impl Runner {
                 }
             },
             Action::LimitRunTime(remaining) => self.send_after(remaining, Event::RunTimeExpired),
+            Action::Reload { task } => self.reload_task(task),
             Action::Resize { task } => self.resize_task(task),
             Action::ReleaseVolumes => self.release_volumes(),
             Action::TearDown => self.tear_down(),

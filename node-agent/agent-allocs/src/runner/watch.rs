@@ -5,11 +5,12 @@ use super::background::{Message, catch_panic};
 use super::launch::task_inputs;
 use super::{NetworkState, Runner, SUPERVISOR_RETRY, task_of};
 use crate::state_machine::{Event, TaskEnd};
-use crate::task_files;
+use crate::task_files::{self, WatchEvent};
 use agent_core::util::api_socket::TaskSocket;
 use drivers::{ExitStatus, ProcessOutcome, TaskHandle};
 use model::TaskExit;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use usertext::one_line;
@@ -34,7 +35,7 @@ impl Runner {
         self.watch_for_exit(task, handle);
     }
 
-    /// Keeps the task's tokens and templates up to date, and restarts the task when a change calls for that.
+    /// Keeps the task's tokens and templates up to date, and restarts or reloads the task when a change calls for that.
     pub(super) fn watch_files(&mut self, task: &str, handle: TaskHandle) {
         // Templates can contain the allocation's address. For an adopted task this is called again after the setup.
         if self.network_state != NetworkState::Ready {
@@ -51,13 +52,21 @@ impl Runner {
         let name = task.to_owned();
         let write_history = self.outbox.history_writer(vec![name.clone()]);
         let outbox = self.outbox.clone();
+        let (turns_tx, turns) = mpsc::unbounded_channel();
+        self.reload_turns.insert(name.clone(), turns_tx);
         let work = self.spawn(async move {
             // The watch goes on while a restart waits for its turn, because tokens and leases still have to be renewed.
-            let (restarts_tx, mut restarts) = mpsc::unbounded_channel();
-            let watch = catch_panic(task_files::watch(inputs, sources, handle, jitter, write_history, restarts_tx));
+            let (events_tx, mut events) = mpsc::unbounded_channel();
+            let watch =
+                catch_panic(task_files::watch(inputs, sources, handle, jitter, write_history, events_tx, turns));
             let forward = async {
-                while let Some(restart) = restarts.recv().await {
-                    outbox.send_event(Event::RestartWanted { task: name.clone(), restart }).await;
+                while let Some(event) = events.recv().await {
+                    let task = name.clone();
+                    let event = match event {
+                        WatchEvent::RestartWanted(restart) => Event::RestartWanted { task, restart },
+                        WatchEvent::Reloaded => Event::Reloaded { task },
+                    };
+                    outbox.send_event(event).await;
                 }
             };
             if let (Err(panic), ()) = tokio::join!(watch, forward) {
@@ -66,6 +75,14 @@ impl Runner {
             }
         });
         self.abort_when_task_ends(task, work);
+    }
+
+    /// Lets the watch of the task's files perform its reloads. Without a watch, there are none.
+    pub(super) fn reload_task(&mut self, task: String) {
+        let is_watched = self.reload_turns.get(&task).is_some_and(|turns| turns.send(()).is_ok());
+        if !is_watched {
+            self.send_after(Duration::ZERO, Event::Reloaded { task });
+        }
     }
 
     /// Lets the task use the API through the socket in its secrets directory.

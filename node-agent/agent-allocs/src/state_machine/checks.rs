@@ -65,6 +65,7 @@ impl AllocStateMachine {
         if !self.desired_checks().iter().any(|plan| plan.id == id) {
             return Vec::new();
         }
+        self.note_probe(id, health);
         let declared = declared_checks(&self.alloc).into_iter().find(|declared| declared.id() == id);
         let Some(declared) = declared else { return Vec::new() };
         let check = declared.check;

@@ -47,10 +47,12 @@ pub enum Event {
     Checked { id: String, health: Health, output: String },
     /// A running task needs a restart at once that is not its fault, for example because its network was replaced.
     RestartTask { task: String, reason: String },
-    /// A running task needs a restart that can wait for its turn, for example because a template has changed.
+    /// A running task needs a restart or a reload that can wait for its turn, for example for a changed template.
     RestartWanted { task: String, restart: PendingRestart },
     /// The restarts that wait for a permit have to begin without one.
     RestartOverdue { reason: &'static str },
+    /// [`Action::Reload`] has been performed.
+    Reloaded { task: String },
     /// Something has happened that only needs an entry in the task's history.
     Notice { task: String, kind: &'static str, message: String },
     /// What the node sees of a running task has changed.
@@ -92,6 +94,7 @@ impl Event {
             Self::RestartTask { .. } => "restart task",
             Self::RestartWanted { .. } => "restart wanted",
             Self::RestartOverdue { .. } => "restart overdue",
+            Self::Reloaded { .. } => "reloaded",
             Self::Notice { .. } => "notice",
             Self::Observed { .. } => "observed",
             Self::EgressDenied { .. } => "egress denied",
@@ -160,6 +163,8 @@ pub enum Action {
     LimitRunTime(Duration),
     /// Apply changed resource limits to the running task.
     Resize { task: String },
+    /// Send the signals and run the scripts that the task's templates and tokens have asked for.
+    Reload { task: String },
     /// All tasks have ended; unmount the volumes.
     ReleaseVolumes,
     /// Everything has ended; remove the network once its last packets have left.
@@ -174,6 +179,7 @@ impl Action {
             | Self::RestartAfter { task, .. }
             | Self::KillAfter { task, .. }
             | Self::Kill { task }
+            | Self::Reload { task }
             | Self::Resize { task } => Some(task),
             Self::DrainFor(_) | Self::LimitRunTime(_) | Self::ReleaseVolumes | Self::TearDown => None,
         }
@@ -190,6 +196,7 @@ impl fmt::Display for Action {
             Self::Kill { .. } => write!(f, "killing task"),
             Self::LimitRunTime(left) => write!(f, "max_run_duration expires in {:.1}s", left.as_secs_f64()),
             Self::Resize { .. } => write!(f, "updating the task's resource limits"),
+            Self::Reload { .. } => write!(f, "reloading task"),
             Self::ReleaseVolumes => write!(f, "releasing volumes"),
             Self::TearDown => write!(f, "tearing down allocation"),
         }

@@ -1,4 +1,4 @@
-//! Restarts that wait for a permit from the servers, which let only a few of a group's allocations restart at once.
+//! Restarts and reloads that wait for a permit from the servers, which let only a few allocations go at once.
 
 use super::restart::{RestartError, RestartScope};
 use super::task_run::{RestartCause, TaskRun};
@@ -8,13 +8,16 @@ use model::alloc::restart::restart_count;
 use model::{PendingRestart, RestartKind, Timestamp};
 
 impl AllocStateMachine {
-    /// Restarts a task whose templates or tokens have changed: at once, unless its job limits disruptions.
+    /// Restarts or reloads a task whose templates or tokens have changed: at once, unless its job limits disruptions.
     pub(super) fn on_restart_wanted(&mut self, now: Timestamp, task: &str, restart: PendingRestart) -> Option<Action> {
-        if !self.alloc.is_gated() {
-            return self.restart_task(now, task, RestartCause::Requested, &restart.reason);
+        if self.alloc.is_gated() {
+            self.queue(now, task, restart);
+            None
+        } else if restart.kind == RestartKind::Reload {
+            Some(Action::Reload { task: task.to_owned() })
+        } else {
+            self.restart_task(now, task, RestartCause::Requested, &restart.reason)
         }
-        self.queue(now, task, restart);
-        None
     }
 
     /// Queues a restart that an operator has requested for the whole job. The next event may begin it.
@@ -40,7 +43,10 @@ impl AllocStateMachine {
                 let deadlines = [restart.deadline, earlier.deadline].into_iter();
                 restart.deadline = deadlines.filter(|time| *time != Timestamp::NEVER).min().unwrap_or(Timestamp::NEVER);
             }
-            None => run.record_event(now, "Restart Queued", &format!("{}; waiting for its turn", restart.reason)),
+            None => {
+                let kind = if restart.kind == RestartKind::Reload { "Reload Queued" } else { "Restart Queued" };
+                run.record_event(now, kind, &format!("{}; waiting for its turn", restart.reason));
+            }
         }
         run.state.pending_restart = Some(Box::new(restart));
     }
@@ -69,6 +75,10 @@ impl AllocStateMachine {
             if restart.kind == RestartKind::Allocation {
                 self.begin_termination(now, TerminationCause::RestartRequested);
                 break;
+            }
+            if restart.kind == RestartKind::Reload {
+                actions.extend(self.begin_reload(&task));
+                continue;
             }
             let reason = match without_permit {
                 Some(why) => format!("{} (not waiting any longer: {why})", restart.reason),

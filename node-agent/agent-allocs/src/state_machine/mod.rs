@@ -22,6 +22,7 @@
 //! | `exit` | what follows when a task exits or fails to start, with the help of `restart_policy` |
 //! | `restart` | restarts that an operator, a template or a failing check asks for |
 //! | `gated_restart` | when those that need a permit from the servers begin |
+//! | `reload` | when a signal, a script or an update in place has proven harmless |
 //! | `update` | what follows when the servers change the allocation |
 //! | `limits` | when the allocation has run for too long or uses too much disk |
 //! | `termination` | why and in which steps the whole allocation ends |
@@ -37,6 +38,7 @@ mod gated_restart;
 mod kill;
 mod lifecycle;
 mod limits;
+mod reload;
 mod report;
 mod restart;
 mod restart_policy;
@@ -54,7 +56,7 @@ use agent_core::checks::CheckTracker;
 use agent_core::node::store::LocalState;
 use lifecycle::Role;
 use model::{AllocUpdate, Allocation, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 use task_run::{RestartCause, TaskRun, TaskStage};
@@ -82,6 +84,8 @@ pub struct AllocStateMachine {
     description: String,
     tasks: BTreeMap<String, TaskRun>,
     checks: BTreeMap<String, CheckTracker>,
+    /// The checks whose last probe has passed, and came after a reload that is being verified.
+    passed_since_reload: BTreeSet<String>,
 }
 
 /// Where the allocation as a whole is in its life.
@@ -188,6 +192,7 @@ impl AllocStateMachine {
             description: String::new(),
             tasks,
             checks: BTreeMap::new(),
+            passed_since_reload: BTreeSet::new(),
         }
     }
 
@@ -223,6 +228,7 @@ impl AllocStateMachine {
             }
             Event::RestartWanted { task, restart } => actions.extend(self.on_restart_wanted(now, &task, restart)),
             Event::RestartOverdue { reason } => actions.extend(self.begin_pending_restarts(now, Some(reason))),
+            Event::Reloaded { task } => self.on_reloaded(&task),
             Event::Observed { task, observation } => self.on_observed(&task, observation),
             Event::EgressDenied { task, to } => self.on_egress_denied(&task, to),
             Event::Notice { task, kind: model::TaskEvent::MISSING_KEYS, message } => {
@@ -235,6 +241,7 @@ impl AllocStateMachine {
         actions.extend(self.begin_permitted_restarts(now));
         actions.extend(self.advance(now));
         self.refresh_checks(now);
+        self.refresh_reloads(now);
         actions
     }
 

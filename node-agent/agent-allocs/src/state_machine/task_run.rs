@@ -36,6 +36,8 @@ pub struct TaskRun {
     pub next_start_is_restart: bool,
     /// Whether the kill signal has been sent, or a timer for it has been set.
     pub is_being_killed: bool,
+    /// Its signals are being sent, or its scripts run.
+    pub is_reloading: bool,
     pub restart_cause: Option<RestartCause>,
 }
 
@@ -88,6 +90,7 @@ impl TaskRun {
             node_not_ready_since: None,
             next_start_is_restart: false,
             is_being_killed: false,
+            is_reloading: false,
             restart_cause: None,
         }
     }
@@ -143,7 +146,8 @@ impl TaskRun {
         self.state.finished_at = at;
         self.state.leaving = false;
         // Whatever has ended the task, its next start is the restart that it was waiting for.
-        self.state.pending_restart.take_if(|restart| restart.kind == RestartKind::Task);
+        self.state.pending_restart.take_if(|restart| restart.kind <= RestartKind::Task);
+        self.is_reloading = false;
         if end.exit.out_of_memory {
             self.state.oom_kills = self.state.oom_kills.saturating_add(1);
         }

@@ -841,7 +841,7 @@ fn a_failure_that_the_last_agent_could_not_act_on_is_acted_on() {
 #[test]
 fn an_allocation_ends_when_its_volumes_are_released_and_not_before() {
     let mut alloc = allocation(1);
-    std::sync::Arc::make_mut(&mut alloc.job).groups[0].volumes = vec![model::VolumeRequest {
+    Arc::make_mut(&mut alloc.job).groups[0].volumes = vec![model::VolumeRequest {
         name: "data".to_owned(),
         kind: model::VolumeKind::Csi,
         source: "db".to_owned(),
@@ -927,4 +927,65 @@ fn an_overdue_restart_needs_no_permit() {
     let mut script = Script::running(gated());
     script.on(restart_wanted());
     assert_eq!(script.on(Event::RestartOverdue { reason: "no server answers" }), [kill("server")]);
+}
+
+/// A gated allocation whose one check passes.
+fn gated_with_check() -> (Allocation, Script) {
+    let second = Duration::from_secs(1);
+    let check = model::Check::named("ready", CheckKind::Ttl, second, second);
+    let mut alloc = gated();
+    let service = model::Service { checks: vec![check], ..model::Service::named("web", None) };
+    Arc::make_mut(&mut alloc.job).groups[0].services = vec![service];
+    let mut script = Script::running(alloc.clone());
+    script.on(probed(Health::Passing));
+    (alloc, script)
+}
+
+fn probed(health: Health) -> Event {
+    Event::Checked { id: "web/ready".to_owned(), health, output: String::new() }
+}
+
+fn reload_wanted() -> Event {
+    let restart =
+        model::PendingRestart { kind: model::RestartKind::Reload, reason: String::new(), deadline: Timestamp::NEVER };
+    Event::RestartWanted { task: server(), restart }
+}
+
+fn reported_reload(script: &Script) -> Option<model::alloc::reload::Reload> {
+    script.machine.report().task_states["server"].reload.as_deref().copied()
+}
+
+#[test]
+fn a_job_without_limits_reloads_at_once_and_reports_nothing() {
+    let mut script = Script::running(allocation_of(1, job(vec![task("server")], vec![])));
+    assert_eq!(script.on(reload_wanted()), [Action::Reload { task: server() }]);
+    assert_eq!(reported_reload(&script), None);
+}
+
+#[test]
+fn a_reload_uses_up_its_permit_and_is_verified_by_a_later_probe() {
+    let (alloc, mut script) = gated_with_check();
+    assert_eq!(script.on(reload_wanted()), []);
+    let permit = Event::Updated(Box::new(Allocation { restart_permit: Some(0), ..alloc }));
+    assert_eq!(script.on(permit), [Action::Reload { task: server() }]);
+
+    script.on(probed(Health::Passing));
+    script.on(Event::Reloaded { task: server() });
+    assert!(!reported_reload(&script).unwrap().is_verified(), "that probe may have come before the signal");
+    script.on(probed(Health::Passing));
+    assert!(reported_reload(&script).unwrap().is_verified());
+
+    assert_eq!(script.on(reload_wanted()), []);
+}
+
+#[test]
+fn an_update_in_place_is_confirmed_at_once_and_verified_by_a_passing_probe() {
+    let (mut alloc, mut script) = gated_with_check();
+    Arc::make_mut(&mut alloc.job).version = 7;
+    script.on(Event::Updated(Box::new(Allocation { has_unconfirmed_update: true, ..alloc })));
+    script.on(probed(Health::Critical));
+    let reload = reported_reload(&script).unwrap();
+    assert_eq!((reload.job_version, reload.is_verified()), (Some(7), false));
+    script.on(probed(Health::Passing));
+    assert!(reported_reload(&script).unwrap().is_verified());
 }

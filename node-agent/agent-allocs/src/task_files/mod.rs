@@ -15,6 +15,7 @@
 
 mod checksums;
 mod layout;
+mod running_task;
 mod secret_blocks;
 mod template_data;
 mod templates;
@@ -24,19 +25,19 @@ mod tokens;
 mod vault_secrets;
 
 pub use layout::{unmount_secrets, unmount_secrets_of_ended};
+pub use running_task::WatchEvent;
 pub use template_data::Sources;
 
 use super::EventMessage;
-use agent_core::util::clock;
 use artifact::Request;
 use drivers::TaskHandle;
 use layout::{ConfinedPath, TaskLayout};
-use model::{Allocation, Node, PendingRestart, RestartKind, Task, Timestamp};
+use model::{Allocation, Node, Task};
+use running_task::RunningTask;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 use templates::{follow_templates, render_all};
 use tokens::Tokens;
 use tokio::sync::mpsc;
@@ -169,38 +170,24 @@ async fn fetch_artifacts<T: Future<Output = ()>>(
         .map_err(|error| retryable(format!("failed to record fetched artifacts: {}", one_line(&error))))
 }
 
-/// Keeps the task's tokens and templates up to date while it runs, and asks for a restart when a change requires one.
-/// `fraction` is the part of a template's splay to wait before acting.
+/// Keeps the task's tokens and templates up to date while it runs, and asks for the restart or reload that a change
+/// requires. `fraction` is the part of a template's splay to wait before acting.
 pub async fn watch<T: Future<Output = ()>>(
     inputs: TaskInputs,
     sources: Sources,
     handle: TaskHandle,
     fraction: f64,
     emit: impl Fn(EventMessage) -> T,
-    restarts: mpsc::UnboundedSender<PendingRestart>,
+    events: mpsc::UnboundedSender<WatchEvent>,
+    reload_turns: mpsc::UnboundedReceiver<()>,
 ) {
     let mut layout = inputs.layout();
     let tokens = Tokens::load(&inputs, &sources, &layout);
     layout.add_env(tokens.env());
-    let task = RunningTask { handle, restarts };
+    let task = RunningTask::new(&inputs, &sources, handle, events);
     tokio::join!(
+        task.reload_in_turn(&inputs.task, reload_turns, &emit),
         tokens.renew(&task, fraction, &emit),
         follow_templates(&inputs, &sources, layout, tokens.access(), &task, fraction, &emit),
     );
-}
-
-/// The task that a `change_mode` acts on.
-struct RunningTask {
-    handle: TaskHandle,
-    restarts: mpsc::UnboundedSender<PendingRestart>,
-}
-
-impl RunningTask {
-    /// `expires_in` is the time for which the secret that the task now holds stays valid, if it expires. The restart
-    /// waits for half of that at most.
-    fn ask_for_restart(&self, reason: String, expires_in: Option<Duration>) {
-        let deadline = expires_in.map_or(Timestamp::NEVER, |time| clock::now().plus(time / 2));
-        // This fails only if the task has ended.
-        let _ = self.restarts.send(PendingRestart { kind: RestartKind::Task, reason, deadline });
-    }
 }

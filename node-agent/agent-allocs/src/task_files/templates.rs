@@ -2,15 +2,13 @@
 
 use super::checksums::{self, Checksum};
 use super::layout::{ConfinedPath, TaskLayout};
+use super::running_task::Reload;
 use super::template_data::{RENDERED_BYTES_MAX, TemplateData};
 use super::tokens::{Tokens, VaultHandle};
 use super::{PrepareFailure, RunningTask, Sources, TaskInputs, fatal, retryable};
 use crate::EventMessage;
-use agent_core::util::clock::human;
-use agent_core::util::task_exec::{self, ExecError, ExecResult};
 use artifact::BeneathError;
-use drivers::TaskHandle;
-use model::{ChangeMode, ChangeScript, TaskEvent, TemplateSource};
+use model::{ChangeMode, TaskEvent, TemplateSource};
 use ordered::SharedSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -88,79 +86,48 @@ pub(super) async fn follow_templates<T: Future<Output = ()>>(
     loop {
         for change in set.rerender(emit).await {
             sleep(change.splay.mul_f64(fraction)).await;
-            if let Some(reason) = apply_change_mode(change.mode, &task.handle, &set, emit).await {
-                task.ask_for_restart(reason, set.data.replaced_secrets_expire_in());
+            let expires_in = set.data.replaced_secrets_expire_in();
+            if change.mode == ChangeMode::Restart {
+                task.ask_for_restart("Template with change_mode restart re-rendered".to_owned(), expires_in);
                 if !inputs.alloc.is_gated() {
                     return;
                 }
                 has_asked_for_restart = true;
+            } else if let Some(reload) = reload_for(change.mode, &set.data) {
+                task.ask_for_reload(reload, expires_in, emit).await;
             }
-        }
-        // Recorded only after the change was acted on: an agent that dies in between leaves that to the next
-        // one. After a restart, the task's start records them.
-        if !has_asked_for_restart {
-            set.store_checksums();
         }
         if !set.has_unwritten_files() {
             set.data.forget_replaced_secrets();
+        }
+
+        // The checksums are recorded only after the change was acted on: an agent that dies in between leaves that to
+        // the next one. After a restart, the task's start records them.
+        let is_acted_on = tokio::select! {
+            biased;
+            () = task.reloaded() => true,
+            () = set.data.changed() => false,
+        };
+        if !is_acted_on {
+            set.wait_for_quiescence().await;
+            continue;
+        }
+        if !has_asked_for_restart {
+            set.store_checksums();
         }
         set.wait_for_next_rendering().await;
     }
 }
 
-/// Does what a template asks for after its file has changed. Returns a reason if the task has to be restarted.
-async fn apply_change_mode<T: Future<Output = ()>>(
-    mode: ChangeMode,
-    handle: &TaskHandle,
-    set: &TemplateSet,
-    emit: &impl Fn(EventMessage) -> T,
-) -> Option<String> {
+fn reload_for(mode: ChangeMode, data: &TemplateData) -> Option<Reload> {
     match mode {
-        ChangeMode::Noop => None,
-        ChangeMode::Restart => Some("Template with change_mode restart re-rendered".to_owned()),
-        ChangeMode::Signal(signal) => {
-            let message = match handle.signal(&signal).await {
-                Ok(()) => format!("Template re-rendered: the task was sent {signal}"),
-                Err(error) => format!("Template re-rendered, but sending {signal} failed: {}", one_line(&error)),
-            };
-            emit(("Signaling", message)).await;
-            None
-        }
+        ChangeMode::Noop | ChangeMode::Restart => None,
+        ChangeMode::Signal(signal) => Some(Reload::Signal { signal, cause: "Template re-rendered".to_owned() }),
         ChangeMode::Script(script) => {
-            let ran = run_script(handle, &script, set).await;
-            let needs_restart = ran.is_err() && script.fail_on_error;
-            let message = match ran {
-                Ok(()) => format!("Template re-rendered: ran {}", script.command),
-                Err(error) => format!(
-                    "Template re-rendered, but its change_script {} failed: {}",
-                    script.command,
-                    one_line(&error)
-                ),
-            };
-            emit(("Template", message.clone())).await;
-            needs_restart.then_some(message)
+            let argv =
+                std::iter::once(&script.command).chain(&script.args).map(|text| data.interpolate(text)).collect();
+            Some(Reload::Script { argv, timeout: script.timeout, restarts_on_error: script.fail_on_error })
         }
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-enum ScriptError {
-    #[error("exit code {code}: {output}")]
-    Failed { code: i32, output: String },
-    #[error(transparent)]
-    Exec(#[from] ExecError),
-    #[error("timed out after {}", human(*.0))]
-    Timeout(Duration),
-}
-
-/// Runs a change script inside the task, within the script's time limit.
-async fn run_script(handle: &TaskHandle, script: &ChangeScript, set: &TemplateSet) -> Result<(), ScriptError> {
-    let argv: Vec<String> =
-        std::iter::once(&script.command).chain(&script.args).map(|text| set.data.interpolate(text)).collect();
-    let result = tokio::time::timeout(script.timeout, task_exec::run(handle, &argv)).await;
-    match result.map_err(|_| ScriptError::Timeout(script.timeout))?? {
-        ExecResult { code: 0, .. } => Ok(()),
-        ExecResult { code, output } => Err(ScriptError::Failed { code, output }),
     }
 }
 

@@ -10,6 +10,7 @@
 //! continue with the same tokens.
 
 use super::layout::TaskLayout;
+use super::running_task::Reload;
 use super::{PrepareFailure, RunningTask, Sources, TaskInputs, fatal, retryable, vault_secrets};
 use crate::EventMessage;
 use agent_core::util::backoff::Backoff;
@@ -405,11 +406,8 @@ async fn apply_change_mode<T: Future<Output = ()>>(
         OnNewToken::Noop => {}
         OnNewToken::Restart => task.ask_for_restart(format!("New {what}"), Some(old_expires_in)),
         OnNewToken::Signal(signal) => {
-            let message = match task.handle.signal(signal).await {
-                Ok(()) => format!("New {what}: the task was sent {signal}"),
-                Err(error) => format!("New {what}, but sending {signal} failed: {}", one_line(&error)),
-            };
-            emit(("Signaling", message)).await;
+            let reload = Reload::Signal { signal: signal.clone(), cause: format!("New {what}") };
+            task.ask_for_reload(reload, Some(old_expires_in), emit).await;
         }
     }
 }

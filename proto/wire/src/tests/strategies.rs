@@ -279,9 +279,15 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     missing_keys: "no key".to_owned(),
                 })
             }),
+            reload: failed.then(|| {
+                let job_version = restarts.is_multiple_of(2).then_some(7);
+                Box::new(model::alloc::reload::Reload { count: restarts, job_version, verified_at: started_at })
+            }),
             pending_restart: restarts.is_multiple_of(2).then(|| {
-                let kind = [model::RestartKind::Task, model::RestartKind::Allocation, model::RestartKind::Reschedule]
-                    [restarts as usize % 3];
+                let kind = {
+                    use model::RestartKind::{Allocation, Reload, Reschedule, Task};
+                    [Reload, Task, Allocation, Reschedule][restarts as usize / 2 % 4]
+                };
                 Box::new(model::PendingRestart { kind, reason: "changed".to_owned(), deadline: last_restart })
             }),
             events,
@@ -314,6 +320,7 @@ fn alloc() -> impl Strategy<Value = Allocation> {
         |((eval, node, previous), update, job, ports, desired, numbers, description)| Allocation {
             id: update.alloc_id,
             restart_permit: numbers.0.is_multiple_of(3).then_some(numbers.1),
+            has_unconfirmed_update: numbers.1.is_multiple_of(3),
             eval_id: EvalId(eval),
             node_id: NodeId(node),
             node_name: "n1".to_owned(),
@@ -1852,6 +1859,7 @@ pub(super) fn fixed_alloc(slot: u32, job: Arc<Job>) -> Allocation {
     Allocation {
         id: AllocId(id(100 + u128::from(slot))),
         restart_permit: None,
+        has_unconfirmed_update: false,
         eval_id: EvalId(id(2)),
         node_id: NodeId(id(3)),
         node_name: "n1".to_owned(),

@@ -317,8 +317,8 @@ async fn report_part(
     context.replica.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
 }
 
-/// Jobs to evaluate: an allocation has ended whose slot may need a successor, or one became healthy while outdated
-/// ones wait to be replaced.
+/// Jobs to evaluate: an allocation has ended whose slot may need a successor, or one became healthy while others
+/// wait to be replaced or stopped.
 fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&'a Arc<Job>, EvalTrigger)> {
     let (mut ended, mut turned_healthy) = (BTreeSet::new(), BTreeSet::new());
     for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.allocs().get(update.alloc_id)?, update))) {
@@ -329,7 +329,7 @@ fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&
         }
     }
     // Checked once per job, because it looks at all of the job's allocations.
-    turned_healthy.retain(|job_id| has_outdated(catalog, job_id));
+    turned_healthy.retain(|job_id| has_outdated(catalog, job_id) || has_surplus(catalog, job_id));
     let trigger =
         |job_id| if ended.contains(job_id) { EvalTrigger::AllocUpdate } else { EvalTrigger::DeploymentWatcher };
     ended.union(&turned_healthy).filter_map(|job_id| Some((catalog.jobs().get(job_id)?, trigger(job_id)))).collect()
@@ -355,6 +355,22 @@ fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
     };
     let mut live = catalog.allocs().of_job(job_id).filter(|alloc| alloc.is_live());
     live.any(|alloc| alloc.job.version != newest && alloc.desired == DesiredStatus::Run)
+}
+
+/// Whether the gate may be keeping allocations that the job has no slots for.
+fn has_surplus(catalog: &Catalog, job_id: &JobId) -> bool {
+    let is_gated = |job: &&Arc<Job>| job.kind == JobKind::Service && job.groups.iter().any(|group| job.gates(group));
+    let Some(job) = catalog.jobs().get(job_id).filter(is_gated) else { return false };
+    let mut taken = BTreeSet::new();
+    let running =
+        catalog.allocs().of_job(job_id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
+    for alloc in running {
+        let slots = job.group(&alloc.group).map_or(0, |group| catalog.jobs().slots(job, group));
+        if alloc.slot >= slots || !taken.insert((&alloc.group, alloc.slot)) {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]

@@ -219,7 +219,9 @@ impl Session {
 
     fn set_disconnected(&self, error: String, dialer: &Dialer) {
         let servers = dialer.servers.clone();
-        self.status.send_replace(SessionStatus { servers, last_error: Some(error), ..SessionStatus::default() });
+        // A cluster's feature level never falls.
+        let feature_level = self.status.borrow().feature_level;
+        self.status.send_replace(SessionStatus { servers, last_error: Some(error), feature_level, connected_to: None });
     }
 
     /// Dials a server. If it accepts this node, keeps the session for as long as possible.

@@ -9,6 +9,7 @@ use crate::convert::{
     port, shared_list, to_uuid, uuid,
 };
 use crate::pb;
+use model::alloc::reload::Reload;
 use model::{
     AllocUpdate, AllocatedPort, Allocation, ByName, CheckState, ClientStatus, DesiredStatus, Findings, Index, Job,
     JobId, PendingRestart, PlacementMetrics, RestartKind, TaskEvent, TaskExit, TaskPhase, TaskState,
@@ -141,6 +142,7 @@ fn to_allocation(alloc: &Allocation, job: u32) -> pb::Allocation {
         reschedules: alloc.reschedules,
         no_shutdown_delay: alloc.no_shutdown_delay,
         restart_permit: alloc.restart_permit,
+        has_unconfirmed_update: alloc.has_unconfirmed_update,
         desired: alloc.desired.to_pb().into(),
         desired_description: alloc.desired_description.clone(),
         client: alloc.client.to_pb().into(),
@@ -178,6 +180,7 @@ fn from_allocation(alloc: pb::Allocation, read: &ReadTables) -> Result<Allocatio
         reschedules: alloc.reschedules,
         no_shutdown_delay: alloc.no_shutdown_delay,
         restart_permit: alloc.restart_permit,
+        has_unconfirmed_update: alloc.has_unconfirmed_update,
         desired: enumeration::<pb::DesiredStatus, _>(alloc.desired, "desired")?,
         desired_description: alloc.desired_description,
         client: enumeration::<pb::ClientStatus, _>(alloc.client, "client")?,
@@ -274,6 +277,7 @@ impl ToPb<pb::TaskState> for TaskState {
             finished_at: self.finished_at.0,
             events: all(&self.events),
             pending_restart: self.pending_restart.as_deref().map(ToPb::to_pb),
+            reload: self.reload.as_deref().map(ToPb::to_pb),
             findings: self.findings.as_deref().map(ToPb::to_pb),
             leaving: self.leaving,
         }
@@ -292,6 +296,7 @@ impl ToModel<TaskState> for pb::TaskState {
             finished_at: time(self.finished_at),
             events: list(self.events, "events")?,
             pending_restart: optional(self.pending_restart, "pending_restart")?.map(Box::new),
+            reload: optional(self.reload, "reload")?.map(Box::new),
             findings: optional(self.findings, "findings")?.map(Box::new),
             leaving: self.leaving,
         })
@@ -323,14 +328,38 @@ impl ToModel<Findings> for pb::Findings {
 
 impl ToPb<pb::PendingRestart> for PendingRestart {
     fn to_pb(&self) -> pb::PendingRestart {
-        pb::PendingRestart { kind: self.kind.to_pb().into(), reason: self.reason.clone(), deadline: self.deadline.0 }
+        let kind = match self.kind {
+            RestartKind::Reload | RestartKind::Task => pb::RestartKind::Task,
+            RestartKind::Allocation => pb::RestartKind::Allocation,
+            RestartKind::Reschedule => pb::RestartKind::Reschedule,
+        };
+        let is_reload = self.kind == RestartKind::Reload;
+        pb::PendingRestart { kind: kind.into(), is_reload, reason: self.reason.clone(), deadline: self.deadline.0 }
     }
 }
 
 impl ToModel<PendingRestart> for pb::PendingRestart {
     fn to_model(self) -> Result<PendingRestart> {
-        let kind = enumeration::<pb::RestartKind, _>(self.kind, "kind")?;
+        let kind = match self.kind() {
+            pb::RestartKind::Task if self.is_reload => RestartKind::Reload,
+            pb::RestartKind::Task => RestartKind::Task,
+            pb::RestartKind::Allocation => RestartKind::Allocation,
+            pb::RestartKind::Reschedule => RestartKind::Reschedule,
+            pb::RestartKind::Unspecified => return Err(ConvertError::new("kind", ConvertErrorKind::Missing)),
+        };
         Ok(PendingRestart { kind, reason: self.reason, deadline: time(self.deadline) })
+    }
+}
+
+impl ToPb<pb::Reload> for Reload {
+    fn to_pb(&self) -> pb::Reload {
+        pb::Reload { count: self.count, job_version: self.job_version, verified_at: self.verified_at.0 }
+    }
+}
+
+impl ToModel<Reload> for pb::Reload {
+    fn to_model(self) -> Result<Reload> {
+        Ok(Reload { count: self.count, job_version: self.job_version, verified_at: time(self.verified_at) })
     }
 }
 
@@ -373,4 +402,3 @@ impl ToModel<CheckState> for pb::CheckState {
 enum_pairs!(DesiredStatus, pb::DesiredStatus, Run, Stop);
 enum_pairs!(ClientStatus, pb::ClientStatus, Pending, Running, Complete, Failed, Lost);
 enum_pairs!(TaskPhase, pb::TaskPhase, Pending, Running, Dead);
-enum_pairs!(RestartKind, pb::RestartKind, Task, Allocation, Reschedule);

@@ -60,6 +60,7 @@ fn is_compactable(alloc: &Allocation, eval: EvalId) -> bool {
         desired_description,
         no_shutdown_delay,
         restart_permit,
+        has_unconfirmed_update,
         client,
         client_description,
         task_states,
@@ -74,6 +75,7 @@ fn is_compactable(alloc: &Allocation, eval: EvalId) -> bool {
     has_no_text
         && !no_shutdown_delay
         && restart_permit.is_none()
+        && !has_unconfirmed_update
         && (*eval_id, *desired, *client) == (eval, DesiredStatus::Run, ClientStatus::Pending)
         && (task_states.is_empty() && checks.is_empty() && address.is_none() && created_at == modified_at)
         && (*created_at_index, *modified_at_index) == (Index(0), Index(0))

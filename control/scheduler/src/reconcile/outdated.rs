@@ -1,0 +1,167 @@
+//! Brings the allocations of older versions to the newest one: in place or by a replacement, at once or one by one.
+
+use super::disrupt::Permit;
+use super::job_diff::{GroupChange, group_change};
+use super::slots::{EmptySlot, Refill, Slot};
+use super::{GroupPlan, GroupSlots, REPLACED, Reconciler, count_slots, is_healthy};
+use crate::deployment::stage::Stage;
+use crate::feasibility::Feasibility;
+use crate::gate::Disruption;
+use crate::placement::PlacementRequest;
+use cluster_state::features;
+use model::{Allocation, TaskGroup, UpdateOrder};
+use std::sync::Arc;
+
+/// How an allocation gets to the newest version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Update {
+    /// It keeps running, and takes the new version at once.
+    Immediate,
+    /// It keeps running, but the new version may take it out of service. So it waits for its turn in the rollout.
+    Rolled,
+    Replaced,
+}
+
+impl<'a> Reconciler<'_, 'a> {
+    /// Decides how an allocation gets to the newest version; `None` if it already has it.
+    pub(super) fn change_of(&mut self, feasibility: &Feasibility<'_>, alloc: &Allocation) -> Option<Update> {
+        if alloc.job.version == self.job.version {
+            return None;
+        }
+        let keeps_running = match group_change(&alloc.job, &self.job, &alloc.group) {
+            GroupChange::InPlace => true,
+            GroupChange::Resized => self.proposed.can_resize(alloc, &self.updated(alloc)),
+            GroupChange::Destructive => false,
+        };
+        let node = self.proposed.node(alloc.node_id).filter(|node| keeps_running && feasibility.allows_existing(node));
+        let Some(node) = node else { return Some(Update::Replaced) };
+        if !self.job.gates_update_from(&alloc.job, &alloc.group) {
+            return Some(Update::Immediate);
+        }
+        // With an older release, only a new allocation can show that the version works.
+        if self.feature_level < features::GATED_RELOADS || !node.verifies_reloads() {
+            return Some(Update::Replaced);
+        }
+        self.rolled_in_place.insert(alloc.id);
+        Some(Update::Rolled)
+    }
+
+    /// The allocation as it will be with the newest version.
+    pub(super) fn updated(&self, alloc: &Allocation) -> Allocation {
+        Allocation { job: Arc::clone(&self.job), ..alloc.clone() }
+    }
+
+    /// Counts, for a dry run, what the whole rollout will do to these allocations.
+    pub(super) fn count_outdated(&mut self, group: &TaskGroup, outdated: &[&Allocation], stage: Stage) {
+        let is_rolled = |alloc: &&&Allocation| stage == Stage::Rolling && self.rolled_in_place.contains(&alloc.id);
+        let in_place = outdated.iter().filter(is_rolled).count() as u32;
+        let changes = self.changes(&group.name);
+        changes.in_place += in_place;
+        changes.destructive += outdated.len() as u32 - in_place;
+    }
+
+    pub(super) fn place_canaries(&mut self, plan: &mut GroupPlan<'_, 'a>, wanted: u32) {
+        let placed = plan.slots.slots.iter().filter(|slot| slot.current.is_some_and(Allocation::is_canary)).count();
+        let missing = (wanted as usize).saturating_sub(placed);
+        self.changes(&plan.group.name).canary = missing as u32;
+        for old in outdated_alone(plan.slots).take(missing).collect::<Vec<_>>() {
+            plan.slots.slots[old.slot as usize].busy = self.replace(plan, old, Replacement::Canary);
+        }
+    }
+
+    /// Takes the next step of the rollout, as far as `max_parallel` and the gate allow.
+    pub(super) fn roll_out(&mut self, plan: &mut GroupPlan<'_, 'a>) {
+        let (healthy, unhealthy): (Vec<_>, Vec<_>) = outdated_alone(plan.slots).partition(|alloc| alloc.is_healthy());
+        let limit = count_slots(plan.slots, |alloc| is_healthy(alloc, plan.update))
+            .replace_limit(plan.update.max_parallel, unhealthy.len());
+        for old in unhealthy.into_iter().take(limit.unhealthy).chain(healthy.into_iter().take(limit.healthy)) {
+            let Some(is_busy) = self.roll_slot(plan, old) else { break };
+            plan.slots.slots[old.slot as usize].busy = is_busy;
+        }
+    }
+
+    /// Returns whether the slot is changed, or `None` if the gate is closed.
+    fn roll_slot(&mut self, plan: &mut GroupPlan<'_, 'a>, old: &'a Allocation) -> Option<bool> {
+        let starts_first = plan.update.order == UpdateOrder::StartFirst && old.is_healthy();
+        if !self.rolled_in_place.contains(&old.id) {
+            let how = if starts_first {
+                Replacement::StartFirst
+            } else {
+                Replacement::StopFirst(self.ask_gate(old, Disruption::Update)?)
+            };
+            return Some(self.replace(plan, old, how));
+        }
+
+        // A start-first group does not risk its only allocation, unless there is no room for a second one.
+        if starts_first && plan.slots.slots.len() == 1 {
+            let failures = self.plan.failures.clone();
+            let queued = self.plan.queued.clone();
+            let is_placed = self.replace(plan, old, Replacement::StartFirst);
+            if self.plan.queued == queued {
+                return Some(is_placed);
+            }
+            self.plan.failures = failures;
+            self.plan.queued = queued;
+        }
+        let permit = self.ask_gate(old, Disruption::Update)?;
+        self.roll_in_place(permit);
+        Some(true)
+    }
+
+    /// Replaces an outdated allocation. Returns whether its successor was placed or, if it fits
+    /// only after the old one has ended, whether the old one is being stopped.
+    fn replace(&mut self, plan: &mut GroupPlan<'_, 'a>, old: &'a Allocation, how: Replacement<'_>) -> bool {
+        // If a replacement was already tried in this slot and failed, the usual reschedule delay applies.
+        let tried = plan.last.get(&old.slot).copied().filter(|tried| tried.id != old.id);
+        let (reschedules, avoid) = match self.history.refill(old.slot, tried, &self.job) {
+            Refill::NotBefore(time) => {
+                self.follow_up_at(time);
+                return false;
+            }
+            Refill::Now(empty) => (empty.reschedules, empty.avoid),
+            Refill::Never => return false,
+        };
+        let job = self.job.clone();
+        let membership = self.membership(plan.update, matches!(how, Replacement::Canary));
+        let empty = EmptySlot { slot: old.slot, last: Some(old), reschedules, avoid, pinned_node: None };
+        let Replacement::StopFirst(permit) = how else {
+            return self.place_successor(plan.request, plan.group, &empty, &job, membership);
+        };
+
+        self.proposed.release_slot(old);
+        let empty = EmptySlot { pinned_node: self.sticky_node_after(plan.request, Some(old)), ..empty };
+        let is_placed = self.place_successor(plan.request, plan.group, &empty, &job, membership);
+        // If there is no capacity for both at once, stop the old one first; the slot is filled after its end.
+        if is_placed || self.would_fit_without(plan.request, plan.group, old) {
+            self.stop_for_successor(permit, REPLACED);
+            return true;
+        }
+        self.proposed.hold_slot(old);
+        false
+    }
+
+    /// Whether stopping the old allocation would free capacity for its successor. It would not help
+    /// with a quota, where the old one no longer counts.
+    pub(super) fn would_fit_without(
+        &mut self,
+        request: &PlacementRequest<'_>,
+        group: &TaskGroup,
+        old: &Allocation,
+    ) -> bool {
+        !self.is_over_quota(group) && request.would_fit_without(&mut self.proposed, old)
+    }
+}
+
+/// What becomes of an outdated allocation when its successor is placed.
+enum Replacement<'p> {
+    /// It runs until the canary is promoted.
+    Canary,
+    /// It runs until the successor is healthy.
+    StartFirst,
+    StopFirst(Permit<'p>),
+}
+
+/// The outdated allocations that have nothing newer beside them, by slot.
+fn outdated_alone<'a>(slots_of: &GroupSlots<'a>) -> impl Iterator<Item = &'a Allocation> {
+    slots_of.slots.iter().filter_map(Slot::outdated_alone)
+}
