@@ -1,6 +1,9 @@
 //! Generates `wire::pb` and `wire::csi` from the .proto files. Maps become ordered maps, so that encoding is
 //! deterministic.
 
+use protox::prost::Message;
+use std::path::PathBuf;
+
 const FILES: &[&str] = &[
     "gossip",
     "exports",
@@ -39,5 +42,7 @@ fn main() -> std::io::Result<()> {
         .iter()
         .fold(tonic_prost_build::configure(), |config, field| config.bytes(format!(".meshctl.v1.{field}")));
     let descriptors = protox::compile(&paths, ["proto"]).map_err(std::io::Error::other)?;
+    let out_dir = PathBuf::from(std::env::var_os("OUT_DIR").unwrap_or_default());
+    std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
     config.btree_map(".").compile_fds(descriptors)
 }

@@ -36,5 +36,8 @@ pub mod traffic;
 
 pub use convert::{ConvertError, ConvertErrorKind};
 
+/// The schema as an encoded `FileDescriptorSet`, for tests that go through all fields.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 #[cfg(test)]
 mod tests;
