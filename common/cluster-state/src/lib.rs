@@ -33,7 +33,7 @@ pub mod store;
 pub mod volume;
 
 pub use chunked_restore::{PendingRestore, RestoreStep};
-pub use cluster::ca::{CaChange, CaRotation, CaState, CertificateAuthority, RotationStage};
+pub use cluster::ca::{CaChange, CaRotation, CaState, CertificateAuthority, Predecessor, RotationStage};
 pub use cluster::left_node::LeftNode;
 pub use cluster::membership::{Autopilot, JoinToken, ServerRecord};
 pub use cluster::quota::{Limits, OverQuota, Quota, QuotaBudget, QuotaChange, QuotaUsage};

@@ -73,7 +73,7 @@ mod watch;
 
 pub use acl::{Acl, ReplicationPlan};
 pub use allocs::Allocs;
-pub use cluster::Cluster;
+pub use cluster::{Cluster, SERVICE_CERTIFICATE_VALIDITY_MAX};
 pub use deployments::Deployments;
 pub use evals::Evals;
 pub use jobs::Jobs;

@@ -70,6 +70,8 @@ api_struct! {
         capacity_min: u64,
         capacity_max: u64,
         parameters: BTreeMap<String, String>,
+        /// The access modes. The node only reports them back.
+        access: Vec<String>,
         /// This field and the next are filled in by the node.
         path: String,
         capacity: u64,
@@ -204,6 +206,7 @@ impl From<&DynamicVolume> for NodeVolume {
             capacity_min: spec.capacity_min,
             capacity_max: spec.capacity_max,
             parameters: spec.parameters.clone(),
+            access: spec.access.iter().map(|mode| mode.as_str().to_owned()).collect(),
             path: spec.path.clone(),
             capacity: spec.capacity,
         }

@@ -92,6 +92,11 @@ pub enum ServerMessage {
     Refused {
         reason: String,
     },
+    /// The agent has to try again with an epoch above `known`. Older agents take this for [`Self::Refused`].
+    EpochTooLow {
+        known: model::Epoch,
+        reason: String,
+    },
     /// All allocations of the node that are not terminal, including those that are to stop.
     Allocations {
         generation: Generation,
@@ -243,7 +248,10 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
         Ok(match present(message.message, "message")? {
             PbServer::Welcome(welcome) => from_welcome(welcome).at("welcome")?,
             PbServer::NotLeader(reply) => ServerMessage::NotLeader { leader: optional(reply.leader, "leader")? },
-            PbServer::Refused(refused) => ServerMessage::Refused { reason: refused.reason },
+            PbServer::Refused(pb::Refused { reason, known_epoch: None }) => ServerMessage::Refused { reason },
+            PbServer::Refused(pb::Refused { reason, known_epoch: Some(known) }) => {
+                ServerMessage::EpochTooLow { known: model::Epoch(known), reason }
+            }
             PbServer::Allocations(push) => from_push(push).at("allocations")?,
             PbServer::Routing(encoded) => {
                 ServerMessage::Routing(decoded::<pb::RoutingSnapshot, _>(encoded, "routing")?)
@@ -280,7 +288,12 @@ fn to_server_message(message: &ServerMessage) -> PbServer {
         ServerMessage::NotLeader { leader } => {
             PbServer::NotLeader(pb::NotLeader { leader: leader.as_ref().map(ToPb::to_pb) })
         }
-        ServerMessage::Refused { reason } => PbServer::Refused(pb::Refused { reason: reason.clone() }),
+        ServerMessage::Refused { reason } => {
+            PbServer::Refused(pb::Refused { reason: reason.clone(), known_epoch: None })
+        }
+        ServerMessage::EpochTooLow { known, reason } => {
+            PbServer::Refused(pb::Refused { reason: reason.clone(), known_epoch: Some(known.0) })
+        }
         ServerMessage::Allocations { generation, allocs } => {
             PbServer::Allocations(pb::AllocationsPush { generation: generation.0, allocs: Some(to_alloc_set(allocs)) })
         }

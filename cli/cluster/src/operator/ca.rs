@@ -17,7 +17,8 @@ pub enum Command {
     },
     /// Replace the CA with a new one, without downtime
     Rotate,
-    /// Stop trusting the old CA before its last certificate expires; nodes that missed the rotation must join again
+    /// Stop trusting the old CA, of a rotation or of a lost cluster, before its last certificate expires; nodes that missed
+    /// the rotation must join again
     Retire,
 }
 
@@ -33,7 +34,13 @@ pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
 fn describe(status: CaStatus) -> String {
     let rows = status.authorities.into_iter().enumerate();
     let rows = rows.map(|(position, ca)| cells![ca.digest, position == 0, or_empty(ca.valid_until)]);
-    let authorities = table(["CA", "Active", "Valid Until"], rows);
+    let mut authorities = table(["CA", "Active", "Valid Until"], rows);
+    if status.inherited_until.is_some() {
+        let until = api_time(status.inherited_until);
+        authorities += &format!(
+            "\n\nServices trust the lost cluster's CA until {until}; `meshctl operator ca retire` ends that now."
+        );
+    }
     let rotation = match status.rotation.as_deref() {
         None => return authorities,
         Some("announced") => "distributing the new CA; it becomes active once all members trust it".to_owned(),

@@ -13,6 +13,19 @@ use model::{Index, Timestamp};
 pub struct CaState {
     pub successor: Option<CertificateAuthority>,
     pub rotation: Option<CaRotation>,
+    pub predecessor: Option<Predecessor>,
+}
+
+/// The lost cluster that this one has replaced. Its CAs are trusted between services, never between nodes and servers: a
+/// node that was revoked after the snapshot still has a certificate of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Predecessor {
+    /// The certificate from which the lost cluster derived its IPv6 addresses and its trust domain.
+    pub first_certificate_der: Vec<u8>,
+    /// The one that all its nodes trust comes first. Empty once they are retired.
+    pub authorities: Vec<CertificateAuthority>,
+    /// When the last certificate that they have signed for a service expires.
+    pub trusted_until: Timestamp,
 }
 
 /// A replacement of the CA that is in progress.
@@ -44,6 +57,8 @@ pub enum CaChange {
     Advance { announced_at: Index, stage: RotationStage },
     /// The old CA is no longer trusted.
     Retire { announced_at: Index },
+    /// The CAs of the [`Predecessor`] are no longer trusted.
+    RetirePredecessor,
 }
 
 /// The cluster's certificate authority. Its private key is sealed under the servers' seal key, so that Raft

@@ -5,7 +5,7 @@ use crate::discovery::{ExternalChange, ExternalOp, QueryChange};
 use crate::features;
 use crate::store::TxnOp;
 use crate::store::lock::{LockChange, SessionDetails};
-use crate::{AllowDenyList, NamespaceChange};
+use crate::{AllowDenyList, CaChange, NamespaceChange};
 use model::{ConnectionPolicy, NodeService, QueryDetails};
 
 impl Command {
@@ -59,6 +59,7 @@ impl Command {
             {
                 features::ROUTE_OWNERS
             }
+            Command::ChangeCa(CaChange::RetirePredecessor) => features::CLUSTER_SUCCESSION,
             Command::Autoscale { .. } => features::AUTOSCALING,
             Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,

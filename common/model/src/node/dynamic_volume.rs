@@ -15,6 +15,8 @@ pub struct OfferedVolume {
     /// The catalog replaces this field and the next by those of its record, or empties them unless that is ready.
     pub namespace: String,
     pub access: BTreeSet<VolumeAccess>,
+    /// Lets a recovered cluster restore a record that its snapshot lacks. The catalog does not store it here.
+    pub plugin: String,
 }
 
 /// The node attribute that has the version of a host volume plugin.

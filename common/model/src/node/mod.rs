@@ -79,6 +79,8 @@ pub struct DriverStatus {
 /// Start of the status reason of a node that is known only from another cluster's snapshot. Its allocations
 /// may still be running, but its agent has not joined this cluster yet.
 pub const AWAITING_REJOIN: &str = "known from a restored snapshot, its agent has not joined yet";
+/// The status reason of such a node after it was given up. The catalog compares it, so it must not change.
+pub const NO_LONGER_AWAITED: &str = "it did not rejoin after the restore and is no longer awaited";
 
 /// The attribute of nodes whose agents give tasks their identities.
 pub const IDENTITIES_ATTRIBUTE: &str = "meshctl.identities";

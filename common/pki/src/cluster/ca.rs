@@ -1,7 +1,7 @@
 //! The certificate authority (CA). It takes nothing but the public key from a request: the signer decides on
 //! role, id and names.
 
-use crate::{Credentials, NoRandomness, SERVER_NAME, random, server_name, sha256};
+use crate::{CertificateDetails, Credentials, NoRandomness, SERVER_NAME, random, server_name, sha256};
 use model::{LinkId, NodeId, Role, ServerId, ServiceIdentity};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
@@ -70,10 +70,21 @@ impl CertificateAuthority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(SignError::Authority)?;
         let name = random_ca_name()?;
         let certificate = ca_params(&name)?.self_signed(&key).map_err(SignError::Authority)?;
-        let mut crossed = ca_params(&name)?;
-        crossed.use_authority_key_identifier_extension = true;
-        let crossed = crossed.signed_by(&key, &self.issuer()?).map_err(SignError::Authority)?;
-        Ok(Self { certificate: certificate.into(), key, cross_certificate: Some(crossed.into()) })
+        let cross_certificate = Some(self.cross_sign_key(&name, &key)?);
+        Ok(Self { certificate: certificate.into(), key, cross_certificate })
+    }
+
+    /// Signs a cross-certificate for a CA that exists already.
+    pub fn cross_sign(&self, other: &Self) -> Result<CertificateDer<'static>, SignError> {
+        let details = CertificateDetails::of(&other.certificate);
+        let details = details.map_err(|_| SignError::Authority(rcgen::Error::CouldNotParseCertificate))?;
+        self.cross_sign_key(&details.common_name, &other.key)
+    }
+
+    fn cross_sign_key(&self, name: &str, key: &KeyPair) -> Result<CertificateDer<'static>, SignError> {
+        let mut params = ca_params(name)?;
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(key, &self.issuer()?).map_err(SignError::Authority)?.into())
     }
 
     /// Loads the CA from its stored certificate and its unsealed key (PKCS#8).

@@ -40,7 +40,7 @@ pub(crate) async fn roots(State(state): AppState, ConsulParams { options, .. }: 
     Ok(with_index(([(header::CONTENT_TYPE, "application/pem-certificate-chain")], pem).into_response(), index))
 }
 
-/// The authority that signs, and during a rotation the next or the previous one.
+/// The authority that signs, and during a rotation the next or the previous one. After a recovery, also the lost cluster's.
 fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
     let (trust_domain, index) = (trust_domain(catalog), catalog.table_index(Table::Cluster).0);
     let to_root = |(position, authority): (usize, &CertificateAuthority)| {
@@ -67,7 +67,7 @@ fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
         })
     };
     let roots: Vec<CaRoot> =
-        catalog.cluster().authorities().enumerate().map(to_root).collect::<Result<_, HttpError>>()?;
+        catalog.cluster().service_authorities().enumerate().map(to_root).collect::<Result<_, HttpError>>()?;
     let active_root_id = roots.first().map(|root| root.id.clone()).unwrap_or_default();
     Ok(CaRoots { active_root_id, trust_domain, roots })
 }
@@ -140,7 +140,7 @@ pub(crate) async fn sign(
     let identity = identity.map_err(|error| HttpError::bad_request(error.to_string()))?;
     let cert_pem = match request.csr {
         None => String::new(),
-        Some(csr) => state.pki().sign_leaf(&csr, &identity).await.map_err(|error| match error {
+        Some(csr) => state.pki().sign_service(&csr, &identity).await.map_err(|error| match error {
             CaError::Sign(error) => HttpError::bad_request(error.to_string()),
             other => HttpError::internal(format!("failed to sign a certificate for `{key}`: {other}")),
         })?,

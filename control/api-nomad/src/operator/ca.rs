@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 
 pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
-    let authorities = catalog.cluster().authorities().map(|authority| replies::CaCertificate {
+    let authorities = catalog.cluster().service_authorities().map(|authority| replies::CaCertificate {
         digest: hex::encode(server::auth::ca::digest(authority)),
         valid_until: valid_until(&authority.certificate_der),
     });
@@ -21,6 +21,7 @@ pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> Api
         _ => None,
     };
     let stage = rotation.map(|rotation| rotation.stage);
+    let predecessor = catalog.cluster().ca_state().predecessor.as_ref().filter(|lost| !lost.authorities.is_empty());
     let response = replies::CaStatus {
         authorities: authorities.collect(),
         rotation: stage.map(|stage| stage_name(stage).to_owned()),
@@ -29,6 +30,7 @@ pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> Api
             _ => None,
         }),
         waiting_for: pending,
+        inherited_until: predecessor.and_then(|lost| nomad_api::rfc3339(lost.trusted_until)),
     };
     Ok(json_response(&state, &options, catalog.table_index(Table::Cluster), &response))
 }

@@ -15,7 +15,7 @@ impl Cluster {
 
     /// All trusted authorities, with the one that signs first.
     pub fn authorities(&self) -> impl Iterator<Item = &CertificateAuthority> {
-        let CaState { successor, rotation } = &*self.ca;
+        let CaState { successor, rotation, .. } = &*self.ca;
         let current = successor.as_ref().or(self.bootstrap_record().map(|bootstrap| &bootstrap.authority));
         let next = rotation.as_ref().map(|rotation| &rotation.next);
         let [first, second] = match self.ca.stage() {
@@ -55,10 +55,19 @@ impl Cluster {
                 self.announce_rotation(at, next, cross_certificate_der)?
             }
             CaChange::Advance { announced_at, stage } => self.advance_rotation(*announced_at, *stage)?,
+            CaChange::RetirePredecessor => {
+                let mut state = CaState::clone(&self.ca);
+                if let Some(predecessor) = &mut state.predecessor {
+                    predecessor.authorities.clear();
+                }
+                state
+            }
             CaChange::Retire { announced_at } => {
                 let successor = self.rotation(*announced_at)?.next.clone();
                 match self.ca.stage() {
-                    Some(RotationStage::Settled { .. }) => CaState { successor: Some(successor), rotation: None },
+                    Some(RotationStage::Settled { .. }) => {
+                        CaState { successor: Some(successor), rotation: None, ..CaState::clone(&self.ca) }
+                    }
                     _ => {
                         return Err(refusal(
                             "cannot be retired yet: not every server has a certificate from the new CA",

@@ -5,7 +5,10 @@ mod join_tokens;
 mod scheduler_settings;
 mod servers;
 mod signing_keys;
+mod succession;
 mod user_events;
+
+pub use succession::SERVICE_CERTIFICATE_VALIDITY_MAX;
 
 use crate::refusals::check_cas;
 use crate::watch::modify_indexes::ModifyIndexes;
@@ -101,7 +104,7 @@ impl Cluster {
             return Some("is not a routable unicast address");
         }
         let inside = |bootstrap: &BootstrapRecord| {
-            let mapped = MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der).network();
+            let mapped = MappedIpv6Prefix::of_cluster(self.first_certificate_der().unwrap_or_default()).network();
             [bootstrap.alloc_range, bootstrap.vip_range, mapped.into()].iter().any(|range| range.contains(&address))
         };
         self.bootstrap_record()

@@ -74,7 +74,7 @@ pub(super) fn with_version(mut stored: JobRecord, job: Job, index: Index, rules:
     stored
 }
 
-pub(super) fn mark_stopped(stored: &mut JobRecord, index: Index) {
+pub(crate) fn mark_stopped(stored: &mut JobRecord, index: Index) {
     multiregion::abandon_rollout(stored);
     if !stored.newest().stopped {
         stored.versions[0] = Arc::new(Job { stopped: true, ..Job::clone(stored.newest()) });

@@ -4,6 +4,7 @@ use crate::refusals::check_name;
 use crate::routing::routed_node;
 use crate::{ApplyContext, Catalog};
 use cluster_state::{Refusal, Table, features};
+use model::node::NO_LONGER_AWAITED;
 use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeEvent, NodeEventKind, NodeId, NodeStatus};
 use std::sync::Arc;
 
@@ -32,6 +33,10 @@ impl Catalog {
             node.blocks.push(self.nodes.free_block(&self.cluster)?);
         }
 
+        if self.is_first_seen_since_recovery(requested.id) {
+            self.volumes.adopt_host_volumes(at, &mut self.indexes, &node);
+        }
+
         node.status = NodeStatus::Ready;
         if !self.rules().stores_host_networks {
             node.inventory.networks.clear();
@@ -45,6 +50,13 @@ impl Catalog {
         self.put_node(at, node);
         self.grow_address_blocks(at, [requested.id].into());
         Ok(())
+    }
+
+    /// Whether the node may have things from a lost cluster that the snapshot did not know of.
+    fn is_first_seen_since_recovery(&self, id: NodeId) -> bool {
+        let is_new = !self.nodes.contains(id) && self.cluster.ca_state().predecessor.is_some();
+        let is_late = self.nodes.status_reason(id) == NO_LONGER_AWAITED;
+        self.feature_level >= features::CLUSTER_SUCCESSION && (is_new || is_late || self.nodes.is_awaiting_rejoin(id))
     }
 
     /// Sets the status, unless the node has registered again since `epoch`.

@@ -74,10 +74,7 @@ impl Routing {
         let mut delta = RoutingDelta {
             base: self.state.generation,
             generation: catalog.routing_generation(),
-            ipv6_prefix: catalog
-                .cluster
-                .bootstrap_record()
-                .map(|bootstrap| MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der)),
+            ipv6_prefix: catalog.cluster.first_certificate_der().map(MappedIpv6Prefix::of_cluster),
             ..RoutingDelta::default()
         };
         (delta.nodes, delta.removed_nodes) = self.nodes(catalog);

@@ -3,6 +3,7 @@
 pub(crate) mod chunked_restore;
 mod restore;
 mod restored_allocs;
+mod restored_work;
 
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{

@@ -8,8 +8,10 @@
 //!
 //! A cluster that returns to an earlier state of its own keeps track of what runs; see [`super::restored_allocs`].
 //! A cluster that replaces a lost one also takes over its nodes. Their allocations keep running, and
-//! belong to the nodes again when these join.
+//! belong to the nodes again when these join. If it has no nodes of its own, it succeeds the lost cluster in what
+//! running tasks rely on, too; see `cluster::succession`.
 
+use super::restored_work;
 use crate::store::rebase_session;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, RemovalIndexes};
@@ -53,7 +55,16 @@ impl Catalog {
         let node_services = awaited_services.cloned().collect();
         let awaited_checks = image.node_checks.iter().filter(|(id, _)| awaited.contains(id)).cloned();
         let node_checks = awaited_checks.chain(self.registrations.node_check_records()).collect();
-        let merged = CatalogImage { nodes, volumes, node_services, node_checks, ..image.clone() };
+        let mut merged = CatalogImage { nodes, volumes, node_services, node_checks, ..image.clone() };
+
+        let is_earlier_state = self.has_followed(bootstrap, image);
+        if self.feature_level >= features::RESTORE_KEEPS_LAUNCHES {
+            restored_work::skip_past_launches(at, &mut merged, is_earlier_state.then_some(self));
+            if is_earlier_state {
+                restored_work::stop_collected_jobs(at, &mut merged, self);
+                restored_work::keep_children(&mut merged, self);
+            }
+        }
         let mut restored = Catalog::from_image(rebase_indexes(at, merged, &known));
 
         // A restore never lowers the feature level. The rest of this command follows the rules of the resulting one.
@@ -71,7 +82,11 @@ impl Catalog {
         }
 
         // Carry over what describes the running cluster.
+        let of_snapshot = restored.cluster.clone();
         restored.cluster.keep_infrastructure(&self.cluster);
+        if !is_of_cluster(bootstrap, image) && self.may_succeed() {
+            restored.cluster.succeed(at, &of_snapshot);
+        }
         restored.regions.keep_links(&self.regions);
         restored.acl.keep_settings(&self.acl);
         let rollout = if awaited.is_empty() { self.mesh.rollout() } else { &image.mesh.rollout };
@@ -83,7 +98,6 @@ impl Catalog {
         restored.keep_host_volumes(at, self);
         restored.keep_node_services(at, self);
         restored.invalidate_restored_sessions(at);
-        let is_earlier_state = is_of_cluster(bootstrap, image) && image.index <= self.index;
         if is_earlier_state && at.feature_level >= features::RESTORE_KEEPS_ALLOCS {
             restored.keep_running_allocs(at, self);
         }
@@ -93,6 +107,28 @@ impl Catalog {
         restored.upsert_evals(at, evals);
         *self = restored;
         Ok(())
+    }
+
+    /// Whether the snapshot is an earlier state of this cluster, or of the lost one whose nodes it has taken over.
+    fn has_followed(&self, bootstrap: &BootstrapRecord, image: &CatalogImage) -> bool {
+        if is_of_cluster(bootstrap, image) {
+            return image.index <= self.index;
+        }
+        let Some(own) = &self.cluster.ca_state().predecessor else { return false };
+        let first = match &image.ca.predecessor {
+            Some(theirs) => Some(&theirs.first_certificate_der),
+            None => image.bootstrap.as_ref().map(|theirs| &theirs.authority.certificate_der),
+        };
+        // Until the nodes have joined, this cluster knows no more than any of the snapshots.
+        first == Some(&own.first_certificate_der) && self.nodes.awaiting_rejoin().next().is_none()
+    }
+
+    /// A cluster that has nodes has addresses and certificates of its own in use. It succeeds only once, so that a second
+    /// restore does not bring back a CA that was retired.
+    fn may_succeed(&self) -> bool {
+        self.feature_level >= features::CLUSTER_SUCCESSION
+            && self.nodes.iter().next().is_none()
+            && self.cluster.ca_state().predecessor.is_none()
     }
 
     /// If the snapshot is of another cluster, returns its nodes that may still exist and run their

@@ -45,7 +45,8 @@ impl Log {
         node.inventory.volumes.insert("certs".to_owned(), HostVolume::default());
         for (number, name) in volumes {
             let (namespace, access) = ("default".to_owned(), [VolumeAccess::Writer].into());
-            let offer = OfferedVolume { namespace, access, id: id(*number), path: "/srv".to_owned() };
+            let offer =
+                OfferedVolume { namespace, access, id: id(*number), path: "/srv".to_owned(), plugin: String::new() };
             node.inventory.dynamic_volumes.insert((*name).to_owned(), offer);
         }
         self.must(Command::RegisterNode(Box::new(node)));
@@ -132,4 +133,17 @@ fn a_restore_loses_no_volume_that_a_node_has() {
     log.offer(&[(2, "new")]);
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
     assert_eq!([1, 2].map(|number| log.host_volume_state(number)), [Some(Unavailable), Some(Ready)]);
+}
+
+#[test]
+fn a_recovered_cluster_believes_a_node_about_its_volumes_only_when_it_joins() {
+    let lost = Log::with_host_volume("default", &[VolumeAccess::Writer]);
+    let mut heir = super::heir();
+    heir.must(super::restore(&lost));
+    // Since the snapshot, `db` was deleted and created again.
+    heir.offer(&[(2, "db"), (3, "files")]);
+    assert_eq!([1, 2, 3].map(|number| heir.host_volume_state(number)), [None, Some(Ready), Some(Ready)]);
+    assert!(heir.mounts(1, VolumeAccess::Writer, false));
+    heir.offer(&[(2, "db"), (3, "files"), (4, "later")]);
+    assert_eq!(heir.host_volume_state(4), None);
 }

@@ -1,9 +1,9 @@
-//! Restores of a cluster's own earlier state, while allocations run.
+//! Restores while allocations run: of a cluster's own earlier state, and of a lost cluster into a new one.
 
 use super::fixtures::*;
-use super::{placement, restore};
-use cluster_state::Command;
-use model::{AllocatedPort, Allocation, ClientStatus, DesiredStatus, Job, JobKind};
+use super::{child_of, heir, periodic, placement, restore};
+use cluster_state::{CaChange, Command, JoinToken, SigningKey, SigningKeyChange};
+use model::{AllocatedPort, Allocation, ClientStatus, DesiredStatus, Index, Job, JobKind, Role, Timestamp};
 
 fn state(log: &Log, n: u128) -> Option<(DesiredStatus, ClientStatus)> {
     log.state.allocs().get(alloc_id(n)).map(|alloc| (alloc.desired, alloc.client))
@@ -58,4 +58,81 @@ fn a_batch_slot_is_not_filled_while_its_allocation_is_stopping() {
     let early = vec![placement(&log, "web", 0, 2)];
     assert_eq!(log.apply_plan("web", early, Vec::new()), [alloc_id(2)]);
     replace(&mut log);
+}
+
+fn launched_until(log: &Log) -> Timestamp {
+    log.state.jobs().periodic().next().unwrap().1
+}
+
+#[test]
+fn a_periodic_job_keeps_the_launches_since_the_snapshot() {
+    let mut log = Log::ready();
+    log.register(periodic("cron"));
+    let snapshot = restore(&log);
+    log.now = 130;
+    let child = Some(Box::new(child_of("cron", "cron/periodic-120", "")));
+    let eval = log.new_eval("cron/periodic-120");
+    log.must(Command::LaunchPeriodic { parent: job_id("cron"), launch: Timestamp::from_secs(120), child, eval });
+    log.must(snapshot.clone());
+    assert_eq!(launched_until(&log), Timestamp::from_secs(120));
+    assert_eq!(log.state.jobs().children(&job_id("cron")).count(), 1);
+    assert_eq!(log.state.evals().of_job(&job_id("cron/periodic-120")).count(), 1, "it has yet to be placed");
+
+    // Another cluster cannot know what was launched, so it launches nothing that was due before.
+    let mut heir = heir();
+    heir.now = 500;
+    heir.must(snapshot);
+    assert_eq!(launched_until(&heir), Timestamp::from_secs(500));
+}
+
+#[test]
+fn batch_work_that_has_ended_and_is_gone_comes_back_stopped() {
+    let mut log = Log::running_job(Job { kind: JobKind::Batch, ..job("web", 1) });
+    let snapshot = restore(&log);
+    log.report(1, ClientStatus::Complete);
+    log.deregister("web", true);
+    log.must(snapshot);
+    assert!(log.state.jobs().get(&job_id("web")).unwrap().stopped);
+}
+
+#[test]
+fn a_new_cluster_succeeds_the_lost_one_once() {
+    let mut lost = Log::running();
+    let revocation =
+        JoinToken { digest: [7; 32], role: Role::Agent, uses_left: 1, expires_at: Timestamp::NEVER, last_user: None };
+    let token = JoinToken { digest: [8; 32], expires_at: Timestamp::from_secs(9999), ..revocation.clone() };
+    lost.must(Command::CreateToken(revocation));
+    lost.must(Command::CreateToken(token));
+    let key = SigningKey {
+        id: "old".to_owned(),
+        modulus: Vec::new(),
+        sealed_key: Vec::new(),
+        created_at: Timestamp::NEVER,
+        created_at_index: Index(0),
+    };
+    lost.must(Command::ChangeSigningKeys(SigningKeyChange::Add { key: key.clone(), replaced: None }));
+
+    let mut heir = heir();
+    let key = SigningKey { id: "new".to_owned(), ..key };
+    heir.must(Command::ChangeSigningKeys(SigningKeyChange::Add { key, replaced: None }));
+    heir.must(restore(&lost));
+    let old_ca = lost.state.cluster().authority().unwrap();
+    let cluster = heir.state.cluster();
+    assert_eq!(cluster.first_certificate_der(), lost.state.cluster().first_certificate_der());
+    assert!(cluster.service_authorities().any(|ca| ca == old_ca) && cluster.authorities().all(|ca| ca != old_ca));
+    assert!(cluster.join_token(&[7; 32]).is_some() && cluster.join_token(&[8; 32]).is_none());
+    assert_eq!((cluster.signing_keys().len(), heir.state.unused_signing_keys().len()), (2, 0));
+
+    heir.must(Command::ChangeCa(CaChange::RetirePredecessor));
+    heir.must(restore(&lost));
+    assert_eq!(heir.state.cluster().inherited_authorities(), []);
+    assert_eq!(heir.state.cluster().first_certificate_der(), lost.state.cluster().first_certificate_der());
+}
+
+#[test]
+fn a_cluster_with_nodes_of_its_own_trusts_no_other() {
+    let mut other = heir();
+    other.must(Command::RegisterNode(Box::new(node(3, "n3"))));
+    other.must(restore(&Log::running()));
+    assert_eq!(other.state.cluster().ca_state().predecessor, None);
 }

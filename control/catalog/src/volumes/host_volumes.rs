@@ -9,7 +9,7 @@ use crate::{ApplyContext, Catalog, Change, Namespaces, Nodes};
 use cluster_state::volume::host::PER_NODE_MAX;
 use cluster_state::{DynamicVolume, HostVolumeChange, HostVolumeSpec, HostVolumeState, Refusal, Table};
 use imbl::OrdMap;
-use model::{Allocation, HostVolumeId, Node, NodeId, NodeStatus, OfferedVolume};
+use model::{Allocation, HostVolumeId, Node, NodeId, NodeStatus, OfferedVolume, VolumeAccess};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, Default)]
@@ -82,6 +82,41 @@ impl Volumes {
             });
             (offer.namespace, offer.access) =
                 record.map(|volume| (volume.namespace.clone(), volume.spec.access.clone())).unwrap_or_default();
+            offer.plugin.clear();
+        }
+    }
+
+    /// Restores the records of the volumes that a node of a lost cluster has got since the snapshot. This is the only time
+    /// at which a node is believed about who may mount a volume.
+    pub(crate) fn adopt_host_volumes(&mut self, at: ApplyContext, indexes: &mut ModifyIndexes, node: &Node) {
+        for (name, offer) in &node.inventory.dynamic_volumes {
+            let mut spec = HostVolumeSpec {
+                name: name.clone(),
+                plugin: offer.plugin.clone(),
+                node_pool: node.pool.clone(),
+                access: offer.access.clone(),
+                path: offer.path.clone(),
+                ..HostVolumeSpec::default()
+            };
+            // Nodes have not always kept the access modes.
+            if spec.access.is_empty() {
+                spec.access.insert(VolumeAccess::default());
+            }
+            if self.host_volume(offer.id).is_some() || spec.validate().is_err() {
+                continue;
+            }
+
+            // The snapshot's volume of this name was deleted, and the name used again.
+            let deleted = self.host.on_node(node.id).find(|volume| volume.spec.name == *name).cloned();
+            if let Some(deleted) = deleted {
+                self.host.remove(&deleted);
+            }
+            let volume = DynamicVolume::new(offer.id, offer.namespace.clone(), node.id, spec);
+            self.put_host_volume(
+                at,
+                indexes,
+                DynamicVolume { created_at: at.time, created_at_index: at.index, ..volume },
+            );
         }
     }
 

@@ -4,6 +4,7 @@ use crate::data_dir::DataDir;
 use crate::raft::{ReadUnavailable, Replica};
 use crate::util::ErrorChain;
 use cluster_state::Refusal;
+use model::ServiceIdentity;
 use parking_lot::Mutex;
 use pki::{CertificateAuthority, LiveCredentials, SealKey};
 use std::sync::Arc;
@@ -85,6 +86,26 @@ impl Pki {
             }
             _ => self.authority().await,
         }
+    }
+
+    /// Signs a service's certificate. After the loss of a cluster it comes with a cross-certificate by that cluster's CA,
+    /// for the nodes that have not joined this one yet.
+    pub async fn sign_service(&self, request_pem: &str, service: &ServiceIdentity) -> Result<String, CaError> {
+        let authority = self.authority().await?;
+        let mut chain = authority.sign_service(request_pem, service, self.leaf_validity())?;
+        if let Some(lost) = self.replica.snapshot().cluster().inherited_authorities().first() {
+            match self.seal.open(&lost.sealed_key) {
+                Ok(key) => {
+                    let cross = CertificateAuthority::load(&lost.certificate_der, &key)?.cross_sign(&authority)?;
+                    chain += &pki::certificate_pem(&cross);
+                }
+                Err(error) => tracing::warn!(
+                    %error,
+                    "failed to decrypt the lost cluster's CA; its nodes accept this certificate only after they have joined"
+                ),
+            }
+        }
+        Ok(chain)
     }
 
     pub fn credentials(&self) -> &LiveCredentials {

@@ -1,9 +1,10 @@
 //! The service mesh's part on servers: certificates for services, and the rules between them.
 
+use super::Pki;
 use super::acl::Callers;
+use super::ca::CaError;
 use super::node_scope::live_alloc;
 use super::revocation::{REVOKED, is_revoked};
-use super::{Pki, ca};
 use catalog::Catalog;
 use mesh_config::ConfigEntries;
 use model::mesh::identity::gateway_identity;
@@ -13,12 +14,8 @@ use model::{
     node_identity,
 };
 use scalar::matches_glob;
-use std::time::Duration;
 use tonic::Status;
 use wire::pb;
-
-/// How long a service's certificate is valid at most: a revoked node keeps those that it has.
-pub(super) const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Signs a certificate for something that runs on the calling node. `gateways` is the setting `federation.gateways`.
 pub async fn certify(
@@ -30,10 +27,10 @@ pub async fn certify(
     pki.replica.read_barrier().await?;
     let catalog = pki.replica.snapshot();
     let service = identity_of(&catalog, gateways, node_id, &request)?;
-    let authority = pki.authority().await?;
-    let validity = pki.certificate_validity().min(VALIDITY_MAX);
-    let signed = authority.sign_service(&request.csr_pem, &service, validity);
-    signed.map_err(|error| Status::invalid_argument(error.to_string()))
+    pki.sign_service(&request.csr_pem, &service).await.map_err(|error| match error {
+        CaError::Sign(error) => Status::invalid_argument(error.to_string()),
+        error => error.into(),
+    })
 }
 
 fn identity_of(
@@ -131,7 +128,7 @@ fn links(catalog: &Catalog, gateway: &str, service: &str) -> bool {
 
 /// A name that stays the cluster's own when its certificate authority is replaced.
 pub fn trust_domain(catalog: &Catalog) -> String {
-    let first_ca = catalog.cluster().bootstrap_record().map(|bootstrap| ca::digest(&bootstrap.authority));
+    let first_ca = catalog.cluster().first_certificate_der().map(pki::sha256);
     format!("{}.mesh", first_ca.map(|digest| hex::encode(&digest[..16])).unwrap_or_default())
 }
 

@@ -5,7 +5,6 @@
 
 use super::Pki;
 use super::acl::Caller;
-use super::ca::CaError;
 use super::task_identity::TaskIdentity;
 use acl::{Permission, Verb};
 use catalog::Catalog;
@@ -72,11 +71,7 @@ pub fn identity(catalog: &Catalog, key: &str, datacenter: &str) -> Result<Servic
 impl Pki {
     /// How long a service's certificate is valid.
     pub fn leaf_validity(&self) -> Duration {
-        self.certificate_validity().min(super::connect::VALIDITY_MAX)
-    }
-
-    pub async fn sign_leaf(&self, request_pem: &str, service: &ServiceIdentity) -> Result<String, CaError> {
-        Ok(self.authority().await?.sign_service(request_pem, service, self.leaf_validity())?)
+        self.certificate_validity().min(catalog::SERVICE_CERTIFICATE_VALIDITY_MAX)
     }
 }
 

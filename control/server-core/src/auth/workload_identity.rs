@@ -149,8 +149,13 @@ impl WorkloadKeys {
     /// The newest key, which is made if there is none.
     async fn signer(&self) -> Result<Arc<Signer>, SigningKeyError> {
         let mut cached = self.signer.lock().await;
-        if self.replica.snapshot().cluster().signing_keys().is_empty() {
-            self.add_key(None).await?;
+        // A key from the snapshot of another cluster may be sealed with a key that this one does not have.
+        let is_usable = |key: &SigningKey| {
+            cached.as_ref().is_some_and(|known| known.id() == key.id)
+                || self.seal.open_as(PURPOSE, &key.sealed_key).is_ok()
+        };
+        if !self.replica.snapshot().cluster().signing_keys().first().is_some_and(is_usable) {
+            self.add_key(self.newest_key()).await?;
         }
         let catalog = self.replica.snapshot();
         let newest = catalog.cluster().signing_keys().first().ok_or(SigningKeyError::NotReplicated)?;

@@ -81,7 +81,7 @@ fn log_change(catalog: &Catalog, NodeStatusChange { id, status, reason, .. }: &N
 pub async fn give_up_awaited(replica: &Replica, is_gone: impl Fn(&Node) -> bool) -> Result<Vec<NodeId>, ProposeError> {
     let catalog = replica.snapshot();
     let change = |node: &Arc<Node>| {
-        let reason = "it did not rejoin after the restore and is no longer awaited".to_owned();
+        let reason = model::node::NO_LONGER_AWAITED.to_owned();
         NodeStatusChange { id: node.id, epoch: node.epoch, status: NodeStatus::Down, reason }
     };
     let changes: Vec<NodeStatusChange> =

@@ -199,15 +199,13 @@ impl JoinGate {
 
     async fn sign(&self, request: &pb::JoinRequest, subject: Subject) -> Result<pb::JoinReply, JoinError> {
         let authority = self.pki.authority().await.map_err(JoinError::Authority)?;
+        let catalog = self.replica.snapshot();
+        // Agents pass these on to the service mesh. A server must not accept the machines of a lost cluster.
+        let inherited = catalog.cluster().inherited_authorities().iter().filter(|_| subject.role() == Role::Agent);
+        let trusted = catalog.cluster().authorities().chain(inherited);
         Ok(pb::JoinReply {
             certificate_pem: authority.sign(&request.csr_pem, subject, self.pki.certificate_validity())?,
-            ca_pem: self
-                .replica
-                .snapshot()
-                .cluster()
-                .authorities()
-                .map(|known| pki::certificate_pem(&known.certificate_der))
-                .collect(),
+            ca_pem: trusted.map(|known| pki::certificate_pem(&known.certificate_der)).collect(),
             server_id: None,
             servers: self.replica.snapshot().cluster().servers().map(Into::into).collect(),
             seal_key: None,

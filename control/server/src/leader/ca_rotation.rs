@@ -90,8 +90,9 @@ impl CaRotator {
     pub(crate) async fn run(&self) {
         let changes = self.replica.watches().subscribe(vec![Topic::Table(Table::Cluster)]);
         loop {
+            let inherited_for = self.expire_predecessor().await;
             let Some(rotation) = self.replica.snapshot().cluster().ca_state().rotation.clone() else {
-                changes.changed().await;
+                let _ = tokio::time::timeout(inherited_for, changes.changed()).await;
                 continue;
             };
             if let Some(change) = self.next_step(&rotation).await {
@@ -102,6 +103,27 @@ impl CaRotator {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    /// Retires the CAs of a lost cluster when their time is over. Returns when to look again.
+    async fn expire_predecessor(&self) -> Duration {
+        let state = Arc::clone(self.replica.snapshot().cluster().ca_state());
+        let Some(predecessor) = state.predecessor.as_ref().filter(|lost| !lost.authorities.is_empty()) else {
+            return Duration::MAX;
+        };
+        let left = predecessor.trusted_until.since(clock::now());
+        if left.is_zero()
+            && let Err(error) = self.retire_predecessor().await
+        {
+            tracing::warn!(%error, "failed to retire the lost cluster's CA; will retry");
+        }
+        left.max(CHECK_INTERVAL)
+    }
+
+    async fn retire_predecessor(&self) -> Result<(), ProposeError> {
+        self.replica.propose(Command::ChangeCa(CaChange::RetirePredecessor)).await?;
+        tracing::warn!("the lost cluster's CA is no longer trusted");
+        Ok(())
     }
 
     async fn next_step(&self, rotation: &CaRotation) -> Option<CaChange> {
@@ -120,8 +142,14 @@ impl CaRotator {
 
     /// Ends trust in the previous authority early. This is rejected while a server or a connected node still needs it;
     /// otherwise the authority is retired when all of its certificates have expired.
+    ///
+    /// Without a rotation, this ends trust in the CA of a lost cluster. That is never rejected, because it may be compromised.
     pub async fn retire(&self) -> Result<(), RetireError> {
-        let rotation = self.replica.snapshot().cluster().ca_state().rotation.clone().ok_or(RetireError::NoRotation)?;
+        let catalog = self.replica.snapshot();
+        if catalog.cluster().ca_state().rotation.is_none() && !catalog.cluster().inherited_authorities().is_empty() {
+            return Ok(self.retire_predecessor().await?);
+        }
+        let rotation = catalog.cluster().ca_state().rotation.clone().ok_or(RetireError::NoRotation)?;
         let pending = self.progress(&rotation).await.pending;
         if !pending.is_empty() {
             return Err(RetireError::Pending(pending.join(", ")));
@@ -172,7 +200,7 @@ fn step_name(change: &CaChange) -> &'static str {
         CaChange::Announce { .. } => "announced",
         CaChange::Advance { stage: RotationStage::Settled { .. }, .. } => "settled",
         CaChange::Advance { .. } => "issuing",
-        CaChange::Retire { .. } => "retired",
+        CaChange::Retire { .. } | CaChange::RetirePredecessor => "retired",
     }
 }
 

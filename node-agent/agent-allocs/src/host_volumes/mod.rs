@@ -19,7 +19,7 @@ use agent_core::node::description::NodeDescription;
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use model::node::dynamic_volume::MKDIR_PLUGIN;
-use model::{HostVolumeId, OfferedVolume};
+use model::{HostVolumeId, OfferedVolume, VolumeKind};
 use nomad_api::NodeVolume;
 use ordered::CollectMap;
 use parking_lot::Mutex;
@@ -280,8 +280,9 @@ impl HostVolumes {
         let mut state = self.0.state.lock();
         change(&mut state);
         let offer = |(id, dir): (&HostVolumeId, &PathBuf)| {
-            let NodeVolume { name, namespace, .. } = state.records.get(id)?.clone();
-            Some((name, OfferedVolume { id: *id, path: dir.display().to_string(), namespace, access: BTreeSet::new() }))
+            let NodeVolume { name, namespace, plugin, access, .. } = state.records.get(id)?.clone();
+            let access = access.iter().filter_map(|mode| VolumeKind::Host.parse_access(mode)).collect();
+            Some((name, OfferedVolume { id: *id, path: dir.display().to_string(), namespace, access, plugin }))
         };
         self.0.description.set_dynamic_volumes(state.available.iter().filter_map(offer).collect_map());
     }

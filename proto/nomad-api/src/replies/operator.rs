@@ -104,6 +104,8 @@ reply! {
         old_until: Option<String>,
         /// The servers and nodes that hold up the rotation. Only the leader knows them.
         waiting_for: Option<Vec<String>>,
+        /// After a recovery: until when services trust the lost cluster's CAs, which come last in `authorities`.
+        inherited_until: Option<String>,
     }
 }
 

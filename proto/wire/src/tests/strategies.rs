@@ -876,6 +876,7 @@ fn authority_change(number: u64) -> CaChange {
     match number % 3 {
         0 => CaChange::Announce { next: numbered_authority(number), cross_certificate_der: vec![3; 3] },
         1 => CaChange::Advance { announced_at, stage: rotation_stage(number / 3) },
+        _ if number.is_multiple_of(2) => CaChange::RetirePredecessor,
         _ => CaChange::Retire { announced_at },
     }
 }
@@ -890,6 +891,11 @@ fn ca_state(number: u64) -> CaState {
     CaState {
         successor: number.is_multiple_of(2).then(|| numbered_authority(number / 2)),
         rotation: (number % 4 > 1).then_some(rotation),
+        predecessor: (!number.is_multiple_of(3)).then(|| cluster_state::Predecessor {
+            first_certificate_der: vec![5; 3],
+            authorities: vec![numbered_authority(number / 3)],
+            trusted_until: Timestamp(number),
+        }),
     }
 }
 
@@ -1714,7 +1720,10 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
             }
         ),
         option::of(address()).prop_map(|leader| ServerMessage::NotLeader { leader }),
-        text().prop_map(|reason| ServerMessage::Refused { reason }),
+        (text(), any::<Option<u64>>()).prop_map(|(reason, known)| match known {
+            Some(known) => ServerMessage::EpochTooLow { known: model::Epoch(known), reason },
+            None => ServerMessage::Refused { reason },
+        }),
         (any::<u64>(), vec(alloc(), 0..3))
             .prop_map(|(generation, allocs)| ServerMessage::Allocations { generation: Generation(generation), allocs }),
         routing().prop_map(ServerMessage::Routing),

@@ -4,7 +4,7 @@ use super::SessionContext;
 use super::reports::{decode, report};
 use crate::nodes::status::{give_up_awaited, revoke};
 use catalog::Catalog;
-use cluster_state::{Command, EvalTrigger, Evaluation, features};
+use cluster_state::{Command, EvalTrigger, Evaluation, Refusal, features};
 use model::{Node, NodeId, NodeStatus, Timestamp};
 use server_core::auth::ca::{CERTIFICATE_UNTIL, unix_seconds};
 use server_core::auth::revocation::{REVOKED, is_revoked};
@@ -165,6 +165,9 @@ fn reject(context: &SessionContext, reason: String) -> ServerMessage {
 /// too large for the log. After any other error the agent retries.
 fn proposal_failed(context: &SessionContext, error: ProposeError) -> ServerMessage {
     match error {
+        ProposeError::Refused(refusal @ Refusal::EpochNotNewer { known, .. }) => {
+            ServerMessage::EpochTooLow { known, reason: refusal.to_string() }
+        }
         ProposeError::Refused(refusal) => reject(context, refusal.to_string()),
         ProposeError::TooLarge { reason } => reject(context, format!("the agent's report is too large: {reason}")),
         _ if context.replica.is_leader() => ServerMessage::NotLeader { leader: None },

@@ -275,7 +275,7 @@ pub fn open(
                 outbound::messages(context, session, channels)
             }
             Err(message) => {
-                if let ServerMessage::Refused { reason } = &message {
+                if let ServerMessage::Refused { reason } | ServerMessage::EpochTooLow { reason, .. } = &message {
                     tracing::warn!(node = %node_id, reason, "rejected an agent's session");
                 }
                 Box::pin(futures::stream::iter([Ok(message.into())]))

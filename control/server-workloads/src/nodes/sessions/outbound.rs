@@ -199,7 +199,11 @@ fn trust_update(catalog: &Catalog, sent: &mut Arc<CaState>) -> Option<ServerMess
     }
     *sent = Arc::clone(newest);
     Some(ServerMessage::Trust {
-        certificates_der: catalog.cluster().authorities().map(|authority| authority.certificate_der.clone()).collect(),
+        certificates_der: catalog
+            .cluster()
+            .service_authorities()
+            .map(|authority| authority.certificate_der.clone())
+            .collect(),
         renew_within: RENEW_WITHIN + RENEWAL_TIME_PER_NODE * catalog.nodes().iter().count() as u32,
     })
 }
@@ -215,7 +219,7 @@ mod tests {
         let catalog = |successor: Option<u8>, index| {
             let authority =
                 |byte| cluster_state::CertificateAuthority { certificate_der: vec![byte], sealed_key: Vec::new() };
-            let ca = CaState { successor: successor.map(authority), rotation: None };
+            let ca = CaState { successor: successor.map(authority), ..CaState::default() };
             let tables = vec![(Table::Cluster, Index(index))];
             Catalog::from_image(CatalogImage { ca, tables, ..CatalogImage::default() })
         };

@@ -124,7 +124,7 @@ async fn roles_are_checked_on_every_call() {
 
     // A restarted agent needs a newer epoch, and its session replaces the old one.
     let mut stale = FakeAgent::open(address, &agent, node(id, "n1", 1)).await.unwrap();
-    assert!(matches!(stale.next().await, Some(ServerMessage::Refused { .. })));
+    assert!(matches!(stale.next().await, Some(ServerMessage::EpochTooLow { .. })));
     let mut newer = FakeAgent::open(address, &agent, node(id, "n1", 2)).await.unwrap();
     assert!(matches!(newer.next().await, Some(ServerMessage::Welcome { .. })));
     assert!(session.expect_end().await);

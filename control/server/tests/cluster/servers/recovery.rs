@@ -220,6 +220,28 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
     }
 }
 
+#[tokio::test]
+async fn a_certificate_of_a_lost_cluster_opens_no_session() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = init(dir.path()).await;
+    let (mut former, id) = agent(&old, "n1").await;
+    let file = newest_snapshot(&old).await;
+    old.shutdown().await;
+    let heir = Server::start(config(dir.path(), "heir", Mode::init()), http_api::new).await.unwrap();
+    assert_eq!(raw(&heir, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
+
+    // The node trusts both CAs, so only the server can refuse.
+    let (joined, _) = agent(&heir, "n2").await;
+    assert_eq!(joined.roots.len(), 2);
+    former.roots.clone_from(&joined.roots);
+    assert!(FakeAgent::open(heir.rpc_address(), &former, node(id, "n1", 2)).await.is_err());
+
+    assert!(get(&heir, "/v1/operator/ca").await.json()["InheritedUntil"].is_string());
+    let status = put(&heir, "/v1/operator/ca/retire", &json!({})).await.json();
+    assert_eq!((status["Authorities"].as_array().unwrap().len(), &status["InheritedUntil"]), (1, &Value::Null));
+    heir.shutdown().await;
+}
+
 fn is_recent(alloc: &model::Allocation) -> bool {
     alloc.job.id.name() == "late"
 }

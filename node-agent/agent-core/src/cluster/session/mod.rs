@@ -257,6 +257,15 @@ impl Session {
             }
             Ok(Ok(Some(ServerMessage::NotLeader { leader }))) => ConnectionEnd::Redirected(leader),
             Ok(Ok(Some(ServerMessage::Refused { reason }))) => ConnectionEnd::Refused(reason),
+            Ok(Ok(Some(ServerMessage::EpochTooLow { known, .. }))) => match self.next_epoch(known).await {
+                Ok(_) => {
+                    tracing::warn!(
+                        "the data directory is older than this node's last session; catching up with the servers"
+                    );
+                    ConnectionEnd::Redirected(Some(server))
+                }
+                Err(error) => lost(error),
+            },
             Ok(Ok(None)) => lost(SessionError::Closed),
             Ok(Ok(Some(_))) => lost(SessionError::Protocol("the first message is not a reply to the Hello")),
             Ok(Err(error)) => lost(error),
@@ -285,7 +294,7 @@ impl Session {
     ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), SessionError> {
         let channel = self.credentials.channel(server)?;
         let (messages, queue) = mpsc::channel(64);
-        let epoch = self.next_epoch().await?;
+        let epoch = self.next_epoch(Epoch(0)).await?;
         let node = Node { epoch, ..Node::clone(&self.node.borrow_and_update()) };
         let hello = Hello {
             version: model::VERSION.to_owned(),
@@ -313,9 +322,9 @@ impl Session {
         }
     }
 
-    async fn next_epoch(&self) -> Result<Epoch, SessionError> {
+    async fn next_epoch(&self, known: Epoch) -> Result<Epoch, SessionError> {
         let store = self.store.clone();
-        Ok(tokio::task::spawn_blocking(move || store.next_epoch()).await??)
+        Ok(tokio::task::spawn_blocking(move || store.next_epoch_above(known)).await??)
     }
 
     /// Sends and receives messages until the session ends.
@@ -415,7 +424,9 @@ impl Session {
             ServerMessage::RoutingDelta(delta) => routing.apply_delta(delta)?,
             ServerMessage::OpenTunnel { id } => self.tunnels.open(server, id),
             ServerMessage::NotLeader { .. } => return Err(SessionError::NotLeader),
-            ServerMessage::Refused { reason } => return Err(SessionError::Refused(reason)),
+            ServerMessage::Refused { reason } | ServerMessage::EpochTooLow { reason, .. } => {
+                return Err(SessionError::Refused(reason));
+            }
             ServerMessage::Welcome { .. } => return Err(SessionError::Protocol("second Welcome")),
             // Acknowledged only when the change is in effect: servers sign nothing with a new CA before every node
             // trusts it.

@@ -171,11 +171,16 @@ impl Store {
 
     /// Increments and persists the session epoch. Must complete before a server is sent the new epoch.
     pub fn next_epoch(&self) -> Result<Epoch, StoreError> {
+        self.next_epoch_above(Epoch(0))
+    }
+
+    /// Like [`Self::next_epoch`], for a store that is behind the epoch which the servers know.
+    pub fn next_epoch_above(&self, known: Epoch) -> Result<Epoch, StoreError> {
         let last = match self.meta("epoch")? {
             Some(bytes) => u64::from_le_bytes(bytes.try_into().map_err(|_| self.damaged("the epoch is not 8 bytes"))?),
             None => 0,
         };
-        let epoch = Epoch(last).next();
+        let epoch = Epoch(last).max(known).next();
         self.set_meta("epoch", &epoch.0.to_le_bytes())?;
         Ok(epoch)
     }

@@ -1,9 +1,9 @@
 //! Conversions of certificate authorities and their rotation.
 
-use crate::convert::{Result, ToModel, ToPb, optional, present, required};
+use crate::convert::{Result, ToModel, ToPb, all, list, optional, present, required};
 use crate::pb;
 use crate::pb::ca_change::Change;
-use cluster_state::{CaChange, CaRotation, CaState, RotationStage};
+use cluster_state::{CaChange, CaRotation, CaState, Predecessor, RotationStage};
 use model::{Index, Timestamp};
 
 impl ToPb<pb::CaChange> for CaChange {
@@ -17,6 +17,7 @@ impl ToPb<pb::CaChange> for CaChange {
                 Change::Advance(pb::AdvanceRotation { announced_at: announced_at.0, stage: Some(stage.to_pb()) })
             }
             CaChange::Retire { announced_at } => Change::Retire(announced_at.0),
+            CaChange::RetirePredecessor => Change::RetirePredecessor(pb::RetirePredecessor {}),
         };
         pb::CaChange { change: Some(change) }
     }
@@ -34,6 +35,7 @@ impl ToModel<CaChange> for pb::CaChange {
                 stage: required(advance.stage, "stage")?,
             },
             Change::Retire(announced_at) => CaChange::Retire { announced_at: Index(announced_at) },
+            Change::RetirePredecessor(_) => CaChange::RetirePredecessor,
         })
     }
 }
@@ -64,6 +66,7 @@ impl ToPb<pb::CaState> for CaState {
         pb::CaState {
             successor: self.successor.as_ref().map(ToPb::to_pb),
             rotation: self.rotation.as_ref().map(ToPb::to_pb),
+            predecessor: self.predecessor.as_ref().map(ToPb::to_pb),
         }
     }
 }
@@ -73,6 +76,7 @@ impl ToModel<CaState> for pb::CaState {
         Ok(CaState {
             successor: optional(self.successor, "successor")?,
             rotation: optional(self.rotation, "rotation")?,
+            predecessor: optional(self.predecessor, "predecessor")?,
         })
     }
 }
@@ -95,6 +99,26 @@ impl ToModel<CaRotation> for pb::CaRotation {
             cross_certificate_der: self.cross_certificate_der,
             stage: required(self.stage, "stage")?,
             announced_at: Index(self.announced_at),
+        })
+    }
+}
+
+impl ToPb<pb::Predecessor> for Predecessor {
+    fn to_pb(&self) -> pb::Predecessor {
+        pb::Predecessor {
+            first_certificate_der: self.first_certificate_der.clone(),
+            authorities: all(&self.authorities),
+            trusted_until: self.trusted_until.0,
+        }
+    }
+}
+
+impl ToModel<Predecessor> for pb::Predecessor {
+    fn to_model(self) -> Result<Predecessor> {
+        Ok(Predecessor {
+            first_certificate_der: self.first_certificate_der,
+            authorities: list(self.authorities, "authorities")?,
+            trusted_until: Timestamp(self.trusted_until),
         })
     }
 }

@@ -80,6 +80,7 @@ impl ToPb<pb::OfferedVolume> for OfferedVolume {
             path: self.path.clone(),
             namespace: self.namespace.clone(),
             access: to_modes(&self.access),
+            plugin: self.plugin.clone(),
         }
     }
 }
@@ -87,7 +88,13 @@ impl ToPb<pb::OfferedVolume> for OfferedVolume {
 impl ToModel<OfferedVolume> for pb::OfferedVolume {
     fn to_model(self) -> Result<OfferedVolume> {
         let id = uuid(&self.id, "id")?;
-        Ok(OfferedVolume { id, path: self.path, namespace: self.namespace, access: modes(self.access)? })
+        Ok(OfferedVolume {
+            id,
+            path: self.path,
+            namespace: self.namespace,
+            access: modes(self.access)?,
+            plugin: self.plugin,
+        })
     }
 }
 

@@ -44,6 +44,7 @@ fn everything_survives_a_restart_and_the_epoch_grows() {
     drop(store);
     let store = Store::open(&path).unwrap();
     assert_eq!((store.node_id(8).unwrap(), store.next_epoch().unwrap()), (id, Epoch(2)));
+    assert_eq!((store.next_epoch_above(Epoch(9)).unwrap(), store.next_epoch().unwrap()), (Epoch(10), Epoch(11)));
     let expect = [
         (one.id, StoredAlloc { alloc: one.clone(), reported: Some(report(one.id)), local_state }),
         (two.id, StoredAlloc { alloc: two.clone(), reported: None, local_state: LocalState::default() }),
