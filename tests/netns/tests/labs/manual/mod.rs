@@ -1,6 +1,8 @@
-//! Runs the commands of the quick start and of the cluster guide as they are written.
+//! Runs the commands of the quick start, the cluster guide and the recovery page as they are written.
 
+mod guarantees;
 mod page;
+mod recovery;
 
 use anyhow::{Context, Result, bail, ensure};
 use netns::cluster::START_TIMEOUT;
@@ -89,45 +91,61 @@ fn the_quick_start_works_as_written() -> Result<()> {
     Ok(())
 }
 
-#[test]
-#[ignore = "needs lab"]
-fn the_cluster_guide_works_as_written() -> Result<()> {
-    let mut lab = Lab::new("guide")?;
-    follow_cluster_guide(&lab)?;
-    lab.passed();
-    Ok(())
+/// The machines of the cluster guide, and what its reader has copied so far.
+struct Guided<'a> {
+    hosts: Vec<Host<'a>>,
+    copied: Vec<(&'static str, String)>,
+    steps_done: usize,
 }
 
-fn follow_cluster_guide(lab: &Lab) -> Result<()> {
-    let switch = lab.machine("switch")?;
-    switch.sh("ip link add br0 up type bridge")?;
-    let mut hosts = Vec::new();
-    for (name, address, role) in MACHINES {
-        let host = installed(lab, name, role)?;
-        connect(&host.machine, address, &switch)?;
-        hosts.push((host, address, role));
+impl<'a> Guided<'a> {
+    fn by_cluster_guide(lab: &'a Lab) -> Result<Self> {
+        let switch = lab.machine("switch")?;
+        switch.sh("ip link add br0 up type bridge")?;
+        let mut cluster = Self { hosts: Vec::new(), copied: Vec::new(), steps_done: 0 };
+        for (name, address, role) in MACHINES {
+            let host = installed(lab, name, role)?;
+            connect(&host.machine, address, &switch)?;
+            cluster.hosts.push(host);
+        }
+        cluster.follow_all(&page::read("docs/install/cluster.md")?)?;
+        Ok(cluster)
     }
 
-    let mut copied: Vec<(&str, String)> = Vec::new();
-    for (number, step) in page::read("docs/install/cluster.md")?.iter().enumerate() {
-        let (role, count) = match step.script.lines().next().unwrap_or_default() {
-            "# On s1" => ("server", 1),
-            "# On each server" => ("server", usize::MAX),
-            "# On each node" => ("agent", usize::MAX),
-            _ => bail!("this block does not say where it runs:\n{}", step.script),
-        };
-        for (host, address, _) in hosts.iter().filter(|(_, _, its_role)| *its_role == role).take(count) {
-            let mut script = step.script.replace("ADDRESS", address);
-            for (placeholder, value) in &copied {
-                script = script.replace(placeholder, value);
-            }
-            let output = follow(host, number, step, &script)?;
-            if let Some((placeholder, _)) = COPIED.iter().find(|(_, command)| script.contains(command)) {
-                copied.push((placeholder, output.lines().next().context("nothing to copy")?.to_owned()));
+    fn host(&self, name: &str) -> Result<&Host<'a>> {
+        let position = MACHINES.iter().position(|(known, ..)| *known == name);
+        position.and_then(|position| self.hosts.get(position)).with_context(|| format!("no machine {name}"))
+    }
+
+    fn follow_all(&mut self, steps: &[Step]) -> Result<()> {
+        for step in steps {
+            let machines: &[&str] = match step.script.lines().next().unwrap_or_default() {
+                "# On s1" => &["s1"],
+                "# On each server" => &["s1", "s2", "s3"],
+                "# On the other servers" => &["s2", "s3"],
+                "# On each node" => &["n1", "n2"],
+                _ => bail!("this block does not say where it runs:\n{}", step.script),
+            };
+            for name in machines {
+                self.follow_on(name, step)?;
             }
         }
+        Ok(())
     }
-    Ok(())
+
+    fn follow_on(&mut self, name: &str, step: &Step) -> Result<()> {
+        let (_, address, _) = MACHINES.iter().find(|(known, ..)| *known == name).context("no such machine")?;
+        let mut script = step.script.replace("ADDRESS", address);
+        for (placeholder, value) in self.copied.iter().rev() {
+            script = script.replace(placeholder, value);
+        }
+        self.steps_done += 1;
+        let output = follow(self.host(name)?, self.steps_done, step, &script)?;
+        if let Some((placeholder, _)) = COPIED.iter().find(|(_, command)| script.contains(command)) {
+            self.copied.push((placeholder, output.lines().next().context("nothing to copy")?.to_owned()));
+        }
+        Ok(())
+    }
 }
 
 fn connect(machine: &Machine, address: &str, switch: &Machine) -> Result<()> {

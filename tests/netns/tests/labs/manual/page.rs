@@ -13,6 +13,13 @@ pub fn read(page: &str) -> Result<Vec<Step>> {
     parse(&std::fs::read_to_string(netns::artifacts::repository_file(page))?)
 }
 
+/// The steps from a heading up to the next one.
+pub fn read_section(page: &str, heading: &str) -> Result<Vec<Step>> {
+    let text = std::fs::read_to_string(netns::artifacts::repository_file(page))?;
+    let (_, rest) = text.split_once(&format!("# {heading}\n")).with_context(|| format!("no heading `{heading}`"))?;
+    parse(rest.split("\n##").next().unwrap_or_default())
+}
+
 fn parse(page: &str) -> Result<Vec<Step>> {
     let mut steps: Vec<Step> = Vec::new();
     for block in page.split("```").skip(1).step_by(2) {
