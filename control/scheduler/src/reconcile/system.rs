@@ -59,14 +59,19 @@ impl<'a> Reconciler<'_, 'a> {
 
     fn stop_surplus(&mut self, group: &'a TaskGroup, allocs: &SystemAllocs<'a>) {
         // A version that can run nowhere is taken for a mistake. It waits for a node, as that of a service job does.
-        if allocs.no_feasible_node && self.job.gates(group) {
-            return;
-        }
-        for alloc in &allocs.surplus {
+        let is_mistake = allocs.no_feasible_node && self.job.gates(group);
+        let is_ruled_out_by_version = |alloc: &Allocation| {
+            let own = alloc.task_group().zip(self.proposed.node(alloc.node_id));
+            own.is_some_and(|(group, node)| may_run(&alloc.job, group, node))
+        };
+        let mut leaving = allocs.surplus.clone();
+        leaving.retain(|alloc| !(is_mistake && is_ruled_out_by_version(alloc)));
+
+        for alloc in &leaving {
             self.gate.mark_surplus(alloc.id);
         }
         self.gate.expect_nodes(group, allocs.scope().total as u32);
-        for alloc in &allocs.surplus {
+        for alloc in leaving {
             self.stop_when_possible(alloc, "its node is not feasible for the job");
         }
     }
