@@ -122,7 +122,7 @@ impl CaRotator {
 
     async fn retire_predecessor(&self) -> Result<(), ProposeError> {
         self.replica.propose(Command::ChangeCa(CaChange::RetirePredecessor)).await?;
-        tracing::warn!("the lost cluster's CA is no longer trusted");
+        tracing::warn!("retired the lost cluster's CA");
         Ok(())
     }
 
