@@ -16,6 +16,7 @@
 //! | 1 | all other modules | [`features`], and records that refer only to `model` |
 
 pub mod acl;
+mod adoption;
 mod chunked_restore;
 pub mod cluster;
 mod command;
@@ -32,6 +33,7 @@ pub mod scheduling;
 pub mod store;
 pub mod volume;
 
+pub use adoption::{Adoption, RecoveryHold};
 pub use chunked_restore::{PendingRestore, RestoreStep};
 pub use cluster::ca::{CaChange, CaRotation, CaState, CertificateAuthority, Predecessor, RotationStage};
 pub use cluster::left_node::LeftNode;

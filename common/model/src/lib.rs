@@ -35,6 +35,7 @@ pub mod job;
 pub mod mesh;
 pub mod namespace;
 pub mod node;
+mod node_records;
 mod role;
 pub mod routing;
 pub mod service;
@@ -102,6 +103,7 @@ pub use node::{
     AWAITING_REJOIN, Drain, DrainStatus, DriverStatus, Eligibility, LastDrain, Node, NodeResources, NodeStatus,
     NodeStatusChange,
 };
+pub use node_records::NodeRecords;
 pub use role::Role;
 pub use routing::addresses::{AddressPool, AddressRange, Addresses};
 pub use routing::mapped_ipv6::MappedIpv6Prefix;

@@ -15,6 +15,7 @@ pub mod metrics;
 mod mtls;
 mod nodes;
 mod placement;
+mod recovery;
 mod regions;
 pub mod routes;
 mod traffic;

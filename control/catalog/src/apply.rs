@@ -5,7 +5,7 @@
 
 use crate::Catalog;
 use cluster_state::{Applied, Command, Envelope, Refusal};
-use model::{AllocId, Index, NodeStatusChange, Timestamp};
+use model::{AllocId, Index, NodeEventKind, NodeStatusChange, Timestamp};
 
 /// The log index, time and feature level at which a command is applied.
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +118,13 @@ impl Catalog {
                 self.upsert_evals(at, evals);
             }
             Command::SetNodePressure(nodes) => self.set_node_pressure(at, nodes),
-            Command::RecordDaemonCrash { node_id, message } => self.record_daemon_crash(at, *node_id, message),
+            Command::RecordDaemonCrash { node_id, message } => {
+                self.record_node_event(at, *node_id, NodeEventKind::DaemonCrashed, message)
+            }
+            Command::Adopt { adoption, evals } => {
+                self.adopt(at, adoption)?;
+                self.upsert_evals(at, evals);
+            }
             Command::SetNodeDrain { node_id, drain, eligibility, meta, evals } => {
                 self.set_node_drain(at, *node_id, *drain, *eligibility, meta)?;
                 self.upsert_evals(at, evals);

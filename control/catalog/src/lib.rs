@@ -44,6 +44,7 @@
 
 mod acl;
 mod addresses;
+mod adoption;
 mod allocs;
 mod apply;
 mod attribution;

@@ -6,7 +6,7 @@ use crate::gate::gate_causes;
 use crate::placement::{blocked_eval, placement_causes};
 use crate::slots::{Survey, survey};
 use catalog::Catalog;
-use cluster_state::{Deployment, EvalStatus};
+use cluster_state::{Deployment, EvalStatus, RecoveryHold};
 use model::{DeploymentStatus, Job, Timestamp};
 use ordered::SharedSort;
 use std::cmp::Reverse;
@@ -51,6 +51,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let desired = desired(catalog, job, &survey);
     survey.causes.extend(placement_causes(catalog, job));
     survey.causes.extend(gate_causes(catalog, job, now));
+    survey.causes.extend(recovery_cause(catalog, job, &survey, desired));
     for refusal in catalog.route_refusals(job) {
         let cause = Cause::new(CauseKind::Route, Severity::Error, format!("a route tag has no effect: {refusal}"));
         survey
@@ -71,6 +72,26 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     };
     let healthy = if state == JobState::Complete { desired } else { survey.healthy };
     JobHealth { state, desired, healthy, causes: survey.causes.into_iter().collect() }
+}
+
+/// Why nothing is placed for the job after the loss of all servers.
+fn recovery_cause(catalog: &Catalog, job: &Job, survey: &Survey, desired: u32) -> Option<Cause> {
+    let cause = |severity, message| Cause { is_root: true, ..Cause::new(CauseKind::Evaluation, severity, message) };
+    Some(match catalog.recovery_hold(&job.id)? {
+        RecoveryHold::AwaitsNodes => {
+            cause(Severity::Waiting, "nothing is placed or replaced until the nodes of the lost cluster have joined")
+                .with_hint("see `meshctl operator nodes`")
+        }
+        RecoveryHold::AwaitsUser if !job.kind.is_batch() => {
+            cause(Severity::Error, "nothing is placed or replaced, because this version is known only from its nodes")
+                .with_hint("submit the job, or run `meshctl operator recovered-jobs -accept`")
+        }
+        RecoveryHold::AwaitsUser if survey.healthy < desired => {
+            cause(Severity::Error, "results of this job were lost with the servers, so nothing is run again")
+                .with_hint("submit the job again to run the allocations that have no result")
+        }
+        RecoveryHold::AwaitsUser => return None,
+    })
 }
 
 fn desired(catalog: &Catalog, job: &Job, survey: &Survey) -> u32 {

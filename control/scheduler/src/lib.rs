@@ -37,7 +37,7 @@ pub use reconcile::dependencies::unmet_dependencies;
 pub use reconcile::job_diff::{GroupChange, group_change, keeps_task};
 pub use reconcile::regional::RegionalView;
 
-use cluster_state::{Deployment, Evaluation, Plan, QuotaBudget, SchedulerSettings};
+use cluster_state::{Deployment, Evaluation, Plan, QuotaBudget, RecoveryHold, SchedulerSettings};
 use model::{AllocId, Allocation, Job, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,6 +66,8 @@ pub struct ClusterView<'a> {
     /// Whether a drain stops allocations that cannot be placed elsewhere before its deadline, as in Nomad.
     pub drains_without_capacity: bool,
     pub regional: RegionalView,
+    /// While it is set, the job's allocations stay as they are.
+    pub recovery_hold: Option<RecoveryHold>,
     /// The cluster's feature level. A plan must not rely on rules of a higher one.
     pub feature_level: u32,
 }
@@ -91,6 +93,7 @@ impl<'a> ClusterView<'a> {
             clock_jump: ClockJump::default(),
             drains_without_capacity: false,
             regional: RegionalView::default(),
+            recovery_hold: None,
             feature_level: cluster_state::FEATURE_LEVEL,
         }
     }
@@ -118,7 +121,10 @@ pub fn explain(
     match job {
         Some(job) if !job.stopped && job.id == eval.job_id => {
             let mut plan = empty_plan(view, eval);
-            let changes = if view.regional.is_held {
+            let changes = if let Some(hold) = view.recovery_hold {
+                reconcile::hold_for_recovery(&mut plan, view, hold, now);
+                BTreeMap::new()
+            } else if view.regional.is_held {
                 reconcile::regional::hold(&mut plan, view, job, now, seed)
             } else {
                 reconcile::reconcile(&mut plan, view, job, now, seed)

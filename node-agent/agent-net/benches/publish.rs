@@ -68,7 +68,7 @@ async fn measure(report: &mut Report) -> Result<()> {
     let burst: Vec<Vec<u8>> = (0..BURST).map(|number| change(&mut snapshot, number * 7)).collect();
 
     let (to, routes) = watch::channel(None);
-    let mut latest = LatestRouting::new(to);
+    let mut latest = LatestRouting::new(to, model::NodeId::from_random(1), Arc::new(|| None));
     let started = Instant::now();
     let stack = start().await?;
     report.add(cost("attached", "ms", [millis(started.elapsed())]));

@@ -407,6 +407,7 @@ impl From<&model::NodeEvent> for NodeEvent {
             NodeEventKind::DrainComplete => ("Drain", "Node drain complete"),
             NodeEventKind::PressureBegan => ("Resources", "Node is low on"),
             NodeEventKind::PressureEnded => ("Resources", "Node is no longer low on"),
+            NodeEventKind::Adopted => ("Cluster", event.message.as_str()),
             NodeEventKind::DaemonCrashed => ("Daemon", event.message.as_str()),
         };
         Self {

@@ -74,6 +74,8 @@ pub struct Hello {
     pub allocs: Vec<AllocUpdate>,
     /// The agent accepts changes of single instances, and routing data in chunks.
     pub accepts_routing_deltas: bool,
+    /// Only in answer to [`ServerMessage::RecordsWanted`].
+    pub records: Option<model::NodeRecords>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -97,6 +99,9 @@ pub enum ServerMessage {
         known: model::Epoch,
         reason: String,
     },
+    /// The agent has to try again with its records. Only for agents of the level
+    /// [`cluster_state::features::CLUSTER_SUCCESSION`] or higher.
+    RecordsWanted,
     /// All allocations of the node that are not terminal, including those that are to stop.
     Allocations {
         generation: Generation,
@@ -212,6 +217,7 @@ impl ToPb<pb::Hello> for Hello {
             feature_level: self.feature_level,
             node: Some(self.node.to_pb()),
             allocs: all(&self.allocs),
+            records: self.records.as_ref().map(ToPb::to_pb),
             accepts_routing_deltas: self.accepts_routing_deltas,
         }
     }
@@ -224,6 +230,7 @@ impl ToModel<Hello> for pb::Hello {
             feature_level: self.feature_level,
             node: required(self.node, "node")?,
             allocs: list(self.allocs, "allocs")?,
+            records: optional(self.records, "records")?,
             accepts_routing_deltas: self.accepts_routing_deltas,
         })
     }
@@ -248,8 +255,9 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
         Ok(match present(message.message, "message")? {
             PbServer::Welcome(welcome) => from_welcome(welcome).at("welcome")?,
             PbServer::NotLeader(reply) => ServerMessage::NotLeader { leader: optional(reply.leader, "leader")? },
-            PbServer::Refused(pb::Refused { reason, known_epoch: None }) => ServerMessage::Refused { reason },
-            PbServer::Refused(pb::Refused { reason, known_epoch: Some(known) }) => {
+            PbServer::Refused(pb::Refused { wants_records: true, .. }) => ServerMessage::RecordsWanted,
+            PbServer::Refused(pb::Refused { reason, known_epoch: None, .. }) => ServerMessage::Refused { reason },
+            PbServer::Refused(pb::Refused { reason, known_epoch: Some(known), .. }) => {
                 ServerMessage::EpochTooLow { known: model::Epoch(known), reason }
             }
             PbServer::Allocations(push) => from_push(push).at("allocations")?,
@@ -289,10 +297,11 @@ fn to_server_message(message: &ServerMessage) -> PbServer {
             PbServer::NotLeader(pb::NotLeader { leader: leader.as_ref().map(ToPb::to_pb) })
         }
         ServerMessage::Refused { reason } => {
-            PbServer::Refused(pb::Refused { reason: reason.clone(), known_epoch: None })
+            PbServer::Refused(pb::Refused { reason: reason.clone(), known_epoch: None, wants_records: false })
         }
+        ServerMessage::RecordsWanted => PbServer::Refused(pb::Refused { wants_records: true, ..Default::default() }),
         ServerMessage::EpochTooLow { known, reason } => {
-            PbServer::Refused(pb::Refused { reason: reason.clone(), known_epoch: Some(known.0) })
+            PbServer::Refused(pb::Refused { reason: reason.clone(), known_epoch: Some(known.0), wants_records: false })
         }
         ServerMessage::Allocations { generation, allocs } => {
             PbServer::Allocations(pb::AllocationsPush { generation: generation.0, allocs: Some(to_alloc_set(allocs)) })

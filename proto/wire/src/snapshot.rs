@@ -6,6 +6,7 @@ use crate::convert::{
     from_alloc_part, list, optional, present, required, shared_list, to_alloc_parts, to_alloc_set, to_uuid, uuid,
 };
 use crate::pb;
+use cluster_state::RecoveryHold;
 use cluster_state::acl::AclRecords;
 use cluster_state::{
     Autopilot, BootstrapRecord, CaState, CatalogImage, JobRecord, MeshState, PendingRestore, RegionalState,
@@ -287,11 +288,14 @@ impl ToModel<BootstrapRecord> for pb::BootstrapRecord {
     }
 }
 
+enum_pairs!(RecoveryHold, pb::RecoveryHold, AwaitsNodes, AwaitsUser);
+
 impl ToPb<pb::JobRecord> for JobRecord {
     fn to_pb(&self) -> pb::JobRecord {
         pb::JobRecord {
             versions: all(&self.versions),
             purge: self.purge,
+            recovery_hold: self.recovery_hold.map(|hold| hold.to_pb().into()),
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
             job_modified_at_index: self.job_modified_at_index.0,
@@ -312,7 +316,9 @@ impl ToModel<JobRecord> for pb::JobRecord {
         }
         let sources = self.sources.into_iter().map(|(version, source)| Ok((version, Arc::new(source.to_model()?))));
         let tags = self.tags.into_iter().map(|(version, tag)| Ok((version, tag.to_model()?)));
+        let hold = self.recovery_hold.map(|hold| enumeration::<pb::RecoveryHold, _>(hold, "recovery_hold"));
         Ok(JobRecord {
+            recovery_hold: hold.transpose()?,
             versions: shared_list(self.versions, "versions")?,
             purge: self.purge,
             created_at_index: Index(self.created_at_index),

@@ -6,6 +6,7 @@ pub mod ca;
 pub mod debug;
 pub mod keyring;
 pub mod raft;
+pub mod recovered_jobs;
 pub mod scheduler;
 
 use anyhow::Result;

@@ -54,6 +54,15 @@ pub enum Command {
         #[arg(long)]
         give_up: bool,
     },
+    /// List the jobs that wait to be accepted after the loss of all servers
+    RecoveredJobs {
+        /// Schedule the service and system jobs among them again, in the versions that their nodes run
+        #[arg(long)]
+        accept: bool,
+        /// Print the jobs as JSON
+        #[arg(long, conflicts_with = "accept")]
+        json: bool,
+    },
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
@@ -68,6 +77,8 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Keyring(command) => keyring::run(endpoint, &command),
         Command::Autopilot(command) => autopilot::run(endpoint, command),
         Command::Scheduler(command) => scheduler::run(endpoint, command),
+        Command::RecoveredJobs { accept: true, .. } => operator::recovered_jobs::accept(endpoint),
+        Command::RecoveredJobs { json, .. } => operator::recovered_jobs::list(endpoint, json),
         Command::Nodes { give_up: true, .. } => operator::give_up_on_nodes(endpoint),
         Command::Nodes { json, .. } => operator::print_unhealthy_nodes(endpoint, json),
     }

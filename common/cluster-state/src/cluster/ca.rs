@@ -26,6 +26,10 @@ pub struct Predecessor {
     pub authorities: Vec<CertificateAuthority>,
     /// When the last certificate that they have signed for a service expires.
     pub trusted_until: Timestamp,
+    /// The index of the restored snapshot, in the lost cluster's log.
+    pub snapshot_index: Index,
+    /// The index of the restore, in this cluster's log.
+    pub restored_at: Index,
 }
 
 /// A replacement of the CA that is in progress.

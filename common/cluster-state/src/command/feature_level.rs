@@ -59,7 +59,7 @@ impl Command {
             {
                 features::ROUTE_OWNERS
             }
-            Command::ChangeCa(CaChange::RetirePredecessor) => features::CLUSTER_SUCCESSION,
+            Command::ChangeCa(CaChange::RetirePredecessor) | Command::Adopt { .. } => features::CLUSTER_SUCCESSION,
             Command::Autoscale { .. } => features::AUTOSCALING,
             Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,

@@ -8,6 +8,7 @@
 mod feature_level;
 
 use crate::acl::AclChange;
+use crate::adoption::Adoption;
 use crate::chunked_restore::RestoreStep;
 use crate::cluster::audit::AuditCheckpoint;
 use crate::cluster::ca::{CaChange, CertificateAuthority};
@@ -164,6 +165,11 @@ pub enum Command {
     RecordDaemonCrash {
         node_id: NodeId,
         message: String,
+    },
+    /// Comes before the first registration of a node of a lost cluster.
+    Adopt {
+        adoption: Box<Adoption>,
+        evals: Vec<Evaluation>,
     },
     /// Starts or changes a node's drain; `None` ends it. A draining node gets no new allocations.
     SetNodeDrain {

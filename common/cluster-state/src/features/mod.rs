@@ -120,6 +120,6 @@ pub const ADDRESS_POOLS: u32 = 12;
 pub const GATED_RELOADS: u32 = 13;
 /// A restore repeats no launch of a periodic job, and no batch job that has been collected since.
 pub const RESTORE_KEEPS_LAUNCHES: u32 = 13;
-/// A cluster that replaces a lost one takes over its identity, signing keys and revocations, and the host volumes that
-/// its nodes have. For a day it trusts the lost cluster's CA between services.
+/// A cluster that replaces a lost one takes over its identity, signing keys and revocations, and the host volumes, allocations
+/// and addresses that its nodes have. For a day it trusts the lost cluster's CA between services.
 pub const CLUSTER_SUCCESSION: u32 = 13;

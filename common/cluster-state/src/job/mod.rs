@@ -40,6 +40,7 @@ pub struct JobRecord {
     /// Who changed the job and its deployments, oldest first.
     pub changes: Vec<JobChange>,
     pub regional: RegionalState,
+    pub recovery_hold: Option<crate::adoption::RecoveryHold>,
 }
 
 /// The indices at which a job was created, last changed in any way, and last changed in its specification or

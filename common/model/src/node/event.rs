@@ -10,7 +10,7 @@ pub struct NodeEvent {
     pub kind: NodeEventKind,
     /// The resource of an event about pressure.
     pub resource: Option<PressureKind>,
-    /// What the agent has said about a crash. Empty for other events.
+    /// The details of a crash or an adoption. Empty for other events.
     pub message: String,
     pub at: Timestamp,
     pub index: Index,
@@ -32,6 +32,8 @@ pub enum NodeEventKind {
     PressureEnded,
     /// The ingress, the mesh proxy or DNS has ended unexpectedly.
     DaemonCrashed,
+    /// The node has brought what is newer than the snapshot from which the cluster was recovered.
+    Adopted,
 }
 
 impl NodeEvent {

@@ -2,6 +2,7 @@
 //! of one generation.
 
 pub mod addresses;
+mod awaited;
 pub mod mapped_ipv6;
 pub mod node;
 pub mod scaling;
@@ -367,6 +368,7 @@ mod tests {
             zone: String::new(),
             meta: BTreeMap::new(),
             mtu: None,
+            is_awaited: false,
         };
         let nodes = [1, 2, 3].map(|number| Arc::new(node(number, NodeStatus::Ready))).into();
         let before = RoutingSnapshot { nodes, ..RoutingSnapshot::default() };

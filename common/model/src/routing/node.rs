@@ -22,6 +22,8 @@ pub struct RoutedNode {
     pub meta: BTreeMap<String, String>,
     /// MTU of the node's uplink. `None` if the node does not report it, or the server does not pass it on.
     pub mtu: Option<NonZeroU32>,
+    /// The node is known only from a lost cluster, and is believed to work; see [`crate::AWAITING_REJOIN`].
+    pub is_awaited: bool,
 }
 
 impl RoutedNode {

@@ -2,7 +2,7 @@
 
 use crate::{
     addresses, audit_log, autoscaling, cluster_routes, external_services, health, imports, join_tokens, lists, mtls,
-    nodes, placement, regions, traffic,
+    nodes, placement, recovery, regions, traffic,
 };
 use acl::Capability::{ListJobs, ReadJob, ReadLogs};
 use acl::Kind;
@@ -50,6 +50,12 @@ pub static SECTIONS: &[Section] = sections! {
         WRITE "/v1/mesh/nodes/give-up" => nodes::give_up, All(Kind::Node, Write),
             "After recovery from a snapshot, reschedules the allocations of nodes that have not rejoined. Returns \
              `NodeIDs`.";
+        GET "/v1/mesh/recovery/jobs" => recovery::list_jobs, ClusterManagement,
+            "After the loss of all servers, lists the jobs for which nothing is placed until a user submits them. \
+             Returns `Jobs`, each with `Namespace`, `ID`, `Type` and `Version`.";
+        WRITE "/v1/mesh/recovery/jobs" => recovery::accept_jobs, ClusterManagement,
+            "Submits the service and system jobs of that list as they are. Returns them, with an `Error` if one was \
+             refused.";
         WRITE "/v1/mesh/service/{name}" => external_services::register, Service(Write),
             "Registers an external instance. Takes `?namespace` and a body with `Address`, `Port`, and optionally \
              `VipPort`, `Tags`, `Weight` (1) and `Datacenter` (`dc1`). Returns `null`.";

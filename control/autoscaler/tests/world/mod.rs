@@ -58,6 +58,7 @@ pub fn catalog(nodes: usize, jobs: impl IntoIterator<Item = Job>) -> Catalog {
 
 fn record(job: Arc<Job>) -> Arc<JobRecord> {
     Arc::new(JobRecord {
+        recovery_hold: None,
         versions: vec![job],
         purge: false,
         created_at_index: Index(1),

@@ -14,6 +14,7 @@ use model::interpolation::has_references;
 use model::{Addresses, AllocId, Instance, Job, JobId, NodeId, TaskGroup, namespace};
 use route_tags::pools::AddressRequest;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 #[derive(Clone, Debug, Default)]
@@ -115,6 +116,27 @@ impl Catalog {
             return;
         }
         let (assigned, _) = assign(&self.addresses.current, &self.addresses.all_requests());
+        self.store_addresses(at, assigned);
+    }
+
+    /// Repeats the assignments that were made since `before`, preferring those of a lost cluster.
+    pub(crate) fn adopt_pool_addresses(
+        &mut self,
+        at: ApplyContext,
+        before: &Addresses,
+        former: &BTreeMap<IpAddr, BTreeSet<String>>,
+    ) {
+        let mut preferred = before.clone();
+        for (address, services) in former {
+            let Some(pool) = before.pool_of(*address) else { continue };
+            let lacks_address = |service: &&String| {
+                pool.allows_namespace(namespace::split(service).0)
+                    && !before.of_service(service, pool).any(|own| own.is_ipv4() == address.is_ipv4())
+            };
+            let services = services.iter().filter(lacks_address).cloned().collect();
+            preferred.assigned.entry(*address).or_insert(services);
+        }
+        let (assigned, _) = assign(&preferred, &self.addresses.all_requests());
         self.store_addresses(at, assigned);
     }
 

@@ -5,7 +5,7 @@ mod join_tokens;
 mod scheduler_settings;
 mod servers;
 mod signing_keys;
-mod succession;
+pub(crate) mod succession;
 mod user_events;
 
 pub use succession::SERVICE_CERTIFICATE_VALIDITY_MAX;

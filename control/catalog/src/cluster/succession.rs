@@ -4,6 +4,7 @@
 use super::Cluster;
 use crate::ApplyContext;
 use cluster_state::{CaState, CertificateAuthority, JoinToken, Predecessor, SigningKey};
+use model::Index;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,13 +31,24 @@ impl Cluster {
         self.authorities().chain(self.inherited_authorities())
     }
 
-    pub(crate) fn succeed(&mut self, at: ApplyContext, lost: &Cluster) {
+    /// Records that another snapshot of the lost cluster has replaced the first.
+    pub(crate) fn on_predecessor_restored(&mut self, at: ApplyContext, lost: &Cluster, snapshot_index: Index) {
+        let is_same = |own: &&Predecessor| Some(&own.first_certificate_der[..]) == lost.first_certificate_der();
+        if let Some(own) = self.ca.predecessor.as_ref().filter(is_same) {
+            let predecessor = Predecessor { snapshot_index, restored_at: at.index, ..own.clone() };
+            self.ca = Arc::new(CaState { predecessor: Some(predecessor), ..CaState::clone(&self.ca) });
+        }
+    }
+
+    pub(crate) fn succeed(&mut self, at: ApplyContext, lost: &Cluster, snapshot_index: Index) {
         let Some((first, established)) = lost.first_certificate_der().zip(lost.established_authority()) else { return };
         let others = lost.service_authorities().filter(|authority| *authority != established);
         let predecessor = Predecessor {
             first_certificate_der: first.to_vec(),
             authorities: std::iter::once(established).chain(others).cloned().collect(),
             trusted_until: at.time.plus(SERVICE_CERTIFICATE_VALIDITY_MAX),
+            snapshot_index,
+            restored_at: at.index,
         };
         self.ca = Arc::new(CaState { predecessor: Some(predecessor), ..CaState::clone(&self.ca) });
 

@@ -65,13 +65,7 @@ impl Catalog {
         let count = event.count.ok_or_else(|| refusal("the autoscaler's decision has no count"))?;
         within_bounds(group, count).map_err(|error| refusal(error.as_str()))?;
 
-        // Older versions follow, so that a revert keeps the count, and versions differ only in what people changed.
-        for job in &mut stored.versions {
-            let scaling = job.group(&event.group).and_then(|group| group.scaling.as_ref());
-            if let Some(scaling) = scaling.filter(|scaling| scaling.is_automatic()) {
-                *job = Arc::new(with_count(job, &event.group, count.min(scaling.max).max(scaling.min)));
-            }
-        }
+        set_automatic_count(&mut stored, &event.group, count);
         check_job(stored.newest())?;
         let recorded = ScalingEvent { eval_id: Some(eval.id), at: at.time, index: at.index, ..event.clone() };
         stored.scaling_events.insert(0, recorded);
@@ -88,5 +82,15 @@ impl Catalog {
         }
         self.upsert_eval(at, eval);
         Ok(())
+    }
+}
+
+/// Older versions follow, so that a revert keeps the count, and versions differ only in what people changed.
+pub(crate) fn set_automatic_count(stored: &mut JobRecord, group: &str, count: u32) {
+    for job in &mut stored.versions {
+        let scaling = job.group(group).and_then(|group| group.scaling.as_ref());
+        if let Some(scaling) = scaling.filter(|scaling| scaling.is_automatic()) {
+            *job = Arc::new(with_count(job, group, count.min(scaling.max).max(scaling.min)));
+        }
     }
 }

@@ -7,7 +7,7 @@ use super::versions::{first_registration, is_unchanged_and_stopped, mark_stopped
 use crate::initial_level::LevelRules;
 use crate::services::vip_ports;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{EvalStatus, Evaluation, JobRecord, Refusal, StopTarget, Table, features};
+use cluster_state::{EvalStatus, Evaluation, JobRecord, RecoveryHold, Refusal, StopTarget, Table, features};
 use model::{AllocId, Allocation, CLOCK_SLACK, Job, JobId, Timestamp, VipPort};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,6 +74,10 @@ impl Catalog {
             }
             None => {}
         }
+
+        // The job has its user's word now, but nodes that have not joined may still run more of it.
+        let awaits_nodes = stored.recovery_hold.is_some() && self.nodes.awaiting_rejoin().next().is_some();
+        stored.recovery_hold = awaits_nodes.then_some(RecoveryHold::AwaitsNodes);
 
         // Store the record, end the deployments of older versions, and have the job scheduled.
         if stays_stopped {

@@ -6,8 +6,10 @@ mod lifecycle;
 mod multiregion;
 mod scaling;
 mod tags;
-mod validation;
+pub(crate) mod validation;
 pub(crate) mod versions;
+
+pub(crate) use autoscaling::set_automatic_count;
 
 use crate::secondary_index::remove_member;
 use cluster_state::{CatalogImage, JobIndices, JobRecord, Refusal};

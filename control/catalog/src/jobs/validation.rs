@@ -34,7 +34,7 @@ pub(super) fn check_eval(id: &JobId, eval: &Evaluation) -> Result<(), Refusal> {
 }
 
 /// Checks the invariants documented in `model::job`, on which the catalog and the scheduler rely.
-pub(super) fn check_job(job: &Job) -> Result<(), Refusal> {
+pub(crate) fn check_job(job: &Job) -> Result<(), Refusal> {
     let refuse = |reason: &str| Err(Refusal::JobInvalid { id: job.id.clone(), reason: reason.to_owned() });
     let count: u64 = job.groups.iter().map(|group| u64::from(group.count)).sum();
     if job.id.name().is_empty() || job.id.name().len() > 255 {

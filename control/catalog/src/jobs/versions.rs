@@ -7,7 +7,7 @@ use model::{Index, Job, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) fn first_registration(requested: &Job, index: Index) -> JobRecord {
+pub(crate) fn first_registration(requested: &Job, index: Index) -> JobRecord {
     JobRecord {
         versions: vec![Arc::new(Job { version: 0, stopped: false, stable: false, ..requested.clone() })],
         purge: false,
@@ -20,6 +20,7 @@ pub(super) fn first_registration(requested: &Job, index: Index) -> JobRecord {
         tags: BTreeMap::new(),
         regional: RegionalState::default(),
         changes: Vec::new(),
+        recovery_hold: None,
     }
 }
 
@@ -47,7 +48,7 @@ pub(crate) fn reregister(existing: &JobRecord, requested: &Job, index: Index, ru
 /// Adds a version and drops the oldest untagged ones beyond the limit. The newest stable version is always
 /// kept, because failed deployments revert to it. The source is that of the version that this one repeats or, after
 /// scaling and restarting, of the last one.
-pub(super) fn with_version(mut stored: JobRecord, job: Job, index: Index, rules: LevelRules) -> JobRecord {
+pub(crate) fn with_version(mut stored: JobRecord, job: Job, index: Index, rules: LevelRules) -> JobRecord {
     if !stored.sources.is_empty() {
         let repeats =
             |existing: &&Arc<Job>| existing.same_specification(&Job { restarts: existing.restarts, ..job.clone() });

@@ -51,6 +51,10 @@ impl NodeIndex {
         }
     }
 
+    pub(crate) fn has_block(&self, block: &IpNet) -> bool {
+        self.blocks.contains(block)
+    }
+
     pub(crate) fn has_gateways(&self) -> bool {
         !self.gateways.is_empty()
     }

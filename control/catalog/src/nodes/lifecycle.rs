@@ -53,7 +53,7 @@ impl Catalog {
     }
 
     /// Whether the node may have things from a lost cluster that the snapshot did not know of.
-    fn is_first_seen_since_recovery(&self, id: NodeId) -> bool {
+    pub(crate) fn is_first_seen_since_recovery(&self, id: NodeId) -> bool {
         let is_new = !self.nodes.contains(id) && self.cluster.ca_state().predecessor.is_some();
         let is_late = self.nodes.status_reason(id) == NO_LONGER_AWAITED;
         self.feature_level >= features::CLUSTER_SUCCESSION && (is_new || is_late || self.nodes.is_awaiting_rejoin(id))
@@ -122,10 +122,10 @@ impl Catalog {
         self.put_node_with_event(at, node, None);
     }
 
-    pub(crate) fn record_daemon_crash(&mut self, at: ApplyContext, id: NodeId, message: &str) {
+    pub(crate) fn record_node_event(&mut self, at: ApplyContext, id: NodeId, kind: NodeEventKind, message: &str) {
         let Some(node) = self.nodes.get(id).cloned() else { return };
         let message = message[..message.floor_char_boundary(NodeEvent::MESSAGE_BYTES_MAX)].to_owned();
-        let event = NodeEvent { message, ..NodeEvent::new(NodeEventKind::DaemonCrashed, at.time, at.index) };
+        let event = NodeEvent { message, ..NodeEvent::new(kind, at.time, at.index) };
         self.put_node_with_event(at, Node::clone(&node), Some(event));
     }
 

@@ -1,6 +1,7 @@
 //! Nodes: registration with epochs, address blocks, liveness and drains.
 
 mod address_blocks;
+mod awaited;
 mod drain;
 mod index;
 mod left;

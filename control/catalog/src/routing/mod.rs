@@ -13,8 +13,8 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use model::discovery::builtin::RoutedServers;
 use model::{
-    AllocId, ExternalNode, Generation, MappedIpv6Prefix, MeshDelta, Node, NodeId, PreparedQuery, RoutedAlloc,
-    RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
+    AllocId, ExternalNode, Generation, MappedIpv6Prefix, MeshDelta, Node, NodeId, NodeStatus, PreparedQuery,
+    RoutedAlloc, RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 use regions::{DeclaringJobs, RegionRouting};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +57,11 @@ impl Catalog {
         if self.routes_servers() {
             self.indexes.routing = at.index;
         }
+    }
+
+    fn route_node(&self, node: &Node) -> RoutedNode {
+        let is_awaited = node.status == NodeStatus::Suspect && self.nodes.is_awaiting_rejoin(node.id);
+        RoutedNode { is_awaited, ..routed_node(node) }
     }
 
     fn routes_servers(&self) -> bool {
@@ -125,7 +130,7 @@ impl Routing {
         let mut changed = Vec::new();
         let mut removed = Vec::new();
         diff_rows(self.seen.nodes.table(), catalog.nodes.table(), |Row { before, after }| {
-            match (before.map(|node| routed_node(&node)), after.map(|node| routed_node(&node))) {
+            match (before.map(|node| self.seen.route_node(&node)), after.map(|node| catalog.route_node(&node))) {
                 (Some(before), None) => removed.push(before.id),
                 (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
                 _ => {}
@@ -323,5 +328,6 @@ pub(crate) fn routed_node(node: &Node) -> RoutedNode {
         zone: node.meta.get("zone").cloned().unwrap_or_default(),
         meta: node.meta.clone(),
         mtu: node.attributes.get(RoutedNode::MTU_ATTRIBUTE).and_then(|mtu| mtu.parse().ok()),
+        is_awaited: false,
     }
 }

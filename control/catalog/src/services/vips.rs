@@ -57,6 +57,23 @@ impl Services {
 }
 
 impl Catalog {
+    /// Gives the service the address that it had in a lost cluster. Returns whether it has that address now.
+    pub(crate) fn adopt_vip(&mut self, service: &str, vip: IpAddr) -> bool {
+        if let Some(own) = self.services.vip(service) {
+            return own == vip;
+        }
+        let is_in_range = self.cluster.bootstrap_record().is_some_and(|bootstrap| bootstrap.vip_range.contains(&vip));
+        if !is_in_range || self.services.vips.values().any(|taken| *taken == vip) {
+            return false;
+        }
+        self.services.vips.insert(service.to_owned(), vip);
+        self.services.has_dense_vips = false;
+        if self.regions.may_be_imported(&self.cluster, vip) {
+            self.yield_import_vips();
+        }
+        true
+    }
+
     /// Assigns a virtual address to each service of the job that has none yet.
     pub(crate) fn assign_vips(&mut self, job: &Job) -> Result<(), Refusal> {
         self.assign_vips_to(service_keys(job).collect())

@@ -2,7 +2,7 @@
 
 pub(crate) mod chunked_restore;
 mod restore;
-mod restored_allocs;
+pub(crate) mod restored_allocs;
 mod restored_work;
 
 use crate::watch::modify_indexes::ModifyIndexes;

@@ -85,7 +85,9 @@ impl Catalog {
         let of_snapshot = restored.cluster.clone();
         restored.cluster.keep_infrastructure(&self.cluster);
         if !is_of_cluster(bootstrap, image) && self.may_succeed() {
-            restored.cluster.succeed(at, &of_snapshot);
+            restored.cluster.succeed(at, &of_snapshot, image.index);
+        } else if !is_of_cluster(bootstrap, image) {
+            restored.cluster.on_predecessor_restored(at, &of_snapshot, image.index);
         }
         restored.regions.keep_links(&self.regions);
         restored.acl.keep_settings(&self.acl);

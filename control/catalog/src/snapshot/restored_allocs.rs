@@ -8,7 +8,7 @@ use model::{Allocation, ClientStatus, DesiredStatus, Job};
 use std::sync::Arc;
 
 const NOT_IN_SNAPSHOT: &str = "its version of the job is not in the restored snapshot";
-const ENDED_SINCE: &str = "it ended after the restored snapshot was taken";
+pub(crate) const ENDED_SINCE: &str = "it ended after the restored snapshot was taken";
 
 impl Catalog {
     /// Gives the restored allocations the state that they had in `before`, and adds those that have started since. The
@@ -64,7 +64,7 @@ fn with_current_state(restored: &Allocation, current: Option<&Allocation>) -> Al
 }
 
 /// A job that was purged and registered again uses its version numbers a second time.
-fn is_same_version(a: &Job, b: &Job) -> bool {
+pub(crate) fn is_same_version(a: &Job, b: &Job) -> bool {
     if a.version != b.version {
         return false;
     }

@@ -30,7 +30,7 @@ use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
-use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, SchedulerSettings, features};
+use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, features};
 use disconnect::{Connectivity, connectivity};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
@@ -40,6 +40,10 @@ use outdated::Update;
 use preempt::AfterStops;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How often a job is evaluated while it waits for the nodes of a lost cluster.
+const RECOVERY_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The stop reason of updated allocations. Servers of other releases compare the stored text, so it must never change.
 const REPLACED: &str = "a newer version of the job replaces it";
@@ -115,6 +119,17 @@ pub(crate) fn stop_all(plan: &mut Plan, view: &ClusterView<'_>, reason: &str, no
         } else if alloc.desired == DesiredStatus::Run {
             plan.stops.push(stopped(alloc, reason));
         }
+    }
+}
+
+/// Records only which allocations are lost.
+pub(crate) fn hold_for_recovery(plan: &mut Plan, view: &ClusterView<'_>, hold: RecoveryHold, now: Timestamp) {
+    let live = live_of_job(plan, view);
+    schedule_loss_checks(plan, view, &live, now);
+    let is_lost = |alloc: &&Allocation| connectivity(alloc, view.state, (now, view.clock_jump)) == Connectivity::Lost;
+    plan.stops.extend(live.into_iter().filter(is_lost).map(lost));
+    if hold == RecoveryHold::AwaitsNodes {
+        follow_up_at(plan, now.plus(RECOVERY_RETRY_INTERVAL));
     }
 }
 

@@ -329,6 +329,7 @@ fn bytes_max(command: &Command) -> usize {
         | Command::PlaceJob { .. }
         | Command::ApplyPlan { .. }
         | Command::DispatchJob { .. }
+        | Command::Adopt { .. }
         | Command::LaunchPeriodic { .. }
         | Command::Transaction(_) => REQUEST_BYTES_MAX + (512 << 10),
         _ => COMMAND_BYTES_MAX,

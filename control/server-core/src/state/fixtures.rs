@@ -39,6 +39,7 @@ pub fn node(number: u128) -> Node {
 /// A registered job. The newest version comes first.
 pub fn job_record(versions: Vec<Arc<Job>>) -> JobRecord {
     JobRecord {
+        recovery_hold: None,
         versions,
         purge: false,
         created_at_index: Index(1),

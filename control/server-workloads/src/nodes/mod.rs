@@ -1,6 +1,7 @@
 //! The servers' side of nodes: agent sessions, the routing data sent over them, tunnels to agents, node status, and CSI
 //! volumes. Only the leader holds sessions.
 
+pub mod adoption;
 pub mod coordinates;
 pub mod routing;
 pub mod routing_lag;

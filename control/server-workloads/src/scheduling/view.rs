@@ -218,6 +218,7 @@ fn with_view<T>(
     let settings = catalog.cluster().scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
     let view = ClusterView {
         unmet_dependencies: unmet,
+        recovery_hold: catalog.recovery_hold(&eval.job_id),
         settings,
         rebalance_allocs: covered(catalog, eval, time.now)
             .flat_map(|eval| eval.rebalance_allocs.iter().copied())

@@ -220,6 +220,7 @@ impl FakeAgent {
     ) -> Result<Self, Status> {
         let (outbox, receiver) = mpsc::channel(16);
         let hello = Hello {
+            records: None,
             version: model::VERSION.to_owned(),
             feature_level,
             node,

@@ -61,6 +61,8 @@ fn same_desired_state(old: &Allocation, new: &Allocation) -> bool {
     is_same_job
         && old.desired == new.desired
         && old.ports == new.ports
+        // After the loss of all servers, only this node knows whether the allocation was promoted.
+        && old.is_canary() == new.is_canary()
         && old.no_shutdown_delay == new.no_shutdown_delay
         && old.restart_permit == new.restart_permit
 }

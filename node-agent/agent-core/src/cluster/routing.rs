@@ -2,17 +2,22 @@
 
 use crate::datapath::DataPath;
 use crate::util::clock::every;
-use model::{Generation, RoutingDelta, RoutingSnapshot};
+use model::{Generation, NodeId, RoutingDelta, RoutingSnapshot};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use usertext::one_line;
 
+/// Reads the routing that was last saved to the disk.
+pub type SavedRouting = Arc<dyn Fn() -> Option<RoutingSnapshot> + Send + Sync>;
+
 /// Holds the newest routing, whichever server it came from. Older states are ignored.
-#[derive(Debug)]
 pub struct LatestRouting {
-    generation: Generation,
+    /// As the servers have sent it. What is published differs while nodes of a lost cluster are awaited.
+    received: Option<RoutingSnapshot>,
     sender: watch::Sender<Option<RoutingSnapshot>>,
+    own: NodeId,
+    saved: SavedRouting,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -23,33 +28,43 @@ pub struct DeltaBaseMismatch {
 }
 
 impl LatestRouting {
-    pub fn new(sender: watch::Sender<Option<RoutingSnapshot>>) -> Self {
-        Self { generation: Generation(0), sender }
+    pub fn new(sender: watch::Sender<Option<RoutingSnapshot>>, own: NodeId, saved: SavedRouting) -> Self {
+        Self { received: None, sender, own, saved }
     }
 
     /// Applies a delta. It is refused if it is based on another state; the server then has to send the
     /// whole routing.
     pub fn apply_delta(&mut self, delta: RoutingDelta) -> Result<(), DeltaBaseMismatch> {
-        let current = self.sender.borrow().clone();
-        let mut next = current
+        let mut next = (self.received.clone())
             .filter(|current| current.generation == delta.base)
-            .ok_or(DeltaBaseMismatch { base: delta.base, current: self.generation })?;
+            .ok_or(DeltaBaseMismatch { base: delta.base, current: self.generation() })?;
         next.apply(delta);
         self.apply_snapshot(next);
         Ok(())
     }
 
-    pub fn apply_snapshot(&mut self, snapshot: RoutingSnapshot) {
-        if snapshot.generation < self.generation {
+    pub fn apply_snapshot(&mut self, mut snapshot: RoutingSnapshot) {
+        if snapshot.generation < self.generation() {
             tracing::warn!(
-                current = %self.generation,
+                current = %self.generation(),
                 received = %snapshot.generation,
                 "ignored an older routing generation"
             );
             return;
         }
-        self.generation = snapshot.generation;
+        self.received = Some(snapshot.clone());
+        if snapshot.has_awaited_nodes() {
+            // The disk is read at most once, and only during a recovery.
+            let published = self.sender.borrow().clone();
+            if let Some(previous) = published.or_else(|| (self.saved)()) {
+                snapshot.keep_awaited_from(&previous, self.own);
+            }
+        }
         self.sender.send_replace(Some(snapshot));
+    }
+
+    fn generation(&self) -> Generation {
+        self.received.as_ref().map_or(Generation(0), |routing| routing.generation)
     }
 }
 
@@ -117,7 +132,7 @@ mod tests {
     #[test]
     fn older_routing_is_refused() {
         let (sender, receiver) = watch::channel(None);
-        let mut latest = LatestRouting::new(sender);
+        let mut latest = LatestRouting::new(sender, NodeId::from_random(1), Arc::new(|| None));
         let current = [3, 5, 4, 5, 6].map(|number| {
             latest.apply_snapshot(state(number));
             receiver.borrow().as_ref().map_or(0, |current: &RoutingSnapshot| current.generation.0)

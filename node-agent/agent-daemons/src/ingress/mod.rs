@@ -36,7 +36,7 @@ use model::RoutingSnapshot;
 use nomad_api::routes::{HttpRoute, RouteCertificate, RouteReport, RouteService};
 use route_tags::tag::Excerpt;
 use route_tags::{ServiceTags, Table, TagProblem, host_conflicts};
-pub use routing_cache::path as saved_routing;
+pub use routing_cache::{load_routing, path as saved_routing};
 use standby::Standby;
 use state::IngressState;
 pub use state::OwnNode;

@@ -3,13 +3,13 @@
 //! The file is a cache: a CRC-32 followed by one protobuf message. It is replaced by renaming and never synced, and a
 //! damaged one is ignored. It feeds the ingress and names what `meshctl route` finds in the kernel. It is never written
 //! to the kernel's maps, which are either newer or, after a reboot, would let allocations start at other addresses than
-//! those that the other nodes know.
+//! those that the other nodes know. After the loss of all servers, it tells what their snapshot lacks.
 
 use super::state::{IngressState, OwnNode, RouteOverrides};
 use agent_core::cluster::AllocReports;
 use agent_core::cluster::client::Entries;
 use model::node::topology::is_remote_endpoint;
-use model::{ClientStatus, Instance, InstanceNetwork, NodeId, RoutedService};
+use model::{ClientStatus, Instance, InstanceNetwork, NodeId, RoutedService, RoutingSnapshot};
 use prost::Message;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -92,6 +92,18 @@ pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {
     let Some(Ok(ServerMessage::Routing(routing))) = routing.map(ServerMessage::try_from) else { return Err(damaged()) };
     let overrides = Arc::new(RouteOverrides::parse(overrides));
     Ok(IngressState { own, routing, overrides, is_drained, is_restored: true, lacks_kernel_routes: false })
+}
+
+/// The routing that the agent with this data directory has saved last, if any.
+pub fn load_routing(data: &Path, own: NodeId) -> Option<RoutingSnapshot> {
+    match load(&path(data), OwnNode { id: own, is_loopback_only: false }) {
+        Ok(state) => Some(state.routing),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(%error, "failed to read the saved routes; addresses that are newer than the snapshot may change");
+            None
+        }
+    }
 }
 
 /// The saved state, with the instances marked as draining that this node knows to be gone or out of its reach. They get

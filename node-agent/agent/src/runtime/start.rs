@@ -516,7 +516,10 @@ impl SessionStart {
             return;
         }
         let applied_routing = routing::forward(Arc::clone(&api.data_path), cluster.routing_tx.subscribe());
+        let data_dir = api.config.data_dir.clone();
+        let node_id = api.description.watch().borrow().id;
         let session = Session {
+            saved_routing: Arc::new(move || ingress::load_routing(&data_dir, node_id)),
             node: api.description.watch(),
             tunnels: Tunnels::new(credentials.clone(), agent_http::tunnel_router(api.clone())),
             credentials,

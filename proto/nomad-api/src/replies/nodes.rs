@@ -41,6 +41,26 @@ reply! {
 }
 
 reply! {
+    /// `/v1/mesh/recovery/jobs`.
+    HeldJobsResponse {
+        jobs: Vec<HeldJob>,
+    }
+}
+
+reply! {
+    HeldJob {
+        namespace: String,
+        #[serde(rename = "ID")]
+        id: String,
+        #[serde(rename = "Type")]
+        kind: String,
+        version: u64,
+        /// Why the job could not be accepted.
+        error: String,
+    }
+}
+
+reply! {
     /// `PUT /v1/mesh/nodes/give-up`.
     NodesGiveUpResponse {
         #[serde(rename = "NodeIDs")]

@@ -122,6 +122,9 @@ impl ToPb<Pb> for Command {
             Command::RecordLeftNode(node) => Pb::RecordLeftNode(node.to_pb()),
             Command::ForgetLeftNode { name } => Pb::ForgetLeftNode(name.clone()),
             Command::SetAddressPool(pool) => Pb::SetAddressPool(pool.to_pb()),
+            Command::Adopt { adoption, evals } => {
+                Pb::Adopt(pb::Adopt { adoption: Some(adoption.to_pb()), evals: all(evals) })
+            }
             Command::DeleteAddressPool { name } => Pb::DeleteAddressPool(name.clone()),
             Command::PurgeNode { node_id, evals } => {
                 Pb::PurgeNode(pb::PurgeNode { node_id: to_uuid(node_id.0), evals: all(evals) })
@@ -331,6 +334,10 @@ impl ToModel<Command> for Pb {
             Pb::RecordLeftNode(node) => Command::RecordLeftNode(node.to_model()?),
             Pb::ForgetLeftNode(name) => Command::ForgetLeftNode { name },
             Pb::SetAddressPool(pool) => Command::SetAddressPool(pool.to_model()?),
+            Pb::Adopt(command) => Command::Adopt {
+                adoption: Box::new(required(command.adoption, "adoption")?),
+                evals: list(command.evals, "evals")?,
+            },
             Pb::DeleteAddressPool(name) => Command::DeleteAddressPool { name },
             Pb::PurgeNode(command) => {
                 Command::PurgeNode { node_id: uuid(&command.node_id, "node_id")?, evals: list(command.evals, "evals")? }

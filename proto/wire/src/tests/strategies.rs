@@ -764,6 +764,17 @@ fn command() -> impl Strategy<Value = Command> {
         word().prop_map(|name| Command::ForgetLeftNode { name }),
         word().prop_map(|name| Command::SetAddressPool(address_pool(name))),
         word().prop_map(|name| Command::DeleteAddressPool { name }),
+        (routing(), vec(alloc(), 0..2), vec(eval(), 0..2)).prop_map(|(routing, allocs, evals)| {
+            let adoption = cluster_state::Adoption {
+                node_id: NodeId::from_random(1),
+                nodes: routing.nodes.iter().map(|node| RoutedNode::clone(node)).collect(),
+                vips: routing.services.values().map(|service| (service.name.clone(), service.vip)).collect(),
+                pool_addresses: routing.addresses.assigned.clone(),
+                ended: allocs.iter().map(|alloc| alloc.id).collect(),
+                allocs,
+            };
+            Command::Adopt { adoption: Box::new(adoption), evals }
+        }),
         text().prop_map(|message| Command::RecordDaemonCrash { node_id: NodeId::from_random(1), message }),
         any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
         any::<u64>()
@@ -895,6 +906,8 @@ fn ca_state(number: u64) -> CaState {
             first_certificate_der: vec![5; 3],
             authorities: vec![numbered_authority(number / 3)],
             trusted_until: Timestamp(number),
+            snapshot_index: Index(number / 2),
+            restored_at: Index(number / 5),
         }),
     }
 }
@@ -1384,6 +1397,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
     });
     let record = (vec(valid_job(), 1..3), any::<(bool, [u64; 3])>(), vec(scaling_event(), 0..2));
     let record = record.prop_map(|(versions, (purge, at), scalings)| JobRecord {
+        recovery_hold: purge.then_some(cluster_state::RecoveryHold::AwaitsUser),
         changes: Vec::new(),
         versions: versions.into_iter().map(Arc::new).collect(),
         scaling_events: scalings,
@@ -1556,6 +1570,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
         (word(), any::<u32>(), node(), vec(update(), 0..2)).prop_map(|(version, feature_level, node, allocs)| {
             AgentMessage::Hello(Box::new(Hello {
                 accepts_routing_deltas: feature_level % 2 == 0,
+                records: (feature_level % 3 == 0).then(model::NodeRecords::default),
                 version,
                 feature_level,
                 node,
@@ -1642,6 +1657,7 @@ fn instance() -> impl Strategy<Value = Instance> {
 pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
     let node = (uuid(), word(), any::<IpAddr>(), vec(net(), 0..2), node_status()).prop_map(
         |(id, name, address, blocks, status)| RoutedNode {
+            is_awaited: status == NodeStatus::Suspect,
             id: NodeId(id),
             datacenter: name.clone(),
             zone: name.clone(),
@@ -2096,6 +2112,7 @@ pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
 pub(super) fn fixed_image() -> CatalogImage {
     let job = Arc::new(fixed_job());
     let record = JobRecord {
+        recovery_hold: None,
         changes: Vec::new(),
         versions: shared(vec![fixed_job(), Job { version: 2, ..fixed_job() }]),
         purge: false,

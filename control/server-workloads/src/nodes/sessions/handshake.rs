@@ -2,6 +2,7 @@
 
 use super::SessionContext;
 use super::reports::{decode, report};
+use crate::nodes::adoption::adopt;
 use crate::nodes::status::{give_up_awaited, revoke};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, Evaluation, Refusal, features};
@@ -32,7 +33,7 @@ pub(super) async fn accept(
     if !context.replica.is_leader() {
         return Err(not_leader(context));
     }
-    let hello = read_hello(context, inbound).await.map_err(|error| reject(context, error.to_string()))?;
+    let mut hello = read_hello(context, inbound).await.map_err(|error| reject(context, error.to_string()))?;
     check_hello(node_id, &hello).map_err(|error| reject(context, error.to_string()))?;
     let catalog = context.replica.snapshot();
     if is_revoked(&catalog, node_id) {
@@ -40,6 +41,10 @@ pub(super) async fn accept(
     }
     if !hello.node.has_data_path() && catalog.feature_level() < features::NODES_WITHOUT_DATA_PATH {
         return Err(reject(context, "nodes without a data path need newer servers; upgrade all servers".to_owned()));
+    }
+    let shows_records = hello.feature_level >= features::CLUSTER_SUCCESSION && catalog.wants_records_of(node_id);
+    if shows_records && hello.records.is_none() {
+        return Err(ServerMessage::RecordsWanted);
     }
     if let Some(other) = duplicate_of(context, &catalog, &hello.node).await {
         return Err(reject(context, duplicate_message(other)));
@@ -56,6 +61,9 @@ pub(super) async fn accept(
         node.id != node_id && (node.name == hello.node.name || has_same_endpoint)
     });
     replaced.await.map_err(|error| proposal_failed(context, error))?;
+    if let Some(records) = hello.records.take().filter(|_| shows_records) {
+        adopt(&context.replica, node_id, &records).await.map_err(|error| proposal_failed(context, error))?;
+    }
     let mut node = Node { status: NodeStatus::Ready, status_changed_at: clock::now(), ..hello.node.clone() };
     node.attributes
         .extend(certificate_until.map(|until| (CERTIFICATE_UNTIL.to_owned(), unix_seconds(until).to_string())));

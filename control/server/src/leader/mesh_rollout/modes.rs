@@ -101,6 +101,7 @@ mod tests {
     fn job_with(namespace: &str, name: &str, service: Service) -> Arc<JobRecord> {
         let groups = vec![TaskGroup { services: vec![service], ..TaskGroup::named("main") }];
         Arc::new(JobRecord {
+            recovery_hold: None,
             versions: vec![Arc::new(Job { id: JobId::new(namespace, name), groups, ..Job::named(name) })],
             purge: false,
             created_at_index: Index(1),

@@ -7,6 +7,7 @@
 mod assigned;
 mod dialer;
 pub(super) mod mesh;
+mod records;
 mod reports;
 mod services;
 
@@ -15,7 +16,7 @@ pub use dialer::merge_unique;
 use super::{AllocReports, Assignment, SessionStatus};
 use crate::cluster::discovery::ServerDiscovery;
 use crate::cluster::enroll::{EnrollError, NodeCredentials, TrustBundle};
-use crate::cluster::routing::{DeltaBaseMismatch, LatestRouting};
+use crate::cluster::routing::{DeltaBaseMismatch, LatestRouting, SavedRouting};
 use crate::cluster::tunnels::Tunnels;
 use crate::node::store::{Store, StoreError};
 use crate::util::clock::human;
@@ -27,7 +28,7 @@ use dialer::Dialer;
 use futures::future::BoxFuture;
 use liveness::Report;
 use mesh::{Due, MeshProgress, ProgressReporter};
-use model::{AllocUpdate, Epoch, Generation, Node, Pressure, RegistrationSet, RoutingSnapshot};
+use model::{AllocUpdate, Epoch, Generation, Node, NodeRecords, Pressure, RegistrationSet, RoutingSnapshot};
 use reports::ReportTracker;
 use services::ServiceReporter;
 use std::net::SocketAddr;
@@ -71,6 +72,7 @@ pub struct Session {
     pub status: watch::Sender<SessionStatus>,
     /// Publishes the newest routing.
     pub routing: watch::Sender<Option<RoutingSnapshot>>,
+    pub saved_routing: SavedRouting,
     /// The routing that the data path has applied, which heartbeats report.
     pub applied_routing: watch::Receiver<Generation>,
     pub mesh: watch::Receiver<MeshProgress>,
@@ -95,7 +97,7 @@ enum SessionError {
     Credentials(#[from] EnrollError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("failed to store the session epoch")]
+    #[error("failed to access the state file")]
     StoreTask(#[from] JoinError),
     #[error("{}", describe(.0))]
     Rpc(Status),
@@ -136,7 +138,12 @@ enum SessionEnd {
 enum ConnectionEnd {
     Redirected(Option<SocketAddr>),
     Refused(String),
-    Lost { error: SessionError, welcomed: bool },
+    /// The server wants another Hello, with these records.
+    RecordsWanted(Box<NodeRecords>),
+    Lost {
+        error: SessionError,
+        welcomed: bool,
+    },
 }
 
 impl Session {
@@ -161,7 +168,8 @@ impl Session {
         let seed = (self.jitter.fork(2).fraction() * u64::MAX as f64) as u64;
         let (id, address) = (self.node.borrow().id, self.node.borrow().address);
         let probes = crate::cluster::probes::start(id, address, routes.subscribe(), seed);
-        let mut routing = LatestRouting::new(routes);
+        let mut routing = LatestRouting::new(routes, id, Arc::clone(&self.saved_routing));
+        let mut records = None;
         loop {
             let Some(server) = dialer.next() else {
                 self.set_disconnected("servers: failed to resolve any server address".to_owned(), &dialer);
@@ -169,7 +177,11 @@ impl Session {
                 self.pause(&mut dialer).await;
                 continue;
             };
-            match self.connect(server, &mut dialer, &mut routing, probes.clone()).await {
+            match self.connect(server, &mut dialer, &mut routing, probes.clone(), records.take()).await {
+                ConnectionEnd::RecordsWanted(wanted) => {
+                    records = Some(*wanted);
+                    dialer.on_redirected(Some(server));
+                }
                 ConnectionEnd::Redirected(leader) => dialer.on_redirected(leader),
                 ConnectionEnd::Refused(reason) => {
                     tracing::error!(%server, reason, "server refused to register this node");
@@ -231,14 +243,16 @@ impl Session {
         dialer: &mut Dialer,
         routing: &mut LatestRouting,
         mut probes: watch::Receiver<Report>,
+        records: Option<NodeRecords>,
     ) -> ConnectionEnd {
         let lost = |error| ConnectionEnd::Lost { error, welcomed: false };
         let mut reports = ReportTracker::new(self.reports.clone());
-        let (mut inbound, messages) = match timeout(HELLO_TIMEOUT, self.open(server, reports.take_unsent())).await {
-            Ok(Ok(streams)) => streams,
-            Ok(Err(error)) => return lost(error),
-            Err(_) => return lost(SessionError::Timeout("the connection")),
-        };
+        let (mut inbound, messages) =
+            match timeout(HELLO_TIMEOUT, self.open(server, reports.take_unsent(), records)).await {
+                Ok(Ok(streams)) => streams,
+                Ok(Err(error)) => return lost(error),
+                Err(_) => return lost(SessionError::Timeout("the connection")),
+            };
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
             Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, feature_level }))) => {
                 self.on_welcome(server, &servers, feature_level, dialer).await;
@@ -266,6 +280,10 @@ impl Session {
                 }
                 Err(error) => lost(error),
             },
+            Ok(Ok(Some(ServerMessage::RecordsWanted))) => match self.collect_records().await {
+                Ok(records) => ConnectionEnd::RecordsWanted(Box::new(records)),
+                Err(error) => lost(error),
+            },
             Ok(Ok(None)) => lost(SessionError::Closed),
             Ok(Ok(Some(_))) => lost(SessionError::Protocol("the first message is not a reply to the Hello")),
             Ok(Err(error)) => lost(error),
@@ -291,6 +309,7 @@ impl Session {
         &mut self,
         server: SocketAddr,
         allocs: Vec<AllocUpdate>,
+        records: Option<NodeRecords>,
     ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), SessionError> {
         let channel = self.credentials.channel(server)?;
         let (messages, queue) = mpsc::channel(64);
@@ -302,6 +321,7 @@ impl Session {
             node,
             allocs,
             accepts_routing_deltas: true,
+            records,
         };
         let hello = AgentMessage::Hello(Box::new(hello));
         messages.send(timestamped(hello)).await.map_err(|_| SessionError::Disconnected)?;
@@ -320,6 +340,12 @@ impl Session {
             Err(_) => tracing::warn!("the disk is slow to store the server list; not waiting for it"),
             Ok(_) => {}
         }
+    }
+
+    async fn collect_records(&self) -> Result<NodeRecords, SessionError> {
+        let store = self.store.clone();
+        let saved_routing = Arc::clone(&self.saved_routing);
+        Ok(tokio::task::spawn_blocking(move || records::collect(&store, &saved_routing)).await??)
     }
 
     async fn next_epoch(&self, known: Epoch) -> Result<Epoch, SessionError> {
@@ -426,6 +452,9 @@ impl Session {
             ServerMessage::NotLeader { .. } => return Err(SessionError::NotLeader),
             ServerMessage::Refused { reason } | ServerMessage::EpochTooLow { reason, .. } => {
                 return Err(SessionError::Refused(reason));
+            }
+            ServerMessage::RecordsWanted => {
+                return Err(SessionError::Protocol("request for records after the Welcome"));
             }
             ServerMessage::Welcome { .. } => return Err(SessionError::Protocol("second Welcome")),
             // Acknowledged only when the change is in effect: servers sign nothing with a new CA before every node

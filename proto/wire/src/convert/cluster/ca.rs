@@ -109,6 +109,8 @@ impl ToPb<pb::Predecessor> for Predecessor {
             first_certificate_der: self.first_certificate_der.clone(),
             authorities: all(&self.authorities),
             trusted_until: self.trusted_until.0,
+            snapshot_index: self.snapshot_index.0,
+            restored_at: self.restored_at.0,
         }
     }
 }
@@ -119,6 +121,8 @@ impl ToModel<Predecessor> for pb::Predecessor {
             first_certificate_der: self.first_certificate_der,
             authorities: list(self.authorities, "authorities")?,
             trusted_until: Timestamp(self.trusted_until),
+            snapshot_index: Index(self.snapshot_index),
+            restored_at: Index(self.restored_at),
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Conversions of cluster-wide configuration: ACLs, the certificate authority, namespaces, regions and restores.
 
 pub(crate) mod acl;
+mod adoption;
 pub(crate) mod audit;
 pub(crate) mod ca;
 pub(crate) mod chunked_restore;

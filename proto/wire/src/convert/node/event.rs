@@ -40,5 +40,6 @@ enum_pairs!(
     DrainComplete,
     PressureBegan,
     PressureEnded,
-    DaemonCrashed
+    DaemonCrashed,
+    Adopted
 );

@@ -193,6 +193,7 @@ impl ToPb<pb::RoutedNode> for RoutedNode {
             zone: self.zone.clone(),
             meta: self.meta.clone(),
             mtu: self.mtu.map_or(0, NonZeroU32::get),
+            is_awaited: self.is_awaited,
         }
     }
 }
@@ -209,6 +210,7 @@ impl ToModel<RoutedNode> for pb::RoutedNode {
             zone: self.zone,
             meta: self.meta,
             mtu: NonZeroU32::new(self.mtu),
+            is_awaited: self.is_awaited,
         })
     }
 }
