@@ -3,6 +3,7 @@
 
 mod acl;
 mod addresses;
+mod adoption;
 mod attribution;
 mod ca;
 mod cas;

@@ -127,6 +127,28 @@ fn only_nomads_drain_stops_an_allocation_that_fits_nowhere_else() {
     assert_eq!([stops(false), stops(true)], [0, 1]);
 }
 
+#[test]
+fn nothing_is_placed_or_moved_for_a_job_that_is_held_after_a_recovery() {
+    use cluster_state::RecoveryHold::{AwaitsNodes, AwaitsUser};
+    let mut cluster = Cluster::new(1);
+    let script = ["node n1", "job web group api count=2", "plan web", "report * running", "advance 10s"];
+    for line in script.into_iter().chain(["node n2", "drain n1 never", "job web group api count=3"]) {
+        execute(&mut cluster, line);
+    }
+    let (state, eval) = (cluster.state(), cluster.eval("web"));
+    let plan = |recovery_hold| {
+        let view = scheduler::ClusterView { recovery_hold, ..cluster.view(&state, &eval) };
+        let job = cluster.catalog.jobs().get(&eval.job_id).map(Arc::as_ref);
+        scheduler::plan(&view, &eval, job, cluster.now, 0)
+    };
+    assert!(!plan(None).placements.is_empty());
+    for hold in [AwaitsNodes, AwaitsUser] {
+        let plan = plan(Some(hold));
+        assert!(plan.placements.is_empty() && plan.stops.is_empty() && plan.in_place.is_empty());
+        assert_eq!(plan.follow_up_at.is_some(), hold == AwaitsNodes, "only that hold ends without an evaluation");
+    }
+}
+
 fn daily() -> Periodic {
     Periodic { enabled: true, crons: vec!["@daily".to_owned()], prohibit_overlap: false, time_zone: "UTC".to_owned() }
 }

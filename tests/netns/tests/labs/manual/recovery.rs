@@ -29,7 +29,7 @@ fn recover_in_every_way(lab: &Lab) -> Result<()> {
     cluster.host("s1")?.run(&format!("meshctl job run '{job}'"))?;
     cluster.follow_all(&page::read_section(PAGE, "Back up")?)?;
     create_volume(&cluster, "newer-than-the-snapshot")?;
-    let mut clients = Clients::start(&cluster)?;
+    let mut clients = Clients::start(&cluster, &["web"])?;
     let before = seen_by_tasks(&cluster)?;
 
     cluster.follow_all(&page::read_section(PAGE, "Restore a running cluster")?)?;
@@ -40,6 +40,12 @@ fn recover_in_every_way(lab: &Lab) -> Result<()> {
     cluster.follow_all(&page::read_section(PAGE, "Most servers are lost")?)?;
     clients.check("the loss of two servers")?;
     expect_unchanged(&cluster, &before)?;
+
+    // The snapshot knows none of the allocations that the clients use from here on, except the database's.
+    drop(clients);
+    change_jobs(&cluster)?;
+    let mut clients = Clients::start(&cluster, &["web", "late"])?;
+    let before = seen_by_tasks(&cluster)?;
 
     lose(&cluster, &["s1", "s2", "s3"])?;
     cluster.follow_all(&page::read_section(PAGE, "1. Create the new cluster")?)?;
@@ -54,12 +60,45 @@ fn recover_in_every_way(lab: &Lab) -> Result<()> {
     }
     cluster.follow_on("s1", list_nodes)?;
     cluster.follow_all(&page::read_section(PAGE, "3. Give up missing nodes")?)?;
+    expect_state(&cluster, "late", "Degraded")?;
+    cluster.follow_all(&page::read_section(PAGE, "4. Accept newer jobs")?)?;
+    for job in ["hello", "late", "db"] {
+        expect_state(&cluster, job, "Healthy")?;
+    }
     expect_unchanged(&cluster, &before)?;
     clients.check("the recovery")?;
 
     revert_state_file(&cluster, "n1")?;
     expect_unchanged(&cluster, &before)?;
-    clients.check("the revert of a node's state")
+    clients.check("the revert of a node's state")?;
+
+    let keys: Value =
+        serde_json::from_str(&cluster.host("s1")?.run("meshctl operator api /v1/operator/keyring/keys")?)?;
+    cluster.copied.push(("KEY_ID", keys[0]["KeyID"].as_str().context("no signing key")?.to_owned()));
+    cluster.follow_all(&page::read_section(PAGE, "After a compromise")?)?;
+    clients.check("the retirement of the lost cluster's keys")
+}
+
+/// Replaces the allocations of `hello`, and adds a job on the node that joins last.
+fn change_jobs(cluster: &Guided<'_>) -> Result<()> {
+    let on_n2 = r#"constraint {\nattribute = "${node.unique.name}"\nvalue = "n2"\n}"#;
+    let script = format!(
+        r#"cd /run
+           sed 's/driver = "exec"/&\nenv {{ VERSION = "2" }}/' hello.nomad.hcl >new.nomad.hcl
+           sed 's/"hello"/"late"/; s/"web"/"late"/; s/8080/8081/; s/count = 2/{on_n2}/' hello.nomad.hcl >late.nomad.hcl
+           meshctl job run -detach new.nomad.hcl
+           meshctl job run -detach late.nomad.hcl"#
+    );
+    cluster.host("s1")?.run(&script)?;
+    ["hello", "late"].into_iter().try_for_each(|job| expect_state(cluster, job, "Healthy"))
+}
+
+fn expect_state(cluster: &Guided<'_>, job: &str, state: &str) -> Result<()> {
+    wait_for(&format!("{job} to be {state}"), START_TIMEOUT, || {
+        let status = cluster.host("s1")?.run(&format!("meshctl job status {job}"))?;
+        ensure!(status.lines().any(|line| line.starts_with("State") && line.contains(state)), "{status}");
+        Ok(Some(()))
+    })
 }
 
 /// Puts back a copy of the agent's state that is three sessions old.
@@ -108,13 +147,16 @@ fn seen_by_tasks(cluster: &Guided<'_>) -> Result<Value> {
     };
     let mut names = Vec::new();
     for node in NODES {
-        let script =
-            format!("for name in web db web.service db.service; do {DIG} $name.cluster A $name.cluster AAAA; done");
+        let script = format!(
+            "for name in web db late web.service db.service late.service; do {DIG} $name.cluster A $name.cluster AAAA; done"
+        );
         names.push(cluster.host(node)?.run(&format!("{script} | sort"))?);
     }
     let started = ["/TaskStates/server/StartedAt", "/TaskStates/postgres/StartedAt"];
+    let mut running = read("/v1/allocations")?;
+    running.as_array_mut().context("not a list")?.retain(|alloc| alloc["ClientStatus"] != "complete");
     Ok(json!({
-        "allocations": columns(&read("/v1/allocations")?, &["/ID", "/ClientStatus", "/DesiredStatus", started[0], started[1]])?,
+        "allocations": columns(&running, &["/ID", "/ClientStatus", "/DesiredStatus", started[0], started[1]])?,
         "volumes": columns(&read("/v1/volumes?type=host")?, &["/ID", "/Name", "/PluginID", "/State"])?,
         "signing keys": columns(&read("/v1/operator/keyring/keys")?, &["/KeyID"])?,
         "trust domain": read("/v1/connect/ca/roots")?["TrustDomain"],
@@ -139,18 +181,22 @@ struct Clients {
 }
 
 impl Clients {
-    fn start(cluster: &Guided<'_>) -> Result<Self> {
+    fn start(cluster: &Guided<'_>, services: &[&str]) -> Result<Self> {
         let address = |service: &str| -> Result<IpAddr> {
             Ok(cluster.host("n1")?.run(&format!("{DIG} {service}.cluster"))?.trim().parse()?)
         };
-        let web = SocketAddr::new(address("web")?, 80);
-        let loads = NODES.iter().map(|node| Load::patient(4, &cluster.host(node)?.machine, web, 20));
+        let mut loads = Vec::new();
+        for service in services {
+            for node in NODES {
+                loads.push(Load::patient(4, &cluster.host(node)?.machine, SocketAddr::new(address(service)?, 80), 20)?);
+            }
+        }
         let script = format!(
-            "printf 'create table rows (n serial);\\ninsert into rows default values \\\\watch 0.1\\n' >/run/rows.sql
+            "printf 'create table if not exists rows (n serial);\\ninsert into rows default values \\\\watch 0.1\\n' >/run/rows.sql
              exec psql -X -v ON_ERROR_STOP=1 -h {} -U lab -f /run/rows.sql postgres",
             address("db")?
         );
-        Ok(Self { loads: loads.collect::<Result<_>>()?, session: cluster.host("n1")?.spawn("psql", &script)? })
+        Ok(Self { loads, session: cluster.host("n1")?.spawn("psql", &script)? })
     }
 
     /// Lets the clients go on for a while, and checks that nothing has failed.
