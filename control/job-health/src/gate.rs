@@ -42,7 +42,23 @@ pub(crate) fn gate_causes(catalog: &Catalog, job: &Job, now: Timestamp) -> Vec<C
             causes.extend(waiting.cause(&gate, &running, "the move off a draining node waits", now));
         }
     }
+    causes.extend(leftover_cause(catalog, job, &allocs));
     causes
+}
+
+/// The allocations that the newest version has no place for, and that stand in for those that do not serve yet.
+fn leftover_cause(catalog: &Catalog, job: &Job, allocs: &[&Allocation]) -> Option<Cause> {
+    let has_no_place = |alloc: &Allocation| match (job.group(&alloc.group), catalog.nodes().get(alloc.node_id)) {
+        (None, _) => true,
+        (Some(group), Some(node)) => job.kind.is_system() && !scheduler::may_run(job, group, node),
+        (Some(_), None) => false,
+    };
+    let mut leftovers = allocs.to_vec();
+    leftovers.retain(|alloc| alloc.is_healthy() && alloc.job.version != job.version && has_no_place(alloc));
+    let first = leftovers.first()?;
+    let message = "the newest version has no place for it, but it serves until that version is healthy";
+    let cause = Cause::new(CauseKind::Gate, Severity::Waiting, message).in_alloc(first);
+    Some(Cause { count: leftovers.len() as u32, ..cause })
 }
 
 /// Allocations of one group that wait for the same thing.

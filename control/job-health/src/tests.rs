@@ -144,6 +144,7 @@ fn texts(causes: &Causes) -> Vec<&str> {
 
 fn record(versions: Vec<Arc<Job>>) -> JobRecord {
     JobRecord {
+        recovery_hold: None,
         versions,
         purge: false,
         created_at_index: Index(1),
@@ -365,6 +366,16 @@ fn a_new_version_does_not_inherit_the_failures_of_the_one_it_fixes() {
     world.deploy(0);
     report(world.place(0), TaskPhase::Pending, &[]);
     world.expect(JobState::Deploying, &[]);
+}
+
+#[test]
+fn the_allocations_of_a_renamed_group_are_said_to_stand_in() {
+    let mut world = deployed(1);
+    world.change(|job| {
+        job.groups[0].name = "app".to_owned();
+        job.disruption = Some(model::DisruptionBudget { max_unavailable: 1 });
+    });
+    assert!(world.cause().message.contains("no place for it"), "{:?}", world.health());
 }
 
 #[test]
