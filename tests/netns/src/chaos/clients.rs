@@ -86,7 +86,11 @@ pub(super) fn check_services(cluster: &Cluster, greeting: &str) -> Result<()> {
         }
         caller.ping_cache()?;
         caller.sql("select 1")?;
+        caller.get("/sleeper").context("`sleeper` does not wake")?;
     }
+    let url = format!("http://{}:8000/", super::workload::POOL_ADDRESS);
+    let answer = cluster.client.run(&["curl", "-sSf", "-m", "5", &url])?;
+    ensure!(answer == greeting, "`web` answers {answer:?} at its address from the pool");
     Ok(())
 }
 
@@ -140,8 +144,12 @@ impl Caller {
     }
 
     fn get_page(&self) -> Result<String> {
+        self.get("/")
+    }
+
+    fn get(&self, path: &'static str) -> Result<String> {
         let ingress = self.ingress;
-        let response = self.on_node(move || Connection::open(ingress, REQUEST_TIMEOUT)?.get("/"))?;
+        let response = self.on_node(move || Connection::open(ingress, REQUEST_TIMEOUT)?.get(path))?;
         ensure!(response.status == 200, "the ingress of {} answers {}", self.machine.name(), response.status);
         Ok(response.body)
     }

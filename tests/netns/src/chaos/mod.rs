@@ -1,5 +1,5 @@
 //! Hunts for violations of the guarantees in docs/reference/guarantees.md: overlaps random operations on a cluster
-//! in strict mesh mode that runs PostgreSQL, Redis, nginx and a batch job.
+//! in strict mesh mode that runs PostgreSQL, Redis in a container, nginx, a batch job and a service that scales to zero.
 //!
 //! ```text
 //! set-up ─> round ─> round ─> … ─> the servers stay away ─> every acknowledged write is read
@@ -10,6 +10,7 @@
 
 mod clients;
 mod growth;
+mod lost_servers;
 mod operation;
 mod recovery;
 mod schedule;
@@ -51,6 +52,10 @@ struct Chaos {
     violations: usize,
     /// Counts the versions of jobs and the values of the key.
     revision: u32,
+    /// The processes that were sent SIGSTOP.
+    frozen: Vec<u32>,
+    /// The servers must not be started from their directories again.
+    are_servers_lost: bool,
 }
 
 /// Prints the operations as they happen. Fails if a guarantee was violated.
@@ -59,7 +64,16 @@ pub fn run(options: &Options) -> Result<()> {
     cluster.stop_captures();
     cluster.binary.clone_from(&options.binary);
     let random = Xoshiro256PlusPlus::seed_from_u64(options.seed);
-    let mut chaos = Chaos { cluster, random, began: Instant::now(), journal: Vec::new(), violations: 0, revision: 0 };
+    let mut chaos = Chaos {
+        cluster,
+        random,
+        began: Instant::now(),
+        journal: Vec::new(),
+        violations: 0,
+        revision: 0,
+        frozen: Vec::new(),
+        are_servers_lost: false,
+    };
     chaos.note(&format!("seed {}", options.seed));
 
     let outcome = chaos.run(options.duration);
@@ -75,6 +89,7 @@ pub fn run(options: &Options) -> Result<()> {
 
 impl Chaos {
     fn run(&mut self, duration: Duration) -> Result<()> {
+        let _registry = workload::start_registry(&self.cluster)?;
         self.set_up().context("failed to set up the cluster")?;
         let clients = Clients::start(&self.cluster)?;
         let mut schedule = Schedule::default();
@@ -134,8 +149,11 @@ impl Chaos {
         self.pause(1000..8000);
 
         // Commands need the servers, so the faults end first.
-        begun.sort_by_key(|(operation, _)| operation.is_command());
+        begun.sort_by_key(|(operation, _)| (operation.is_command(), *operation == Operation::LoseAllServers));
         for (operation, target) in begun {
+            if operation == Operation::LoseAllServers {
+                self.recover_onto_new_servers(operations).context("failed to recover onto new servers")?;
+            }
             self.end(operation, target).with_context(|| format!("failed to end {}", operation.describe(target)))?;
         }
         let recovered = self.recover();
@@ -143,8 +161,12 @@ impl Chaos {
         recovered?;
         clients.excuse_outages(false);
 
-        // A restore then goes back by one round or several.
-        if self.random.random_ratio(1, 3) { self.save_snapshot() } else { Ok(()) }
+        // A restore then goes back by one round or several. A new cluster needs a snapshot of its own.
+        if self.random.random_ratio(1, 3) || operations.contains(&Operation::LoseAllServers) {
+            self.save_snapshot()
+        } else {
+            Ok(())
+        }
     }
 
     fn collect_violations(&mut self, clients: &Clients) {

@@ -2,7 +2,7 @@
 
 use super::recovery::RECOVERY_TIMEOUT;
 use super::{Chaos, MACHINES, meshctl, workload};
-use crate::{Machine, pids_with_argument, wait_for};
+use crate::{Machine, Process, pids_with_argument, wait_for};
 use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -14,20 +14,29 @@ use std::path::PathBuf;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
     Rollout,
+    BrokenUpdate,
     ChangeKey,
     /// It is canceled at the end of the round.
     Drain,
     ForcedDrain,
     RotateCa,
     Restore,
+    CollectGarbage,
     KillServer,
     KillAllServers,
+    /// They are replaced with new ones, from the last snapshot.
+    LoseAllServers,
     KillAgent,
     KillMeshProxy,
     /// The ingress and the DNS resolver.
     KillDaemons,
     /// A task or its supervisor.
     KillTask,
+    FreezeServer,
+    FreezeAgent,
+    /// The ingress, the DNS resolver and the mesh proxy.
+    FreezeDaemons,
+    FreezeTask,
     Partition,
     FillDisk,
 }
@@ -35,7 +44,14 @@ pub(super) enum Operation {
 use Operation::*;
 
 impl Operation {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 21] = [
+        BrokenUpdate,
+        CollectGarbage,
+        LoseAllServers,
+        FreezeServer,
+        FreezeAgent,
+        FreezeDaemons,
+        FreezeTask,
         Rollout,
         ChangeKey,
         Drain,
@@ -54,21 +70,34 @@ impl Operation {
 
     /// Whether guarantee 2 allows that a service is down because of it.
     pub fn may_cause_outage(self) -> bool {
-        matches!(self, ForcedDrain | Restore | KillMeshProxy | KillDaemons | KillTask | Partition | FillDisk)
+        matches!(
+            self,
+            ForcedDrain
+                | Restore
+                | KillMeshProxy
+                | KillDaemons
+                | KillTask
+                | FreezeDaemons
+                | FreezeTask
+                | Partition
+                | FillDisk
+        )
     }
 
     pub fn is_command(self) -> bool {
-        matches!(self, Rollout | ChangeKey | Drain | ForcedDrain | RotateCa | Restore)
+        matches!(self, Rollout | BrokenUpdate | ChangeKey | Drain | ForcedDrain | RotateCa | Restore | CollectGarbage)
     }
 
     pub fn describe(self, target: usize) -> String {
         let number = target + 1;
         match self {
             Rollout => format!("{self:?} of {}", workload::SERVICES[target]),
-            ChangeKey | RotateCa | Restore | KillAllServers => format!("{self:?}"),
-            KillServer => format!("{self:?} s{number}"),
+            BrokenUpdate => format!("{self:?} of web, with {}", workload::FAULTS[target].0),
+            ChangeKey | RotateCa | Restore | CollectGarbage | KillAllServers | LoseAllServers => format!("{self:?}"),
+            KillServer | FreezeServer => format!("{self:?} s{number}"),
             Partition | FillDisk => format!("{self:?} of n{number} and s{number}"),
-            Drain | ForcedDrain | KillAgent | KillMeshProxy | KillDaemons | KillTask => format!("{self:?} n{number}"),
+            Drain | ForcedDrain | KillAgent | KillMeshProxy | KillDaemons | KillTask | FreezeAgent | FreezeDaemons
+            | FreezeTask => format!("{self:?} n{number}"),
         }
     }
 }
@@ -80,6 +109,8 @@ impl Chaos {
         let node = self.cluster.nodes[target].name.clone();
         match operation {
             Rollout => workload::submit(&self.cluster, workload::SERVICES[target], self.revision),
+            BrokenUpdate => workload::submit_broken(&self.cluster, target),
+            CollectGarbage => self.command(&["system", "gc"]),
             ChangeKey => workload::set_key(&self.cluster, self.revision),
             Drain => self.command(&["node", "drain", "-enable", "-no-deadline", "-detach", "-yes", &node]),
             ForcedDrain => self.command(&["node", "drain", "-enable", "-force", "-detach", "-yes", &node]),
@@ -87,10 +118,15 @@ impl Chaos {
             Restore => self.command(&["operator", "snapshot", "restore", &self.snapshot_file()]),
             KillServer => self.kill_server(target),
             KillAllServers => (0..MACHINES).try_for_each(|index| self.kill_server(index)),
-            KillAgent => self.cluster.nodes[target].agent.take().map_or(Ok(()), crate::Process::kill),
+            LoseAllServers => {
+                self.are_servers_lost = true;
+                (0..MACHINES).try_for_each(|index| self.kill_server(index))
+            }
+            KillAgent => self.cluster.nodes[target].agent.take().map_or(Ok(()), Process::kill),
             KillMeshProxy => self.kill_daemon(target, "connect"),
             KillDaemons => ["ingress", "resolve"].into_iter().try_for_each(|name| self.kill_daemon(target, name)),
-            KillTask => self.kill_task(target),
+            KillTask => self.choose_task(target).map(|pid| signal_all(pid, Signal::SIGKILL)),
+            FreezeServer | FreezeAgent | FreezeDaemons | FreezeTask => self.freeze(operation, target),
             Partition => self.machines(target).into_iter().try_for_each(|machine| self.cluster.disconnect(machine)),
             FillDisk => self.fillers(target).iter().try_for_each(fill),
         }
@@ -106,7 +142,14 @@ impl Chaos {
             KillAgent => self.cluster.start_agent(target, None),
             Partition => self.machines(target).into_iter().try_for_each(|machine| self.cluster.reconnect(machine)),
             FillDisk => Ok(self.fillers(target).iter().try_for_each(fs::remove_file)?),
-            Rollout | ChangeKey | RotateCa | Restore | KillMeshProxy | KillDaemons | KillTask => Ok(()),
+            FreezeServer | FreezeAgent | FreezeDaemons | FreezeTask => {
+                signal_all(self.frozen.drain(..), Signal::SIGCONT);
+                Ok(())
+            }
+            // The round ends it, because it has to know the other operations.
+            LoseAllServers => Ok(()),
+            Rollout | BrokenUpdate | ChangeKey | RotateCa | Restore | CollectGarbage => Ok(()),
+            KillMeshProxy | KillDaemons | KillTask => Ok(()),
         }
     }
 
@@ -115,12 +158,12 @@ impl Chaos {
     }
 
     pub(super) fn kill_server(&mut self, index: usize) -> Result<()> {
-        self.cluster.servers[index].process.take().map_or(Ok(()), crate::Process::kill)
+        self.cluster.servers[index].process.take().map_or(Ok(()), Process::kill)
     }
 
     pub(super) fn resume_servers(&mut self) -> Result<()> {
         for index in 0..MACHINES {
-            if self.cluster.servers[index].process.is_none() {
+            if self.cluster.servers[index].process.is_none() && !self.are_servers_lost {
                 self.cluster.resume_server(index)?;
             }
         }
@@ -128,25 +171,44 @@ impl Chaos {
     }
 
     pub(super) fn kill_daemon(&self, node: usize, name: &str) -> Result<()> {
-        let command_line = format!("\0{name}\0{}", self.cluster.agent_dir(node).display());
-        for pid in pids_with_argument(&command_line)? {
-            kill_process(pid);
-        }
+        signal_all(self.pids_of(node, name)?, Signal::SIGKILL);
         Ok(())
     }
 
-    fn kill_task(&mut self, node: usize) -> Result<()> {
+    /// The node's processes that run this subcommand of the binary.
+    fn pids_of(&self, node: usize, name: &str) -> Result<Vec<u32>> {
+        pids_with_argument(&format!("\0{name}\0{}", self.cluster.agent_dir(node).display()))
+    }
+
+    fn freeze(&mut self, operation: Operation, target: usize) -> Result<()> {
+        let mut pids = Vec::new();
+        match operation {
+            FreezeServer => pids.extend(self.cluster.servers[target].process.as_ref().map(Process::pid)),
+            FreezeAgent => pids.extend(self.cluster.nodes[target].agent.as_ref().map(Process::pid)),
+            FreezeTask => pids.extend(self.choose_task(target)?),
+            _ => {
+                for name in ["ingress", "resolve", "connect"] {
+                    pids.extend(self.pids_of(target, name)?);
+                }
+            }
+        }
+        signal_all(pids.iter().copied(), Signal::SIGSTOP);
+        self.frozen.extend(pids);
+        Ok(())
+    }
+
+    /// A task of the node, or its supervisor.
+    fn choose_task(&mut self, node: usize) -> Result<Option<u32>> {
         // Drawn in any case, so that the seed's later choices do not depend on what runs here.
         let choice: u32 = self.random.random();
-        let supervisors = pids_with_argument(&format!("\0supervise\0{}", self.cluster.agent_dir(node).display()))?;
+        let supervisors = self.pids_of(node, "supervise")?;
         if supervisors.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let supervisor = supervisors[choice as usize / 2 % supervisors.len()];
         // The supervisor's child is the task's init, whose child is the task.
         let task = first_child(supervisor).and_then(first_child);
-        kill_process(task.filter(|_| choice.is_multiple_of(2)).unwrap_or(supervisor));
-        Ok(())
+        Ok(Some(task.filter(|_| choice.is_multiple_of(2)).unwrap_or(supervisor)))
     }
 
     fn machines(&self, index: usize) -> [&Machine; 2] {
@@ -171,7 +233,9 @@ fn first_child(pid: u32) -> Option<u32> {
     lists.find_map(|children| children.split_whitespace().next()?.parse().ok())
 }
 
-fn kill_process(pid: u32) {
-    // It may have ended by itself.
-    let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
+fn signal_all(pids: impl IntoIterator<Item = u32>, signal: Signal) {
+    for pid in pids {
+        // It may have ended by itself.
+        let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
+    }
 }

@@ -1,4 +1,4 @@
-# Redis, whose only instance must be replaced before it stops.
+# Redis in a container, whose only instance must be replaced before it stops.
 job "cache" {
   group "cache" {
     update {
@@ -43,9 +43,10 @@ job "cache" {
     }
 
     task "redis" {
-      driver = "exec"
+      driver = "docker"
 
       config {
+        image   = "@REGISTRY@/redis:7"
         command = "/bin/sh"
         args = ["-c", <<-END
           sleep 2

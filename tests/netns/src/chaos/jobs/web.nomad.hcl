@@ -1,4 +1,4 @@
-# nginx, which a changed key restarts, and which takes a moment to start.
+# nginx, which a changed key restarts, and which takes a moment to start. It has an address from a pool.
 job "web" {
   disruption {
     max_unavailable = 1
@@ -10,6 +10,7 @@ job "web" {
     update {
       min_healthy_time = "1s"
       max_parallel     = 1
+      # BROKEN_UPDATE
     }
 
     restart {
@@ -37,7 +38,7 @@ job "web" {
     service {
       name = "web"
       port = "main"
-      tags = ["urlprefix-/"]
+      tags = ["urlprefix-/", "urlprefix-:8000 proto=tcp pool=lan"]
       check {
         type     = "http"
         path     = "/"
@@ -69,7 +70,9 @@ job "web" {
             scgi_temp_path /tmp;
             server {
               listen 8080;
-              return 200 "{{ key "chaos/greeting" }}";
+              location = / {
+                return 200 "{{ key "chaos/greeting" }}";
+              }
             }
           }
         END
