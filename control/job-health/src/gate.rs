@@ -99,6 +99,7 @@ impl Waiting<'_> {
             Limit::Budget(max) => format!("`disruption` allows {max} unavailable"),
             Limit::MaxParallel(max) => format!("`max_parallel` allows {max} unavailable"),
             Limit::StartFirst => "`order = \"start-first\"` allows none unavailable".to_owned(),
+            Limit::ScaleDown => "it serves in place of an allocation that does not".to_owned(),
             Limit::EarlierRestart => "restarts go on only while restarted allocations become healthy".to_owned(),
         };
         let Some((blocker, state)) = closed.blocker else {

@@ -12,7 +12,7 @@ use crate::feasibility::may_run;
 use crate::reconcile::slots::newest_by;
 use crate::reconcile::was_replaced;
 use model::{AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, TaskGroup, Timestamp, UpdateOrder};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How soon to look again while an allocation restarts. Its reports may be merged so that it never looks unhealthy.
@@ -49,6 +49,8 @@ pub enum Limit {
     EarlierRestart,
     /// A start-first group gives up an allocation only when another one serves in its place.
     StartFirst,
+    /// So does a group that was scaled down, unless one of its slots may need the room.
+    ScaleDown,
 }
 
 /// Worst first.
@@ -82,6 +84,8 @@ pub struct Gate<'a> {
     slots: BTreeMap<SlotKey<'a>, Vec<(&'a Allocation, Availability)>>,
     slot_of: BTreeMap<AllocId, SlotKey<'a>>,
     surplus: BTreeMap<AllocId, Surplus<'a>>,
+    /// The groups with surplus allocations and an empty slot, which may have no room while those run.
+    crowded: BTreeSet<&'a str>,
     /// The groups in which an allocation has been recovering from a permitted restart since before this plan.
     recovering: BTreeMap<&'a str, (&'a Allocation, Availability)>,
     now: Timestamp,
@@ -102,6 +106,7 @@ impl<'a> Gate<'a> {
             slots: BTreeMap::new(),
             slot_of: BTreeMap::new(),
             surplus: BTreeMap::new(),
+            crowded: BTreeSet::new(),
             recovering: BTreeMap::new(),
             now,
         };
@@ -112,7 +117,7 @@ impl<'a> Gate<'a> {
         // Canaries are additional, so they neither count nor need a permit.
         let is_system = job.kind.is_system();
         for alloc in allocs.iter().filter(|alloc| alloc.is_live() && (is_system || !alloc.is_canary())) {
-            let Some(group) = heir_of(job, alloc) else { continue };
+            let Some((group, _)) = heir_of(job, alloc, slots) else { continue };
             let reachable = node(alloc.node_id).filter(|node| node.status.is_reachable());
             // A system job is not missed on a node that is away, or that it is leaving for good.
             let is_leaving = alloc.desired == DesiredStatus::Stop && !was_replaced(alloc);
@@ -136,8 +141,23 @@ impl<'a> Gate<'a> {
         for group in &job.groups {
             let wanted = if is_system { gate.nodes_with_slot(group, allocs, node) } else { slots(group) };
             gate.wanted.insert(&group.name, wanted);
+            if !is_system && gate.is_crowded(group, wanted, allocs) {
+                gate.crowded.insert(&group.name);
+            }
         }
         gate
+    }
+
+    /// A slot whose allocation has failed does not count, because that has left its own room.
+    fn is_crowded(&self, group: &TaskGroup, slots: u32, allocs: &[&'a Allocation]) -> bool {
+        if !self.surplus.values().any(|surplus| surplus.heir.name == group.name) {
+            return false;
+        }
+        let newest = newest_by(allocs, self.job, group, |alloc| alloc.slot);
+        (0..slots).any(|slot| {
+            !self.slots.contains_key(&(group.name.as_str(), slot, None))
+                && !newest.get(&slot).is_some_and(|last| last.ended_by_itself())
+        })
     }
 
     /// The nodes on which a system group runs, or has run until it failed or was to be replaced. A node on which it has
@@ -192,6 +212,10 @@ impl<'a> Gate<'a> {
 
         if surplus.is_some() && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst) {
             return Err(self.closed(Some(&group.name), Limit::StartFirst));
+        }
+        let is_scaled_down = surplus.is_some() && group.name == alloc.group && !self.job.kind.is_system();
+        if is_scaled_down && !self.crowded.contains(group.name.as_str()) {
+            return Err(self.closed(Some(&group.name), Limit::ScaleDown));
         }
         if let Some(&blocker) = self.recovering.get(group.name.as_str()).filter(|_| disruption == Disruption::Restart) {
             return Err(Closed {
@@ -293,18 +317,42 @@ impl Availability {
     }
 }
 
-/// The group of the newest version that does the allocation's work. If its own group is gone, that is one which has
-/// taken over one of its services, or else one that is new.
-fn heir_of<'a>(job: &'a Job, alloc: &Allocation) -> Option<&'a TaskGroup> {
-    if let Some(own) = job.group(&alloc.group) {
-        return Some(own);
+/// The group of the newest version that does the allocation's work, and the slot there. That is its own group, or one that
+/// has taken over one of its services, or else one that is new. A group that was split, or has given part of
+/// its count to others, fills its heirs one after another.
+pub(crate) fn heir_of<'a>(
+    job: &'a Job,
+    alloc: &Allocation,
+    slots: &dyn Fn(&TaskGroup) -> u32,
+) -> Option<(&'a TaskGroup, u32)> {
+    let own = job.group(&alloc.group);
+    if let Some(own) = own.filter(|own| job.kind.is_system() || alloc.slot < slots(own)) {
+        return Some((own, alloc.slot));
     }
-    let former = alloc.task_group()?;
+    let former = alloc.task_group();
     let shares_service = |group: &&TaskGroup| {
-        group.all_services().any(|service| former.all_services().any(|own| own.name == service.name))
+        let former_services = || former.into_iter().flat_map(TaskGroup::all_services);
+        group.all_services().any(|service| former_services().any(|own| own.name == service.name))
     };
-    let is_new = |group: &&TaskGroup| alloc.job.group(&group.name).is_none();
-    job.groups.iter().find(shares_service).or_else(|| job.groups.iter().find(is_new))
+    // Each heir comes with the first of its slots that can take over.
+    let former_slots = |group: &TaskGroup| alloc.job.group(&group.name).map_or(0, slots);
+    let sharing = job.groups.iter().filter(shares_service).filter(|group| group.name != alloc.group);
+    let mut heirs: Vec<(&TaskGroup, u32)> = match own {
+        Some(own) => std::iter::once((own, 0)).chain(sharing.map(|group| (group, former_slots(group)))).collect(),
+        None => sharing.map(|group| (group, 0)).collect(),
+    };
+    if heirs.is_empty() {
+        heirs.extend(job.groups.iter().filter(|group| alloc.job.group(&group.name).is_none()).map(|group| (group, 0)));
+    }
+
+    let mut rest = alloc.slot;
+    for &(heir, first) in &heirs {
+        match rest.checked_sub(slots(heir).saturating_sub(first)) {
+            Some(more) => rest = more,
+            None => return Some((heir, first + rest)),
+        }
+    }
+    Some((heirs.first()?.0, alloc.slot))
 }
 
 /// Whether the node would get a new allocation of the system group.

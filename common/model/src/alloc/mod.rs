@@ -223,6 +223,9 @@ impl AllocUpdate {
 }
 
 impl Allocation {
+    /// The reason after `alloc stop`. It is stored and compared, so it must not change.
+    pub const STOPPED_BY_USER: &str = "alloc was stopped by user";
+
     /// A placement in slot 0 that its node has yet to start. The catalog sets the node's name and the indices, and
     /// stores the other values as they are here, so changing one needs a new feature level.
     pub fn pending(id: AllocId, eval_id: EvalId, node_id: NodeId, job: Arc<Job>, group: &str, now: Timestamp) -> Self {
@@ -414,6 +417,8 @@ impl TaskEvent {
     pub const BLOCKED: &str = "Blocked";
     /// The type of the event about keys that templates print and that do not exist.
     pub const MISSING_KEYS: &str = "Template Warning";
+    /// The type of the event about a process that was killed for lack of memory while its task went on.
+    pub const OUT_OF_MEMORY: &str = "Out Of Memory";
 }
 
 impl TaskState {

@@ -17,7 +17,7 @@ impl Catalog {
     pub(crate) fn stop_for_user(&mut self, at: ApplyContext, id: AllocId) {
         let running = |alloc: &&Arc<Allocation>| alloc.is_live() && alloc.desired == DesiredStatus::Run;
         let Some(alloc) = self.allocs.get(id).filter(running).cloned() else { return };
-        let desired_description = "alloc was stopped by user".to_owned();
+        let desired_description = Allocation::STOPPED_BY_USER.to_owned();
         self.put_alloc(
             at,
             Allocation { desired: DesiredStatus::Stop, desired_description, ..Allocation::clone(&alloc) },

@@ -39,6 +39,13 @@ pub(super) fn connectivity(
     }
 }
 
+/// Whether the allocation must not be replaced while its node is away, for whatever reason. `alloc stop` is how a user
+/// overrides that.
+pub(super) fn forbids_successor(alloc: &Allocation) -> bool {
+    alloc.task_group().is_some_and(|group| !group.disconnect.replace)
+        && alloc.desired_description != Allocation::STOPPED_BY_USER
+}
+
 const RECONNECTED: &str = "not needed after a disconnected node reconnected";
 
 /// Chooses which allocation to stop when a node returns: the original or its replacement. `better`

@@ -24,14 +24,14 @@ use crate::cluster::proposed::ProposedState;
 use crate::deployment::max_parallel::SlotCounts;
 use crate::deployment::stage::{GroupUpdate, Scope, Stage, deployment_of};
 use crate::feasibility::Feasibility;
-use crate::gate::Gate;
+use crate::gate::{Gate, heir_of};
 use crate::placement::preemption::Victims;
 use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
 use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, features};
-use disconnect::{Connectivity, connectivity};
+use disconnect::{Connectivity, connectivity, forbids_successor};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
     NodeCounts, NodeId, TaskGroup, Timestamp,
@@ -338,7 +338,7 @@ impl<'a> Reconciler<'_, 'a> {
         let last = newest_by(&view.allocs, job, group, |alloc| alloc.slot);
         let established: Vec<&Allocation> = view.allocs.iter().copied().filter(|alloc| !alloc.is_canary()).collect();
         let established = newest_by(&established, job, group, |alloc| alloc.slot);
-        self.hold_slots_of_stopping(group, &mut slots_of, view);
+        self.hold_slots(group, &mut slots_of, view);
         self.fill_empty(&mut request, group, &mut slots_of, update, &established);
         let mut plan = GroupPlan { group, update, slots: &mut slots_of, request: &mut request, last: &last };
         match update.stage {
@@ -356,23 +356,20 @@ impl<'a> Reconciler<'_, 'a> {
         self.job.kind.is_batch() && self.feature_level >= features::SEQUENTIAL_BATCH
     }
 
-    /// Keeps the slots empty in which an allocation is still stopping, unless `disconnect` has given up on its node.
-    fn hold_slots_of_stopping(&self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, view: &ClusterView<'a>) {
-        if !self.runs_sequentially() {
-            return;
-        }
-        for alloc in &view.allocs {
-            if alloc.group != group.name || !alloc.is_live() || alloc.desired == DesiredStatus::Run {
-                continue;
-            }
-            let is_awaited = match connectivity(alloc, self.proposed.state, (self.now, self.clock_jump)) {
-                Connectivity::Connected => true,
-                Connectivity::Disconnected { replace, .. } => !replace,
-                Connectivity::Lost => false,
+    /// Keeps this plan from the slots whose allocation may still run and must get no successor yet: one that is out of
+    /// reach and not to be replaced, and a batch allocation that is still stopping.
+    fn hold_slots(&self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, view: &ClusterView<'a>) {
+        for alloc in view.allocs.iter().filter(|alloc| alloc.is_live()) {
+            let heir = heir_of(self.spec, alloc, &|group| self.regional.slots(group));
+            let number = heir.filter(|(heir, _)| heir.name == group.name).map(|(_, number)| number);
+            let Some(slot) = number.and_then(|number| slots_of.slots.get_mut(number as usize)) else { continue };
+            let is_stopping = alloc.group == group.name && alloc.desired != DesiredStatus::Run;
+            let is_stopping_batch = self.runs_sequentially() && is_stopping && slot.is_empty();
+            slot.busy |= match connectivity(alloc, self.proposed.state, (self.now, self.clock_jump)) {
+                Connectivity::Connected => is_stopping_batch,
+                Connectivity::Disconnected { replace: false, .. } => is_stopping_batch || forbids_successor(alloc),
+                Connectivity::Disconnected { replace: true, .. } | Connectivity::Lost => false,
             };
-            if let Some(slot) = slots_of.slots.get_mut(alloc.slot as usize) {
-                slot.busy |= is_awaited && slot.is_empty();
-            }
         }
     }
 
