@@ -11,6 +11,7 @@
 //!
 //! | layer | modules | contents |
 //! |---|---|---|
+//! | 10 | `node_records` | what a node has stored, for a recovery |
 //! | 9 | [`routing`] | the snapshot and deltas from which agents fill DNS and the data path |
 //! | 8 | [`mesh`] | identities, mTLS stages, config entries and connection rules of the service mesh |
 //! | 7 | [`alloc`], [`discovery`], [`federation`] | allocations; services without a job; other regions' services |

@@ -268,7 +268,7 @@ fn newest_first<'a>(
     deployments: impl Iterator<Item = &'a Deployment>,
 ) -> Vec<nomad_api::Deployment> {
     let mut sorted: Vec<&Deployment> = deployments.collect();
-    sorted.shared_sort_by_key(|deployment| std::cmp::Reverse((deployment.created_at_index, deployment.id)));
+    sorted.shared_sort_by_key(|deployment| std::cmp::Reverse(deployment.creation_order()));
     sorted.into_iter().map(|deployment| to_deployment(catalog, deployment, options.compatibility_mode)).collect()
 }
 

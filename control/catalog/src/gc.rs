@@ -3,7 +3,7 @@
 //! applied, in case it is needed again by then.
 
 use crate::{ApplyContext, Catalog};
-use cluster_state::{Deployment, EvalStatus, Evaluation, Garbage, JobRecord, Retention};
+use cluster_state::{Deployment, EvalStatus, Evaluation, Garbage, JobRecord, Retention, features};
 use model::{AllocId, Allocation, ClientStatus, Index, Job, JobId, JobKind, Node, NodeStatus, TaskGroup, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -201,8 +201,12 @@ impl Catalog {
     /// Whether the deployment has ended long enough ago. The newest one of a job is kept, because
     /// it shows whether the newest version is rolled out.
     fn is_collectable_deployment(&self, deployment: &Deployment, now: Timestamp, retention: Retention) -> bool {
-        let latest = self.deployments.latest(&deployment.job_id).map(|latest| latest.id);
-        let needed = latest == Some(deployment.id) && self.jobs.contains(&deployment.job_id);
+        let latest = if self.feature_level >= features::CLUSTER_SUCCESSION {
+            self.deployments.latest(&deployment.job_id)
+        } else {
+            self.deployments.of_job(&deployment.job_id).max_by_key(|other| (other.created_at_index, other.id))
+        };
+        let needed = latest.is_some_and(|latest| latest.id == deployment.id) && self.jobs.contains(&deployment.job_id);
         !deployment.is_active() && !needed && is_older(deployment.modified_at, now, retention.deployment)
     }
 

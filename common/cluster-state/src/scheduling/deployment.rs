@@ -82,6 +82,11 @@ impl Deployment {
         !matches!(self.status, DeploymentStatus::Successful | DeploymentStatus::Failed | DeploymentStatus::Cancelled)
     }
 
+    /// Sorts from old to new. Deployments that were restored from another cluster may all have the same index.
+    pub fn creation_order(&self) -> (Index, Timestamp, DeploymentId) {
+        (self.created_at_index, self.created_at, self.id)
+    }
+
     /// Whether its canaries wait for promotion.
     pub fn awaits_promotion(&self) -> bool {
         self.is_active() && self.groups.values().any(DeploymentGroup::awaits_promotion)

@@ -184,7 +184,7 @@ fn deployment_of<'a>(catalog: &'a Catalog, eval: &Evaluation) -> Option<&'a Arc<
         .deployments()
         .of_job(&eval.job_id)
         .filter(|deployment| deployment.created_at_index <= eval.modified_at_index);
-    let newest = before.max_by_key(|deployment| (deployment.created_at_index, deployment.id))?;
+    let newest = before.max_by_key(|deployment| deployment.creation_order())?;
     let is_current_version = || catalog.jobs().get(&eval.job_id).is_some_and(|job| job.version == newest.job_version);
     (newest.created_at_index >= eval.created_at_index || is_current_version()).then_some(newest)
 }

@@ -70,7 +70,7 @@ fn job_status(catalog: &Catalog, job: &Job) -> Value {
         let statuses = catalog.jobs().children(&job.id).map(|child| status(catalog, child));
         statuses.collect::<Vec<_>>()
     });
-    let deployment = catalog.deployments().of_job(&job.id).max_by_key(|deployment| deployment.created_at_index);
+    let deployment = catalog.deployments().latest(&job.id);
     json!({
         "ID": job.id.name(),
         "Namespace": job.id.namespace(),

@@ -3,12 +3,12 @@
 use super::deadlines::{
     extend_deadlines, reset_deadline_on_canary_loss, reset_deadlines, start_deadline_on_first_placement,
 };
-use super::membership::{counts_toward, healthy_canaries, with_current_counts};
+use super::membership::{counts_toward, deployment_membership, healthy_canaries, with_current_counts};
 use crate::jobs::versions::reregister;
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{Deployment, DeploymentUpdate, Evaluation, JobRecord, Refusal, Table};
-use model::{AllocDeployment, AllocId, Allocation, DeploymentId, DeploymentStatus, Job, JobId};
+use cluster_state::{Deployment, DeploymentUpdate, Evaluation, JobRecord, Refusal, Table, features};
+use model::{AllocDeployment, AllocId, Allocation, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobId};
 use std::sync::Arc;
 
 /// Deployments that are kept per job as its history.
@@ -33,8 +33,26 @@ impl Catalog {
             reset_deadlines(&mut started, at);
         }
         self.jobs.resize_deployment(at, &mut started);
+        if self.feature_level >= features::CLUSTER_SUCCESSION {
+            self.enroll_running_allocs(at, &started);
+        }
         self.put_deployment(at, started);
         self.prune_deployments(at, job_id);
+    }
+
+    /// Makes members of the allocations that have the deployment's version already, because an earlier deployment of it was
+    /// lost with the servers. Otherwise it would wait for them until its deadline.
+    fn enroll_running_allocs(&mut self, at: ApplyContext, started: &Deployment) {
+        let is_unwatched = |alloc: &&Arc<Allocation>| {
+            alloc.is_live() && alloc.desired == DesiredStatus::Run && alloc.deployment.is_none()
+        };
+        let unwatched: Vec<Arc<Allocation>> =
+            self.allocs.of_job(&started.job_id).filter(is_unwatched).cloned().collect();
+        for alloc in unwatched {
+            if let Some(member) = deployment_membership(Some(started), at, &alloc.job, &alloc.group, false) {
+                self.put_alloc(at, Allocation { deployment: Some(member), ..Allocation::clone(&alloc) });
+            }
+        }
     }
 
     pub(crate) fn update_deployment(
@@ -130,7 +148,7 @@ impl Catalog {
         }
     }
 
-    fn mark_stable(&mut self, at: ApplyContext, deployment: &Deployment) {
+    pub(super) fn mark_stable(&mut self, at: ApplyContext, deployment: &Deployment) {
         let Some(existing) = self.jobs.record(&deployment.job_id) else { return };
         let mut stored = JobRecord::clone(existing);
         for job in stored.versions.iter_mut().filter(|job| job.version == deployment.job_version && !job.stable) {

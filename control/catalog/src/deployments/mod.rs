@@ -5,6 +5,7 @@
 mod deadlines;
 mod lifecycle;
 mod membership;
+mod restored;
 
 pub(crate) use membership::deployment_membership;
 
@@ -38,7 +39,7 @@ impl Deployments {
 
     /// The newest deployment of the job, whatever its status.
     pub fn latest(&self, id: &JobId) -> Option<&Arc<Deployment>> {
-        self.of_job(id).max_by_key(|deployment| (deployment.created_at_index, deployment.id))
+        self.of_job(id).max_by_key(|deployment| deployment.creation_order())
     }
 
     pub(crate) fn active(&self, job_id: &JobId) -> Option<&Arc<Deployment>> {

@@ -62,6 +62,7 @@ impl Catalog {
             restored_work::skip_past_launches(at, &mut merged, is_earlier_state.then_some(self));
             if is_earlier_state {
                 restored_work::stop_collected_jobs(at, &mut merged, self);
+                restored_work::keep_holds(&mut merged, self);
                 restored_work::keep_children(&mut merged, self);
             }
         }
@@ -102,6 +103,9 @@ impl Catalog {
         restored.invalidate_restored_sessions(at);
         if is_earlier_state && at.feature_level >= features::RESTORE_KEEPS_ALLOCS {
             restored.keep_running_allocs(at, self);
+        }
+        if self.feature_level >= features::CLUSTER_SUCCESSION {
+            restored.resume_restored_deployments(at, is_earlier_state.then_some(self));
         }
 
         restored.review_route_owners(at);

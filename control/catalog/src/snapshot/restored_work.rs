@@ -1,9 +1,10 @@
 //! Keeps a restore from doing batch work again: a snapshot does not know what was launched or has ended since.
 
+use super::restored_allocs::ENDED_SINCE;
 use crate::jobs::versions::mark_stopped;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{CatalogImage, EvalStatus, Evaluation, JobRecord};
-use model::{Job, JobId, Timestamp};
+use cluster_state::{CatalogImage, EvalStatus, Evaluation, JobRecord, RecoveryHold};
+use model::{Allocation, Job, JobId, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -39,17 +40,36 @@ pub(super) fn keep_children(image: &mut CatalogImage, later: &Catalog) {
 }
 
 /// Stops the batch jobs that the snapshot has as unfinished, and that are gone since: they were collected after their end,
-/// or purged.
+/// or purged. Their names may be in use for other work by now.
 pub(super) fn stop_collected_jobs(at: ApplyContext, image: &mut CatalogImage, later: &Catalog) {
     let is_open = |eval: &&Arc<Evaluation>| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked);
     let running = image.allocs.iter().filter(|alloc| alloc.is_live()).map(|alloc| alloc.job_id());
     let unfinished: BTreeSet<&JobId> =
         running.chain(image.evals.iter().filter(is_open).map(|eval| &eval.job_id)).collect();
-    let has_ended = |job: &Job| {
-        job.kind.is_batch() && !job.is_template() && unfinished.contains(&job.id) && !later.jobs.contains(&job.id)
+    // An earlier restore may have brought the job back already, without its results.
+    let is_collected = |alloc: &&Arc<Allocation>| {
+        alloc.is_live() && later.allocs.get(alloc.id).is_none_or(|known| known.desired_description == ENDED_SINCE)
     };
+    let collected = image.allocs.iter().filter(is_collected);
+    let with_collected_allocs: BTreeSet<&JobId> = collected.map(|alloc| alloc.job_id()).collect();
+    let is_gone = |job: &Job| match later.jobs.get(&job.id) {
+        Some(current) => {
+            with_collected_allocs.contains(&job.id) && (current.stopped || !current.same_specification(job))
+        }
+        None => true,
+    };
+    let has_ended =
+        |job: &Job| job.kind.is_batch() && !job.is_template() && unfinished.contains(&job.id) && is_gone(job);
     for record in image.jobs.iter_mut().filter(|record| newest(record).is_some_and(has_ended)) {
         mark_stopped(Arc::make_mut(record), at.index);
+    }
+}
+
+/// Keeps the batch jobs waiting whose results were lost with the servers.
+pub(super) fn keep_holds(image: &mut CatalogImage, later: &Catalog) {
+    let is_held = |job: &Job| job.kind.is_batch() && later.recovery_hold(&job.id) == Some(RecoveryHold::AwaitsUser);
+    for record in image.jobs.iter_mut().filter(|record| newest(record).is_some_and(is_held)) {
+        Arc::make_mut(record).recovery_hold = Some(RecoveryHold::AwaitsUser);
     }
 }
 

@@ -1,11 +1,11 @@
 //! A new cluster takes over from nodes what is newer than the lost cluster's snapshot.
 
 use super::fixtures::*;
-use super::{heir, placement, restore};
-use cluster_state::{CaChange, Command, RecoveryHold};
+use super::{heir, placement, plan_of, restore};
+use cluster_state::{CaChange, Command, Deployment, DeploymentGroup, Evaluation, Plan, RecoveryHold};
 use model::{
-    AllocUpdate, AllocatedPort, Allocation, ClientStatus, DesiredStatus, Epoch, Job, JobKind, Node, NodeRecords,
-    NodeStatus, RoutingSnapshot,
+    AllocUpdate, AllocatedPort, Allocation, ClientStatus, DeploymentId, DesiredStatus, Epoch, EvalId, Job, JobKind,
+    Node, NodeRecords, NodeStatus, RoutingSnapshot, Timestamp,
 };
 use std::net::IpAddr;
 
@@ -110,6 +110,23 @@ fn a_version_that_only_a_node_knows_waits_for_a_user() {
     join(&mut heir, &records(&lost, 3), 3);
     assert_eq!((hold(&heir, "api"), hold(&heir, "web")), (None, Some(RecoveryHold::AwaitsUser)));
     assert_eq!(live(&heir), live(&lost));
+}
+
+#[test]
+fn a_deployment_of_an_adopted_version_counts_the_allocations_that_run_it() {
+    let (lost, snapshot) = changed_cluster();
+    let mut heir = recovered(snapshot);
+    join(&mut heir, &records(&lost, 1), 1);
+    let group = DeploymentGroup::new(&Default::default(), 2, 0, Timestamp::NEVER);
+    let api = heir.state.jobs().get(&job_id("api")).unwrap();
+    let id = DeploymentId::from_random(1);
+    let deployment = Some(Deployment::begin(id, api, [("main".to_owned(), group)].into(), Timestamp::NEVER));
+    // The lost cluster's evaluations have the first ids.
+    let eval = Evaluation { id: EvalId::from_random(1), ..heir.new_eval("api") };
+    heir.must(Command::UpsertEvals(vec![eval.clone()]));
+    let plan = Box::new(Plan { deployment, ..plan_of(&eval, Vec::new(), Vec::new()) });
+    heir.must(Command::ApplyPlan { plan, follow_up: None });
+    assert_eq!(heir.state.deployments().get(id).unwrap().groups["main"].placed, 1);
 }
 
 #[test]

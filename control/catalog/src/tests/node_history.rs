@@ -27,7 +27,11 @@ fn changes_of_status_eligibility_and_drain_are_events() {
     for next in [NodeStatus::Suspect, NodeStatus::Disconnected, NodeStatus::Down, NodeStatus::Ready] {
         log.must(status(1, 1, next));
     }
-    log.must(drain(None));
+    log.must(Command::SetNodeEligibility {
+        node_id: node_id(1),
+        eligibility: Eligibility::Ineligible,
+        evals: Vec::new(),
+    });
     log.must(drain(Some(Drain { started_at: Timestamp(1), deadline: Timestamp::NEVER, ignore_system: false })));
     log.must(drain(None));
     assert_eq!(kinds(&log), [Registered, HeartbeatMissed, Reregistered, Ineligible, DrainSet, DrainComplete]);

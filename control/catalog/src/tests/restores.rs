@@ -1,9 +1,14 @@
 //! Restores while allocations run: of a cluster's own earlier state, and of a lost cluster into a new one.
 
 use super::fixtures::*;
-use super::{child_of, heir, periodic, placement, restore};
-use cluster_state::{CaChange, Command, JoinToken, SigningKey, SigningKeyChange};
-use model::{AllocatedPort, Allocation, ClientStatus, DesiredStatus, Index, Job, JobKind, Role, Timestamp};
+use super::{child_of, heir, periodic, placement, plan_of, restore};
+use cluster_state::{
+    CaChange, Command, Deployment, DeploymentGroup, DeploymentUpdate, JoinToken, Plan, SigningKey, SigningKeyChange,
+};
+use model::{
+    AllocatedPort, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Index, Job, JobKind, Role,
+    Timestamp, UpdatePolicy,
+};
 
 fn state(log: &Log, n: u128) -> Option<(DesiredStatus, ClientStatus)> {
     log.state.allocs().get(alloc_id(n)).map(|alloc| (alloc.desired, alloc.client))
@@ -17,6 +22,31 @@ fn replace(log: &mut Log) {
     let next = vec![Allocation { ports, ..placement(log, "web", 0, 2) }];
     assert_eq!(log.apply_plan("web", next, Vec::new()), []);
     log.report(2, ClientStatus::Running);
+}
+
+#[test]
+fn a_restored_deployment_reverts_no_version_that_may_have_succeeded() {
+    let mut log = Log::running();
+    let group = DeploymentGroup::new(&UpdatePolicy { auto_revert: true, ..Default::default() }, 1, 0, Timestamp::NEVER);
+    let (id, web) = (DeploymentId::from_random(1), log.state.jobs().get(&job_id("web")).unwrap());
+    let deployment = Some(Deployment::begin(id, web, [("main".to_owned(), group)].into(), Timestamp::NEVER));
+    let eval = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![eval.clone()]));
+    let plan = Box::new(Plan { deployment, ..plan_of(&eval, Vec::new(), Vec::new()) });
+    log.must(Command::ApplyPlan { plan, follow_up: None });
+    let snapshot = restore(&log);
+
+    let update = DeploymentUpdate { status: Some(DeploymentStatus::Successful), ..DeploymentUpdate::of(id) };
+    let eval = log.new_eval("web");
+    log.must(Command::UpdateDeployment { update, eval });
+    log.must(snapshot.clone());
+    assert_eq!(log.state.deployments().get(id).unwrap().status, DeploymentStatus::Successful);
+    assert!(log.state.jobs().get(&job_id("web")).unwrap().stable);
+
+    let mut heir = heir();
+    heir.must(snapshot);
+    let resumed = heir.state.deployments().get(id).unwrap();
+    assert!(resumed.is_active() && !resumed.groups["main"].auto_revert);
 }
 
 #[test]
@@ -91,6 +121,14 @@ fn batch_work_that_has_ended_and_is_gone_comes_back_stopped() {
     let snapshot = restore(&log);
     log.report(1, ClientStatus::Complete);
     log.deregister("web", true);
+    for restores in 1..=2 {
+        log.must(snapshot.clone());
+        assert!(log.state.jobs().get(&job_id("web")).unwrap().stopped, "after {restores} restores");
+    }
+
+    // The same holds if its name has been used for other work since.
+    log.deregister("web", true);
+    log.register(Job { kind: JobKind::Batch, priority: 60, ..job("web", 1) });
     log.must(snapshot);
     assert!(log.state.jobs().get(&job_id("web")).unwrap().stopped);
 }

@@ -75,8 +75,11 @@ pub(crate) fn deployment_of(
 ) -> Option<Deployment> {
     let of_version =
         latest.filter(|latest| latest.job_version == job.version && latest.status != DeploymentStatus::Cancelled);
+    let has_outdated = || job.groups.iter().any(|group| scope(&group.name).outdated > 0);
     match of_version {
         Some(known) => Some(known.clone()),
+        // Its deployment has succeeded, and was lost with the servers.
+        None if job.stable && latest.is_none_or(|latest| latest.job_version != job.version) && !has_outdated() => None,
         None if job.deploys() => {
             let is_revert = latest.is_some_and(|latest| is_auto_revert(job, versions, latest));
             Some(new_deployment(job, is_revert, id, scope, now))

@@ -85,8 +85,12 @@ impl Schedules {
         let known = self.known.get(&job.id)?;
         let schedule = known.schedule.as_ref().filter(|_| known.next.is_some_and(|next| next <= now))?;
         let launch = schedule.due(counted_from, now)?;
-        let overlaps =
-            periodic.prohibit_overlap && catalog.jobs().children(&job.id).any(|child| !catalog.is_job_finished(child));
+        // A node of a lost cluster may have a run that the snapshot lacks.
+        let may_be_running = || {
+            catalog.nodes().awaiting_rejoin().next().is_some()
+                || catalog.jobs().children(&job.id).any(|child| !catalog.is_job_finished(child))
+        };
+        let overlaps = periodic.prohibit_overlap && may_be_running();
         Some(periodic_launch(job, launch, overlaps))
     }
 }
