@@ -123,3 +123,9 @@ pub const RESTORE_KEEPS_LAUNCHES: u32 = 13;
 /// A cluster that replaces a lost one takes over its identity, signing keys and revocations, and the host volumes, allocations
 /// and addresses that its nodes have. For a day it trusts the lost cluster's CA between services.
 pub const CLUSTER_SUCCESSION: u32 = 13;
+/// What an agent repairs on its machine becomes an event of the node.
+pub const NODE_REPAIRS: u32 = 13;
+/// The findings about a task include a port that it does not serve, and its processes that ran out of memory.
+pub const STALLED_TASKS: u32 = 13;
+/// Ending a drain that has ended already does not make the node ineligible.
+pub const DRAIN_END_KEEPS_ELIGIBILITY: u32 = 13;

@@ -40,7 +40,14 @@ impl Catalog {
         meta: &BTreeMap<String, String>,
     ) -> Result<(), Refusal> {
         let existing = self.nodes.existing(id)?.clone();
-        let eligibility = if drain.is_some() { Eligibility::Ineligible } else { eligibility };
+        // The leader's report of a completed drain may arrive just after a user has cancelled it.
+        let keeps_eligibility = eligibility == Eligibility::Ineligible
+            && self.feature_level >= cluster_state::features::DRAIN_END_KEEPS_ELIGIBILITY;
+        let eligibility = match drain {
+            Some(_) => Eligibility::Ineligible,
+            None if keeps_eligibility => existing.eligibility,
+            None => eligibility,
+        };
         let last_drain = if self.rules().records_last_drain {
             self.last_drain(at, &existing, drain, meta).map(Box::new)
         } else {
