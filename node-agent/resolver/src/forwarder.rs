@@ -8,6 +8,7 @@ use crate::client_limit::{ClientLimit, ClientPermit};
 use crate::framing::{framed, read_message};
 use crate::stats::Stats;
 use dns::{ForwardedQuery, ResponseCache, Transport, is_conclusive};
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::fs;
 use std::io;
@@ -17,11 +18,12 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-/// Timeout for one nameserver. C libraries retry after five seconds; by then a second one has been
-/// tried.
+/// Time after which the next nameserver is asked too.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a nameserver's answer is still used. C libraries wait that long.
+const LATE_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const QUERIES_MAX: usize = 512;
 const QUERIES_PER_CLIENT_MAX: usize = 128;
 /// Limits for prepared queries that fail over through the servers, which may take seconds.
@@ -172,7 +174,7 @@ impl Forwarder {
 }
 
 impl PendingForward {
-    /// Replaces the default limit for each nameserver, if there is another.
+    /// Replaces the default time after which the next nameserver is asked, if there is another.
     pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
         Self { timeout: timeout.unwrap_or(self.timeout), ..self }
     }
@@ -189,24 +191,35 @@ impl PendingForward {
         self.query.finish(response)
     }
 
-    /// Tries one nameserver after the other. If none knows the name, returns the last response.
+    /// Asks one nameserver after the other, and returns the first conclusive response, or else the last one. The next
+    /// nameserver is asked when one fails or is slow, and the slow one can still answer.
     async fn exchange(&self, transport: Transport, id: u16) -> Option<Vec<u8>> {
-        let mut answer = None;
-        for server in &self.nameservers {
-            let exchange = async {
-                match transport {
-                    Transport::Udp => query_udp(&self.query, id, *server).await,
-                    Transport::Tcp => query_tcp(&self.query, id, *server).await,
-                }
-            };
-            match timeout(self.timeout, exchange).await {
-                Ok(Ok(found)) if is_conclusive(&found) => return Some(found),
-                Ok(Ok(refusal)) => answer = Some(refusal),
-                Ok(Err(error)) => tracing::debug!(%server, %error, "failed to query a nameserver"),
-                Err(_) => tracing::debug!(%server, "timed out waiting for a nameserver"),
+        let mut unasked = self.nameservers.iter();
+        let mut pending = FuturesUnordered::new();
+        let mut refusal = None;
+        loop {
+            pending.extend(unasked.next().map(|server| self.ask(*server, transport, id)));
+            tokio::select! {
+                finished = pending.next() => match finished {
+                    Some(Some(response)) if is_conclusive(&response) => return Some(response),
+                    Some(response) => refusal = response.or(refusal),
+                    None => return refusal,
+                },
+                () = sleep(self.timeout), if unasked.len() > 0 => {}
             }
         }
-        answer
+    }
+
+    async fn ask(&self, server: SocketAddr, transport: Transport, id: u16) -> Option<Vec<u8>> {
+        let exchange = async {
+            match transport {
+                Transport::Udp => query_udp(&self.query, id, server).await,
+                Transport::Tcp => query_tcp(&self.query, id, server).await,
+            }
+        };
+        let response = timeout(self.timeout.max(LATE_ANSWER_TIMEOUT), exchange).await;
+        let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        response.inspect_err(|error| tracing::debug!(%server, %error, "failed to query a nameserver")).ok()
     }
 }
 

@@ -283,6 +283,44 @@ async fn no_query_is_lost_between_listeners_with_one_socket_and_with_several() {
     assert!(Sockets::bind(address).is_err(), "a second resolver cannot share the port");
 }
 
+/// A nameserver that answers one query with `code`, after `delay`.
+async fn slow_nameserver(delay: Duration, code: ResponseCode) -> SocketAddr {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
+    let address = socket.local_addr().expect("an address");
+    tokio::spawn(async move {
+        let mut buffer = [0; 512];
+        let (length, client) = socket.recv_from(&mut buffer).await.expect("receives");
+        let mut response = Message::from_vec(&buffer[..length]).expect("decodes").into_response();
+        response.metadata.response_code = code;
+        tokio::time::sleep(delay).await;
+        socket.send_to(&response.to_vec().expect("encodes"), client).await.expect("sends");
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_slow_nameserver_is_still_heard_after_the_next_one_has_been_asked() {
+    use ResponseCode::{NXDomain, NoError, Refused};
+    let [at_once, late, never] = [0, 300, 60_000].map(Duration::from_millis);
+    let cases: [(&[(Duration, ResponseCode)], ResponseCode); 4] = [
+        (&[(late, NoError)], NoError),
+        (&[(late, NoError), (never, NXDomain)], NoError),
+        (&[(late, NoError), (at_once, Refused)], NoError),
+        (&[(never, NoError), (at_once, NXDomain)], NXDomain),
+    ];
+    for (nameservers, expected) in cases {
+        let mut state = Arc::into_inner(resolver_state()).expect("nobody else has it");
+        state.upstream_timeout = Some(Duration::from_millis(20));
+        for (delay, code) in nameservers {
+            state.recursors.push(slow_nameserver(*delay, *code).await);
+        }
+        let (_newest, watch) = watch::channel(Some(Arc::new(state)));
+        let responder = Responder::new(watch, Forwarder::new(Vec::new), Path::new(""));
+        let reply = reply(&responder, &question_for("example.org."), ALLOC.into(), Transport::Udp);
+        assert_eq!(code(&responder.finish(reply, Transport::Udp).await), expected, "{nameservers:?}");
+    }
+}
+
 #[tokio::test]
 async fn the_cache_answers_only_clients_that_get_recursion() {
     let upstream = UdpSocket::bind("127.0.0.1:0").await.expect("binds");

@@ -308,7 +308,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
             "Upstream nameservers for names outside the cluster."),
         extension("dns.allow_recursion", "list of CIDRs", "",
             "Clients that may use recursion, besides allocations and the host. Requires `recursors`."),
-        extension("dns.recursor_timeout", "duration", "`2s`", "How long to wait for each upstream nameserver."),
+        extension("dns.recursor_timeout", "duration", "`2s`", "When the next upstream nameserver is asked too. An answer is used for up to 5 s, or for this time if it is longer."),
         extension("dns.service_ttl", "map of durations", "`0s`",
             "The TTL of instances' records, by a service's name or a prefix with `*`. The longest match applies."),
         extension("dns.node_ttl", "duration", "`0s`", "The TTL of nodes' records."),
