@@ -74,31 +74,35 @@ struct NamedCertificate {
 }
 
 impl Certificates {
-    /// Reads all certificates of a directory, each with its key.
+    /// Reads the certificates of a directory, each with its key. An invalid file must not keep the others from being
+    /// served, so it is skipped here, and [`Certificates::reload`] returns its error.
     pub fn read(dir: &Path) -> Result<Self, CertificateError> {
-        Self::load(Source::Directory(dir.to_owned()))
+        let source = Source::Directory(dir.to_owned());
+        let (loaded, _) = Loaded::default().reloaded(&source)?;
+        Ok(Self { source, loaded: Arc::new(RwLock::new(loaded)) })
     }
 
     /// Reads a certificate with its chain, and its key.
     pub fn pair(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
-        Self::load(Source::Pair { certificate: certificate.to_owned(), key: key.to_owned() })
-    }
-
-    fn load(source: Source) -> Result<Self, CertificateError> {
+        let source = Source::Pair { certificate: certificate.to_owned(), key: key.to_owned() };
         let (loaded, failure) = Loaded::default().reloaded(&source)?;
         failure.map_or(Ok(()), Err)?;
         Ok(Self { source, loaded: Arc::new(RwLock::new(loaded)) })
     }
 
-    /// Reloads changed files. An invalid file keeps its current certificate, and its error is returned.
+    /// Reloads changed files. An invalid file keeps its current certificate, and its error is returned. If no
+    /// certificate is left, all stay as they are.
     pub fn reload(&self) -> Result<(), CertificateError> {
         let (fresh, failure) = {
             let loaded = self.loaded.read();
-            if loaded.files == self.source.files()? {
+            if !loaded.keys.is_empty() && loaded.files == self.source.files()? {
                 return Ok(());
             }
             loaded.reloaded(&self.source)?
         };
+        if fresh.keys.is_empty() {
+            return Err(failure.unwrap_or_else(|| CertificateError::None(self.source.path().to_owned())));
+        }
         *self.loaded.write() = fresh;
         failure.map_or(Ok(()), Err)
     }
@@ -150,8 +154,7 @@ impl ResolvesServerCert for Certificates {
 }
 
 impl Loaded {
-    /// Reads all certificates again. An invalid one stays as it was, and its error is returned too. Fails if none is
-    /// left.
+    /// Reads all certificates again. An invalid one stays as it was, and its error is returned too.
     fn reloaded(&self, source: &Source) -> Result<(Self, Option<CertificateError>), CertificateError> {
         let mut fresh = Self { files: source.files()?, keys: Vec::new() };
         let mut failure = None;
@@ -166,11 +169,7 @@ impl Loaded {
                 }
             }
         }
-        if fresh.keys.is_empty() {
-            Err(failure.unwrap_or_else(|| CertificateError::None(source.path().to_owned())))
-        } else {
-            Ok((fresh, failure))
-        }
+        Ok((fresh, failure))
     }
 }
 

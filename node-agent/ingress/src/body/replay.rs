@@ -24,6 +24,11 @@ impl Replay {
         self.0.borrow().is_some()
     }
 
+    /// Whether a request with this framing can be sent again from its start.
+    pub fn can_resend(&self, framing: Framing) -> bool {
+        framing.is_empty() || self.is_recording()
+    }
+
     pub fn stop(&self) {
         self.0.take();
     }

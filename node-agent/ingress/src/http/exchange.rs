@@ -6,7 +6,7 @@
 //! ```
 
 use crate::auth::{RenewedCookies, client_certificates};
-use crate::body::{Data, Progress, StreamError};
+use crate::body::{Data, Progress, Replay, StreamError};
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
 use crate::http::forward::{forward, take_upgrade};
@@ -75,6 +75,8 @@ pub struct Exchange<'a> {
     pub status: u16,
     pub uploaded: Progress,
     pub downloaded: Progress,
+    /// A copy of the body sent so far, for a retry.
+    pub replay: Replay,
     /// Whether the client still waits for `100 Continue` before it sends the body.
     pub awaits_continue: bool,
     pub ending: Ending,
@@ -110,6 +112,7 @@ impl<'a> Exchange<'a> {
             status: CLIENT_CLOSED_REQUEST,
             uploaded: Progress::default(),
             downloaded: Progress::default(),
+            replay: Replay::default(),
             awaits_continue,
             ending: Ending::default(),
             span: None,
@@ -326,7 +329,7 @@ impl<'a> Exchange<'a> {
         let upgrade = take_upgrade(request);
         match session.router.route(request, self.worker.random.next()) {
             Ok(Decision { route, policy }) => {
-                self.plan = Some(Box::new(Plan::new(policy, request, upgrade, &route)));
+                self.plan = Some(Box::new(Plan::new(policy, upgrade)));
                 Ok(route)
             }
             Err(rejection) => Err(Box::new(LocalAnswer::Reply(rejection.into()))),

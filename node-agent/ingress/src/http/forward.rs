@@ -7,13 +7,13 @@
 //!                                                 └─> Abort
 //! ```
 //!
-//! A request is retried if none of it has been sent. It is also retried if it is repeatable (an idempotent method
-//! without a body or an upgrade, RFC 9110 section 9.2.2) and the instance has closed the connection or sent an invalid
-//! response. A timeout is never retried. Only requests of the service mesh have a [`Plan`]: they are also retried if an
-//! HTTP/2 instance has not processed them, and as the plan asks.
+//! A request is retried if none of it has been sent, or if an HTTP/2 instance says that it has not processed it. It is
+//! also retried if it is repeatable (an idempotent method without a body or an upgrade, RFC 9110 section 9.2.2) and the
+//! instance has closed the connection or sent an invalid response. A timeout is never retried. Only requests of the
+//! service mesh have a [`Plan`]: they are also retried as the plan asks.
 
 use crate::auth::{RenewedCookies, client_certificates};
-use crate::body::StreamError;
+use crate::body::{Replay, StreamError};
 use crate::filters::Context;
 use crate::http::client::{Client, Disposition};
 use crate::http::exchange::Exchange;
@@ -136,6 +136,9 @@ impl<'r> Forwarding<'r> {
         loop {
             let target = self.choose_target(exchange)?;
             let has_filters = exchange.worker.filters.apply_to(target);
+            if self.tried.is_empty() && may_need_replay(exchange, target) {
+                exchange.replay = Replay::of(exchange.messages.request.framing);
+            }
 
             // Apply the instance's rules. The instances of a route usually share their rules, and then a retry is not
             // authenticated or charged to a rate limit a second time.
@@ -331,13 +334,13 @@ impl<'r> Forwarding<'r> {
     }
 
     /// The retry rules of the ingress, which makes only the retries that are always safe. Unlike the mesh, it charges
-    /// failed connects to the budget, and has no special case for a stream that an HTTP/2 instance has refused.
+    /// failed connects to the budget.
     fn decide_by_route(&self, exchange: &Exchange<'_>, target: &Target, failure: &Failure) -> RetryDecision {
         let same_instance = match failure {
             // An instance that has refused one connection would refuse the next one too.
             Failure::Unsent(_) => SameInstance::Excluded,
             // The instance may only have closed a keep-alive connection just as the request was sent.
-            Failure::Instance(_) if self.is_repeatable => SameInstance::Allowed,
+            Failure::Instance(error) if self.is_safe_to_resend(exchange, error) => SameInstance::Allowed,
             _ => return RetryDecision::GiveUp,
         };
         let limit = exchange.worker.filters.attempts_max(target).map_or(RetryLimit::Default, RetryLimit::Attempts);
@@ -358,8 +361,8 @@ impl<'r> Forwarding<'r> {
                 }
                 plan.retry().is_some_and(|retry| retry.on_connect_failure)
             }
-            Failure::Instance(error) if plan.can_resend() => {
-                let is_safe = self.is_repeatable || error.is_unprocessed();
+            Failure::Instance(error) if exchange.replay.can_resend(exchange.messages.request.framing) => {
+                let is_safe = self.is_safe_to_resend(exchange, error);
                 if is_safe && self.can_retry(exchange, RetryLimit::Default, SameInstance::Allowed) {
                     return RetryDecision::RetryWithinBudget;
                 }
@@ -372,6 +375,11 @@ impl<'r> Forwarding<'r> {
         } else {
             RetryDecision::GiveUp
         }
+    }
+
+    /// Whether the request can be sent again after `error`, with no risk that its effect is repeated.
+    fn is_safe_to_resend(&self, exchange: &Exchange<'_>, error: &StreamError) -> bool {
+        self.is_repeatable || (error.is_unprocessed() && exchange.replay.can_resend(exchange.messages.request.framing))
     }
 
     fn can_retry(&self, exchange: &Exchange<'_>, limit: RetryLimit, same_instance: SameInstance) -> bool {
@@ -403,6 +411,15 @@ impl From<Reply> for Abort {
     fn from(reply: Reply) -> Self {
         Self::Reply(Box::new(reply))
     }
+}
+
+/// Whether a retry may need the request's body again. Recording it costs a copy, so most requests go without.
+#[inline]
+fn may_need_replay(exchange: &Exchange<'_>, first_target: &Target) -> bool {
+    // An HTTP/2 server that shuts down or is full refuses streams, and expects them to be sent again. The inbound side
+    // of the mesh leaves that to the caller's side.
+    let may_be_refused = first_target.rules.upstream.is_http2() && exchange.peer.inbound_session().is_none();
+    may_be_refused || exchange.plan.as_ref().is_some_and(|plan| plan.retry().is_some())
 }
 
 /// Opens a new connection to the instance, unless the client leaves or the request's time runs out first.

@@ -1,12 +1,11 @@
 //! What a [`Router`](crate::http::session::Router) wants for one request beyond its route: time limits, retries, and
 //! changes to the response. Only requests of the service mesh have a plan.
 
-use crate::body::{Progress, Replay};
+use crate::body::Progress;
 use crate::http::exchange::grpc_status;
 use crate::options::Strategy;
 use crate::upstream::balancer::RetryLimit;
-use http_codec::{Headers, RequestHead, ResponseHead};
-use route_tags::RouteNode;
+use http_codec::{Headers, ResponseHead};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -56,22 +55,13 @@ pub struct Plan {
     pub policy: Policy,
     /// The protocol that the client asks to switch to.
     pub upgrade: Option<Vec<u8>>,
-    /// A copy of the body sent so far, for a retry.
-    pub replay: Replay,
-    has_body: bool,
     deadline: Option<Instant>,
 }
 
 impl Plan {
-    pub fn new(policy: Policy, request: &RequestHead, upgrade: Option<Vec<u8>>, route: &RouteNode) -> Self {
-        // Recording the body costs a copy, so do it only if a retry may need it. Even without a retry policy, an HTTP/2
-        // server that shuts down refuses the streams that are under way, and expects them to be sent elsewhere.
-        let may_be_refused = route.targets.len() > 1 && route.targets[0].rules.upstream.is_http2();
-        let needs_replay = policy.retry.is_some() || may_be_refused;
-        let replay = if needs_replay { Replay::of(request.framing) } else { Replay::default() };
-
+    pub fn new(policy: Policy, upgrade: Option<Vec<u8>>) -> Self {
         let deadline = policy.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        Self { policy, upgrade, replay, has_body: !request.framing.is_empty(), deadline }
+        Self { policy, upgrade, deadline }
     }
 
     pub fn retry(&self) -> Option<&Retry> {
@@ -85,23 +75,16 @@ impl Plan {
         }
     }
 
-    /// Whether the request can be sent again from its start: it has no body, or all of the body read so far is
-    /// recorded.
-    pub fn can_resend(&self) -> bool {
-        !self.has_body || self.replay.is_recording()
-    }
-
     /// Whether the policy wants this response dropped and the request sent again.
     pub fn wants_retry(&self, response: &ResponseHead, earlier_attempts: usize) -> bool {
         let Some(retry) = self.retry() else { return false };
         let is_listed = retry.on_statuses.contains(&response.status)
             || grpc_status(&response.headers).is_some_and(|status| retry.on_grpc_statuses.contains(&status));
-        is_listed && self.can_resend() && self.retry_limit().allows_another(earlier_attempts + 1)
+        is_listed && self.retry_limit().allows_another(earlier_attempts + 1)
     }
 
-    /// Commits to this response: frees the recorded body, and applies the policy's changes to the headers.
+    /// Commits to this response, and applies the policy's changes to its headers.
     pub fn accept(&self, response: &mut ResponseHead) {
-        self.replay.stop();
         if let Some(edit) = &self.policy.edit_response {
             edit(&mut response.headers);
         }

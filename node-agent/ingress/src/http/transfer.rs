@@ -161,17 +161,18 @@ async fn stream_bodies(
     to_instance: &mut Sink<'_>,
     mut receiver: Receiver<'_>,
 ) -> Result<Completion, Failure> {
-    let Exchange { worker, peer, messages, is_secure, status, uploaded, downloaded, ending, plan, .. } = exchange;
+    let Exchange { worker, peer, messages, is_secure, status, uploaded, downloaded, replay, ending, plan, .. } =
+        exchange;
     let Messages { request, response, hops } = &mut **messages;
     let Attempt { route, target, .. } = *attempt;
     let uploaded = &*uploaded;
     let downloaded = &*downloaded;
+    let replay = &*replay;
     let plan = plan.as_deref();
 
     // Start the upload. Its future completes only with an error: the client has failed or left, or the plan's time has
     // run out. A successful upload shows in `upload_state` instead.
     let upload_state = Cell::new(Upload::Running);
-    let replay = plan.map(|plan| &plan.replay).filter(|replay| replay.is_recording());
     let mut sending = pin!(upload_body(&mut client.body, to_instance, uploaded, &upload_state, replay));
     let mut limits = plan.and_then(Plan::time_limits);
     let mut upload = pin!(within_limits(sending.as_mut(), &mut limits, [uploaded, downloaded]));
@@ -218,9 +219,10 @@ async fn stream_bodies(
 
     // This is the last chance to retry. If the response is accepted, the filters may edit and compress it.
     let effective_status = match plan {
-        Some(plan) => accept_or_retry(worker, plan, attempt, response)?,
+        Some(plan) => accept_or_retry(worker, plan, attempt, response, replay.can_resend(request.framing))?,
         None => response.status,
     };
+    replay.stop();
     let mut compressor = None;
     if attempt.has_filters {
         worker.filters.on_result(route, target, effective_status);
@@ -314,13 +316,15 @@ fn accept_or_retry(
     plan: &Plan,
     attempt: &Attempt<'_>,
     response: &mut ResponseHead,
+    can_resend: bool,
 ) -> Result<u16, Failure> {
     let effective_status = match grpc_status(&response.headers) {
         Some(code) if response.status == 200 => http_equivalent(code),
         _ => response.status,
     };
     // The budget is charged here, because the client gets this response if the budget is exhausted.
-    if plan.wants_retry(response, attempt.earlier_attempts)
+    if can_resend
+        && plan.wants_retry(response, attempt.earlier_attempts)
         && worker.filters.try_spend_retry_budget(attempt.route, attempt.target)
     {
         return Err(Failure::RetriableStatus(effective_status));
@@ -362,11 +366,12 @@ async fn upload_body(
     sink: &mut Sink<'_>,
     progress: &Progress,
     state: &Cell<Upload>,
-    replay: Option<&Replay>,
+    replay: &Replay,
 ) -> StreamError {
-    let copied = match replay {
-        None => copy(body, sink, progress).await,
-        Some(replay) => Box::pin(copy_recorded(body, sink, progress, replay)).await,
+    let copied = if replay.is_recording() {
+        Box::pin(copy_recorded(body, sink, progress, replay)).await
+    } else {
+        copy(body, sink, progress).await
     };
     progress.is_reading.set(false);
     match copied {

@@ -212,6 +212,14 @@ fn a_refused_connection_is_retried_and_a_denied_one_is_not() {
 }
 
 #[test]
+fn a_denial_does_not_eject_the_instance() {
+    let denied = ([127, 0, 0, 1], DENIED_PORT).into();
+    let client = Embedded::client(&[denied, instance(echo)], Policy::default);
+    // Every request prefers the first instance, which it would pass over if that were ejected.
+    assert_eq!([GET; 4].map(|request| client.ask(request).0), [403; 4]);
+}
+
+#[test]
 fn time_limits_end_a_request_before_and_after_its_response_has_begun() {
     const LIMIT: Option<Duration> = Some(Duration::from_millis(100));
     let stalls = instance(|head, stream| {
@@ -256,7 +264,7 @@ fn on_the_instances_side_a_connection_ends_with_the_instances() {
 }
 
 /// Answers every call with UNAVAILABLE, or refuses its stream.
-async fn failing_grpc_instance(refuses: bool) -> SocketAddr {
+pub async fn failing_grpc_instance(refuses: bool) -> SocketAddr {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

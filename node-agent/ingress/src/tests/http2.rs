@@ -1,5 +1,6 @@
 //! Requests with HTTP/2 on one side or both.
 
+use super::embed::failing_grpc_instance;
 use super::harness::*;
 use super::streaming::{echo_stream, pattern};
 use crate::options::Options;
@@ -81,6 +82,20 @@ async fn a_grpc_stream_flows_in_both_directions_and_ends_with_its_trailers() {
     stream.send_data(pattern(3_000_000).into(), true).unwrap();
     assert!(collect(response.body_mut()).await.unwrap() == pattern(3_000_000));
     assert_eq!(response.body_mut().trailers().await.unwrap().unwrap()["grpc-status"], "0");
+    proxy.detach();
+}
+
+#[tokio::test]
+async fn a_refused_stream_is_sent_to_another_instance_with_its_body() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route("/ proto=grpc", &[failing_grpc_instance(true).await, grpc_instance().await]);
+    let mut client = connect(&proxy).await;
+    for _ in 0..8 {
+        let (response, mut stream) = client.send_request(grpc("/chat"), false).unwrap();
+        stream.send_data("one".into(), true).unwrap();
+        let mut response = response.await.unwrap();
+        assert_eq!(collect(response.body_mut()).await.unwrap(), b"one");
+    }
     proxy.detach();
 }
 

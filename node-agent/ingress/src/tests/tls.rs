@@ -63,6 +63,24 @@ fn clients_get_the_certificate_of_the_name_they_ask_for_and_a_new_one_when_it_is
 }
 
 #[test]
+fn invalid_files_in_the_directory_are_reported_and_skipped_at_the_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let problem = |certificates: &Certificates| certificates.reload().unwrap_err().to_string();
+    assert!(problem(&Certificates::read(dir.path()).unwrap()).starts_with("no .pem certificate files in "));
+
+    std::fs::write(dir.path().join("junk.pem"), "junk").unwrap();
+    std::fs::create_dir(dir.path().join("directory.pem")).unwrap();
+    assert!(Certificates::read(dir.path()).unwrap().leaves().is_empty());
+
+    let made = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+    std::fs::write(dir.path().join("a.pem"), made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    let certificates = Certificates::read(dir.path()).unwrap();
+    assert_eq!(certificates.leaves().len(), 1);
+    assert!(problem(&certificates).contains("junk.pem"));
+    assert!(Certificates::read(&dir.path().join("mistyped")).is_err());
+}
+
+#[test]
 fn a_request_for_a_passthrough_host_on_another_connection_gets_421() {
     let dir = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(["*.example".to_owned()]).unwrap();

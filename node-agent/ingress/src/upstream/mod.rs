@@ -131,8 +131,8 @@ impl Upstreams {
         let is_denied = self.dialer.is_some() && error.kind() == io::ErrorKind::PermissionDenied;
         if !is_denied {
             log_failure!("failed to connect to instance {}: {error}", target.address);
+            lease.endpoint().on_connect_failed(now());
         }
-        lease.endpoint().on_connect_failed(now());
         Err(error)
     }
 
