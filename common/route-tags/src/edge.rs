@@ -99,6 +99,21 @@ pub fn parse(tag: &str) -> Option<Result<KernelPortRoute, TagProblem>> {
     Tag::parse(tag).filter(|tag| !tag.is_for_ingress()).map(|tag| parse_route(&tag))
 }
 
+/// A warning if one of a service's routes restricts its clients, and a TCP kernel port leads to the same instances for
+/// everybody. Only for a service without `mesh.allow`.
+pub fn unrestricted_port(tags: &[String]) -> Option<String> {
+    let ingress_tags = tags.iter().filter_map(|tag| Tag::parse(tag)).filter(Tag::is_for_ingress);
+    let mut option_names =
+        ingress_tags.flat_map(|tag| tag.options).filter_map(|option| Some(option.split_once('=')?.0));
+    let restriction = option_names.find(|name| matches!(*name, "auth" | "allow" | "deny"))?;
+    let mut ports = tags.iter().filter_map(|tag| parse(tag)?.ok()).map(|route| route.port);
+    let port = ports.find(|port| port.proto == Proto::Tcp)?.port;
+    Some(format!(
+        "kernel port {port} is open to everyone, because the `{restriction}` option of a route applies only at the \
+         ingress; set `mesh.allow` in the service's meta, or remove the port"
+    ))
+}
+
 /// The policy with the options of a tag for a TCP port applied. Other tags, and invalid ones, change nothing.
 pub fn connection_policy(tag: &str, policy: ConnectionPolicy) -> ConnectionPolicy {
     let Some(tag) = Tag::parse(tag).filter(|tag| !tag.is_for_ingress() && parse_route(tag).is_ok()) else {

@@ -13,18 +13,22 @@ use axum::extract::{Path, State};
 use catalog::Catalog;
 use cluster_state::Deployment;
 use http_util::Offload;
-use job_health::{Cause, Causes, Severity};
-use model::{Job, JobId, Timestamp};
+use job_health::{Cause, Causes, RecentRequests, Requests, Severity};
+use model::{AllocId, Job, JobId, Timestamp};
 use nomad_api::replies;
 use scheduler::{Analysis, Sample};
 use server::ServerState;
 use server::clock;
 use server::leader::canary_analysis;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use traffic::{Family, SeriesKey, View};
 
 /// Lists and large jobs take a look at many allocations.
 static SURVEYS: Offload = Offload::new();
+/// The requests of this time decide whether a job is failing. It is short, so that the verdict ends soon after the errors.
+const REQUESTS_WINDOW: Duration = Duration::from_secs(20);
 
 pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[]).await?;
@@ -41,10 +45,11 @@ pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiRe
         };
         catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect()
     };
-    let (index, now) = (catalog.index(), clock::now());
+    let (index, now, view) = (catalog.index(), clock::now(), state.traffic().view());
     let stubs = SURVEYS.run(move || {
+        let recent = recent_requests(&view, |_| true);
         let stubs = listed.iter().map(|(job, may_read)| {
-            let stub = to_stub(&catalog, job, now);
+            let stub = to_stub(&catalog, job, &recent, now);
             if *may_read { stub } else { replies::JobHealthStub { cause: String::new(), ..stub } }
         });
         stubs.collect::<Vec<_>>()
@@ -60,8 +65,11 @@ pub(crate) async fn job(State(state): AppState, Path(id): Path<Name>, options: Q
         Some(latest) => analyses(&state, &catalog, latest).await,
         None => Vec::new(),
     };
+    let view = state.traffic().view();
     let reply = SURVEYS.run(move || {
-        let health = job_health::job_health(&catalog, &job, clock::now());
+        let allocs: BTreeSet<AllocId> = catalog.allocs().of_job(&job.id).map(|alloc| alloc.id).collect();
+        let recent = recent_requests(&view, |id| allocs.contains(&id));
+        let health = job_health::job_health(&catalog, &job, &recent, clock::now());
         replies::JobHealth {
             id: job.id.name().to_owned(),
             namespace: job.id.namespace().to_owned(),
@@ -112,8 +120,24 @@ async fn analyses(
     analyses.into_iter().map(to_analysis).collect()
 }
 
-fn to_stub(catalog: &Catalog, job: &Job, now: Timestamp) -> replies::JobHealthStub {
-    let health = job_health::job_health(catalog, job, now);
+/// What the instances of the wanted allocations have lately been asked, and how that went.
+pub(crate) fn recent_requests(view: &View, is_wanted: impl Fn(AllocId) -> bool) -> RecentRequests {
+    let totals = view.group(Family::Instances, REQUESTS_WINDOW, |key| match key {
+        SeriesKey::Instance { service, alloc: Some(id), .. } if is_wanted(*id) => Some((*id, Arc::clone(service))),
+        _ => None,
+    });
+    let mut recent = RecentRequests::new();
+    for ((id, service), total) in totals {
+        let counters = total.stats.counters;
+        let unanswered = counters.timeouts + counters.unavailable;
+        let requests = Requests { total: counters.requests, errors: counters.status_5xx, unanswered };
+        recent.entry(id).or_default().push((service, requests));
+    }
+    recent
+}
+
+fn to_stub(catalog: &Catalog, job: &Job, recent: &RecentRequests, now: Timestamp) -> replies::JobHealthStub {
+    let health = job_health::job_health(catalog, job, recent, now);
     let summary = |cause: &Cause| match cause.severity {
         Severity::Past => format!("earlier: {}", cause.message),
         Severity::Error | Severity::Waiting => cause.message.clone(),

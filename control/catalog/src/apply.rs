@@ -121,6 +121,9 @@ impl Catalog {
             Command::RecordDaemonCrash { node_id, message } => {
                 self.record_node_event(at, *node_id, NodeEventKind::DaemonCrashed, message)
             }
+            Command::RecordRepair { node_id, message } => {
+                self.record_node_event(at, *node_id, NodeEventKind::Repaired, message)
+            }
             Command::Adopt { adoption, evals } => {
                 self.adopt(at, adoption)?;
                 self.upsert_evals(at, evals);

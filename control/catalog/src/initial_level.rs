@@ -52,6 +52,8 @@ pub(crate) struct LevelRules {
     pub stores_findings: bool,
     /// From [`features::GATED_RELOADS`] on, tasks keep their reloads, and updates in place wait to be confirmed.
     pub stores_reloads: bool,
+    /// From [`features::STALLED_TASKS`] on, findings include stalled ports and killed processes.
+    pub stores_stalls: bool,
 }
 
 impl LevelRules {
@@ -76,6 +78,7 @@ impl LevelRules {
             stores_pending_restarts: feature_level >= features::DISRUPTION_GATE,
             stores_findings: feature_level >= features::TASK_FINDINGS,
             stores_reloads: feature_level >= features::GATED_RELOADS,
+            stores_stalls: feature_level >= features::STALLED_TASKS,
         }
     }
 }

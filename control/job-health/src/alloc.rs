@@ -3,7 +3,7 @@
 use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::check::{FailingCheck, failing_checks};
 use crate::findings::finding_causes;
-use crate::task::{slow_start, task_cause, unfinished_prestart};
+use crate::task::{killed_process, slow_start, task_cause, unfinished_prestart};
 use catalog::Catalog;
 use model::{Allocation, ClientStatus, DesiredStatus, Health, NodeStatus, OnUpdate, Task, TaskState, Timestamp};
 use std::time::Duration;
@@ -65,6 +65,7 @@ pub(crate) fn diagnose(catalog: &Catalog, alloc: &Allocation, now: Timestamp) ->
         }
     }
     causes.extend(finding_causes(catalog, alloc, &causes));
+    causes.extend(tasks(alloc).filter_map(|(task, state)| killed_process(task, state, now)));
     Diagnosis { works, causes: causes.into_iter().map(|cause| cause.in_alloc(alloc)).collect() }
 }
 

@@ -1,7 +1,7 @@
 //! What a node observes besides events and checks: scarce resources, throttling, denied connections, missing keys and
 //! listeners.
 //!
-//! Each of these alone is a warning, because the allocation may work well. If the allocation has the kind of failure
+//! Except for a stalled port, each of these alone is a warning, because the allocation may work well. If the allocation has the kind of failure
 //! that it leads to, it becomes the root cause, and is listed first.
 
 use crate::cause::{Cause, CauseKind, Severity};
@@ -36,6 +36,14 @@ pub fn why_slow(catalog: &Catalog, alloc: &Allocation) -> Option<String> {
     suspect_for(catalog, alloc, "timed out")
 }
 
+/// What keeps requests from being answered although the allocation's checks may pass: a stalled port, or a path between
+/// nodes that loses packets. Neither shows in the counts of requests until those end.
+pub fn why_unanswered(catalog: &Catalog, alloc: &Allocation) -> Option<String> {
+    let stalled = suspects(catalog, alloc).into_iter().find(|(cause, _)| cause.is_error());
+    let stalled = stalled.map(|(cause, _)| format!("on {}, {}", alloc.node_name, cause.message));
+    stalled.or_else(|| Some(catalog.nodes().get(alloc.node_id)?.network_problem()?.to_owned()))
+}
+
 /// The first finding that would explain a check with this result.
 fn suspect_for(catalog: &Catalog, alloc: &Allocation, result: &str) -> Option<String> {
     let failure = Cause::new(CauseKind::Check, Severity::Error, result);
@@ -63,6 +71,9 @@ fn suspects(catalog: &Catalog, alloc: &Allocation) -> Vec<Suspect> {
     suspects.extend(group.all_services().filter_map(|service| of_service(alloc, service)));
     if let Some(node) = catalog.nodes().get(alloc.node_id).filter(|node| node.status.is_reachable()) {
         suspects.extend(node.pressure.kinds.iter().map(|kind| of_node(catalog, alloc, node, *kind)));
+        if let Some(problem) = node.network_problem().filter(|_| group.all_services().next().is_some()) {
+            suspects.push((Cause::new(CauseKind::Node, Severity::Waiting, problem), is_timeout));
+        }
     }
     suspects
 }
@@ -74,6 +85,12 @@ fn of_task(catalog: &Catalog, alloc: &Allocation, task: &Task, findings: &Findin
         ..Cause::new(kind, Severity::Waiting, message).with_hint(hint)
     };
     let mut suspects: Vec<Suspect> = Vec::new();
+    if let Some(port) = findings.stalled_port {
+        let message = format!("task `{name}` accepts connections at port {port}, but answers nothing");
+        let hint = "it is frozen or overloaded, which a TCP check cannot see; use an HTTP check with `check_restart`";
+        let stalled = Cause { severity: Severity::Error, is_root: true, ..warning(CauseKind::Check, message, hint) };
+        suspects.push((stalled, |failure| failure.kind == CauseKind::Check));
+    }
     if !findings.missing_keys.is_empty() {
         let hint = "correct the key or add it; with `error_on_missing_key = true` the task does not start without it";
         let message = format!("task `{name}`: {}", findings.missing_keys);

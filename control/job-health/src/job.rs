@@ -4,6 +4,7 @@ use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::deployment;
 use crate::gate::gate_causes;
 use crate::placement::{blocked_eval, placement_causes};
+use crate::requests::{RecentRequests, request_causes};
 use crate::slots::{Survey, survey};
 use catalog::Catalog;
 use cluster_state::{Deployment, EvalStatus, RecoveryHold};
@@ -40,7 +41,7 @@ pub struct JobHealth {
     pub causes: Causes,
 }
 
-pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
+pub fn job_health(catalog: &Catalog, job: &Job, recent: &RecentRequests, now: Timestamp) -> JobHealth {
     if job.stopped {
         return JobHealth { state: JobState::Stopped, desired: 0, healthy: 0, causes: Causes::default() };
     }
@@ -51,6 +52,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let desired = desired(catalog, job, &survey);
     survey.causes.extend(placement_causes(catalog, job));
     survey.causes.extend(gate_causes(catalog, job, now));
+    survey.causes.extend(request_causes(catalog, job, recent));
     survey.causes.extend(recovery_cause(catalog, job, &survey, desired));
     for refusal in catalog.route_refusals(job) {
         let cause = Cause::new(CauseKind::Route, Severity::Error, format!("a route tag has no effect: {refusal}"));
@@ -86,7 +88,7 @@ fn recovery_cause(catalog: &Catalog, job: &Job, survey: &Survey, desired: u32) -
             cause(Severity::Error, "nothing is placed or replaced, because this version is known only from its nodes")
                 .with_hint("submit the job, or run `meshctl operator recovered-jobs -accept`")
         }
-        RecoveryHold::AwaitsUser if survey.healthy < desired => {
+        RecoveryHold::AwaitsUser if survey.healthy < desired.max(1) => {
             cause(Severity::Error, "results of this job were lost with the servers, so nothing is run again")
                 .with_hint("submit the job again to run the allocations that have no result")
         }
@@ -160,7 +162,8 @@ fn rollout_causes(
 fn template_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let mut children: Vec<&Job> = catalog.jobs().children(&job.id).map(AsRef::as_ref).collect();
     children.shared_sort_by_key(|child| Reverse(child.submitted_at));
-    let mut children = children.into_iter().take(CHILDREN_MAX).map(|child| (child, job_health(catalog, child, now)));
+    let with_health = |child| (child, job_health(catalog, child, &RecentRequests::new(), now));
+    let mut children = children.into_iter().take(CHILDREN_MAX).map(with_health);
     let has_outcome = |state| matches!(state, JobState::Complete | JobState::Degraded | JobState::Failed);
     let (state, causes) = match children.find(|(_, health)| has_outcome(health.state)) {
         Some((child, JobHealth { state: JobState::Degraded | JobState::Failed, mut causes, .. })) => {

@@ -6,6 +6,7 @@
 //!  check output ─check─┼─alloc──► slots ──┬─job─────────► JobHealth
 //!  node status ────────┤                  │
 //!  findings, pressure ─┘                  │
+//!  recent requests ──requests─────────────┤
 //!  blocked evaluation ──placement─────────┴─deployment──► Causes
 //! ```
 
@@ -17,6 +18,7 @@ mod findings;
 mod gate;
 mod job;
 mod placement;
+mod requests;
 mod slots;
 mod task;
 #[cfg(test)]
@@ -26,5 +28,6 @@ pub use alloc::{alloc_causes, why_unhealthy};
 pub use cause::{Cause, CauseKind, Causes, Origin, Severity};
 pub use check::describe_check;
 pub use deployment::deployment_causes;
-pub use findings::{missing_listener, why_failing, why_slow};
+pub use findings::{missing_listener, why_failing, why_slow, why_unanswered};
 pub use job::{JobHealth, JobState, job_health};
+pub use requests::{RecentRequests, Requests};

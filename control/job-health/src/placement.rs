@@ -3,7 +3,7 @@
 use crate::cause::{Cause, CauseKind, Severity, counted};
 use catalog::Catalog;
 use cluster_state::{EvalStatus, Evaluation, PlacementFailure};
-use model::{DesiredStatus, Job, Node, NodeStatus, VolumeRequest};
+use model::{Allocation, DesiredStatus, Job, Node, NodeStatus, VolumeRequest};
 use std::collections::BTreeSet;
 
 /// The evaluation that waits to place the rest of the job.
@@ -24,7 +24,7 @@ pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
         let volumes = job.group(group).into_iter().flat_map(|group| group.host_volumes());
         let volumes = volumes.flat_map(|volume| volume_names(catalog, job, group, volume));
         let stranded = volumes.filter_map(|name| stranded_volume(catalog, &name));
-        let reasons = stranded.chain(reasons(failure, shortage));
+        let reasons = stranded.chain(reasons(catalog, job, failure, shortage));
         causes.extend(reasons.map(|cause| Cause { group: group.clone(), count, at, ..with_demand(cause, job, group) }));
     }
     causes
@@ -71,13 +71,15 @@ fn failed_eval(catalog: &Catalog, job: &Job) -> Option<Cause> {
     Some(Cause { at: eval.modified_at, ..Cause::new(CauseKind::Evaluation, Severity::Error, message) })
 }
 
-fn reasons(failure: &PlacementFailure, shortage: Severity) -> Vec<Cause> {
+fn reasons(catalog: &Catalog, job: &Job, failure: &PlacementFailure, shortage: Severity) -> Vec<Cause> {
     if let Some(over) = &failure.over_quota {
         let message = format!("quota `{}` is exhausted: {}", over.quota, over.limits.join("; "));
         return vec![Cause::new(CauseKind::Quota, shortage, message)];
     }
     let nodes = &failure.nodes;
-    let exhausted = nodes.dimensions_exhausted.iter().map(|(dimension, count)| exhaustion(dimension, *count, shortage));
+    let exhausted = nodes.dimensions_exhausted.iter().map(|(dimension, count)| {
+        held_volume(catalog, job, dimension, shortage).unwrap_or_else(|| exhaustion(dimension, *count, shortage))
+    });
     // If some nodes only lack capacity, the constraints that exclude the others are not what the job waits for.
     let filtered = if nodes.dimensions_exhausted.is_empty() { Severity::Error } else { Severity::Waiting };
     let filtered =
@@ -88,6 +90,25 @@ fn reasons(failure: &PlacementFailure, shortage: Severity) -> Vec<Cause> {
         return vec![cause.with_hint("`meshctl node status` shows which nodes are ready and eligible")];
     }
     causes
+}
+
+/// Names an allocation that writes to the volume, if `dimension` is about a volume's writers. Whoever reads a job may not
+/// read the names in other namespaces.
+fn held_volume(catalog: &Catalog, job: &Job, dimension: &str, severity: Severity) -> Option<Cause> {
+    let volume = dimension.strip_prefix("volume ")?.strip_suffix(": writers")?;
+    let writes = |alloc: &&Allocation| {
+        let mut requests = alloc.task_group().into_iter().flat_map(|group| group.host_volumes());
+        alloc.is_live() && requests.any(|request| request.writes() && request.source_of(alloc.slot) == volume)
+    };
+    let nodes = catalog.nodes().iter().filter(|node| node.inventory.volume_names().any(|name| name == volume));
+    let holder = nodes.flat_map(|node| catalog.allocs().of_node(node.id)).map(AsRef::as_ref).find(writes)?;
+    let name = match holder.job_id() {
+        other if other.namespace() == job.id.namespace() => format!("job `{}`", other.name()),
+        _ => "a job of another namespace".to_owned(),
+    };
+    let message = format!("volume `{volume}` allows one writer, and {name} holds it on node `{}`", holder.node_name);
+    let hint = format!("that is allocation {:.8}; stop it, or request the volume read-only", holder.id.to_string());
+    Some(Cause::new(CauseKind::Resources, severity, message).with_hint(hint))
 }
 
 fn exhaustion(dimension: &str, nodes: u32, severity: Severity) -> Cause {

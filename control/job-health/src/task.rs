@@ -21,6 +21,21 @@ pub(crate) fn task_cause(task: &Task, state: &TaskState, now: Timestamp) -> Opti
     Some(Cause { task: task.name.clone(), ..cause })
 }
 
+/// A warning if the kernel has recently killed a process of a task that goes on, as servers with workers do.
+pub(crate) fn killed_process(task: &Task, state: &TaskState, now: Timestamp) -> Option<Cause> {
+    let mut of_this_run = state.events.iter().rev().take_while(|event| event.kind != "Started");
+    let event = of_this_run.find(|event| event.kind == TaskEvent::OUT_OF_MEMORY)?;
+    (state.phase == TaskPhase::Running && now.since(event.at) <= RECENT).then(|| {
+        let message = format!("a process of task `{}` was killed: out of memory", task.name);
+        let cause = Cause::new(CauseKind::OutOfMemory, Severity::Waiting, message).with_hint(memory_advice(task));
+        Cause { task: task.name.clone(), at: event.at, ..cause }
+    })
+}
+
+fn memory_advice(task: &Task) -> String {
+    format!("{}; raise `resources.memory`", task.resources.memory_limit_text())
+}
+
 /// Where a task is held up that takes too long without having failed, such as in a download.
 pub(crate) fn slow_start(task: &Task, state: &TaskState) -> Option<Cause> {
     let step = last_step(state).filter(|step| state.started_at == Timestamp::NEVER && step.kind != "Received")?;
@@ -120,15 +135,7 @@ fn explain_exit(task: &Task, event: &TaskEvent, earlier: &[TaskEvent]) -> Explan
     let suspicion = suspicion.unwrap_or_default().to_owned();
     match event.exit.filter(|exit| exit.code >= 0 || exit.out_of_memory) {
         Some(exit) if exit.out_of_memory => {
-            let limit = match task.resources {
-                resources if resources.is_memory_unlimited() => "its node ran out of memory".to_owned(),
-                resources => format!("its limit is {} MiB", resources.memory_ceiling_mb()),
-            };
-            (
-                CauseKind::OutOfMemory,
-                "was killed: out of memory".to_owned(),
-                format!("{limit}; raise `resources.memory`"),
-            )
+            (CauseKind::OutOfMemory, "was killed: out of memory".to_owned(), memory_advice(task))
         }
         Some(exit) if exit.signal != 0 => {
             (CauseKind::Exit, format!("was killed by {}", signal_name(exit.signal)), suspicion)

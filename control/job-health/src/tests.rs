@@ -31,6 +31,7 @@ struct World {
     evals: Vec<Evaluation>,
     deployments: Vec<Deployment>,
     node_status: NodeStatus,
+    recent: RecentRequests,
     now: u64,
 }
 
@@ -43,8 +44,9 @@ fn world(kind: JobKind, count: u32) -> World {
         groups: vec![TaskGroup { count, services, tasks, ..TaskGroup::named("web") }],
         ..Job::named("web")
     };
-    let (others, allocs, evals, deployments) = Default::default();
-    World { versions: vec![Arc::new(job)], others, allocs, evals, deployments, node_status: NodeStatus::Ready, now: 30 }
+    let (others, allocs, evals, deployments, recent) = Default::default();
+    let versions = vec![Arc::new(job)];
+    World { versions, others, allocs, evals, deployments, node_status: NodeStatus::Ready, recent, now: 30 }
 }
 
 /// A service whose allocations have been healthy.
@@ -117,6 +119,7 @@ impl World {
             nodes: shared(&[node(self.node_status)]),
             jobs: others.chain([record(self.versions.clone())]).map(Arc::new).collect(),
             allocs: shared(&self.allocs),
+            instances_modified: self.recent.keys().map(|id| (*id, Index(1))).collect(),
             evals: shared(&self.evals),
             deployments: shared(&self.deployments),
             ..CatalogImage::default()
@@ -124,7 +127,7 @@ impl World {
     }
 
     fn health(&self) -> JobHealth {
-        job_health(&self.catalog(), &self.versions[0], at(self.now))
+        job_health(&self.catalog(), &self.versions[0], &self.recent, at(self.now))
     }
 
     fn cause(&self) -> Cause {
@@ -540,6 +543,41 @@ fn a_finding_is_a_warning_and_comes_first_only_before_the_failures_that_it_expla
     observe(&mut world.allocs[0], |findings| findings.denied_egress = "192.0.2.1:443".parse().ok());
     let denied = "the egress policy denies connections to 192.0.2.1:443";
     world.expect(JobState::Failed, &[denied, "task `app` exited with code 3"]);
+}
+
+#[test]
+fn a_stalled_port_and_a_killed_worker_show_although_the_checks_pass() {
+    let mut world = deployed(1);
+    report(&mut world.allocs[0], TaskPhase::Running, &[event("Started", ""), event(TaskEvent::OUT_OF_MEMORY, "")]);
+    world.expect(JobState::Healthy, &["a process of task `app` was killed: out of memory"]);
+    assert!(world.cause().hint.starts_with("its limit is "));
+    world.now += 3600;
+    world.expect(JobState::Healthy, &[]);
+
+    observe(&mut world.allocs[0], |findings| findings.stalled_port = Some(8080));
+    world.expect(JobState::Degraded, &["task `app` accepts connections at port 8080, but answers nothing"]);
+}
+
+#[test]
+fn a_job_whose_requests_fail_is_degraded() {
+    let mut world = deployed(2);
+    for (alloc, host) in world.allocs.iter_mut().zip(2..) {
+        alloc.address = Some([10, 64, 0, host].into());
+    }
+    let mut expect = |of_instances: [(u64, u64, u64); 2], state, causes: &[&str]| {
+        let requests = of_instances.map(|(total, errors, unanswered)| Requests { total, errors, unanswered });
+        let by_alloc = world.allocs.iter().zip(requests);
+        world.recent = by_alloc.map(|(alloc, requests)| (alloc.id, vec![("web".into(), requests)])).collect();
+        world.expect(state, causes);
+    };
+    expect([(4, 4, 0), (1000, 100, 0)], JobState::Healthy, &[]);
+    let errors = "service `web` is failing: 88 % of its requests are answered with errors (5xx)";
+    expect([(100, 88, 0), (100, 88, 0)], JobState::Degraded, &[errors]);
+    expect(
+        [(10, 0, 10), (90, 0, 0)],
+        JobState::Degraded,
+        &["service `web` is failing: 10 % of its requests get no answer"],
+    );
 }
 
 #[test]

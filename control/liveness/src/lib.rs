@@ -1,5 +1,6 @@
 //! Failure detection for nodes (suspect, disconnected, down): which node probes which, and how connections and probes
-//! lead to a status. Also decides which nodes get no allocations because they are short of a resource.
+//! lead to a status. Also decides which nodes get no allocations because they are short of a resource, and which
+//! paths between nodes lose packets.
 //!
 //! ```text
 //!  agents:  Ring::targets ─> Prober ── probe ──> the peer's kernel program, which answers without its agent
@@ -11,11 +12,13 @@
 //! jump, and `tests/sim` can run the same code through partitions, crashes and elections.
 
 mod detector;
+mod paths;
 mod pressure;
 mod prober;
 mod ring;
 
 pub use detector::{AgentLink, Config, FailureDetector, LinkState, MassFailure, NodeObservation, is_held};
+pub use paths::{PACKET_BYTES_MIN, PathFault, PathSurvey};
 pub use pressure::pressure_changes;
 pub use prober::{Probe, Prober, Report};
 pub use ring::{PROBERS, Ring};

@@ -48,6 +48,8 @@ api_struct! {
         status: String,
         /// As [`Node::mesh_status`].
         mesh_status: String,
+        /// What the node reports about its paths to other nodes; empty if they work.
+        mesh_problem: String,
         status_description: String,
         drivers: BTreeMap<String, DriverInfo>,
         host_volumes: BTreeMap<String, HostVolumeInfo>,
@@ -296,6 +298,7 @@ impl From<&ModelNode> for NodeListStub {
             scheduling_eligibility: node.eligibility.as_str().to_owned(),
             status: node_status(node.status),
             mesh_status: node.status.as_str().to_owned(),
+            mesh_problem: node.network_problem().unwrap_or_default().to_owned(),
             status_description: status_description(node.status),
             drivers: drivers(node),
             host_volumes: host_volumes(&node.inventory),
@@ -407,6 +410,7 @@ impl From<&model::NodeEvent> for NodeEvent {
             NodeEventKind::DrainComplete => ("Drain", "Node drain complete"),
             NodeEventKind::PressureBegan => ("Resources", "Node is low on"),
             NodeEventKind::PressureEnded => ("Resources", "Node is no longer low on"),
+            NodeEventKind::Repaired => ("Repair", event.message.as_str()),
             NodeEventKind::Adopted => ("Cluster", event.message.as_str()),
             NodeEventKind::DaemonCrashed => ("Daemon", event.message.as_str()),
         };

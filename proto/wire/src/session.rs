@@ -44,6 +44,8 @@ pub enum AgentMessage {
     /// How a daemon has ended, and its last lines. Only for clusters of the level
     /// [`cluster_state::features::DAEMON_CRASHES`] or higher.
     DaemonCrash(String),
+    /// What the agent has repaired. Only for clusters of the level [`cluster_state::features::NODE_REPAIRS`] or higher.
+    Repair(String),
     Allocs(Vec<AllocUpdate>),
     /// All services and checks that are registered at the agent.
     Services(Registrations),
@@ -162,6 +164,7 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
                     blocks_placements: false,
                 },
             },
+            PbAgent::Repair(message) => AgentMessage::Repair(message),
             PbAgent::DaemonCrash(message) => AgentMessage::DaemonCrash(message),
             PbAgent::Allocs(report) => AgentMessage::Allocs(list(report.updates, "allocs.updates")?),
             PbAgent::Services(report) => AgentMessage::Services(Registrations {
@@ -193,6 +196,7 @@ fn to_agent_message(message: &AgentMessage) -> PbAgent {
             applied_routing: applied_routing.map(|generation| generation.0),
             mesh: mesh.as_ref().map(ToPb::to_pb),
         }),
+        AgentMessage::Repair(message) => PbAgent::Repair(message.clone()),
         AgentMessage::DaemonCrash(message) => PbAgent::DaemonCrash(message.clone()),
         AgentMessage::Probes { answering, unreachable } => PbAgent::Probes(pb::ProbeReport {
             unreachable: unreachable.iter().map(|id| to_uuid(id.0)).collect(),

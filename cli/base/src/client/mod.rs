@@ -41,6 +41,8 @@ const TOKEN_ENV_VARS: [&str; 3] = ["MESHCTL_TOKEN", "NOMAD_TOKEN", "CONSUL_HTTP_
 /// The error messages of Nomad's and Consul's API for an unknown token.
 const UNKNOWN_TOKEN_MESSAGES: [&str; 2] = ["ACL token not found", "ACL not found"];
 
+const JOB_NOT_FOUND: &str = "job not found";
+
 /// The address of the API, and what to send with each request.
 #[derive(Args, Clone, Debug)]
 pub struct Endpoint {
@@ -104,7 +106,11 @@ pub fn env_var(name: &str) -> Option<String> {
 
 impl Endpoint {
     /// An agent or server on this machine, regardless of the environment.
-    pub fn local(address: std::net::SocketAddr) -> Self {
+    pub fn local(mut address: SocketAddr) -> Self {
+        // Only a client on loopback may use plain HTTP and the machine's root key.
+        if address.ip().is_unspecified() {
+            address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
+        }
         Self {
             address: Some(format!("http://{address}")),
             token: None,
@@ -252,7 +258,7 @@ impl Endpoint {
         let response = self.request("GET", path, &[], Body::default())?;
         let next = response.headers().get("X-Nomad-NextToken").and_then(|token| token.to_str().ok());
         let next = next.filter(|token| !token.is_empty()).map(str::to_owned);
-        let body = success_body(response).map_err(|error| self.with_token_hint(error))?;
+        let body = success_body(response).map_err(|error| self.with_token_hint(self.with_job_name(path, error)))?;
         Ok((body, next))
     }
 
@@ -345,7 +351,28 @@ impl Endpoint {
         body: Body,
     ) -> Result<Box<dyn Read + Send>> {
         let with_hint = |error| if has_token_header(headers) { error } else { self.with_token_hint(error) };
-        success_body(self.request(method, path, headers, body)?).map_err(with_hint)
+        let response = self.request(method, path, headers, body)?;
+        success_body(response).map_err(|error| with_hint(self.with_job_name(path, error)))
+    }
+
+    /// Says which job was not found, and where. The API keeps Nomad's words, which programs compare.
+    fn with_job_name(&self, path: &str, mut error: anyhow::Error) -> anyhow::Error {
+        let name = path.split_once("/job/").and_then(|(_, rest)| rest.split(['/', '?']).next());
+        if let (Some(api_error), Some(name)) = (error.downcast_mut::<ApiError>(), name)
+            && api_error.body == JOB_NOT_FOUND
+        {
+            api_error.body = self.job_not_found(&percent_encoding::percent_decode_str(name).decode_utf8_lossy());
+        }
+        error
+    }
+
+    /// The message for a job that does not exist in this endpoint's namespace.
+    pub fn job_not_found(&self, name: &str) -> String {
+        let namespace = self.namespace().unwrap_or_else(|| model::namespace::DEFAULT.to_owned());
+        format!(
+            "{JOB_NOT_FOUND}: there is no job `{name}` in namespace `{namespace}`; `meshctl job status -namespace '*'` \
+             lists all jobs"
+        )
     }
 
     fn request(
@@ -464,7 +491,7 @@ pub fn is_transient(error: &anyhow::Error) -> bool {
 }
 
 /// The status of an error response.
-fn status_of(error: &anyhow::Error) -> Option<u16> {
+pub fn status_of(error: &anyhow::Error) -> Option<u16> {
     error.downcast_ref::<ApiError>().map(|api_error| api_error.status)
 }
 

@@ -149,6 +149,9 @@ fn status_fields(node: &Node) -> Vec<(&'static str, String)> {
     if !node.status_description.is_empty() {
         fields.push(("Status Reason", node.status_description.clone()));
     }
+    if let Some(problem) = node.attributes.get(model::Node::NETWORK_PROBLEM_ATTRIBUTE) {
+        fields.push(("Network Problem", problem.clone()));
+    }
     if let Some(pressure) = &node.mesh_pressure {
         let effect = if pressure.blocks_placements { "; no new allocations are placed here" } else { "" };
         fields.push(("Conditions", format!("{} pressure{effect}", pressure.resources.join(", "))));

@@ -44,11 +44,13 @@ pub fn print_unhealthy_nodes(endpoint: &Endpoint, json: bool) -> Result<()> {
 }
 
 fn unhealthy_nodes(nodes: Vec<NodeListStub>) -> String {
-    if nodes.iter().all(|node| node.status == "ready") {
+    let is_unhealthy = |node: &&NodeListStub| node.status != "ready" || !node.mesh_problem.is_empty();
+    if !nodes.iter().any(|node| is_unhealthy(&node)) {
         return format!("All {} nodes are ready", nodes.len());
     }
-    let rows = nodes.iter().filter(|node| node.status != "ready").map(|node| {
-        cells![short_id(&node.id), node.name, status_of(&node.mesh_status, &node.status), node.status_description]
+    let rows = nodes.iter().filter(is_unhealthy).map(|node| {
+        let reason = if node.status == "ready" { &node.mesh_problem } else { &node.status_description };
+        cells![short_id(&node.id), node.name, status_of(&node.mesh_status, &node.status), reason]
     });
     table(["ID", "Name", "Status", "Reason"], rows)
 }

@@ -379,7 +379,7 @@ fn stop(endpoint: &Endpoint, options: &StopOptions) -> ExitCode {
         }
         let reply: JobDeregisterResponse = found.endpoint.delete(&job_path(&found.name, &query))?;
         // In compatibility mode, stopping an unknown job succeeds without effect.
-        ensure!(!reply.eval_id.is_empty() || reply.job_modify_index > 0, "job not found");
+        ensure!(!reply.eval_id.is_empty() || reply.job_modify_index > 0, found.endpoint.job_not_found(&found.name));
         Ok(Some(reply.eval_id).filter(|id| !id.is_empty()))
     };
     let evals: Vec<Result<Option<String>>> = options.ids.iter().map(deregister).collect();

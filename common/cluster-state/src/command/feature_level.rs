@@ -63,6 +63,7 @@ impl Command {
             Command::Autoscale { .. } => features::AUTOSCALING,
             Command::RevokeToken { .. } => features::JOIN_TOKEN_REVOCATION,
             Command::SetNodePressure(_) => features::NODE_PRESSURE,
+            Command::RecordRepair { .. } => features::NODE_REPAIRS,
             Command::RecordDaemonCrash { .. } => features::DAEMON_CRASHES,
             Command::RecordLeftNode(_) | Command::ForgetLeftNode { .. } => features::LEFT_NODES,
             Command::SetAddressPool(_) | Command::DeleteAddressPool { .. } => features::ADDRESS_POOLS,

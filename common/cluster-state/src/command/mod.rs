@@ -166,6 +166,11 @@ pub enum Command {
         node_id: NodeId,
         message: String,
     },
+    /// Like [`Self::RecordDaemonCrash`].
+    RecordRepair {
+        node_id: NodeId,
+        message: String,
+    },
     /// Comes before the first registration of a node of a lost cluster.
     Adopt {
         adoption: Box<Adoption>,

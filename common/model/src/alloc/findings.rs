@@ -17,6 +17,10 @@ pub struct Findings {
     pub denied_egress: Option<SocketAddr>,
     /// A sentence about the keys that the task's templates print and that do not exist; empty if there are none.
     pub missing_keys: String,
+    /// A port of a service at which connections queue up, because the task does not take them from the kernel.
+    pub stalled_port: Option<u16>,
+    /// How many processes the kernel has killed for lack of memory while the task went on.
+    pub killed_processes: u32,
 }
 
 impl Findings {

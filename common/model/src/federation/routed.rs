@@ -68,6 +68,12 @@ impl RoutedFederation {
         import.is_some_and(|import| import.groups_in(&target.scope).any(|group| group.is_active()))
     }
 
+    /// Whether one of the target's healthy instances has a port, without which no connection can be sent to it.
+    pub fn can_serve(&self, target: &RemoteTarget) -> bool {
+        let import = self.import(&target.region, &target.service);
+        import.is_some_and(|import| import.groups_in(&target.scope).any(|group| group.is_active() && group.port != 0))
+    }
+
     /// The service in a datacenter of another region. Names compare as in DNS.
     pub fn target_in_datacenter(&self, service: &str, datacenter: &str) -> Option<RemoteTarget> {
         self.regions.values().find_map(|region| {

@@ -59,7 +59,7 @@ impl RegionPlan {
             self.resolve_among(|destination| match destination {
                 Destination::Local => has_healthy_local,
                 Destination::Remote(target) => {
-                    federation.has_healthy(target) && (!needs_answer || federation.is_reachable(&target.region))
+                    federation.can_serve(target) && (!needs_answer || federation.is_reachable(&target.region))
                 }
             })
         };

@@ -586,6 +586,15 @@ impl Resources {
         self.memory_max_mb == Self::MEMORY_UNLIMITED
     }
 
+    /// A clause that names the limit at which a process of the task was killed for lack of memory.
+    pub fn memory_limit_text(&self) -> String {
+        if self.is_memory_unlimited() {
+            "its node ran out of memory".to_owned()
+        } else {
+            format!("its limit is {} MiB", self.memory_ceiling_mb())
+        }
+    }
+
     /// The task's memory limit in MiB; without one, what is reserved for it.
     pub fn memory_ceiling_mb(self) -> u64 {
         if self.is_memory_unlimited() { self.memory_mb } else { self.memory_max_mb.max(self.memory_mb) }

@@ -10,7 +10,7 @@ pub struct NodeEvent {
     pub kind: NodeEventKind,
     /// The resource of an event about pressure.
     pub resource: Option<PressureKind>,
-    /// The details of a crash or an adoption. Empty for other events.
+    /// The details of a crash, an adoption or a repair. Empty for other events.
     pub message: String,
     pub at: Timestamp,
     pub index: Index,
@@ -34,6 +34,8 @@ pub enum NodeEventKind {
     DaemonCrashed,
     /// The node has brought what is newer than the snapshot from which the cluster was recovered.
     Adopted,
+    /// The agent has put back what another program had changed, or has slowed down doing so.
+    Repaired,
 }
 
 impl NodeEvent {

@@ -155,6 +155,13 @@ pub enum Eligibility {
 }
 
 impl Node {
+    /// The attribute in which a node says which of its paths to other nodes lose packets.
+    pub const NETWORK_PROBLEM_ATTRIBUTE: &str = "unique.network.problem";
+
+    pub fn network_problem(&self) -> Option<&str> {
+        self.attributes.get(Self::NETWORK_PROBLEM_ATTRIBUTE).map(String::as_str)
+    }
+
     /// Whether new allocations may be placed here.
     pub fn is_schedulable(&self) -> bool {
         self.is_in_service() && !self.pressure.blocks_placements

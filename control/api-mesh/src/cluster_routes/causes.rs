@@ -16,6 +16,7 @@ use traffic::api::TrafficMetrics;
 
 /// The share of errors from which an edge counts as failing, here and on the service map.
 const FAILING_RATIO: f64 = 0.05;
+const NO_INTENTION: &str = "no intention allows these connections; see `meshctl intention check`";
 
 /// What is known about the service that an edge leads to.
 #[derive(Default)]
@@ -30,10 +31,20 @@ pub(super) struct Destination<'a> {
     pub suspicion: Option<&'a str>,
     /// The instance that has all the errors, if there are others.
     pub only_failing: Option<&'a str>,
-    /// The source and destination of the intention that keeps the edge's caller out; two `*` for the default.
-    pub denying_rule: Option<(&'a str, &'a str)>,
+    pub denial: Denial<'a>,
     /// The services to which its own calls fail.
     pub failing_dependencies: &'a [&'a str],
+}
+
+/// What the present intentions say about the caller of an edge.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Denial<'a> {
+    /// The caller is no service, or was not refused.
+    #[default]
+    Unknown,
+    Allowed,
+    /// The source and destination of the intention that keeps the caller out; two `*` for the default.
+    ByRule((&'a str, &'a str)),
 }
 
 pub(super) fn is_failing(traffic: &TrafficMetrics) -> bool {
@@ -85,11 +96,15 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
         return destination.cause.to_owned();
     }
     let counters = &traffic.counters;
-    if let Some((source, target)) = destination.denying_rule.filter(|rule| *rule != (ANY, ANY)) {
-        return format!("intention `{source} => {target}` denies these connections");
-    }
-    if destination.denying_rule.is_some() || (counters.denied > 0 && counters.connections_failed > 0) {
-        return "no intention allows these connections; see `meshctl intention check`".to_owned();
+    let was_denied = counters.denied > 0 && counters.connections_failed > 0;
+    match destination.denial {
+        Denial::ByRule((ANY, ANY)) => return NO_INTENTION.to_owned(),
+        Denial::ByRule((source, target)) => {
+            return format!("intention `{source} => {target}` denies these connections");
+        }
+        Denial::Unknown if was_denied => return NO_INTENTION.to_owned(),
+        Denial::Allowed if was_denied => return "connections were denied earlier, and are allowed now".to_owned(),
+        Denial::Unknown | Denial::Allowed => {}
     }
     let refusals =
         traffic.refusals().filter(|(reason, _)| !matches!(reason, MeshRefusal::Denied | MeshRefusal::WouldDeny));
@@ -107,7 +122,9 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
     ];
     let symptom = symptoms.iter().max_by_key(|(count, _)| *count).map_or("", |(_, text)| text);
     match destination {
-        Destination { suspicion: Some(suspicion), .. } if counters.status_5xx > 0 => format!("{symptom}; {suspicion}"),
+        Destination { suspicion: Some(suspicion), .. } if counters.status_5xx + counters.timeouts > 0 => {
+            format!("{symptom}; {suspicion}")
+        }
         Destination { only_failing: Some(instance), .. } => format!("{symptom}; only {instance} fails"),
         Destination { failing_dependencies: names @ [_, ..], .. } if counters.status_5xx + counters.timeouts > 0 => {
             format!("{symptom}; their own calls to `{}` fail", names.join("`, `"))

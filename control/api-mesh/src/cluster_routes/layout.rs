@@ -291,6 +291,12 @@ fn requested_ports<'a>(
                 }
             }
         }
+        if !routes.is_empty()
+            && instance.steering.allow.is_empty()
+            && let Some(warning) = edge::unrestricted_port(&instance.tags)
+        {
+            layout.add_problem(&service.name, warning);
+        }
         routes.into_iter().for_each(|route| requested.entry(route).or_default().push(instance));
     }
     requested

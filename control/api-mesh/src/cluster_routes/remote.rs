@@ -7,17 +7,33 @@ use nomad_api::routes::cluster::RemoteShares;
 use ordered::CollectMap;
 use std::collections::BTreeMap;
 
-/// By service. Those whose connections all stay in this region are left out.
-pub(super) fn shares(routing: &RoutingSnapshot) -> BTreeMap<String, RemoteShares> {
+/// What other regions do for a service.
+#[derive(Default)]
+pub(super) struct Remote {
+    /// `None` if all connections stay in this region.
+    pub shares: Option<RemoteShares>,
+    /// Why a region with healthy instances cannot be used.
+    pub problem: Option<String>,
+}
+
+/// By service.
+pub(super) fn shares(routing: &RoutingSnapshot) -> BTreeMap<String, Remote> {
     if routing.federation.regions.is_empty() {
         return BTreeMap::new();
     }
     let datacenter = routing.nodes.first().map_or("", |node| node.datacenter.as_str());
     let plans = ConfigEntries::from_mesh(&routing.mesh).0.region_plans(routing, datacenter);
-    plans
-        .into_iter()
-        .filter_map(|(name, plan)| of_service(routing, &name, &plan).map(|found| (name, found)))
-        .collect_map()
+    let remote = |(name, plan): (String, RegionPlan)| {
+        let remote = Remote { shares: of_service(routing, &name, &plan), problem: without_port(routing, &plan) };
+        (name, remote)
+    };
+    plans.into_iter().map(remote).collect_map()
+}
+
+fn without_port(routing: &RoutingSnapshot, plan: &RegionPlan) -> Option<String> {
+    let federation = &routing.federation;
+    let target = plan.targets().find(|target| federation.has_healthy(target) && !federation.can_serve(target))?;
+    Some(format!("region `{}` cannot take over, because its instances have no port; set `port` there", target.region))
 }
 
 fn of_service(routing: &RoutingSnapshot, name: &str, plan: &RegionPlan) -> Option<RemoteShares> {

@@ -1,18 +1,19 @@
 //! Joins the layout of the routes with their metrics and causes, and leaves out what the caller may not read.
 
 use super::OVERRIDES_KEY;
-use super::causes::{self, Destination};
+use super::causes::{self, Denial, Destination};
 use super::encryption::why_plain;
 use super::layout::{Member, RouteLayout, Topology};
 use super::metrics::Measured;
 use super::outliers::{self, Sample};
+use super::remote::Remote;
 use crate::traffic::access::{job_permission, service_permission};
 use acl::{Kind, Permission, Verb};
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
 use api_core::response::HttpError;
 use catalog::Catalog;
 use model::service::steering::enforces_intentions;
-use model::{ConnectRules, Instance, Job, MeshPolicy, RoutingSnapshot, Timestamp, namespace};
+use model::{Allocation, ConnectRules, Instance, Job, MeshPolicy, RoutingSnapshot, Timestamp, namespace};
 use nomad_api::routes::cluster::{ClusterRoutes, Edge, InstanceState, Override, Redirect, Route, Service, Target};
 use nomad_api::routes::why_unserved;
 use ordered::SharedSort;
@@ -78,9 +79,11 @@ pub(super) fn build(
     let keys = reporter.topology.service_keys().into_iter();
     let keys = keys.filter(|key| is_wanted(key) && (selection.route.is_none() || routed.contains(key)));
     let mut remote = super::remote::shares(routing);
-    let service = |key| Service {
-        remote: remote.remove(key),
-        ..reporter.service(key, layout.problems.remove(key).unwrap_or_default())
+    let service = |key| {
+        let mut problems = layout.problems.remove(key).unwrap_or_default();
+        let Remote { shares, problem } = remote.remove(key).unwrap_or_default();
+        problems.extend(problem);
+        Service { remote: shares, ..reporter.service(key, problems) }
     };
     let services = keys.map(service).collect();
     let route = |layout| {
@@ -159,7 +162,8 @@ impl<'a> Reporter<'a> {
     fn why_absent(&self, key: &str) -> String {
         let jobs = self.topology.service(key).map_or(&[][..], |service| self.jobs_of(&service.name));
         let of_job = |job: &&Job| {
-            let health = job_health::job_health(self.sources.catalog, job, self.sources.now);
+            let health =
+                job_health::job_health(self.sources.catalog, job, &job_health::RecentRequests::new(), self.sources.now);
             health.causes.first().map(|cause| cause.message.clone())
         };
         let absent = why_unserved([]);
@@ -182,6 +186,8 @@ impl<'a> Reporter<'a> {
         };
         let samples: Vec<Sample<'_>> = instances.iter().filter_map(|instance| self.sample(key, instance)).collect();
         problems.extend(outliers::slow_instances(&samples, |alloc| job_health::why_slow(self.sources.catalog, alloc)));
+        let allocs = instances.iter().filter_map(|instance| self.readable_alloc(instance));
+        problems.extend(allocs.filter_map(|alloc| job_health::why_unanswered(self.sources.catalog, alloc)).take(1));
         let unreachable = outliers::why_unreachable(&samples);
         let only_failing = outliers::only_failing(&samples);
         let suspicion = outliers::suspicion(&samples, |alloc| job_health::why_failing(self.sources.catalog, alloc));
@@ -192,7 +198,7 @@ impl<'a> Reporter<'a> {
             only_failing: only_failing.as_deref(),
             degradation: if out.is_empty() { "" } else { &why_out },
             failing_dependencies: self.failing_dependencies.get(key).map_or(&[], Vec::as_slice),
-            denying_rule: None,
+            denial: Denial::Unknown,
         };
         let callers = self.callers(key, &instances, &destination);
         let (namespace, name) = namespace::split(key);
@@ -216,8 +222,12 @@ impl<'a> Reporter<'a> {
     /// `None` for an instance that gets no traffic.
     fn sample<'b>(&'b self, key: &str, instance: &'b Instance) -> Option<Sample<'b>> {
         let traffic = self.sources.measured.of_instance(key, instance.alloc_id).filter(|_| instance.is_active())?;
-        let alloc = self.sources.catalog.allocs().get(instance.alloc_id).map(AsRef::as_ref);
-        Some(Sample { instance, alloc: alloc.filter(|_| self.may_read_jobs(instance.namespace())), traffic })
+        Some(Sample { instance, alloc: self.readable_alloc(instance), traffic })
+    }
+
+    fn readable_alloc(&self, instance: &Instance) -> Option<&'a Allocation> {
+        let alloc = self.sources.catalog.allocs().get(instance.alloc_id);
+        alloc.filter(|_| self.may_read_jobs(instance.namespace())).map(AsRef::as_ref)
     }
 
     fn callers(&self, key: &str, instances: &[&Instance], destination: &Destination<'_>) -> Vec<Edge> {
@@ -230,13 +240,15 @@ impl<'a> Reporter<'a> {
             let traffic = total.metrics();
             // Nodes of release 0.1.0 refuse without reporting it.
             let is_refused = traffic.counters.connections_failed > 0 && (is_guarded || traffic.counters.denied > 0);
-            let denying_rule = match caller {
-                Some(traffic::Caller::Service(source)) if is_refused => self.sources.intentions.denying(source, key),
-                _ => None,
+            let denial = match caller {
+                Some(traffic::Caller::Service(source)) if is_refused => {
+                    self.sources.intentions.denying(source, key).map_or(Denial::Allowed, Denial::ByRule)
+                }
+                _ => Denial::Unknown,
             };
             let plain_cause = why_plain(&traffic, caller, key, instances, &self.policy);
             let failing = causes::is_failing(&traffic);
-            let cause = failing.then(|| causes::of_edge(&traffic, &Destination { denying_rule, ..*destination }));
+            let cause = failing.then(|| causes::of_edge(&traffic, &Destination { denial, ..*destination }));
             let caller = caller.map_or_else(Peer::hidden, Peer::of_caller);
             Edge { caller, failing, cause: cause.unwrap_or_default(), plain_cause, traffic }
         };

@@ -195,6 +195,10 @@ fn a_denied_caller_is_told_apart_from_a_broken_service() {
     world.run("db", &[], &[Health::Passing]);
     world.call(from("web"), "db", None, Counters { connections: 9, connections_failed: 9, ..Counters::default() });
     assert!(failing_edges(&world.report())[0].2.starts_with("no intention allows"));
+
+    world.call(from("web"), "db", None, Counters { denied: 9, ..Counters::default() });
+    world.intentions = ConnectRules::new([], true);
+    assert_eq!(failing_edges(&world.report())[0].2, "connections were denied earlier, and are allowed now");
 }
 
 #[test]

@@ -26,9 +26,11 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     };
     let jobs: Vec<_> = catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect();
     let (index, now) = (max_index(&catalog, &JOB_TABLES), clock::now());
+    let view = state.traffic().view();
     let list = move || {
+        let recent = crate::health::recent_requests(&view, |_| true);
         let assess = |(job, may_read): (Arc<Job>, bool)| {
-            let JobHealth { state, desired, healthy, causes } = job_health(&catalog, &job, now);
+            let JobHealth { state, desired, healthy, causes } = job_health(&catalog, &job, &recent, now);
             let cause = causes.first().filter(|_| may_read).map(|cause| cause.message.clone()).unwrap_or_default();
             Assessed { job, state, desired, healthy, cause }
         };

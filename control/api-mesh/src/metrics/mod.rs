@@ -45,7 +45,7 @@ pub(crate) async fn read(State(state): State<Arc<ServerState>>, options: QueryOp
     // As in Nomad, only the leader reports jobs, so that sums over all servers count each job once. Clients of a single
     // server ask for them with `?jobs`.
     if state.is_leader() || options.is_true("jobs") {
-        families.extend(of_jobs(&catalog));
+        families.extend(of_jobs(&catalog, &crate::health::recent_requests(&state.traffic().view(), |_| true)));
     }
     let readings = state.replica().timings().read();
     // Nomad's dashboards select by this label. It would make every series a new one for those made for meshctl.
@@ -265,7 +265,7 @@ const GROUP_METRICS: [GroupMetric; 7] = [
 const JOB_STATUSES: [(&str, &str); 3] =
     [("pending", "Pending jobs."), ("running", "Running jobs."), ("dead", "Dead jobs.")];
 
-fn of_jobs(catalog: &Catalog) -> Vec<Family> {
+fn of_jobs(catalog: &Catalog, recent: &job_health::RecentRequests) -> Vec<Family> {
     let groups: Vec<(Labels, TaskGroupSummary)> =
         catalog.jobs().iter().flat_map(|job| groups_of(catalog, job)).collect();
     let of_groups = GROUP_METRICS.map(|(name, help, count)| {
@@ -282,7 +282,7 @@ fn of_jobs(catalog: &Catalog) -> Vec<Family> {
     of_groups
         .into_iter()
         .chain(of_statuses)
-        .chain([blocked, allocations_by_status(&groups), job_states(catalog)])
+        .chain([blocked, allocations_by_status(&groups), job_states(catalog, recent)])
         .collect()
 }
 
@@ -301,10 +301,11 @@ fn allocations_by_status(groups: &[(Labels, TaskGroupSummary)]) -> Family {
 }
 
 /// Dispatched and periodic jobs come and go, so they have no series.
-fn job_states(catalog: &Catalog) -> Family {
+fn job_states(catalog: &Catalog, recent: &job_health::RecentRequests) -> Family {
     let now = clock::now();
     let series = catalog.jobs().iter().filter(|job| job.parent.is_none()).map(|job| {
-        let state = job_health::job_health(catalog, job, now).state.as_str().to_ascii_lowercase().replace(' ', "_");
+        let state = job_health::job_health(catalog, job, recent, now).state;
+        let state = state.as_str().to_ascii_lowercase().replace(' ', "_");
         (vec![("job", job.id.name().to_owned()), ("namespace", job.id.namespace().to_owned()), ("state", state)], 1.0)
     });
     Family::gauge("meshctl_job_state", "1 for the state that a job is in, such as `healthy` or `awaiting_promotion`.")
@@ -341,7 +342,7 @@ mod tests {
 
     #[test]
     fn job_metrics_have_nomads_names() {
-        let text = metrics::encode(of_jobs(&catalog()));
+        let text = metrics::encode(of_jobs(&catalog(), &Default::default()));
         let labels = r#"{job="web",task_group="g\"1",namespace="default"}"#;
         for line in [
             format!("job_summary_running{labels} 1"),
@@ -368,7 +369,7 @@ mod tests {
 
     #[test]
     fn json_has_a_timestamp_in_gos_format() {
-        let body = to_json(of_jobs(&catalog()), Timestamp(1_000_000_000_500_000_000));
+        let body = to_json(of_jobs(&catalog(), &Default::default()), Timestamp(1_000_000_000_500_000_000));
         assert_eq!(body["Timestamp"], "2001-09-09 01:46:40 +0000 UTC");
         assert_eq!(body["Gauges"][0]["Labels"]["job"], "web");
         assert!(body["Counters"].is_array() && body["Samples"].is_array() && body["Points"].is_array());
@@ -400,7 +401,7 @@ mod tests {
                 of_duties(&DutyStats::default()),
                 of_autopilot(&[]),
                 of_scheduling(&catalog, QueueLengths::default()),
-                of_jobs(&catalog),
+                of_jobs(&catalog, &Default::default()),
             ]
             .concat(),
         )

@@ -107,6 +107,9 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
     if let Some(findings) = &mut findings {
         findings.listeners.truncate(Findings::LISTENERS_MAX);
         findings.missing_keys = truncated(&findings.missing_keys);
+        if !rules.stores_stalls {
+            (findings.stalled_port, findings.killed_processes) = (None, 0);
+        }
     }
     TaskState { events, pending_restart, reload, findings, ..state.clone() }
 }

@@ -1,4 +1,4 @@
-//! Settings of a submitted job that are accepted although they have no effect here.
+//! Settings of a submitted job that are accepted although they have no effect here, or not the one that they suggest.
 
 use crate::job::{Job, Service, UnknownFields};
 use crate::reader::{Reader, is_default};
@@ -35,8 +35,18 @@ impl Job {
             ),
         ];
         let general = found.into_iter().filter(|(is_found, _)| *is_found).map(|(_, warning)| warning.to_owned());
-        general.chain(services.into_iter().flat_map(connect_warnings).collect::<BTreeSet<_>>()).collect()
+        let of_service = |service| connect_warnings(service).into_iter().chain(unrestricted_port(service));
+        general.chain(services.into_iter().flat_map(of_service).collect::<BTreeSet<_>>()).collect()
     }
+}
+
+fn unrestricted_port(service: &Service) -> Option<String> {
+    if service.meta.as_ref().is_some_and(|meta| !model::service::steering::allowed_clients(meta).is_empty()) {
+        return None;
+    }
+    let mut tag_lists = [&service.tags, &service.canary_tags].into_iter().flatten();
+    let warning = tag_lists.find_map(|tags| route_tags::edge::unrestricted_port(tags))?;
+    Some(format!("service `{}`: {warning}", service.name.as_deref().unwrap_or_default()))
 }
 
 fn connect_warnings(service: &Service) -> BTreeSet<String> {

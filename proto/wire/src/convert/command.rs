@@ -195,6 +195,9 @@ impl ToPb<Pb> for Command {
             Command::FireEvent(event) => Pb::FireEvent(event.to_pb()),
             Command::RevokeToken { digest } => Pb::RevokeToken(pb::RevokeToken { digest: digest.to_vec() }),
             Command::SetNodePressure(nodes) => Pb::SetNodePressure(pb::SetNodePressure { nodes: all(nodes) }),
+            Command::RecordRepair { node_id, message } => {
+                Pb::RecordRepair(pb::RecordRepair { node_id: to_uuid(node_id.0), message: message.clone() })
+            }
             Command::RecordDaemonCrash { node_id, message } => {
                 Pb::RecordDaemonCrash(pb::RecordDaemonCrash { node_id: to_uuid(node_id.0), message: message.clone() })
             }
@@ -409,6 +412,9 @@ impl ToModel<Command> for Pb {
             Pb::FireEvent(event) => Command::FireEvent(event.to_model()?),
             Pb::RevokeToken(command) => Command::RevokeToken { digest: digest(&command.digest, "digest")? },
             Pb::SetNodePressure(command) => Command::SetNodePressure(list(command.nodes, "nodes")?),
+            Pb::RecordRepair(command) => {
+                Command::RecordRepair { node_id: uuid(&command.node_id, "node_id")?, message: command.message }
+            }
             Pb::RecordDaemonCrash(command) => {
                 Command::RecordDaemonCrash { node_id: uuid(&command.node_id, "node_id")?, message: command.message }
             }

@@ -277,6 +277,8 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     is_throttled: failed,
                     denied_egress: failed.then(|| "192.0.2.1:443".parse().unwrap()),
                     missing_keys: "no key".to_owned(),
+                    stalled_port: failed.then_some(80),
+                    killed_processes: restarts,
                 })
             }),
             reload: failed.then(|| {
@@ -775,6 +777,7 @@ fn command() -> impl Strategy<Value = Command> {
             };
             Command::Adopt { adoption: Box::new(adoption), evals }
         }),
+        text().prop_map(|message| Command::RecordRepair { node_id: NodeId::from_random(1), message }),
         text().prop_map(|message| Command::RecordDaemonCrash { node_id: NodeId::from_random(1), message }),
         any::<[u8; 32]>().prop_map(|digest| Command::RevokeToken { digest }),
         any::<u64>()
@@ -1601,6 +1604,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
         trusted,
         services,
         changes,
+        text().prop_map(AgentMessage::Repair),
         text().prop_map(AgentMessage::DaemonCrash)
     ]
 }

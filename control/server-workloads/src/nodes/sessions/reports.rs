@@ -79,14 +79,15 @@ struct Inbox {
     changed: Notify,
 }
 
-/// A node has three daemons.
-const PENDING_CRASHES_MAX: usize = 3;
+/// A node keeps few events, so more would only displace each other.
+const PENDING_EVENTS_MAX: usize = 5;
 
 #[derive(Default)]
 struct PendingReports {
     allocs: BTreeMap<AllocId, AllocUpdate>,
     services: PendingServices,
-    crashes: Vec<String>,
+    /// Commands that add an event to the node.
+    events: Vec<Command>,
     /// The session has ended, so nothing follows.
     is_last: bool,
 }
@@ -97,10 +98,22 @@ impl Inbox {
         self.changed.notify_one();
     }
 
+    fn add_event(&self, event: Command) {
+        self.change(|pending| {
+            pending.events.truncate(PENDING_EVENTS_MAX - 1);
+            pending.events.push(event);
+        });
+    }
+
     async fn next(&self) -> PendingReports {
         self.changed.notified().await;
         std::mem::take(&mut self.pending.lock())
     }
+}
+
+fn event_text(mut message: String) -> String {
+    message.truncate(message.floor_char_boundary(model::NodeEvent::MESSAGE_BYTES_MAX));
+    message
 }
 
 /// Reads a message. The times of its reports on allocations become those of this server's clock.
@@ -210,12 +223,11 @@ impl Session {
                 let trusted = Some(Trusted { authorities, is_renewed });
                 context.sessions.with(self.node_id, self.serial, |registration| registration.trusted = trusted);
             }
-            AgentMessage::DaemonCrash(mut message) => {
-                message.truncate(message.floor_char_boundary(model::NodeEvent::MESSAGE_BYTES_MAX));
-                inbox.change(|pending| {
-                    pending.crashes.truncate(PENDING_CRASHES_MAX - 1);
-                    pending.crashes.push(message);
-                });
+            AgentMessage::DaemonCrash(message) => {
+                inbox.add_event(Command::RecordDaemonCrash { node_id: self.node_id, message: event_text(message) });
+            }
+            AgentMessage::Repair(message) => {
+                inbox.add_event(Command::RecordRepair { node_id: self.node_id, message: event_text(message) });
             }
             AgentMessage::Hello(_) => return Err(SessionEnd::SecondHello),
             AgentMessage::Allocs(updates) => {
@@ -243,7 +255,7 @@ impl Session {
     async fn commit(&self, context: &SessionContext, inbox: &Inbox) -> SessionEnd {
         let mut committer = ServiceCommitter::new(context, self.node_id, self.epoch);
         loop {
-            let PendingReports { allocs, services, crashes, is_last } = inbox.next().await;
+            let PendingReports { allocs, services, events, is_last } = inbox.next().await;
             let updates: Vec<AllocUpdate> = allocs.into_values().collect();
             while let Err(error) = report(context, self.node_id, self.epoch, &updates).await {
                 if !is_transient(&error) {
@@ -254,10 +266,9 @@ impl Session {
             if !services.is_empty() {
                 committer.commit(services).await;
             }
-            for message in crashes {
-                let command = Command::RecordDaemonCrash { node_id: self.node_id, message };
+            for command in events {
                 if let Err(error) = context.replica.propose(command).await {
-                    tracing::warn!(node = %self.node_id, %error, "failed to record the crash of a daemon");
+                    tracing::warn!(node = %self.node_id, %error, "failed to record an event of the node");
                 }
             }
             if is_last {

@@ -41,5 +41,6 @@ enum_pairs!(
     PressureBegan,
     PressureEnded,
     DaemonCrashed,
-    Adopted
+    Adopted,
+    Repaired
 );

@@ -310,6 +310,8 @@ impl ToPb<pb::Findings> for Findings {
             is_throttled: self.is_throttled,
             denied_egress: self.denied_egress.as_ref().map(to_endpoint),
             missing_keys: self.missing_keys.clone(),
+            stalled_port: self.stalled_port.unwrap_or(0).into(),
+            killed_processes: self.killed_processes,
         }
     }
 }
@@ -322,6 +324,8 @@ impl ToModel<Findings> for pb::Findings {
             is_throttled: self.is_throttled,
             denied_egress: self.denied_egress.map(|to| socket_addr(Some(to), "denied_egress")).transpose()?,
             missing_keys: self.missing_keys,
+            stalled_port: u16::try_from(self.stalled_port).ok().filter(|port| *port != 0),
+            killed_processes: self.killed_processes,
         })
     }
 }
