@@ -45,6 +45,7 @@ pub struct Sources {
     /// Where the ingress listens for clients.
     pub ingress_listeners: Vec<SocketAddr>,
     pub ingress_problem: watch::Receiver<Option<String>>,
+    pub repairs: agent_core::node::repairs::Repairs,
 }
 
 /// Handle to the announcing of addresses. The default is that of a node which announces none.

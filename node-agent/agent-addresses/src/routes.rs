@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use usertext::one_line;
 
-/// How often the routes are compared with the kernel's, which another program may have flushed.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause after a failure to write the routes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct Routes {
     network: Network,
@@ -34,9 +34,8 @@ impl Routes {
         if !is_leaving {
             wanted.extend(tables.iter().map(|(&address, &table)| PoolRoute::Announced { address, table }));
         }
-        let needs_repair =
-            |at: &Instant| at.elapsed() >= REPAIR_INTERVAL && (!wanted.is_empty() || self.failure.is_some());
-        if self.written.as_ref().is_some_and(|(written, at)| *written == wanted && !needs_repair(at)) {
+        let needs_retry = |at: &Instant| at.elapsed() >= RETRY_INTERVAL && self.failure.is_some();
+        if self.written.as_ref().is_some_and(|(written, at)| *written == wanted && !needs_retry(at)) {
             return;
         }
         self.failure = self.network.set_pool_routes(&wanted).await.err().map(|error| one_line(&error));
@@ -53,6 +52,26 @@ impl Routes {
             }
         }
         self.written = Some((wanted, Instant::now()));
+    }
+
+    /// The addresses with a route that was written, and is gone.
+    pub async fn missing(&self) -> BTreeSet<IpAddr> {
+        let written = self.written.as_ref().filter(|(written, _)| !written.is_empty() && self.failure.is_none());
+        let Some((written, _)) = written else { return BTreeSet::new() };
+        let Ok(present) = self.network.pool_routes().await else { return BTreeSet::new() };
+        written.difference(&present).map(|route| route.address()).collect()
+    }
+
+    pub async fn restore(&mut self) {
+        if let Some((written, _)) = &self.written
+            && let Err(error) = self.network.set_pool_routes(written).await
+        {
+            tracing::error!(
+                error = one_line(&error),
+                "failed to restore the routes to the addresses of pools; will retry"
+            );
+            self.failure = Some(one_line(&error));
+        }
     }
 
     pub fn announces_any(&self) -> bool {

@@ -127,6 +127,25 @@ impl Segment {
         output.has_moved
     }
 
+    /// The addresses that the uplink was given, and does not have.
+    pub async fn missing_addresses(&self) -> Vec<IpAddr> {
+        let (Some(link), Some((written, at)), None) = (&self.link, &self.written, &self.failure) else {
+            return Vec::new();
+        };
+        // They expire by themselves while the agent is frozen.
+        if at.elapsed() >= LIFETIME {
+            return Vec::new();
+        }
+        let Ok(present) = self.network.pool_addresses(link.ifindex).await else { return Vec::new() };
+        written.keys().filter(|address| !present.contains(address)).copied().collect()
+    }
+
+    pub async fn renew(&mut self) {
+        if let Some(ifindex) = self.link.as_ref().map(|link| link.ifindex).filter(|_| self.inherited.is_none()) {
+            self.write_addresses(ifindex, self.wanted_addresses()).await;
+        }
+    }
+
     /// The held addresses with their lifetimes. One that no other node could take stays without an agent.
     fn wanted_addresses(&self) -> UplinkAddresses {
         let now = self.now();

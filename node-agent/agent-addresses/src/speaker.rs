@@ -5,6 +5,7 @@ use crate::routes::Routes;
 use crate::saved::{self, Saved};
 use crate::segment::Segment;
 use crate::{Announcer, Report, Sources};
+use agent_core::node::repairs::{Damage, DamageKind};
 use agent_core::util::clock::every;
 use failover::{Fitness, TICK};
 use netlink::Network;
@@ -60,6 +61,12 @@ struct Speaker {
     obstacles: BTreeMap<IpAddr, String>,
     /// What the firewall's guard was last written for.
     guarded: Option<BTreeMap<IpAddr, Vec<u16>>>,
+    /// The number of repairs of the firewall when the guard was last written. The network stack notices its damage.
+    firewall_repairs: u64,
+    /// `None` if subscribing has failed.
+    watch: Option<netlink::Watch>,
+    /// Addresses and routes have to be compared with the kernel's.
+    may_be_damaged: bool,
     is_drained: bool,
     connected_at: Option<Instant>,
 }
@@ -72,7 +79,23 @@ impl Speaker {
         let segment = Segment::new(network.clone(), sources.name.clone(), own, held);
         let routes = Routes::new(network.clone());
         let (obstacles, guarded, connected_at) = Default::default();
-        Self { sources, network, announcer, saved, plan, segment, routes, obstacles, guarded, is_drained, connected_at }
+        let watch = network.watch().ok();
+        Self {
+            sources,
+            network,
+            announcer,
+            saved,
+            plan,
+            segment,
+            routes,
+            obstacles,
+            guarded,
+            firewall_repairs: 0,
+            watch,
+            may_be_damaged: false,
+            is_drained,
+            connected_at,
+        }
     }
 
     async fn run(mut self, mut plans: watch::Receiver<Option<Plan>>) {
@@ -145,6 +168,29 @@ impl Speaker {
         self.obstacles = obstacles;
         self.segment.set_addresses(&on_segment).await;
         self.routes.sync(&tables, fitness == Fitness::Leaving).await;
+        self.repair().await;
+    }
+
+    /// Puts back the addresses and routes that another program has removed.
+    async fn repair(&mut self) {
+        let changes = self.watch.as_mut().and_then(|watch| watch.take().ok());
+        self.may_be_damaged |= changes.is_none_or(|changes| changes.may_have_damaged);
+        if !self.may_be_damaged {
+            return;
+        }
+        let mut damages = Vec::new();
+        for address in self.segment.missing_addresses().await {
+            damages.push(Damage::new(DamageKind::Address, format!("address {address} was removed")));
+        }
+        for address in self.routes.missing().await {
+            damages.push(Damage::new(DamageKind::Route, format!("a route to {address} was removed")));
+        }
+        self.may_be_damaged = !damages.is_empty();
+        if self.sources.repairs.may_repair(&damages) {
+            self.segment.renew().await;
+            self.routes.restore().await;
+            self.sources.repairs.record(&damages);
+        }
     }
 
     fn check_entry(&self, address: IpAddr, entry: &Entry) -> Result<(), String> {
@@ -172,7 +218,12 @@ impl Speaker {
             (*address, if entry.is_ingress() { self.ingress_ports(*address) } else { Vec::new() })
         };
         let wanted: BTreeMap<IpAddr, Vec<u16>> = self.plan.entries.iter().map(ports).collect();
-        if self.guarded.as_ref() != Some(&wanted) || !(wanted.is_empty() || self.network.has_pool_guard()) {
+        let repairs = self.sources.repairs.count(DamageKind::Firewall);
+        let may_be_changed = std::mem::replace(&mut self.firewall_repairs, repairs) != repairs;
+        if may_be_changed
+            || self.guarded.as_ref() != Some(&wanted)
+            || !(wanted.is_empty() || self.network.has_pool_guard())
+        {
             self.network.guard_pool_addresses(&wanted).map_err(|error| one_line(&error))?;
             self.guarded = Some(wanted);
         }

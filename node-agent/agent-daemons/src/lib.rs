@@ -6,3 +6,4 @@
 pub mod ingress;
 pub mod resolver;
 pub mod service_mesh;
+pub mod watchdog;

@@ -35,6 +35,7 @@ pub struct Subsystems {
     /// The configured servers, and those added since, as `host:port` or cloud queries.
     pub server_names: watch::Sender<Vec<String>>,
     pub has_left: Arc<Notify>,
+    pub repairs: agent_core::node::repairs::Repairs,
     pub description: Arc<NodeDescription>,
     pub data_path: Arc<dyn DataPath>,
     pub reports: watch::Receiver<AllocReports>,

@@ -137,6 +137,7 @@ async fn measure(report: &mut Report) -> Result<()> {
 
 async fn start() -> Result<NetStack> {
     let config = NetConfig {
+        repairs: Default::default(),
         node_id: node_id(0),
         node_name: "n0".to_owned(),
         datacenter: "dc1".to_owned(),

@@ -38,6 +38,7 @@ mod uplink;
 
 use agent_core::config::{DataPathConfig, DnsServerConfig};
 use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, DataPath, NetError, NetworkRequest};
+use agent_core::node::repairs::Repairs;
 use agent_core::util::pulse::Pulse;
 use bpf_loader::TrafficTable;
 use daemon::DaemonDir;
@@ -90,6 +91,7 @@ pub struct NetConfig {
     /// Which names DNS may reveal.
     pub dns_acl: DnsAclWatch,
     pub intentions: IntentionsWatch,
+    pub repairs: Repairs,
 }
 
 impl NetConfig {

@@ -6,6 +6,7 @@ pub(crate) mod config;
 pub(crate) mod features;
 pub(crate) mod growth;
 pub(crate) mod migrate;
+pub(crate) mod pin_keeper;
 pub(crate) mod pins;
 pub(crate) mod strict_ingress;
 pub(crate) mod tc_link;
@@ -29,7 +30,7 @@ use std::{
 use abi::{BackendCounters, Be32, EventFilter, Flow, FlowEvent, FlowKey, Reason, Vlan, maps, programs as name};
 use aya::{
     Ebpf, EbpfLoader, TestRun, TestRunOptions,
-    programs::{Program, ProgramError, SchedClassifier, TcAttachType, Xdp, tc::qdisc_add_clsact},
+    programs::{Program, ProgramError, SchedClassifier, TcAttachType, Xdp},
 };
 use dataplane::{
     MapDelta, MapImage,
@@ -100,8 +101,6 @@ pub struct Datapath {
     is_migrating: bool,
     /// The loaded programs are the variant that reports events.
     events_enabled: bool,
-    /// The uplink's egress filter was removed externally and has not been restored yet.
-    egress_missing: bool,
     /// The network namespace of the interfaces. Their names mean other interfaces in any other one.
     netns: fs::File,
 }
@@ -152,7 +151,6 @@ impl Datapath {
             config,
             is_migrating: waiting,
             events_enabled,
-            egress_missing: false,
             netns: current_netns()?,
         };
         if !waiting {
@@ -181,24 +179,6 @@ impl Datapath {
         self.attach_egress(interface)?;
         self.mode = self.attach_uplink(interface)?;
         self.sync_strict_ingress(interface)
-    }
-
-    /// Restores the egress filter if the uplink's clsact qdisc was removed. Newer kernels use a tcx link instead, which
-    /// is not affected.
-    pub fn restore_egress(&mut self) -> Result<(), KernelError> {
-        let has_filter = !self.config.features.tcx && !self.is_migrating;
-        let Some(uplink) = self.config.uplink.clone().filter(|_| has_filter) else { return Ok(()) };
-        // Fails if the qdisc exists.
-        if qdisc_add_clsact(&uplink).is_ok() {
-            tracing::warn!("the uplink's clsact qdisc was removed; restoring it and the egress filter");
-            self.egress_missing = true;
-        }
-        if self.egress_missing {
-            self.attach_egress(&uplink)?;
-            self.sync_strict_ingress(&uplink)?;
-            self.egress_missing = false;
-        }
-        Ok(())
     }
 
     /// Updates the list of VLANs on the uplink, so that clients in them get replies.

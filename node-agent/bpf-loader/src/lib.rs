@@ -35,6 +35,7 @@ pub use abi::{
 };
 pub use datapath::config::{Config, DnsListener, PreflightError, Sizes, check_permission};
 pub use datapath::features::{Features, missing_requirements};
+pub use datapath::pin_keeper::PinKeeper;
 pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
 pub use datapath::strict_ingress::HOST_NETNS;
 pub use datapath::wireguard::WireguardInterfaces;
@@ -56,7 +57,7 @@ pub use netdev::{
 pub use packet::http::Phase as HttpPhase;
 pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
-pub use sock_diag::listeners::{alloc_listeners, tcp_listeners};
+pub use sock_diag::listeners::{accept_queues, alloc_listeners, tcp_listeners};
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
 pub use sock_diag::{SocketTerminator, close_outgoing};

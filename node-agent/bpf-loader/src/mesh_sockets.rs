@@ -16,6 +16,8 @@ use abi::{
 };
 use nix::sys::socket::{Backlog, listen};
 
+use aya::maps::MapData;
+
 use crate::{Syn, datapath::pins::Pins, sys};
 
 /// The mesh proxy's access to the socket hooks of one node.
@@ -56,6 +58,13 @@ impl MeshSockets {
             listeners: sys::pinned(&pins.map(maps::MESH_LISTENERS))?,
             handshakes: sys::pinned(&pins.map(maps::MESH_HANDSHAKES))?,
         })
+    }
+
+    /// Whether other maps have been pinned in place of these, after all pins were removed while no agent ran.
+    pub fn is_replaced(&self, pins: &Path) -> bool {
+        let id = |map: OwnedFd| Some(MapData::from_fd(map).ok()?.info().ok()?.id());
+        let pinned = sys::pinned(&Pins::at(pins.to_path_buf()).map(maps::MESH_SOCKETS)).ok().and_then(id);
+        pinned.zip(self.sockets.try_clone().ok().and_then(id)).is_some_and(|(pinned, own)| pinned != own)
     }
 
     /// Listens on loopback in the calling thread's network namespace, without blocking. From now on, the namespace's

@@ -139,6 +139,9 @@ impl Process {
                     Some(ControlEvent::Stop) | None => return,
                 },
                 _ = retries.tick() => {
+                    if self.has_outdated_maps() {
+                        return daemon::log_warning!("the data path has new maps; exiting, so that the agent starts another proxy");
+                    }
                     self.check_departed();
                     self.listen();
                 }
@@ -331,6 +334,11 @@ impl Process {
             listeners.update(listeners::of_alloc(desired), &self.workers, &mut self.inherited);
             *is_applied = listeners.problem.is_none();
         }
+    }
+
+    fn has_outdated_maps(&self) -> bool {
+        let opened = self.host_netns.redirect_hooks.get().zip(self.tables.settings.pin_dir.as_ref());
+        opened.is_some_and(|(hooks, pins)| hooks.is_replaced(pins))
     }
 
     /// Until this succeeds, the listeners for redirected connections report that the data path is not attached.

@@ -1,6 +1,6 @@
 //! The daemon's side of its control socket.
 
-use super::frame::{HAND_OVER, STOP, receive};
+use super::frame::{HAND_OVER, PING, STOP, frame, receive};
 use super::handover::send_sockets;
 use super::{Handover, socket_path};
 use std::fs;
@@ -108,6 +108,10 @@ async fn serve_connection(mut stream: UnixStream, events: mpsc::Sender<ControlEv
             HAND_OVER => {
                 let _ = hand_over(stream, &events).await;
                 return handed_over.notify_one();
+            }
+            PING => {
+                super::ping::ping_workers().await;
+                stream.write_all(&frame(PING, &[])).await.ok()
             }
             STOP => return drop(events.send(ControlEvent::Stop).await),
             _ => on_request(&mut stream, kind, body, &events).await,

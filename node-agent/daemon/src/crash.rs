@@ -27,6 +27,8 @@ pub struct CrashReporter {
     descriptions: Option<mpsc::Sender<String>>,
     /// The processes that are being watched, and that are expected to go on running.
     watched: Arc<parking_lot::Mutex<BTreeSet<i32>>>,
+    /// Those of them that the agent has killed, and has reported by itself.
+    killed: Arc<parking_lot::Mutex<BTreeSet<i32>>>,
 }
 
 /// One process of a daemon.
@@ -64,6 +66,13 @@ impl CrashReporter {
         self.watched.lock().remove(&pid);
     }
 
+    /// Says that the agent kills a process, so that its end is no crash.
+    pub(crate) fn expect_kill(&self, pid: i32) {
+        if self.watched.lock().contains(&pid) {
+            self.killed.lock().insert(pid);
+        }
+    }
+
     fn spawn(&self, process: Watched, exit: impl Future<Output = io::Result<Option<ExitStatus>>> + Send + 'static) {
         let reporter = self.clone();
         tokio::spawn(async move { reporter.on_exit(&process, exit.await) }.in_current_span());
@@ -72,6 +81,9 @@ impl CrashReporter {
     fn on_exit(&self, process: &Watched, exit: io::Result<Option<ExitStatus>>) {
         let command = process.command;
         let is_unexpected = self.watched.lock().remove(&process.pid);
+        if self.killed.lock().remove(&process.pid) {
+            return;
+        }
         let status = match exit {
             Ok(Some(status)) if !status.success() => status.to_string(),
             Ok(None) if is_unexpected => "a status that this kernel tells only to its parent".to_owned(),

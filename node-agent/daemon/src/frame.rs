@@ -1,5 +1,5 @@
 //! The protocol of daemon sockets: frames with a length (4 bytes, big endian), a kind and a body.
-//! [`HAND_OVER`] and [`STOP`] are the same for all daemons and versions; other kinds are specific to a
+//! [`HAND_OVER`], [`STOP`] and [`PING`] are the same for all daemons; other kinds are specific to a
 //! daemon.
 
 use serde::Serialize;
@@ -9,6 +9,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// Requests everything that a successor needs: see [`super::Handover`].
 pub const HAND_OVER: u8 = 3;
 pub const STOP: u8 = 4;
+/// Is answered with the same frame. Releases before 0.4.0 close the connection instead.
+pub const PING: u8 = 255;
 
 /// Largest frame; has room for the routing of a whole cluster.
 const BYTES_MAX: usize = 256 << 20;

@@ -42,6 +42,7 @@ pub mod detach;
 mod frame;
 mod handover;
 mod log;
+mod ping;
 
 pub use client::{DaemonClient, DaemonConnection, DaemonDir, DaemonError, Request};
 pub use control::{ControlEvent, ControlSocket, HandoverState};
@@ -49,6 +50,7 @@ pub use crash::CrashReporter;
 pub use frame::{frame, json_frame};
 pub use handover::Handover;
 pub use log::LogFollower;
+pub use ping::{Pinger, Unresponsive, answer_pings};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

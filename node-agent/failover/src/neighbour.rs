@@ -24,7 +24,7 @@ const SOLICITED_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0
 /// Asks whether any machine has the address. It changes nobody's cache.
 pub fn query(own: Mac, address: IpAddr) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => arp(own, Ipv4Addr::UNSPECIFIED, address),
+        IpAddr::V4(address) => request(BROADCAST, own, Ipv4Addr::UNSPECIFIED, address),
         IpAddr::V6(address) => {
             let group = Ipv6Addr::from_bits(SOLICITED_NODES.to_bits() | address.to_bits() & 0xff_ffff);
             let message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &address.octets()].concat();
@@ -33,10 +33,16 @@ pub fn query(own: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
+/// An ordinary ARP request, whose reply updates the cache of the sender's kernel.
+pub fn request(to: Mac, own: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
+    let header = ethernet(to, own, ETHER_TYPE_ARP);
+    [&header[..], &ARP_FORMAT, &ARP_REQUEST, &own, &sender.octets(), &Mac::default(), &target.octets()].concat()
+}
+
 /// Tells all machines that the address is at this MAC address now.
 pub fn announcement(own: Mac, address: IpAddr) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => arp(own, address, address),
+        IpAddr::V4(address) => request(BROADCAST, own, address, address),
         IpAddr::V6(address) => {
             let header = [ADVERTISEMENT, 0, 0, 0, OVERRIDE, 0, 0, 0];
             icmpv6(own, address, ALL_NODES, [&header[..], &address.octets(), &TARGET_MAC_OPTION, &own].concat())
@@ -61,11 +67,6 @@ pub fn advertised(message: &[u8]) -> Option<(IpAddr, Mac)> {
 
 pub(crate) fn ethernet(to: Mac, from: Mac, ether_type: u16) -> Vec<u8> {
     [&to[..], &from, &ether_type.to_be_bytes()].concat()
-}
-
-fn arp(own: Mac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
-    let header = ethernet(BROADCAST, own, ETHER_TYPE_ARP);
-    [&header[..], &ARP_FORMAT, &ARP_REQUEST, &own, &sender.octets(), &Mac::default(), &target.octets()].concat()
 }
 
 /// A frame to a multicast group. Fills in the message's checksum.

@@ -102,7 +102,10 @@ pub enum Protocol {
 pub fn run(config: WorkerConfig) -> io::Result<()> {
     let mut builder = Builder::new_current_thread();
     builder.enable_all().on_thread_park(pacing::before_wait).on_thread_unpark(pacing::after_wait);
-    builder.build_local(LocalOptions::default())?.block_on(serve(config))
+    builder.build_local(LocalOptions::default())?.block_on(async {
+        daemon::answer_pings();
+        serve(config).await
+    })
 }
 
 /// Like [`run`], on the caller's local runtime.

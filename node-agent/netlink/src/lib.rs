@@ -9,10 +9,11 @@
 //!    address/32 dev mc…, neighbour permanent            neighbour of the overlay address permanent
 //! ```
 //!
-//! Nothing is stored here: the current state is always read from the kernel, so that a restarted agent
-//! adopts what exists.
+//! Nothing is stored here. Each function accepts what exists already, so that it also adopts an earlier agent's work and
+//! repairs what another program has changed.
 
 mod alloc;
+mod drift;
 mod error;
 mod firewall;
 mod ipv6;
@@ -24,20 +25,25 @@ mod pool_addresses;
 mod sysctl_drift;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 pub use alloc::container::container_key;
+pub use alloc::netns::is_namespace;
 pub use alloc::veth::{Attached, Attachment, ExistingNetwork};
+pub use drift::{Expected, ExpectedLink, KernelState};
 pub use error::Error;
 pub use firewall::{
     BlockingChain, Direction, ForwardedPort, Offload, OverlayAddresses, PublishedPort, RulesetWatch, SavedState,
+    missing_reservation,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
-pub use neighbours::{Changes, Neighbour, NextHop, Watch};
+pub use neighbours::{Neighbour, NextHop};
 pub use node::Uplink;
 pub use overlay::link::OverlayLink;
 pub use overlay::wireguard::{WireguardKey, WireguardLinks, WireguardPeer, WireguardState};
 pub use pool_addresses::{PoolRoute, UplinkAddresses};
 pub use sysctl_drift::RequiredSysctls;
+pub use watch::{Changes, Watch};
 
 use error::unless_exists;
 use model::{AllocId, NodeId};

@@ -86,10 +86,18 @@ pub fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, 
     bytes
 }
 
-pub fn each_message(mut datagram: &[u8], mut visit: impl FnMut(u16, &[u8]) -> io::Result<()>) -> io::Result<()> {
+pub fn each_message(datagram: &[u8], mut visit: impl FnMut(u16, &[u8]) -> io::Result<()>) -> io::Result<()> {
+    each_numbered_message(datagram, |kind, _, payload| visit(kind, payload))
+}
+
+/// Visits the type, the sequence number and the payload of each message.
+pub fn each_numbered_message(
+    mut datagram: &[u8],
+    mut visit: impl FnMut(u16, u32, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     while datagram.len() >= HEADER {
         let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
-        visit(message.message_type(), message.payload())?;
+        visit(message.message_type(), message.sequence_number(), message.payload())?;
         let length = (message.length() as usize).next_multiple_of(4);
         datagram = datagram.get(length..).unwrap_or_default();
     }

@@ -1,22 +1,19 @@
 //! Next hops and their MAC addresses. The programs cannot resolve addresses themselves. So the agent
-//! makes the kernel resolve and keep the ones they need, and watches for changes, including those of
-//! the node's own addresses.
+//! makes the kernel resolve and keep the ones they need.
 
 use crate::alloc::veth::output_interface;
 use crate::error::{Error, is_errno};
 use crate::node::sysctl;
 use crate::{Mac, Network};
-use futures::channel::mpsc::UnboundedReceiver;
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use nix::errno::Errno;
 use ordered::CollectMap;
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
-use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -46,19 +43,6 @@ impl Neighbour {
             Self::Failed => None,
         }
     }
-}
-
-/// Reports changes of neighbours and of the node's addresses.
-#[derive(Debug)]
-pub struct Watch {
-    messages: UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, rtnetlink::sys::SocketAddr)>,
-}
-
-/// What has changed since the last report.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
-    pub neighbours: bool,
-    pub addresses: bool,
 }
 
 impl Network {
@@ -129,44 +113,6 @@ impl Network {
             }
         }
         Ok(())
-    }
-
-    /// Starts watching for changes. Must be called in the node's network namespace.
-    pub fn watch(&self) -> Result<Watch, Error> {
-        let groups = [MulticastGroup::Neigh, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
-        let (connection, _, messages) = rtnetlink::new_multicast_connection(&groups).map_err(Error::Open)?;
-        tokio::spawn(connection);
-        Ok(Watch { messages })
-    }
-}
-
-impl Watch {
-    /// Waits for a change, and combines all pending ones. `None` if the connection to the kernel has ended.
-    pub async fn changed(&mut self) -> Option<Changes> {
-        let mut changes = Changes::default();
-        while let Some((message, _)) = self.messages.next().await {
-            changes.record(&message.payload);
-            while let Ok((message, _)) = self.messages.try_recv() {
-                changes.record(&message.payload);
-            }
-            if changes != Changes::default() {
-                return Some(changes);
-            }
-        }
-        None
-    }
-}
-
-impl Changes {
-    /// Records a change. If the kernel reports that messages were lost, everything may have changed.
-    fn record(&mut self, payload: &NetlinkPayload<RouteNetlinkMessage>) {
-        use RouteNetlinkMessage::{DelAddress, DelNeighbour, NewAddress, NewNeighbour};
-        match payload {
-            NetlinkPayload::InnerMessage(NewNeighbour(_) | DelNeighbour(_)) => self.neighbours = true,
-            NetlinkPayload::InnerMessage(NewAddress(_) | DelAddress(_)) => self.addresses = true,
-            NetlinkPayload::Overrun(_) => *self = Self { neighbours: true, addresses: true },
-            _ => {}
-        }
     }
 }
 

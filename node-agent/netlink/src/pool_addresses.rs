@@ -63,8 +63,11 @@ impl Network {
         Ok(())
     }
 
-    /// Makes exactly these routes exist.
-    pub async fn set_pool_routes(&self, wanted: &BTreeSet<PoolRoute>) -> Result<(), Error> {
+    pub async fn pool_routes(&self) -> Result<BTreeSet<PoolRoute>, Error> {
+        Ok(self.pool_route_messages().await?.into_keys().collect())
+    }
+
+    async fn pool_route_messages(&self) -> Result<BTreeMap<PoolRoute, RouteMessage>, Error> {
         let mut present = BTreeMap::new();
         for query in [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()] {
             let mut all = self.handle.route().get(query).execute();
@@ -72,6 +75,12 @@ impl Network {
                 present.extend(PoolRoute::of(&route).map(|own| (own, route)));
             }
         }
+        Ok(present)
+    }
+
+    /// Makes exactly these routes exist.
+    pub async fn set_pool_routes(&self, wanted: &BTreeSet<PoolRoute>) -> Result<(), Error> {
+        let present = self.pool_route_messages().await?;
         // The order of the routes makes an address local whenever it is announced.
         for (route, message) in present.iter().rev().filter(|(route, _)| !wanted.contains(route)) {
             let removed = self.handle.route().del(message.clone()).execute().await;
@@ -104,7 +113,7 @@ impl Network {
 }
 
 impl PoolRoute {
-    fn address(self) -> IpAddr {
+    pub fn address(self) -> IpAddr {
         let (Self::Local(address) | Self::Announced { address, .. }) = self;
         address
     }

@@ -202,7 +202,7 @@ fn neighbours_are_resolved_and_changes_are_reported() {
         assert_eq!(known().await, Some(Neighbour::Permanent(attached.mac)));
         network.resolve_once(hop).await.expect("asks for a resolution");
         network.resolve(hop).await.expect("asks for a lasting one");
-        sees_change(&mut watch, |changes| changes.neighbours).await;
+        sees_change(&mut watch, |changes| !changes.neighbours.is_empty()).await;
         sh("ip addr add 192.0.2.9/32 dev lo");
         sees_change(&mut watch, |changes| changes.addresses).await;
         for _ in 0..100 {

@@ -6,7 +6,7 @@ use crate::logging::log_to_stderr;
 use agent::doctor::{Finding, Level, evaluate, gather};
 use anyhow::Result;
 use clap::Args;
-use cli_base::client::Endpoint;
+use cli_base::client::{Endpoint, status_of};
 use cli_base::output::{columns, print_json, row};
 use config::JoinAddress;
 use nomad_api::routes::RouteReport;
@@ -39,15 +39,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     drop(log_to_stderr(Some("warn")));
     let settings = options.files.read()?;
     let config = AgentOptions::doctor_config(&settings, options.uplink.clone(), options.servers.clone())?;
-    let running = config.http_bind.map(Endpoint::local);
-    let running = running.filter(|endpoint| endpoint.get::<Value>("/v1/agent/self").is_ok());
+    let running = config.http_bind.map(Endpoint::local).filter(is_running);
     let mut findings = evaluate(&gather(&config, running.is_some(), options.try_xdp));
-    // Servers have no data path, and some users may not read it.
-    let routes = running.and_then(|endpoint| endpoint.get_optional::<RouteReport>("/v1/mesh/routes").ok().flatten());
-    if let Some(report) = routes {
-        findings.extend(report.notices.into_iter().map(notice_finding));
-        findings.extend(report.addresses.iter().map(address_finding));
-    }
+    findings.extend(running.iter().flat_map(agent_findings));
     if options.json {
         print_json(&findings.iter().map(finding_json).collect());
     } else {
@@ -55,6 +49,28 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     }
     let has_problem = findings.iter().any(|finding| finding.level == Level::Problem);
     Ok(if has_problem { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Whether an API answers there, if only to ask for TLS or for a token.
+fn is_running(endpoint: &Endpoint) -> bool {
+    endpoint.get::<Value>("/v1/agent/self").map_or_else(|error| matches!(status_of(&error), Some(400 | 403)), |_| true)
+}
+
+/// What the running agent knows about its data path. A server has none.
+fn agent_findings(endpoint: &Endpoint) -> Vec<Finding> {
+    match endpoint.get_optional::<RouteReport>("/v1/mesh/routes") {
+        Ok(None) => Vec::new(),
+        Ok(Some(report)) => {
+            let addresses = report.addresses.iter().map(address_finding);
+            report.notices.into_iter().map(notice_finding).chain(addresses).collect()
+        }
+        Err(error) => vec![Finding {
+            check: "data path".to_owned(),
+            level: Level::Unavailable,
+            found: format!("failed to ask the running agent: {error}"),
+            advice: String::new(),
+        }],
+    }
 }
 
 /// A notice of the running agent, such as about a firewall that blocks allocations. Its text includes the fix.
@@ -80,6 +96,7 @@ fn address_finding(status: &AddressStatus) -> Finding {
 fn level_name(level: Level) -> &'static str {
     match level {
         Level::Good => "ok",
+        Level::Unavailable => "unavailable",
         Level::Warning => "warning",
         Level::Problem => "problem",
     }
@@ -102,7 +119,7 @@ fn report(findings: &[Finding]) -> String {
             .iter()
             .map(|finding| vec![finding.check.clone(), level_name(finding.level).to_owned(), finding.found.clone()]),
     );
-    let mut issues: Vec<&Finding> = findings.iter().filter(|finding| finding.level != Level::Good).collect();
+    let mut issues: Vec<&Finding> = findings.iter().filter(|finding| finding.level >= Level::Warning).collect();
     issues.shared_sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let advice = |finding: &Finding| format!("  {}: {}", finding.check, finding.advice);
     let advice: Vec<String> = issues.into_iter().map(advice).collect();

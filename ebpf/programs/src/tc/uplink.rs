@@ -20,7 +20,7 @@ use crate::{
 use abi::{Be16, Be32, PROTO_ICMP, PROTO_UDP, Reason, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
 use packet::{
-    Bytes, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, may_fragment, parse_tunnel,
+    Bytes, GENEVE_PORT, IPV4, Ipv4, Kind, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, may_fragment, parse_tunnel,
 };
 
 /// Translates the replies of backends in the node's own network namespace, and guards the tunnel.
@@ -128,15 +128,18 @@ fn is_spoofed(ctx: &TcContext, ip: &Ipv4, src_port: Be16, uplink: &Uplink) -> bo
         ctx.set_mark(0);
         return false;
     }
-    // The agent's probes are too short to contain a frame.
+    // A packet without padding, such as a liveness probe, is too short to contain a frame.
     if ctx.len() as usize <= OUTER {
         return false;
     }
     tc::pull(ctx, OUTER);
-    // Other programs' Geneve frames have a different format, and may pass. Only the first datagram
-    // of a GSO packet (UDP_SEGMENT) can be inspected, so the others are assumed to be forged.
-    let may_be_accepted =
-        parse_tunnel(&Skb { ctx }).is_ok() || tc::is_gso(ctx) && (ingress_ifindex != 0 || is_sent_from(ctx, src_port));
+    // Other programs' Geneve frames have a different format, and may pass. So may a padded probe,
+    // which is only ever sent back. Only the first datagram of a GSO packet (UDP_SEGMENT) can be
+    // inspected, so the others are assumed to be forged.
+    let may_be_accepted = match parse_tunnel(&Skb { ctx }) {
+        Ok(inner) => !matches!(inner.kind, Kind::Probe) || tc::is_gso(ctx),
+        Err(_) => tc::is_gso(ctx) && (ingress_ifindex != 0 || is_sent_from(ctx, src_port)),
+    };
     may_be_accepted && !(ingress_ifindex != 0 && is_node_behind(ctx, ip.src, ingress_ifindex, uplink))
 }
 

@@ -47,13 +47,14 @@ struct TaskProcess {
 pub async fn set_up_network(
     context: &AllocContext,
     alloc: &Allocation,
+    recorded_address: Option<IpAddr>,
     timeout: Duration,
 ) -> Result<AllocNetwork, SetupError> {
     let mode = network_mode(alloc);
     let pause = if mode == NetworkMode::Cni { CNI_RETRY } else { RETRY };
     let started = Instant::now();
     loop {
-        match try_set_up_network(context, alloc, mode).await {
+        match try_set_up_network(context, alloc, recorded_address, mode).await {
             Ok(network) => return Ok(network),
             Err(error) if started.elapsed() >= timeout => return Err(error),
             Err(error) => tracing::info!(error = one_line(&error), "failed to create the network; will retry"),
@@ -65,11 +66,14 @@ pub async fn set_up_network(
 async fn try_set_up_network(
     context: &AllocContext,
     alloc: &Allocation,
+    recorded_address: Option<IpAddr>,
     mode: NetworkMode,
 ) -> Result<AllocNetwork, SetupError> {
     let network = match mode {
         NetworkMode::Host => AllocNetwork::default(),
-        NetworkMode::Bridge => context.data_path.create_network(alloc.id, network_request(alloc)).await?,
+        NetworkMode::Bridge => {
+            context.data_path.create_network(alloc.id, network_request(alloc, recorded_address)).await?
+        }
         NetworkMode::Cni => create_cni_network(context, alloc).await?,
         // The namespace has no connection to anything, so the allocation does not join the service mesh.
         NetworkMode::None => return Ok(context.data_path.create_netns(alloc.id).await?),
@@ -108,13 +112,14 @@ pub async fn create_container_network(
     }
 }
 
-fn network_request(alloc: &Allocation) -> NetworkRequest {
+fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkRequest {
     let group = alloc.task_group();
     NetworkRequest {
         egress: group.and_then(|group| group.egress_policy(alloc.job_id().namespace())),
         ports: alloc.ports.clone(),
         disable_socket_lb: group.is_some_and(TaskGroup::socket_lb_disabled),
         guards: alloc.port_guards(),
+        address,
     }
 }
 

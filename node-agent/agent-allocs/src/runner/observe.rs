@@ -1,5 +1,5 @@
-//! Collects a running task's [`Findings`](model::Findings): where the allocation listens, whether the task is
-//! throttled, and what the egress policy has denied.
+//! Collects a running task's [`Findings`](model::Findings): where the allocation listens and whether it accepts
+//! connections there, whether the task is throttled or loses processes, and what the egress policy has denied.
 //!
 //! Most of that shows soon after a start, so the pause between two looks begins short and doubles.
 
@@ -10,7 +10,7 @@ use crate::usage::Usage;
 use agent_core::datapath::{DataPath, NetError};
 use drivers::TaskHandle;
 use model::Findings;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,6 +26,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const THROTTLING_WINDOW_MIN: Duration = Duration::from_secs(5);
 /// A task counts as throttled from the first share of its time on, and until it falls below the second.
 const THROTTLED_SHARES: (f64, f64) = (0.2, 0.05);
+/// A port is stalled once connections have queued there for this long, and the queue has never become shorter.
+const STALLED_AFTER: Duration = Duration::from_secs(8);
+
+/// The ports at which connections wait to be accepted: since when, and how many at the last look.
+#[derive(Default)]
+struct StallMeter(BTreeMap<u16, (Instant, u32)>);
 
 #[derive(Default)]
 struct ThrottlingMeter {
@@ -43,11 +49,8 @@ impl Runner {
         let alloc = self.machine.alloc();
         let main_task = tasks_of(alloc).iter().find(|one| one.lifecycle.is_none());
         let is_main = main_task.is_some_and(|main| main.name == task);
-        let limited = task_of(alloc, task).filter(|task| task.driver.limits_cpu()).map(|_| handle);
+        let limits_cpu = task_of(alloc, task).is_some_and(|task| task.driver.limits_cpu());
         let egress = self.egress_source().filter(|_| is_main);
-        if !is_main && limited.is_none() {
-            return;
-        }
 
         self.observe_now();
         let mut service_ports = self.service_ports.subscribe();
@@ -59,6 +62,8 @@ impl Runner {
         let work = self.spawn(async move {
             let mut pause = PAUSE_MIN;
             let mut meter = ThrottlingMeter::default();
+            let mut stalls = StallMeter::default();
+            let mut state = None;
             let mut reported: Option<Observation> = None;
             loop {
                 tokio::select! {
@@ -66,17 +71,24 @@ impl Runner {
                     Ok(()) = service_ports.changed() => pause = PAUSE_MIN,
                 }
                 let ports = if is_main { service_ports.borrow_and_update().clone() } else { BTreeSet::new() };
-                if let Some(handle) = &limited
-                    && let Ok(state) = handle.status().await
-                {
-                    meter.sample(Instant::now(), Usage::of_task(&state).throttled);
+                // The state names the task's cgroup, which stays the same.
+                if state.is_none() {
+                    state = handle.status().await.ok();
                 }
+                if let Some(state) = state.as_ref().filter(|_| limits_cpu) {
+                    meter.sample(Instant::now(), Usage::of_task(state).throttled);
+                }
+                let stalled_port = stalls.sample(Instant::now(), accept_queues(netns.clone(), ports.clone()).await);
+                let killed_processes = state.as_ref().map_or(0, |state| state.cgroup.oom_kills());
                 let observation = Observation {
                     listeners: listeners(netns.clone(), ports, &published).await,
                     is_throttled: meter.is_throttled,
                     denied_egress: denied_egress(&*data_path, egress).await,
+                    stalled_port,
+                    killed_processes: u32::try_from(killed_processes).unwrap_or(u32::MAX),
                 };
-                if reported.as_ref().is_some_and(|reported| reported.listeners != observation.listeners) {
+                let has_new_listeners = reported.as_ref().is_some_and(|last| last.listeners != observation.listeners);
+                if has_new_listeners || !stalls.0.is_empty() {
                     pause = pause.min(PAUSE_AFTER_CHANGE);
                 }
                 if reported.as_ref() != Some(&observation) {
@@ -135,9 +147,33 @@ async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>, published: &[So
     Vec::new()
 }
 
+/// Empty if they cannot be read.
+async fn accept_queues(netns: Option<PathBuf>, ports: BTreeSet<u16>) -> BTreeMap<u16, u32> {
+    if ports.is_empty() {
+        return BTreeMap::new();
+    }
+    let queues = tokio::task::spawn_blocking(move || bpf_loader::accept_queues(netns.as_deref(), &ports)).await;
+    let log = |error: &bpf_loader::InterfaceError| {
+        tracing::debug!(error = one_line(error), "failed to count the waiting connections")
+    };
+    queues.ok().and_then(|queues| queues.inspect_err(log).ok()).unwrap_or_default()
+}
+
 async fn denied_egress(data_path: &dyn DataPath, source: Option<IpAddr>) -> Option<SocketAddr> {
     let log = |error: &NetError| tracing::debug!(error = one_line(error), "failed to read the last egress denial");
     data_path.denied_egress(source?).await.inspect_err(log).ok()?
+}
+
+impl StallMeter {
+    /// Returns a port that is stalled, if there is one.
+    fn sample(&mut self, now: Instant, queues: BTreeMap<u16, u32>) -> Option<u16> {
+        let earlier = std::mem::take(&mut self.0);
+        for (port, waiting) in queues {
+            let unmoved = earlier.get(&port).filter(|(_, before)| waiting >= *before);
+            self.0.insert(port, (unmoved.map_or(now, |(since, _)| *since), waiting));
+        }
+        self.0.iter().find(|(_, (since, _))| now - *since >= STALLED_AFTER).map(|(port, _)| *port)
+    }
 }
 
 impl ThrottlingMeter {
@@ -155,6 +191,20 @@ impl ThrottlingMeter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_is_stalled_only_while_its_queue_never_shrinks() {
+        let stalled = |queues: &[u32]| {
+            let (start, mut meter) = (Instant::now(), StallMeter::default());
+            let look = |(look, waiting): (u32, &u32)| {
+                let queues = (*waiting > 0).then_some((80, *waiting)).into_iter().collect();
+                if meter.sample(start + PAUSE_AFTER_CHANGE * look, queues).is_some() { 'S' } else { '.' }
+            };
+            (0..).zip(queues).map(look).collect::<String>()
+        };
+        assert_eq!(stalled(&[1, 1, 2, 2, 3, 3, 0]), "....SS.");
+        assert_eq!(stalled(&[90, 95, 99, 98, 99, 99, 97]), ".......");
+    }
 
     #[test]
     fn throttling_counts_after_a_whole_window_and_ends_well_below_its_threshold() {

@@ -50,6 +50,8 @@ pub enum SetupError {
 struct Setup {
     context: Arc<AllocContext>,
     alloc: Allocation,
+    /// The address from an earlier setup.
+    address: Option<std::net::IpAddr>,
     /// No setup has finished before, so the disk may still have to be taken over from the previous allocation.
     is_first: bool,
     volume_timeout: Duration,
@@ -66,6 +68,7 @@ impl Runner {
         let mut setup = Setup {
             context: Arc::clone(&self.context),
             alloc: self.machine.alloc().clone(),
+            address: self.machine.report().address,
             is_first: !self.machine.was_set_up(),
             volume_timeout: VOLUME_TIMEOUT,
             network_timeout: NETWORK_TIMEOUT,
@@ -137,7 +140,7 @@ impl Setup {
             let migrated = disk_migration::migrate(&self.context, &self.alloc, write_history).await;
             migrated.map_err(SetupError::DiskMigration)?;
         }
-        set_up_network(&self.context, &self.alloc, self.network_timeout).await
+        set_up_network(&self.context, &self.alloc, self.address, self.network_timeout).await
     }
 
     fn create_directory(&self) -> io::Result<()> {

@@ -67,6 +67,8 @@ pub struct Observation {
     pub listeners: Vec<SocketAddr>,
     pub is_throttled: bool,
     pub denied_egress: Option<SocketAddr>,
+    pub stalled_port: Option<u16>,
+    pub killed_processes: u32,
 }
 
 impl Event {

@@ -5,10 +5,23 @@ use model::{TaskEvent, Timestamp};
 use std::net::SocketAddr;
 
 impl AllocStateMachine {
-    pub(super) fn on_observed(&mut self, task: &str, observation: Observation) {
+    pub(super) fn on_observed(&mut self, now: Timestamp, task: &str, observation: Observation) {
+        let mut tasks = self.alloc().task_group().into_iter().flat_map(|group| &group.tasks);
+        let limit = tasks.find(|one| one.name == task).map(|task| task.resources.memory_limit_text());
         // The observation may have crossed the task's end.
         let Some(run) = self.tasks.get_mut(task).filter(|run| run.is_up()) else { return };
+        let known = run.state.findings.as_ref().map_or(0, |findings| findings.killed_processes);
+        if observation.killed_processes > known {
+            let processes = match observation.killed_processes - known {
+                1 => "a process".to_owned(),
+                count => format!("{count} processes"),
+            };
+            let message = format!("The kernel killed {processes} of the task; {}", limit.unwrap_or_default());
+            run.record_event(now, TaskEvent::OUT_OF_MEMORY, &message);
+        }
         run.state.change_findings(|findings| {
+            findings.stalled_port = observation.stalled_port;
+            findings.killed_processes = observation.killed_processes.max(known);
             findings.listeners = observation.listeners;
             findings.is_throttled = observation.is_throttled;
             findings.denied_egress = observation.denied_egress;

@@ -229,7 +229,7 @@ impl AllocStateMachine {
             Event::RestartWanted { task, restart } => actions.extend(self.on_restart_wanted(now, &task, restart)),
             Event::RestartOverdue { reason } => actions.extend(self.begin_pending_restarts(now, Some(reason))),
             Event::Reloaded { task } => self.on_reloaded(&task),
-            Event::Observed { task, observation } => self.on_observed(&task, observation),
+            Event::Observed { task, observation } => self.on_observed(now, &task, observation),
             Event::EgressDenied { task, to } => self.on_egress_denied(&task, to),
             Event::Notice { task, kind: model::TaskEvent::MISSING_KEYS, message } => {
                 self.on_missing_keys(now, &task, message);

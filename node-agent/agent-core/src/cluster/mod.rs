@@ -6,6 +6,7 @@
 pub mod client;
 pub mod discovery;
 pub mod enroll;
+pub mod path_check;
 pub mod probes;
 pub mod routing;
 pub mod session;

@@ -22,7 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 /// Time between probes. Three missed answers plus spreading the news must fit into two seconds.
 const INTERVAL: Duration = Duration::from_millis(350);
-const PROBE_BYTES: usize = 20;
+pub const PROBE_BYTES: usize = 20;
 /// A Geneve header with one option of twelve bytes in our tunnel's option class. The option's type
 /// distinguishes probes from answers.
 const PROBE: [u8; 12] = [3, 0, 0x65, 0x58, 0, 0, 0, 0, 0xff, 0x4d, 4, 2];

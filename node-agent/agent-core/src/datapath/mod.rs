@@ -47,6 +47,8 @@ pub struct NetworkRequest {
     pub guards: Vec<PortGuard>,
     /// `None`: it may reach everything.
     pub egress: Option<model::EgressPolicy>,
+    /// The address that the agent has recorded for it. It keeps that one, whatever the kernel still has.
+    pub address: Option<IpAddr>,
 }
 
 /// What a container of the built-in runtime needs if it is not in its allocation's network.

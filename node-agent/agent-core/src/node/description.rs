@@ -258,6 +258,14 @@ impl NodeDescription {
         self.publish(|node| node.attributes.extend(more));
     }
 
+    /// Sets an attribute, or removes it.
+    pub fn set_attribute(&self, key: &str, value: Option<String>) {
+        self.publish(|node| {
+            node.attributes.remove(key);
+            node.attributes.extend(value.map(|value| (key.to_owned(), value)));
+        });
+    }
+
     /// Publishes a change of the description, if it makes a difference.
     fn publish(&self, change: impl FnOnce(&mut Node)) {
         self.node.send_if_modified(|node| {

@@ -12,6 +12,7 @@ pub mod host_resources;
 pub mod host_stats;
 pub mod listeners;
 pub mod pressure;
+pub mod repairs;
 mod resource_users;
 pub mod store;
 

@@ -19,6 +19,16 @@ const SAMPLES_TO_END: u32 = 6;
 /// How often the largest user of a scarce resource is searched.
 const SAMPLES_PER_SEARCH: u64 = 6;
 const CPU_WAIT_PERCENT_DEFAULT: u64 = 90;
+/// The kernel also counts as waiting a task that its own CPU limit holds back. While the processors are idle for more
+/// than this share of the time, waiting is therefore no shortage of the node.
+const CPU_IDLE_PERCENT_MAX: u64 = 20;
+
+/// The time of all processors since the boot, in clock ticks.
+#[derive(Clone, Copy, Debug, Default)]
+struct CpuTime {
+    idle: u64,
+    total: u64,
+}
 
 /// What is left of one resource, in the unit of its setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,10 +55,14 @@ pub fn monitor(
     let (sender, receiver) = watch::channel(Pressure::default());
     let work = async move {
         let mut conditions = Conditions::default();
+        let mut cpu_time = CpuTime::default();
         for number in 0_u64.. {
             let directories = directories.clone();
+            let earlier = std::mem::replace(&mut cpu_time, CpuTime::parse(&read("/proc/stat")));
+            let idle_percent = cpu_time.idle_percent_since(earlier);
+            let measure = move || measure(&directories, idle_percent, limits);
             // A file system that hangs must not stop the agent.
-            let Ok(sample) = tokio::task::spawn_blocking(move || measure(&directories, limits)).await else { return };
+            let Ok(sample) = tokio::task::spawn_blocking(measure).await else { return };
             // The first sample counts at once, so that restarting the agent does not clear a condition.
             conditions.update(&sample, if number == 0 { 1 } else { SAMPLES_TO_BEGIN });
             let has_changed = sender.borrow().kinds != conditions.active;
@@ -124,7 +138,7 @@ impl Headroom {
 }
 
 /// Leaves out what the kernel does not tell.
-fn measure(directories: &[PathBuf], limits: PressureLimits) -> Vec<Headroom> {
+fn measure(directories: &[PathBuf], idle_percent: u64, limits: PressureLimits) -> Vec<Headroom> {
     let mut sample: Vec<Headroom> = directories.iter().filter_map(|dir| file_system(dir, limits)).flatten().collect();
     let memory = Memory::parse(&read("/proc/meminfo"));
     sample.push(Headroom::new(
@@ -135,7 +149,7 @@ fn measure(directories: &[PathBuf], limits: PressureLimits) -> Vec<Headroom> {
         256,
     ));
     sample.extend(process_ids(limits));
-    sample.extend(cpu(&read("/proc/pressure/cpu"), limits));
+    sample.extend(cpu(&read("/proc/pressure/cpu"), idle_percent, limits));
     sample
 }
 
@@ -158,12 +172,26 @@ fn process_ids(limits: PressureLimits) -> Option<Headroom> {
 }
 
 /// `stalls` is the kernel's pressure stall information. The headroom is the share of time in which no task waited.
-fn cpu(stalls: &str, limits: PressureLimits) -> Option<Headroom> {
+fn cpu(stalls: &str, idle_percent: u64, limits: PressureLimits) -> Option<Headroom> {
     let limit = limits.max_cpu_wait_percent.unwrap_or(CPU_WAIT_PERCENT_DEFAULT);
     let some = stalls.lines().find_map(|line| line.strip_prefix("some "))?;
     let waiting: f64 = some.split(' ').find_map(|field| field.strip_prefix("avg300="))?.parse().ok()?;
     let threshold = 100 - limit;
-    (limit > 0).then_some(Headroom { kind: PressureKind::Cpu, free: 100_u64.saturating_sub(waiting as u64), threshold })
+    let free = if idle_percent > CPU_IDLE_PERCENT_MAX { 100 } else { 100_u64.saturating_sub(waiting as u64) };
+    (limit > 0).then_some(Headroom { kind: PressureKind::Cpu, free, threshold })
+}
+
+impl CpuTime {
+    /// `stat` is `/proc/stat`. Its first line has the times user, nice, system, idle, iowait, irq, softirq and steal.
+    fn parse(stat: &str) -> Self {
+        let fields = stat.split_whitespace().skip(1).take(8);
+        let ticks: Vec<u64> = fields.filter_map(|field| field.parse().ok()).collect();
+        Self { idle: ticks.iter().skip(3).take(2).sum(), total: ticks.iter().sum() }
+    }
+
+    fn idle_percent_since(self, earlier: Self) -> u64 {
+        self.idle.saturating_sub(earlier.idle) * 100 / self.total.saturating_sub(earlier.total).max(1)
+    }
 }
 
 fn read(path: &str) -> String {
@@ -205,16 +233,25 @@ mod tests {
         let stalls =
             "some avg10=3.00 avg60=50.00 avg300=93.50 total=1\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=0\n";
         assert_eq!(
-            cpu(stalls, PressureLimits::default()),
+            cpu(stalls, 0, PressureLimits::default()),
             Some(Headroom { kind: PressureKind::Cpu, free: 7, threshold: 10 })
         );
-        assert_eq!(cpu(stalls, PressureLimits { max_cpu_wait_percent: Some(0), ..Default::default() }), None);
-        assert_eq!(cpu("", PressureLimits::default()), None);
+        assert_eq!(cpu(stalls, 0, PressureLimits { max_cpu_wait_percent: Some(0), ..Default::default() }), None);
+        assert_eq!(cpu("", 0, PressureLimits::default()), None);
+    }
+
+    #[test]
+    fn a_task_that_waits_for_its_own_limit_on_an_idle_node_is_no_pressure() {
+        let earlier = CpuTime::parse("cpu  900 0 100 1000 0 0 0 0 7 0\ncpu0 1 2");
+        let idle_percent = CpuTime::parse("cpu  950 0 100 1900 50 0 0 0 7 0\ncpu0 1 2").idle_percent_since(earlier);
+        assert_eq!(idle_percent, 95);
+        let room = cpu("some avg10=96.00 avg60=96.00 avg300=96.00 total=1", idle_percent, PressureLimits::default());
+        assert!(!room.unwrap().is_low(true));
     }
 
     #[test]
     fn every_exhaustible_resource_of_this_machine_is_measured() {
-        let sample = measure(&[std::env::temp_dir()], PressureLimits::default());
+        let sample = measure(&[std::env::temp_dir()], 0, PressureLimits::default());
         for kind in [PressureKind::Disk, PressureKind::Memory, PressureKind::Pids] {
             assert!(sample.iter().any(|room| room.kind == kind && room.free > 0 && room.threshold > 0), "{sample:?}");
         }

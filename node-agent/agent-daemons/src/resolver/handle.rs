@@ -37,7 +37,16 @@ impl Resolver {
     pub async fn start(dir: DaemonDir, settings: Settings) -> Result<(Self, BindErrors), DaemonError> {
         let daemon = DaemonClient::new(DAEMON, dir);
         let mut sync = DaemonSync::open(&daemon).await?;
-        let bind_errors = sync.send_settings(&settings).await?;
+        let bind_errors = match sync.send_settings(&settings).await {
+            Ok(bind_errors) => bind_errors,
+            // An earlier agent's resolver may have hung, and has been killed for that.
+            Err(error) => {
+                tracing::warn!(error = one_line(&error), "lost the DNS resolver process; restarting it");
+                sleep(RETRY_INTERVAL).await;
+                sync = DaemonSync::open(&daemon).await?;
+                sync.send_settings(&settings).await?
+            }
+        };
         let state = DesiredState { settings, names: None, version: 0, egress: EgressNames::default() };
         let ((desired, updates), (applied, applied_egress)) =
             (watch::channel(state), watch::channel(sync.egress.clone()));

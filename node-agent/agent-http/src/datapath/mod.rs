@@ -78,6 +78,10 @@ pub(super) async fn routes(
     agent.ingress.add_to_report(&mut report).await;
     report.notices.extend(agent.service_mesh.gateway_problems());
     report.notices.extend(agent.service_mesh.path_problem());
+    // Damage on the node itself has a notice already.
+    if agent.repairs.traffic_problem().is_none() {
+        report.notices.extend(agent.description.node().network_problem().map(str::to_owned));
+    }
     report.has_server = server.is_some();
     report.addresses = agent.announcer.addresses();
     if query.reasons {

@@ -9,6 +9,7 @@ use super::ApiState;
 use super::authz::Resource;
 use super::params::{HttpResult, json};
 use agent_core::datapath::NetError;
+use agent_core::node::repairs::{DamageKind, Repairs};
 use agent_core::util::clock::now;
 use agent_daemons::resolver;
 use axum::Router;
@@ -85,8 +86,22 @@ async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
     let dns = resolver::stats(agent.data_dir.root()).await.or_else(|| agent.data_path.dns_stats());
     families.extend(dns.iter().flat_map(|stats| stats.metric_families()));
     families.extend(log_shipper::metric_families(&agent.allocs.log_sink_stats()));
+    families.extend(repair_families(&agent.repairs));
     families.extend(telemetry::collect(agent).await);
     Ok(families)
+}
+
+fn repair_families(repairs: &Repairs) -> Vec<Family> {
+    let counts = DamageKind::ALL.map(|kind| (vec![("kind", kind.as_str().to_owned())], repairs.count(kind) as f64));
+    vec![
+        Family::counter(
+            "meshctl_node_repairs_total",
+            "Objects that the agent has put back, and daemons that it has replaced.",
+        )
+        .series(counts),
+        Family::gauge("meshctl_node_contested_repairs", "Repairs that another program keeps undoing.")
+            .series([(Vec::new(), repairs.notices().len() as f64)]),
+    ]
 }
 
 /// For a server in the same process: appends this node's metrics to its own, in compatibility mode also in JSON.

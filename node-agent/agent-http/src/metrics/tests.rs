@@ -9,7 +9,7 @@ use nomad_api::routes::{RouteReport, RouteService, TableFill};
 use std::collections::BTreeSet;
 
 /// All families under their headings, with every label that they can have.
-fn sections() -> [(&'static str, Vec<Family>); 11] {
+fn sections() -> [(&'static str, Vec<Family>); 12] {
     let service = RouteService { backends: vec![datapath::tests::backend("a1", "")], ..RouteService::default() };
     let report = RouteReport {
         services: vec![service],
@@ -35,6 +35,7 @@ fn sections() -> [(&'static str, Vec<Family>); 11] {
         }),
         ("Log sinks", log_shipper::metric_families(&[("loki".to_owned(), Default::default())].into())),
         ("Traffic of services", agent_traffic::TrafficTotals::example().metric_families()),
+        ("Repairs", super::repair_families(&Default::default())),
         ("Tasks", of_tasks),
         ("Node", of_node),
     ]

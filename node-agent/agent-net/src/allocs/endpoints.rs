@@ -5,7 +5,7 @@ use agent_core::datapath::NetworkRequest;
 use dataplane::{LocalEndpoint, MapImage};
 use ipnet::IpNet;
 use model::{AllocId, AllocatedPort, PortGuard, RoutedAlloc, RoutedAllocs, RoutingSnapshot};
-use netlink::{Attached, ExistingNetwork};
+use netlink::{Attached, Attachment, ExistingNetwork};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,13 +27,25 @@ pub struct LocalAlloc {
     /// Access restrictions of its services. The routing takes precedence, but it omits an allocation whose tasks are
     /// not all running yet, or that was declared lost, and its ports may be open nevertheless.
     pub guards: Vec<PortGuard>,
+    /// `None` for an adopted network until the agent has requested it again.
+    pub set_up: Option<SetUp>,
+}
+
+/// How an allocation's network was set up, and has to stay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetUp {
+    pub request: NetworkRequest,
+    pub attachment: Attachment,
+    pub attached: Attached,
 }
 
 impl LocalAlloc {
-    pub fn new(id: AllocId, address: IpAddr, attached: Attached, cookie: u64, request: NetworkRequest) -> Self {
-        let Attached { netns, ifindex, host_mac, mac, .. } = attached;
-        let NetworkRequest { ports, guards, .. } = request;
-        Self { id: Some(id), address, netns, ifindex, mac, host_mac, cookie: Some(cookie), ports, guards }
+    pub fn new(set_up: SetUp, cookie: u64) -> Self {
+        let Attached { netns, ifindex, host_mac, mac, .. } = set_up.attached.clone();
+        let NetworkRequest { ports, guards, .. } = set_up.request.clone();
+        let Attachment { alloc_id, address, .. } = set_up.attachment;
+        let cookie = Some(cookie);
+        Self { id: Some(alloc_id), address, netns, ifindex, mac, host_mac, cookie, ports, guards, set_up: Some(set_up) }
     }
 
     /// Whether one of these services restricts its clients.
@@ -82,6 +94,19 @@ impl LocalAllocs {
 
     pub fn get(&self, short_id: &str) -> Option<&LocalAlloc> {
         self.by_id.get(short_id)
+    }
+
+    /// Records the new MTU of an allocation's network.
+    pub fn set_attachment(&mut self, attachment: Attachment) {
+        if let Some(set_up) = self.by_id.get_mut(&attachment.alloc_id.short()).and_then(|alloc| alloc.set_up.as_mut()) {
+            set_up.attachment = attachment;
+        }
+    }
+
+    /// Whether no other allocation has the address, and it is one of this node's.
+    pub fn may_have(&self, id: AllocId, address: IpAddr, blocks: &[IpNet]) -> bool {
+        let is_taken = self.by_id.iter().any(|(short_id, alloc)| alloc.address == address && *short_id != id.short());
+        !is_taken && blocks.iter().any(|block| block.contains(&address))
     }
 
     pub fn all(&self) -> impl Iterator<Item = &LocalAlloc> {
@@ -163,6 +188,7 @@ fn adopt(found: &BTreeMap<String, ExistingNetwork>, image: &MapImage) -> BTreeMa
             cookie: None,
             ports: ports.get(&address).cloned().unwrap_or_default(),
             guards: Vec::new(),
+            set_up: None,
         };
         Some((short_id.clone(), alloc))
     });

@@ -1,5 +1,4 @@
-//! Assigns addresses from the node's blocks to allocations. Nothing is stored on disk; the kernel knows
-//! which addresses are in use.
+//! Assigns addresses from the node's blocks to allocations. An address is in use while a network with it exists.
 
 use ipnet::IpNet;
 use std::collections::BTreeSet;

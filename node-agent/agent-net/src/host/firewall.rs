@@ -2,7 +2,7 @@
 //! needs.
 //!
 //! They are written at the start, and again when the uplink changes, when another program changes a parameter,
-//! and when the rules are flushed. Other firewalls get rules for our traffic whenever they change. Remaining obstacles
+//! and when one changes the rules. Other firewalls get rules for our traffic whenever they change. Remaining obstacles
 //! appear in every report.
 
 use crate::problem::Problem;
@@ -65,6 +65,8 @@ pub struct Firewall {
     /// When a change of the ruleset is to be checked.
     check_due: Option<Instant>,
     last_check_took: Duration,
+    /// Another program that has changed our rules, until they are repaired.
+    changed_by: Option<String>,
 }
 
 impl Firewall {
@@ -74,7 +76,7 @@ impl Firewall {
             Some(uplink) => Some(uplink.to_owned()),
             None => network.egress_link(crate::overlay::next_hops::DEFAULT_ROUTE_PROBE).await.ok(),
         };
-        let watch = RulesetWatch::open().inspect_err(|error| on_watch_failure(error)).ok();
+        let watch = RulesetWatch::open(network).inspect_err(|error| on_watch_failure(error)).ok();
         let mut firewall = Self { egress_link, is_uplink: uplink.is_some(), watch, ..Self::default() };
         firewall.apply(network);
         firewall
@@ -126,23 +128,20 @@ impl Firewall {
         }
     }
 
-    /// Adapts to changed kernel parameters. Docker enables forwarding when it starts, and under the old
-    /// rules its containers would get no replies. Reapplied sysctl files disable what the overlay needs.
-    pub fn check_sysctls(&mut self, network: &Network) {
-        let is_router_as_before = network.is_router(self.egress_link.as_deref()) == self.is_router;
-        let drifted = self.drifted_sysctls(network);
-        if is_router_as_before && drifted.is_subset(&self.uncorrectable) {
-            return;
+    /// Returns the parameters that another program has changed, as reapplied sysctl files do; [`Self::apply`] corrects them.
+    /// Also adapts to forwarding that Docker enables when it starts: under the old rules its containers would get no replies.
+    pub fn check_sysctls(&mut self, network: &Network) -> BTreeSet<String> {
+        if network.is_router(self.egress_link.as_deref()) != self.is_router {
+            tracing::info!("global IP forwarding was enabled or disabled; updating the firewall rules");
+            self.apply(network);
         }
-        match drifted.first() {
-            None => tracing::info!("global IP forwarding was enabled or disabled; updating the firewall rules"),
-            Some(first) => tracing::warn!(
-                parameters = drifted.len(),
-                first,
-                "another program has changed sysctls that the overlay needs; restoring them"
-            ),
-        }
-        self.apply(network);
+        &self.drifted_sysctls(network) - &self.uncorrectable
+    }
+
+    /// Whether ports have to be reserved again. The kernel sends no notification of that.
+    pub fn has_lost_reservation(&self) -> bool {
+        let lost = self.reserved_ports.as_ref().and_then(netlink::missing_reservation);
+        lost.is_some_and(|parameter| !self.uncorrectable.contains(parameter))
     }
 
     fn drifted_sysctls(&self, network: &Network) -> BTreeSet<String> {
@@ -221,22 +220,37 @@ impl Firewall {
         self.save_state(network);
     }
 
-    /// Restores the rules if they were removed, and removes those for masquerading if nothing needs them.
-    pub fn check(&mut self, network: &Network) {
+    /// Describes what another program has done to the rules, which then need [`Self::repair`]. Otherwise it follows other
+    /// firewalls, and removes the rules for masquerading if nothing needs them.
+    pub fn check(&mut self, network: &Network) -> Option<String> {
         let began = Instant::now();
         self.check_due = None;
+        self.changed_by = self.watch.as_mut().and_then(RulesetWatch::take_changed_by).or(self.changed_by.take());
+        if let Some(program) = &self.changed_by {
+            return Some(format!("{program} changed the node's firewall rules"));
+        }
+
         if self.has_masquerade != network.needs_masquerade() {
             self.sync_masquerade(network);
         }
         match network.has_firewall() {
             Ok(true) if self.ipv4_problem.is_clear() => self.check_other_firewalls(network),
-            Ok(_) => {
-                tracing::warn!("the node's firewall rules were removed; restoring them");
-                self.apply(network);
+            Ok(false) if self.ipv4_problem.is_clear() => {
+                return Some("the node's firewall rules were removed".to_owned());
             }
-            Err(_) => self.apply(network),
+            _ => self.apply(network),
         }
         self.last_check_took = began.elapsed();
+        None
+    }
+
+    pub fn repair(&mut self, network: &Network) {
+        self.changed_by = None;
+        self.apply(network);
+    }
+
+    pub fn check_again_in(&mut self, delay: Duration) {
+        self.check_due = Some(Instant::now() + delay);
     }
 
     /// Returns when the ruleset has changed, so that [`Self::check`] is due. Can be canceled.

@@ -8,7 +8,7 @@ use bpf_loader::Datapath;
 use dataplane::MapImage;
 use ipnet::IpNet;
 use model::{AllocId, MappedIpv6Prefix, overlay_address};
-use netlink::{AllocIpv6, Attachment, Network, NodeIpv6, OverlayLink};
+use netlink::{AllocIpv6, Attachment, Expected, KernelState, Network, NodeIpv6, OverlayLink};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -24,6 +24,8 @@ pub struct OverlayInterface {
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
     /// The node's IPv6 addresses, once they are assigned.
     ipv6: Option<NodeIpv6>,
+    /// What is routed into the link.
+    routed: BTreeSet<IpNet>,
 }
 
 impl OverlayInterface {
@@ -33,13 +35,17 @@ impl OverlayInterface {
         datapath: &mut Datapath,
         uplink: &WatchedUplink,
         image: &MapImage,
+        kernel: &KernelState,
     ) -> Result<Self, NetError> {
         let link = match uplink.get() {
             Some(_) => Some(create_link(network, datapath, uplink).await?),
             None => None,
         };
         let ipv6_prefix = dataplane::ipv6_prefix(image).filter(|_| netlink::has_ipv6());
-        Ok(Self { link, blocks: dataplane::own_blocks(image), address: None, ipv6_prefix, ipv6: None })
+        // Until a server sends the routing, the maps say which blocks there are.
+        let present = link.iter().flat_map(|link| kernel.routed_to(link.entry_ifindex));
+        let routed = present.chain(dataplane::remote_blocks(image)).collect();
+        Ok(Self { link, blocks: dataplane::own_blocks(image), address: None, ipv6_prefix, ipv6: None, routed })
     }
 
     pub fn address(&self) -> Option<IpAddr> {
@@ -71,12 +77,64 @@ impl OverlayInterface {
         let Some(desired) = self.ipv6_addresses(node).filter(|desired| self.ipv6 != Some(*desired)) else {
             return Ok(false);
         };
-        match &self.link {
-            Some(link) => network.add_overlay_ipv6(link, &desired).await?,
-            None => network.add_loopback_ipv6(desired.overlay).await?,
-        }
+        self.add_ipv6(network, &desired).await?;
         self.ipv6 = Some(desired);
         Ok(true)
+    }
+
+    async fn add_ipv6(&self, network: &Network, addresses: &NodeIpv6) -> Result<(), netlink::Error> {
+        match &self.link {
+            Some(link) => network.add_overlay_ipv6(link, addresses).await,
+            None => network.add_loopback_ipv6(addresses.overlay).await,
+        }
+    }
+
+    /// Everything that is set up so far.
+    pub fn expected(&self, uplink: &WatchedUplink) -> Vec<Expected> {
+        let mut all: Vec<Expected> = self.address.map(Expected::on_loopback).into_iter().collect();
+        let Some(link) = &self.link else {
+            all.extend(self.ipv6.map(|ipv6| Expected::on_loopback(ipv6.overlay.into())));
+            return all;
+        };
+        // The routes name the overlay address.
+        let no_routes = BTreeSet::new();
+        let routed = if self.address.is_some() { &self.routed } else { &no_routes };
+        all.extend(Expected::of_overlay_link(link, uplink.mtu(), routed));
+        all.extend(self.ipv6.iter().flat_map(|ipv6| Expected::of_overlay_ipv6(link, ipv6)));
+        all
+    }
+
+    /// Describes an offload of the link that is not as the programs need it.
+    pub fn offload_drift(&self) -> Option<String> {
+        let link = self.link.as_ref()?;
+        let has =
+            |name: &str, feature: &str| Some(bpf_loader::enabled_features(name).ok()?.iter().any(|on| on == feature));
+        let drifted = if has(&link.entry, "tx-checksum-ip-generic")? {
+            &link.entry
+        } else {
+            Some(&link.exit).filter(|exit| has(exit, "rx-gro") == Some(false))?
+        };
+        Some(format!("interface {drifted} had its offloads changed"))
+    }
+
+    /// Sets up again what [`Self::expected`] lists.
+    pub async fn restore(
+        &mut self,
+        network: &Network,
+        datapath: &mut Datapath,
+        uplink: &WatchedUplink,
+    ) -> Result<(), NetError> {
+        if self.link.is_some() {
+            self.link = Some(create_link(network, datapath, uplink).await?);
+        }
+        if let Some(address) = self.address {
+            network.add_overlay_address(address).await?;
+        }
+        self.route(network, self.routed.clone()).await?;
+        if let Some(ipv6) = self.ipv6 {
+            self.add_ipv6(network, &ipv6).await?;
+        }
+        Ok(())
     }
 
     fn ipv6_addresses(&self, node: IpAddr) -> Option<NodeIpv6> {
@@ -86,9 +144,10 @@ impl OverlayInterface {
     }
 
     /// Routes other nodes' blocks into the link, for the node's own processes.
-    pub async fn route(&self, network: &Network, blocks: &BTreeSet<IpNet>) -> Result<(), NetError> {
+    pub async fn route(&mut self, network: &Network, blocks: BTreeSet<IpNet>) -> Result<(), NetError> {
+        self.routed = blocks;
         let (Some(link), Some(address)) = (&self.link, self.address) else { return Ok(()) };
-        Ok(network.route_blocks(link, blocks, address).await?)
+        Ok(network.route_blocks(link, &self.routed, address).await?)
     }
 
     /// Applies the uplink's new MTU to the link. The routes through it have to be recreated.

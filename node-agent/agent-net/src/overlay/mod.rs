@@ -4,5 +4,6 @@ pub mod client_hops;
 pub mod interface;
 pub mod next_hops;
 pub mod plain_routes;
+pub mod routers;
 pub mod source_check;
 pub mod wireguard;

@@ -56,6 +56,38 @@ impl NextHops {
         &self.macs
     }
 
+    /// The IPv4 routers on an interface that lead to other nodes or to the outside, with their MAC addresses.
+    pub fn routers(&self, ifindex: u32) -> BTreeMap<Ipv4Addr, Mac> {
+        let routers = self.by_destination.iter().filter(|(to, hop)| hop.ifindex == ifindex && hop.address != **to);
+        let with_mac = |hop: &NextHop| match (hop.address, self.neighbours.get(hop)?) {
+            (IpAddr::V4(address), Neighbour::Resolved(mac)) => Some((address, *mac)),
+            _ => None,
+        };
+        routers.filter_map(|(_, hop)| with_mac(hop)).collect_map()
+    }
+
+    /// Resolves the neighbours again that have a router's former MAC address, such as its IPv6 addresses.
+    pub async fn resolve_replaced(&mut self, network: &Network, former_macs: &[Mac]) {
+        if former_macs.is_empty() {
+            return;
+        }
+        tracing::info!("a router has another MAC address");
+        // Not `read`, whose result says whether the maps have to change. The next tick does that.
+        let neighbours = network.neighbours().await.unwrap_or_default();
+        self.is_stale = true;
+        let is_outdated =
+            |neighbour: &Neighbour| matches!(neighbour, Neighbour::Resolved(mac) if former_macs.contains(mac));
+        for (hop, _) in neighbours.iter().filter(|(_, neighbour)| is_outdated(neighbour)) {
+            let mut outcome = network.release(*hop).await;
+            if self.is_managed(hop) {
+                outcome = outcome.and(network.resolve(*hop).await);
+            }
+            if let Err(error) = outcome {
+                tracing::warn!(address = %hop.address, error = one_line(&error), "failed to resolve a router again");
+            }
+        }
+    }
+
     /// Keeps the next hops towards these nodes resolved, and no longer those towards others. Returns whether a
     /// node's MAC address has changed.
     pub async fn set_nodes(&mut self, network: &Network, nodes: &[IpAddr]) -> bool {

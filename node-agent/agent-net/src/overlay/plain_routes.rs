@@ -3,7 +3,7 @@
 
 use ipnet::IpNet;
 use model::RoutedNode;
-use netlink::{Network, NextHop};
+use netlink::{Expected, Network, NextHop};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -53,6 +53,17 @@ impl PlainRoutes {
     /// replaced.
     pub fn invalidate(&mut self) {
         self.installed = None;
+    }
+
+    pub fn expected(&self, network: &Network, uplink: u32) -> Vec<Expected> {
+        self.installed.as_ref().map(|blocks| network.expected_plain_routes(uplink, blocks)).unwrap_or_default()
+    }
+
+    pub async fn restore(&self, network: &Network, uplink: u32) -> Result<(), netlink::Error> {
+        match &self.installed {
+            Some(blocks) => network.set_plain_routes(uplink, blocks).await,
+            None => Ok(()),
+        }
     }
 
     /// Nodes that have a direct route.

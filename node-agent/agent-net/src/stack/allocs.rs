@@ -2,10 +2,11 @@
 
 use super::{ALLOC_LINK, OWN_NETNS, Stack, send_reply};
 use crate::Reply;
-use crate::allocs::endpoints::LocalAlloc;
+use crate::allocs::endpoints::{LocalAlloc, SetUp};
 use crate::connections::orphans;
 use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
 use model::AllocId;
+use netlink::KernelState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -58,9 +59,10 @@ impl Stack {
 
     async fn create(&mut self, id: AllocId, spec: NetworkRequest) -> Result<AllocNetwork, NetError> {
         self.check_ports(id, &spec)?;
-        let address = self.address_for(id).await?;
+        let address = self.address_for(id, spec.address).await?;
         let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
+        self.repair.on_adopted(&attachment, &attached);
         self.firewall.ensure_masquerade(&self.network);
         self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
@@ -81,7 +83,7 @@ impl Stack {
             self.datapath.allow_netns(cookie, address)?
         }
         let netns = Some(attached.netns.clone());
-        let alloc = LocalAlloc::new(id, address, attached, cookie, spec);
+        let alloc = LocalAlloc::new(SetUp { request: spec, attachment, attached }, cookie);
         let before = self.allocs.get(&id.short());
         self.publisher.changed.intentions |= [Some(&alloc), before].into_iter().flatten().any(LocalAlloc::is_enforcing);
         if self.allocs.set(id, alloc) {
@@ -99,8 +101,36 @@ impl Stack {
         self.ports.conflict(&spec.ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
     }
 
-    /// The allocation's existing address, if anything of its network exists, or a free one.
-    async fn address_for(&mut self, id: AllocId) -> Result<IpAddr, NetError> {
+    /// Completes an allocation's network again. A new veth also needs its programs, and another entry in the maps.
+    pub(super) async fn restore_alloc(&mut self, id: AllocId, state: &KernelState) -> Result<(), NetError> {
+        let Some(before) = self.allocs.get(&id.short()).and_then(|alloc| alloc.set_up.clone()) else { return Ok(()) };
+        if state.has_link(before.attached.ifindex) && self.network.attach(&before.attachment).await? == before.attached
+        {
+            return Ok(());
+        }
+        self.create(id, before.request).await?;
+        if self.allocs.get(&id.short()).is_some_and(|alloc| alloc.ifindex != before.attached.ifindex) {
+            // Only after the new veth's are in force, because these include the enforcement of intentions.
+            self.publish_changes();
+            self.datapath.detach_veth(before.attached.ifindex)?;
+        }
+        Ok(())
+    }
+
+    /// Attaches the programs of all allocations again.
+    pub(super) async fn create_all_again(&mut self) -> Result<(), NetError> {
+        let all: Vec<SetUp> = self.allocs.all().filter_map(|alloc| alloc.set_up.clone()).collect();
+        for set_up in all {
+            self.create(set_up.attachment.alloc_id, set_up.request).await?;
+        }
+        Ok(())
+    }
+
+    /// The address in the agent's records; else the one in what exists of the allocation's network; else a free one.
+    async fn address_for(&mut self, id: AllocId, recorded: Option<IpAddr>) -> Result<IpAddr, NetError> {
+        if let Some(address) = recorded.filter(|address| self.allocs.may_have(id, *address, &self.overlay.blocks)) {
+            return Ok(address);
+        }
         if let Some(alloc) = self.allocs.get(&id.short()) {
             return Ok(alloc.address);
         }
@@ -173,11 +203,10 @@ impl Stack {
 
     /// Revokes the access of namespaces that no longer belong to this node's allocations or containers.
     fn revoke_stale_namespaces(&mut self, found: &BTreeMap<String, netlink::ExistingNetwork>) -> Result<(), NetError> {
-        // Containers of an earlier agent may not have been adopted yet.
-        let containers =
-            found.values().filter(|existing| existing.is_of_container()).filter_map(|it| it.netns.as_deref());
+        // What an earlier agent has set up may not have been adopted yet. The namespaces of deleted allocations are gone.
+        let existing = found.values().filter_map(|existing| existing.netns.as_deref());
         let ours: BTreeSet<u64> =
-            self.namespaces().chain(containers).filter_map(|netns| bpf_loader::netns_cookie(netns).ok()).collect();
+            self.namespaces().chain(existing).filter_map(|netns| bpf_loader::netns_cookie(netns).ok()).collect();
         for cookie in self.datapath.allowed_netns()?.difference(&ours) {
             self.datapath.forbid_netns(*cookie)?;
         }
@@ -211,18 +240,17 @@ impl Stack {
 
     /// Applies the uplink's new MTU to running allocations, whose packets could otherwise be too large for
     /// the tunnel. Adopted ones that were not requested again since the restart get it when they are.
-    pub(super) async fn update_alloc_mtus(&self) {
-        for alloc in self.allocs.all() {
-            let attachment = alloc.id.and_then(|id| self.overlay.attachment(id, alloc.address, &self.uplink));
-            if let Some(attachment) = attachment
-                && let Err(error) = self.network.attach(&attachment).await
-            {
+    pub(super) async fn update_alloc_mtus(&mut self) {
+        let attachment = |alloc: &LocalAlloc| self.overlay.attachment(alloc.id?, alloc.address, &self.uplink);
+        for attachment in self.allocs.all().filter_map(attachment).collect::<Vec<_>>() {
+            if let Err(error) = self.network.attach(&attachment).await {
                 tracing::error!(
                     error = one_line(&error),
-                    address = %alloc.address,
-                    "failed to update an allocation's MTU"
+                    address = %attachment.address,
+                    "failed to update an allocation's MTU; will retry"
                 );
             }
+            self.allocs.set_attachment(attachment);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::host::networks::HostNetworkAddresses;
 use agent_core::datapath::{ContainerNetwork, ContainerRequest, NetError};
 use dataplane::{ForwardedPort, Proto};
 use model::AllocatedPort;
-use netlink::{Attachment, ExistingNetwork, PublishedPort, container_key};
+use netlink::{Attached, Attachment, ExistingNetwork, PublishedPort, container_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use usertext::one_line;
@@ -16,6 +16,8 @@ use usertext::one_line;
 #[derive(Debug, Default)]
 pub(super) struct PublishedPorts {
     by_key: BTreeMap<String, Vec<PublishedPort>>,
+    /// How the containers' networks were set up, also those without ports.
+    pub networks: BTreeMap<String, (Attachment, Attached)>,
     /// The address that was assigned last.
     last_address: Option<IpAddr>,
 }
@@ -44,7 +46,11 @@ impl Stack {
         // Create the namespace, whose sockets then reach services.
         let attachment =
             self.overlay.attachment(request.alloc_id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
-        let netns = self.network.attach_container(&key, &Attachment { ipv6: None, ..attachment }).await?.netns;
+        let attachment = Attachment { ipv6: None, ..attachment };
+        let attached = self.network.attach_container(&key, &attachment).await?;
+        let netns = attached.netns.clone();
+        self.repair.on_adopted(&attachment, &attached);
+        self.published.networks.insert(key.clone(), (attachment, attached));
         self.firewall.ensure_masquerade(&self.network);
         self.containers.add(&mut self.datapath, netns.clone(), Some(gateway))?;
         if self.is_loopback_only() {
@@ -101,16 +107,41 @@ impl Stack {
         found: &BTreeMap<String, ExistingNetwork>,
         is_obsolete: impl Fn(&ExistingNetwork) -> bool,
     ) -> Result<(), NetError> {
+        // Nothing may be left of a network that another program has removed, and it must not be repaired later.
+        let is_gone = |key: &String, attachment: &Attachment| {
+            is_obsolete(&ExistingNetwork {
+                short_id: key.clone(),
+                owner: Some(attachment.alloc_id),
+                ..Default::default()
+            })
+        };
+        self.published.networks.retain(|key, (attachment, _)| !is_gone(key, attachment));
         for existing in found.values().filter(|existing| existing.is_of_container() && is_obsolete(existing)) {
             self.publisher.all_changed |= self.published.in_host_networks(&self.host_networks).next().is_some();
             self.published.by_key.remove(&existing.short_id);
+            self.published.networks.remove(&existing.short_id);
             self.network.remove_existing(existing).await?;
             self.containers.remove_deleted(&mut self.datapath)?;
         }
         Ok(())
     }
 
-    /// Writes the rules again that another program has flushed.
+    pub(super) async fn restore_container(&mut self, key: &str) -> Result<(), NetError> {
+        let Some((attachment, attached)) = self.published.networks.get_mut(key) else { return Ok(()) };
+        *attached = self.network.attach_container(key, attachment).await?;
+        self.containers.add(&mut self.datapath, attached.netns.clone(), Some(attachment.gateway))
+    }
+
+    /// Writes the rules of all containers again, after another program has changed some.
+    pub(super) fn publish_all_ports_again(&self) {
+        for (key, ports) in &self.published.by_key {
+            if let Err(error) = self.network.publish_ports(key, ports) {
+                tracing::error!(error = one_line(&error), "failed to restore the published ports of a container");
+            }
+        }
+    }
+
+    /// Writes the rules that are missing.
     pub(super) fn restore_published_ports(&self) {
         if self.published.by_key.is_empty() {
             return;

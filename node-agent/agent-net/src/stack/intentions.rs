@@ -23,6 +23,11 @@ struct Waiter {
 }
 
 impl Enforcement {
+    /// Makes the next publication compare the attached programs with those that are needed.
+    pub fn forget_attached(&mut self) {
+        self.attached = None;
+    }
+
     pub fn wait(&mut self, id: AllocId, enforces_intentions: bool, reply: Reply<()>) {
         self.waiting.push(Waiter { id, enforces_intentions, reply });
     }

@@ -3,7 +3,7 @@
 //!
 //! The submodules handle allocations' networks (`allocs`), those of single containers (`containers`),
 //! the routing and the uplink (`nodes`), the enforcement of
-//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), reports (`reports`) and
+//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), repairs (`repair`), reports (`reports`) and
 //! `route trace` (`traces`).
 
 mod allocs;
@@ -12,6 +12,7 @@ mod egress;
 mod intentions;
 mod mesh;
 mod nodes;
+mod repair;
 mod reports;
 mod sites;
 mod traces;
@@ -29,6 +30,7 @@ use super::maps::usage;
 use super::overlay::interface::OverlayInterface;
 use super::overlay::next_hops::NextHops;
 use super::overlay::plain_routes::PlainRoutes;
+use super::overlay::routers::RouterProbes;
 use super::overlay::source_check::SourceCheck;
 use super::overlay::wireguard::Wireguard;
 use super::policy::egress::EgressPolicies;
@@ -44,7 +46,7 @@ use agent_core::util::clock::{every, now};
 use agent_core::util::pulse::Pulse;
 use agent_daemons::resolver::{self, Resolver, Settings};
 use allocs::CreateRequest;
-use bpf_loader::{Counting, Datapath, TrafficTable};
+use bpf_loader::{Counting, Datapath, PinKeeper, TrafficTable};
 use dataplane::{KernelPort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
 use intentions::Enforcement;
 use ipnet::IpNet;
@@ -65,7 +67,7 @@ use usertext::one_line;
 
 /// Interval for resolving next hops that packets were dropped for, and for retrying what has failed.
 const TICK: Duration = Duration::from_millis(250);
-/// Interval for checking the uplink, and what other programs may have changed.
+/// Interval for checking the uplink, and what changes without a notification.
 const POLL: Duration = Duration::from_secs(2);
 /// Interval for checking how full the maps are, which reads thousands of their entries.
 const USAGE_CHECK: Duration = Duration::from_secs(20);
@@ -241,6 +243,8 @@ struct Stack {
     uplink: WatchedUplink,
     overlay: OverlayInterface,
     next_hops: NextHops,
+    router_probes: RouterProbes,
+    repair: repair::RepairState,
     plain_routes: PlainRoutes,
     source_check: SourceCheck,
     wireguard: Wireguard,
@@ -268,6 +272,7 @@ struct Stack {
 impl Stack {
     async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
         let Prerequisites { config, mut kernel, network, uplink, resolver } = prerequisites;
+        let at_start = network.kernel_state().await?;
         let firewall = Firewall::start(&network, config.uplink.as_deref()).await;
         let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
         uplink.tune();
@@ -286,8 +291,10 @@ impl Stack {
         datapath.dns_table().clear()?;
         datapath.allow_netns(bpf_loader::netns_cookie(Path::new(OWN_NETNS))?, config.address)?;
         let image = datapath.load_image()?;
-        let overlay = OverlayInterface::create(&network, &mut datapath, &uplink, &image).await?;
-        let allocs = LocalAllocs::adopt(&network.list().await?, &image);
+        let overlay = OverlayInterface::create(&network, &mut datapath, &uplink, &image, &at_start).await?;
+        let found = network.list().await?;
+        let allocs = LocalAllocs::adopt(&found, &image);
+        let repair = repair::RepairState::new(PinKeeper::new(&kernel.pin_root, &kernel.node_id)?, at_start, found);
         log_attached(&datapath, kernel.features, allocs.count());
         let orphans = OrphanedSockets::adopt(&image);
         let mut stack = Self {
@@ -312,6 +319,8 @@ impl Stack {
             uplink,
             overlay,
             next_hops: NextHops::default(),
+            router_probes: RouterProbes::default(),
+            repair,
             plain_routes: PlainRoutes::default(),
             source_check: SourceCheck::default(),
             wireguard,
@@ -354,9 +363,17 @@ impl Stack {
                     None => return Ok(()),
                 },
                 changes = changed(&mut watch) => match changes {
-                    Some(changes) => self.on_netlink_event(changes).await?,
-                    None => watch = None,
+                    Ok(changes) => self.on_netlink_event(&changes).await?,
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to read netlink events; subscribing again");
+                        watch = None;
+                    }
                 },
+                () = self.repair.wait() => {
+                    // The uplink's MTU and index are part of what is compared.
+                    self.check_uplink().await?;
+                    self.repair_all().await;
+                }
                 () = self.dns_names.wait() => {}
                 () = self.firewall.wait_for_change() => self.check_firewall(),
                 Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
@@ -367,7 +384,7 @@ impl Stack {
                     if watch.is_none() {
                         watch = self.watch();
                         // Events were missed while nothing was watching.
-                        self.next_hops.mark_stale();
+                        self.on_netlink_event(&Changes::everything()).await?;
                     }
                     self.on_tick().await;
                 }
@@ -438,21 +455,26 @@ impl Stack {
         }
     }
 
-    /// Handles changes of addresses and neighbours. The uplink is checked at once, because a floating
-    /// address that moves to this node brings connections that the kernel's stack would reset.
-    async fn on_netlink_event(&mut self, changes: Changes) -> Result<(), NetError> {
-        if changes.addresses {
+    /// The uplink is checked at once, because a floating address that moves to this node brings connections that the
+    /// kernel's stack would reset.
+    async fn on_netlink_event(&mut self, changes: &Changes) -> Result<(), NetError> {
+        if changes.addresses || changes.links {
             self.firewall.ensure_masquerade(&self.network);
+        }
+        if changes.addresses {
             self.check_uplink().await?;
         }
-        if changes.neighbours {
+        if !changes.neighbours.is_empty() || changes.is_incomplete {
             self.publisher.changed.nodes |= self.next_hops.on_changed(&self.network).await;
         }
+        self.suspect_damage(changes);
         Ok(())
     }
 
     /// Does what cannot wait for [`Self::poll`], and retries what has failed.
     async fn on_tick(&mut self) {
+        self.repair_pins();
+        self.probe_routers().await;
         self.check_dns_acl();
         self.check_egress();
         self.check_intentions();
@@ -472,25 +494,12 @@ impl Stack {
     async fn poll(&mut self) -> Result<(), NetError> {
         self.check_uplink().await?;
         self.wireguard.check(&self.network)?;
-        if let Err(error) = self.restore_overlay_address().await {
-            tracing::error!(
-                error = one_line(&error),
-                "failed to restore the overlay address; allocations may not reach the DNS resolver"
-            );
-        }
-        self.firewall.ensure_masquerade(&self.network);
-        self.firewall.check_sysctls(&self.network);
+        self.poll_for_damage();
         self.sync_offloads().await;
         if let Err(error) = self.datapath.refresh_vlans() {
             tracing::error!(
                 error = one_line(&error),
                 "failed to sync the uplink's VLANs; clients in them may get no replies"
-            );
-        }
-        if let Err(error) = self.datapath.restore_egress() {
-            tracing::error!(
-                error = one_line(&error),
-                "failed to restore the egress program; services in the host network cannot reply to clients"
             );
         }
         self.check_ports_in_use();
@@ -515,13 +524,10 @@ impl Stack {
         self.next_hops.release_clients(&self.network).await;
         self.next_hops.resolve_default_routers(&self.network).await;
         self.resolve_peers_again().await;
-        self.restore_unreachable_routes().await;
+        self.retry_unreachable_routes().await;
+        self.repair.at_start = None;
+        self.repair.schedule();
         self.next_hops.mark_stale();
-    }
-
-    fn check_firewall(&mut self) {
-        self.firewall.check(&self.network);
-        self.restore_published_ports();
     }
 
     /// Writes pending changes to the kernel's maps, and sends the replies that wait for that. Before the first
@@ -695,7 +701,7 @@ fn send_reply<T>(reply: Reply<T>, outcome: Result<T, NetError>) {
     drop(reply.send(outcome));
 }
 
-async fn changed(watch: &mut Option<netlink::Watch>) -> Option<Changes> {
+async fn changed(watch: &mut Option<netlink::Watch>) -> std::io::Result<Changes> {
     match watch {
         Some(watch) => watch.changed().await,
         None => std::future::pending().await,

@@ -115,11 +115,11 @@ impl Stack {
     }
 
     /// Updates the routes to other nodes' allocations and to services that scale to zero, for the node's own processes.
-    async fn route_overlay(&self, routing: &RoutingSnapshot) {
+    async fn route_overlay(&mut self, routing: &RoutingSnapshot) {
         let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
         let vips = routing.services.values().filter_map(|service| waking_vip(service)).map(IpNet::from);
         let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).chain(vips).collect();
-        if let Err(error) = self.overlay.route(&self.network, &blocks).await {
+        if let Err(error) = self.overlay.route(&self.network, blocks).await {
             tracing::error!(
                 error = one_line(&error),
                 "failed to update the overlay routes; the node's processes may not reach all allocations"
@@ -144,21 +144,6 @@ impl Stack {
         if let Err(error) = self.assign_ipv6().await {
             tracing::error!(error = one_line(&error), "failed to assign the node's IPv6 overlay addresses; will retry");
         }
-    }
-
-    /// Restores the overlay address if it was removed: programs that manage `lo` may remove addresses that they have
-    /// not set. The kernel then removes the routes that name it, too.
-    pub(super) async fn restore_overlay_address(&self) -> Result<(), NetError> {
-        let Some(address) = self.overlay.address() else { return Ok(()) };
-        if self.network.overlay_addresses().await?.contains(&address) {
-            return Ok(());
-        }
-        tracing::warn!(%address, "the overlay address was removed from lo; restoring it");
-        self.network.add_overlay_address(address).await?;
-        if let Some(routing) = &self.routing {
-            self.route_overlay(routing).await;
-        }
-        Ok(())
     }
 
     pub(super) async fn retry_addresses(&mut self) {

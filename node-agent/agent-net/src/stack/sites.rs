@@ -54,6 +54,17 @@ impl RemoteSites {
         (before.redirected != self.current.redirected).then(|| self.current.clone())
     }
 
+    pub fn expected_routes(&self, network: &netlink::Network) -> Vec<netlink::Expected> {
+        self.unreachable.as_ref().map(|ranges| network.expected_unreachable_routes(ranges)).unwrap_or_default()
+    }
+
+    pub async fn restore_routes(&self, network: &netlink::Network) -> Result<(), netlink::Error> {
+        match &self.unreachable {
+            Some(ranges) => network.set_unreachable_routes(ranges).await,
+            None => Ok(()),
+        }
+    }
+
     pub fn add_to_report(&self, report: &mut RouteReport) {
         let fractions = |shares: &BTreeMap<String, u16>| {
             shares.iter().map(|(name, share)| (name.clone(), f64::from(*share) / f64::from(WHOLE))).collect_map()
@@ -103,11 +114,8 @@ impl Stack {
         }
     }
 
-    /// Repairs what has failed, or what another program has removed.
-    pub(super) async fn restore_unreachable_routes(&mut self) {
-        let is_needed = self.sites.unreachable.as_ref().is_none_or(|ranges| !ranges.is_empty());
-        if let Some(routing) = self.routing.clone().filter(|_| is_needed) {
-            self.sites.unreachable = None;
+    pub(super) async fn retry_unreachable_routes(&mut self) {
+        if let Some(routing) = self.routing.clone().filter(|_| self.sites.unreachable.is_none()) {
             self.sync_unreachable_routes(&routing).await;
         }
     }

@@ -123,6 +123,7 @@ impl NetStackLab {
 
     fn config(&self, number: u8) -> NetConfig {
         NetConfig {
+            repairs: Default::default(),
             node_id: self.nodes[usize::from(number) - 1],
             node_name: format!("n{number}"),
             datacenter: "dc1".to_owned(),
@@ -773,6 +774,7 @@ async fn a_listener_shadowed_by_a_host_port_is_reported() {
 #[ignore = "needs root, ebpf, ip"]
 async fn an_uplink_without_the_nodes_address_is_refused() {
     let config = NetConfig {
+        repairs: Default::default(),
         node_id: NodeId::from_random(9),
         node_name: "n9".to_owned(),
         datacenter: "dc1".to_owned(),

@@ -96,6 +96,16 @@ impl WatchedUplink {
         self.current.as_ref()
     }
 
+    /// Also true if the node has no uplink.
+    pub fn is_usable(&self) -> bool {
+        self.unusable.is_clear() && !self.is_unattached
+    }
+
+    /// Why the interface is unusable.
+    pub fn problem(&self) -> Option<String> {
+        self.unusable.notice()
+    }
+
     pub fn mtu(&self) -> u32 {
         self.current.as_ref().map_or(MTU_DEFAULT, |uplink| uplink.mtu)
     }

@@ -21,6 +21,8 @@ const SERVER_LATENCY_MAX: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Good,
+    /// Something optional is missing, or could not be checked.
+    Unavailable,
     /// The node works, but worse than it could.
     Warning,
     /// A node does not work like this.
@@ -283,7 +285,7 @@ fn driver(name: &str, status: &DriverStatus) -> Finding {
     } else if name == "exec" {
         Finding::problem(&check, status.description.clone(), "tasks cannot be isolated here until this is fixed")
     } else {
-        Finding::good(&check, format!("unavailable: {}", status.description))
+        Finding { level: Level::Unavailable, ..Finding::good(&check, status.description.clone()) }
     }
 }
 

@@ -23,13 +23,14 @@ use agent_core::datapath::DataPath;
 use agent_core::node::data_dir::DataDir;
 use agent_core::node::description::NodeDescription;
 use agent_core::node::driver_set;
+use agent_core::node::repairs::{Incident, Repairs};
 use agent_core::node::store::Store;
 use agent_core::util::api_socket::{TaskApi, TaskConnections, TaskSocket};
 use agent_core::util::random::{Jitter, random_bits};
 use agent_core::util::system::boot_id;
 use agent_daemons::ingress::{self, Ingress};
-use agent_daemons::resolver;
 use agent_daemons::service_mesh::{self, ServiceMesh};
+use agent_daemons::{resolver, watchdog};
 use agent_http::{ApiState, Reloader, Subsystems};
 use agent_net::{HostOnly, NetConfig, NetStack};
 use agent_registry::Registry;
@@ -69,7 +70,8 @@ impl Agent {
             tracing::debug!(%error, "failed to lower the agent's OOM score");
         }
         let (crash_reporter, crashes) = daemon::CrashReporter::new();
-        let local = LocalNode::open(&config, crash_reporter)?;
+        let (repairs, incidents) = Repairs::new();
+        let local = LocalNode::open(&config, crash_reporter, repairs)?;
         let claim = claim_node(local.id).await;
         let wireguard_key = start_wireguard(&config, &local).await?;
         let (server_names, servers) = watch::channel(config.servers.clone());
@@ -90,6 +92,7 @@ impl Agent {
         let vault = config.vault.clone().map(VaultClient::new).transpose().map_err(AgentError::VaultTls)?;
         let mut work = JoinSet::new();
         work.spawn(watchers::forward_daemon_logs(config.data_dir.clone()).in_current_span());
+        watch_daemons(&config, &local, crashes, &mut work);
         let cluster = ClusterHandles::new(&config, &local, discovery, credentials.clone(), &mut work).await?;
         let tokens = agent_http::AgentTokens::load(&config.acl, &local.store)?;
         let dns_token = tokens.watch_dns_token();
@@ -116,6 +119,7 @@ impl Agent {
             config: Arc::new(config.clone()),
             server_names,
             has_left: Arc::default(),
+            repairs: local.repairs.clone(),
             description: Arc::clone(&description),
             data_path: Arc::clone(&data_path),
             reports: allocs.reports(),
@@ -153,7 +157,7 @@ impl Agent {
         let session = SessionStart {
             api: api.clone(),
             pressure,
-            crashes,
+            incidents,
             cluster,
             store: local.store,
             jitter: local.jitter,
@@ -199,10 +203,11 @@ struct LocalNode {
     /// The boot id if the machine was rebooted since the last agent ran.
     rebooted: Option<String>,
     crashes: daemon::CrashReporter,
+    repairs: Repairs,
 }
 
 impl LocalNode {
-    fn open(config: &AgentConfig, crashes: daemon::CrashReporter) -> Result<Self, AgentError> {
+    fn open(config: &AgentConfig, crashes: daemon::CrashReporter, repairs: Repairs) -> Result<Self, AgentError> {
         let data_dir = DataDir::open(&config.data_dir)?;
         let store = Store::open(&data_dir.state_file())?;
         let random = random_bits().map_err(AgentError::Random)?;
@@ -212,7 +217,7 @@ impl LocalNode {
         }
         let (data_dir, rebooted) = (data_dir.with_alloc_dir(config.alloc_dir.as_deref(), id)?, rebooted(&store)?);
         mode_check::check(config.mode, &store, &data_dir)?;
-        Ok(Self { data_dir, store, id, jitter: Jitter::seeded((random >> 64) as u64), rebooted, crashes })
+        Ok(Self { data_dir, store, id, jitter: Jitter::seeded((random >> 64) as u64), rebooted, crashes, repairs })
     }
 }
 
@@ -463,6 +468,7 @@ fn start_announcer(
         is_drained: ingress.watch_drain(),
         ingress_listeners: listeners.collect(),
         ingress_problem: ingress.watch_problem(),
+        repairs: local.repairs.clone(),
     };
     Announcer::start(sources, work)
 }
@@ -489,7 +495,7 @@ fn serve_resolver(config: &AgentConfig, api: &ApiState, work: &mut JoinSet<()>) 
 struct SessionStart {
     api: ApiState,
     pressure: watch::Receiver<model::Pressure>,
-    crashes: tokio::sync::mpsc::Receiver<String>,
+    incidents: tokio::sync::mpsc::Receiver<Incident>,
     cluster: ClusterHandles,
     store: Store,
     jitter: Jitter,
@@ -500,7 +506,7 @@ impl SessionStart {
     /// Completes the enrollment, and keeps the session with the servers. Other nodes send packets to a node with an
     /// uplink as soon as it registers, so its data path has to be ready before.
     async fn run(self, credentials: Option<NodeCredentials>, enrollment: Enrollment) {
-        let Self { api, pressure, crashes, mut cluster, store, jitter, refusal } = self;
+        let Self { api, pressure, incidents, mut cluster, store, jitter, refusal } = self;
         let credentials = match credentials {
             Some(credentials) => credentials,
             None => {
@@ -518,6 +524,9 @@ impl SessionStart {
         let applied_routing = routing::forward(Arc::clone(&api.data_path), cluster.routing_tx.subscribe());
         let data_dir = api.config.data_dir.clone();
         let node_id = api.description.watch().borrow().id;
+        let (routes, status) = (cluster.routing_tx.subscribe(), cluster.status_tx.subscribe());
+        let path_check =
+            agent_core::cluster::path_check::run(Arc::clone(&api.description), routes, status, api.repairs.clone());
         let session = Session {
             saved_routing: Arc::new(move || ingress::load_routing(&data_dir, node_id)),
             node: api.description.watch(),
@@ -535,9 +544,9 @@ impl SessionStart {
             applied_routing,
             mesh: api.service_mesh.progress(),
             pressure,
-            crashes,
+            incidents,
         };
-        session.run(refusal).await;
+        tokio::join!(session.run(refusal), path_check);
     }
 }
 
@@ -564,6 +573,29 @@ fn daemon_dir(config: &AgentConfig, local: &LocalNode, directory: PathBuf) -> Da
         program: Some(config.supervisor.clone()),
         crashes: local.crashes.clone(),
     }
+}
+
+/// Comes before anything talks to a daemon, because an earlier agent's may hang.
+fn watch_daemons(
+    config: &AgentConfig,
+    local: &LocalNode,
+    mut crashes: tokio::sync::mpsc::Receiver<String>,
+    work: &mut JoinSet<()>,
+) {
+    let daemons = [
+        ("the DNS resolver", resolver::directory(&config.data_dir)),
+        ("the ingress", ingress::directory(&config.data_dir)),
+        ("the mesh proxy", service_mesh::directory(&config.data_dir)),
+    ];
+    for (name, directory) in daemons {
+        work.spawn(watchdog::run(name, daemon_dir(config, local, directory), local.repairs.clone()).in_current_span());
+    }
+    let repairs = local.repairs.clone();
+    work.spawn(async move {
+        while let Some(description) = crashes.recv().await {
+            repairs.record_crash(description);
+        }
+    });
 }
 
 fn net_config(
@@ -598,6 +630,7 @@ fn net_config(
         withheld_ports: config.node.ports.reserved.clone(),
         dns_acl,
         intentions,
+        repairs: local.repairs.clone(),
     }
 }
 

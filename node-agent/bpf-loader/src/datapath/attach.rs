@@ -21,7 +21,7 @@ use crate::{
     KernelError, PreflightError,
     datapath::{
         clsact::{self, Hook},
-        pins,
+        pins, tc_link,
     },
     error,
     netdev::{rtnetlink, settings},
@@ -51,6 +51,22 @@ impl Datapath {
         }
         self.refresh_vlans()?;
         self.pins.remove_stale()
+    }
+
+    /// Attaches the programs whose links or filters are gone, except those at veths and in namespaces.
+    pub fn reattach(&mut self) -> Result<(), KernelError> {
+        let before = self.mode.clone();
+        self.attach_all()?;
+        // A link that was only kept does not say why it is in generic mode.
+        if self.mode == (UplinkMode::Generic { reason: String::new() }) {
+            self.mode = before;
+        }
+        Ok(())
+    }
+
+    /// Whether the removal of an interface's filters with this priority concerns ours. 0 stands for all priorities.
+    pub fn may_have_filter(&self, priority: u16) -> bool {
+        !self.config.features.tcx && [0, clsact::PRIORITY, tc_link::FIRST_AT_INGRESS.priority].contains(&priority)
     }
 
     fn attach_hook(&mut self, hook: &'static str) -> Result<(), KernelError> {

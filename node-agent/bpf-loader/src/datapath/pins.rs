@@ -25,6 +25,7 @@ use crate::{
         clsact::{self, Hook},
         growth::{Demand, Halvings},
         migrate::{FLOW_TABLES, INDEX_TABLES, Layout, migrate},
+        pin_keeper::remove_own,
         strict_ingress, wireguard,
     },
     error::on_map,
@@ -368,11 +369,7 @@ pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     let pins = Pins::of(pin_root, node_id);
     pins.filters().iter().try_for_each(|pin| clsact::detach(pin, node_id))?;
     strict_ingress::detach(&pins.directory(strict_ingress::DIRECTORY), node_id)?;
-    let path = pins.node;
-    match fs::remove_dir_all(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(KernelError::Path { path, source: error }),
-        _ => {}
-    }
+    remove_directory(&pins.node)?;
     // Fails if the directory is not empty, or is a mount point.
     let _ = fs::remove_dir(pin_root);
     Ok(())
@@ -412,9 +409,10 @@ pub fn program_of(path: &Path) -> Result<u32, KernelError> {
     sys::link_program(sys::pinned(path).map_err(failed)?).map_err(failed)
 }
 
-/// The link pinned at `path`, if it exists.
+/// The link pinned at `path`, if it exists. The pin of a detached one is removed.
 pub(crate) fn existing(path: &Path) -> Result<Option<OwnedFd>, KernelError> {
     match sys::pinned(path) {
+        Ok(link) if is_detached(&link) => remove(path).map(|()| None),
         Ok(link) => Ok(Some(link)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(KernelError::Path { path: path.to_path_buf(), source }),
@@ -466,12 +464,22 @@ pub(crate) fn pin(link: FdLink, path: &Path) -> Result<(), KernelError> {
 }
 
 pub(crate) fn remove(path: &Path) -> Result<(), KernelError> {
-    match fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(KernelError::Path { path: path.to_path_buf(), source })
-        }
-        _ => Ok(()),
-    }
+    remove_own(path, |path| fs::remove_file(path))
+}
+
+pub(crate) fn remove_directory(path: &Path) -> Result<(), KernelError> {
+    remove_own(path, |path| fs::remove_dir_all(path))
+}
+
+/// Whether a link was detached, or has lost its interface, cgroup or namespace. All of these are at the same place in the
+/// link's information.
+pub(super) fn is_detached(link: &OwnedFd) -> bool {
+    sys::link_ifindex(link).is_ok_and(|target| target == 0)
+}
+
+/// Whether [`Pins::commit`] is yet to rename the pin.
+pub(super) fn is_uncommitted(path: &Path) -> bool {
+    file_name(path).starts_with(NEW)
 }
 
 /// Whether the path is the pin of a map, or the description of its layout.

@@ -22,7 +22,8 @@ pub(crate) struct Position {
 }
 
 /// Ahead of the data path's filter, which redirects packets.
-const FIRST_AT_INGRESS: Position = Position { direction: TcAttachType::Ingress, priority: clsact::PRIORITY - 2 };
+pub(super) const FIRST_AT_INGRESS: Position =
+    Position { direction: TcAttachType::Ingress, priority: clsact::PRIORITY - 2 };
 
 /// The handle of the node's clsact filters. `None` on kernels with tcx.
 pub(crate) fn filter_handle(config: &Config) -> Option<TcHandle> {

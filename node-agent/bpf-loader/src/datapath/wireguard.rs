@@ -2,7 +2,7 @@
 //!
 //! Their pins have a directory of their own, as in [`super::strict_ingress`].
 
-use std::{fs, io, path::Path};
+use std::{fs, path::Path};
 
 use abi::programs as name;
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode};
@@ -34,10 +34,7 @@ impl Datapath {
         let directory = self.pins.directory(DIRECTORY);
         let failed = |source| KernelError::Path { path: directory.clone(), source };
         let Some(WireguardInterfaces { device, tc_end, xdp_end }) = self.config.wireguard else {
-            return match fs::remove_dir_all(&directory) {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => Err(failed(source)),
-                _ => Ok(()),
-            };
+            return pins::remove_directory(&directory);
         };
         fs::create_dir_all(&directory).map_err(failed)?;
         self.attach_ingress(name::TC_WIREGUARD_SENT, tc_end, &directory)?;

@@ -12,7 +12,7 @@ pub use grants::EgressGrants;
 
 use std::{
     collections::BTreeSet,
-    fs, io,
+    fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
 };
@@ -32,7 +32,7 @@ use nix::net::if_::if_nametoindex;
 use crate::{
     Aligned, Config, HookError, KernelError, PreflightError,
     datapath::{
-        pins::Pins,
+        pins::{self, Pins},
         tc_link::{attach_first, filter_handle},
     },
     error::on_map,
@@ -128,11 +128,7 @@ impl EgressFilters {
     pub fn remove(&mut self, alloc: &FilteredAlloc) -> Result<(), KernelError> {
         // The address's next owner must not inherit it. Most allocations have none.
         let _ = self.denials.remove(&alloc.address.into());
-        let path = self.directory_of(alloc);
-        match fs::remove_dir_all(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(KernelError::Path { path, source }),
-            _ => Ok(()),
-        }
+        pins::remove_directory(&self.directory_of(alloc))
     }
 
     /// The last destination that the allocation at this address was denied, unless that was too long ago.

@@ -2,7 +2,7 @@
 //! all connections.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
@@ -25,6 +25,8 @@ const LISTEN: u32 = 1 << 10;
 /// `INET_DIAG_SKV6ONLY`.
 const V6_ONLY: u16 = 11;
 const ALL_PORTS: u16 = 0;
+/// The offset of `idiag_rqueue`, which for a listener counts the connections that wait for `accept`.
+const QUEUE_AT: usize = 56;
 
 /// The addresses at which TCP sockets listen in the calling thread's network namespace.
 pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
@@ -55,6 +57,27 @@ pub fn alloc_listeners(netns: Option<&Path>, ports: &BTreeSet<u16>) -> Result<Ve
     match netns {
         Some(netns) => in_netns(netns, list)?,
         None => list(),
+    }
+    .map_err(InterfaceError::Sockets)
+}
+
+/// How many TCP connections the kernel has established at each of these ports that no process has accepted yet. Ports
+/// without any are left out.
+pub fn accept_queues(netns: Option<&Path>, ports: &BTreeSet<u16>) -> Result<BTreeMap<u16, u32>, InterfaceError> {
+    let count = || {
+        let mut queues = BTreeMap::new();
+        for &port in ports.iter().filter(|port| **port != ALL_PORTS) {
+            each_listener(PROTO_TCP, port, |socket| {
+                let bytes = socket.get(QUEUE_AT..).and_then(<[u8]>::first_chunk);
+                *queues.entry(port).or_default() += bytes.map_or(0, |bytes| u32::from_ne_bytes(*bytes));
+            })?;
+        }
+        queues.retain(|_, waiting| *waiting > 0);
+        Ok(queues)
+    };
+    match netns {
+        Some(netns) => in_netns(netns, count)?,
+        None => count(),
     }
     .map_err(InterfaceError::Sockets)
 }

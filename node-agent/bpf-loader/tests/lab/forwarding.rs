@@ -318,6 +318,12 @@ fn local_processes_cannot_spoof_tunnel_packets() {
     assert_eq!(received[..length], foreign, "tunnels of other programs");
     process.send_to(&in_tunnel(Kind::Probe), TUNNEL).unwrap();
     assert_eq!(process.recv(&mut received).unwrap(), 20, "the agent's probes are answered");
+    process.send_to(&[&in_tunnel(Kind::Probe), &forged[20..]].concat(), TUNNEL).unwrap();
+    assert_eq!(
+        process.recv(&mut received).unwrap(),
+        forged.len(),
+        "a probe's padding comes back, and is not delivered"
+    );
     udp_socket(lab.ns("a1")).send_to(b"own", (ip(REMOTE), 8080)).unwrap();
     let length = target.recv(&mut received).unwrap();
     assert_eq!(received[..length], *b"own", "nothing came before");
@@ -616,7 +622,7 @@ fn a_kernel_without_tcx_has_filters_that_stay_and_are_replaced_in_place() {
     assert_eq!((filters("ingress", "v0"), filters("egress", "eth0")), (1, 1), "replaced, not added");
     ask(lab.ns("c"), "10.77.0.11:80", 1).expect("by the new programs");
     sh(&format!("tc -n {}n2 qdisc del dev eth0 clsact", lab.prefix));
-    within(lab.ns("n2"), move || n2.restore_egress().unwrap());
+    within(lab.ns("n2"), move || n2.reattach().unwrap());
     assert_eq!(filters("egress", "eth0"), 1, "put back");
     let config = rig2.config.clone();
     within(lab.ns("n2"), move || bpf_loader::detach_all(&config.pin_root, &config.node_id).unwrap());

@@ -21,6 +21,11 @@ pub trait RedirectHooks: Send + Sync {
     /// Keeps one of the proxy's own sockets from being redirected. A local program that accepts the socket's connection
     /// sees `caller` as its peer.
     fn exempt(&self, socket: BorrowedFd<'_>, caller: Option<SocketAddr>) -> io::Result<()>;
+
+    /// Whether the programs use other maps now, which are pinned in this directory.
+    fn is_replaced(&self, _pins: &Path) -> bool {
+        false
+    }
 }
 
 /// Opens the maps that are pinned in a directory.
@@ -31,6 +36,10 @@ pub fn open_pinned(pins: &Path) -> io::Result<Box<dyn RedirectHooks>> {
 }
 
 impl RedirectHooks for MeshSockets {
+    fn is_replaced(&self, pins: &Path) -> bool {
+        MeshSockets::is_replaced(self, pins)
+    }
+
     fn listen(&self) -> io::Result<Vec<TcpListener>> {
         Self::listen(self)
     }

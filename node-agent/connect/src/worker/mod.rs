@@ -117,7 +117,10 @@ impl Workers {
                 match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
                     Ok(runtime) => {
                         drop(report_error);
-                        runtime.block_on(async { Worker::new(shared, http, mailboxes, index).run(commands).await });
+                        runtime.block_on(async {
+                            daemon::answer_pings();
+                            Worker::new(shared, http, mailboxes, index).run(commands).await
+                        });
                     }
                     Err(error) => drop(report_error.send(error)),
                 }

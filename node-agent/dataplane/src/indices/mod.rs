@@ -11,7 +11,9 @@ pub(crate) mod free_list;
 mod readback;
 
 pub(crate) use allocator::{AssignedRing, IdAllocator, Table, TableFull};
-pub use readback::{host_ports, instance_ports, ipv6_prefix, is_frontend, kernel_ports, own_blocks};
+pub use readback::{
+    has_kernel_ports, host_ports, instance_ports, ipv6_prefix, is_frontend, kernel_ports, own_blocks, remote_blocks,
+};
 
 use crate::image::{MapDelta, MapImage, Ring, Write, diff};
 use crate::indices::free_list::FreeList;

@@ -43,6 +43,16 @@ pub fn own_blocks(image: &MapImage) -> Vec<IpNet> {
     blocks
 }
 
+/// The address blocks of the other nodes in an image.
+pub fn remote_blocks(image: &MapImage) -> impl Iterator<Item = IpNet> {
+    let remote = image.blocks.iter().filter(|(_, node)| **node != abi::NODE_SELF);
+    remote.filter_map(|(address, _)| IpNet::new(IpAddr::V4((*address).into()), abi::BLOCK_PREFIX_LEN as u8).ok())
+}
+
+pub fn has_kernel_ports(image: &MapImage) -> bool {
+    image.vips.values().any(|vip| vip.flags & abi::VIP_NODE_ADDR != 0)
+}
+
 /// The ports of the frontends on the node's own addresses in an image.
 pub fn kernel_ports(image: &MapImage) -> BTreeSet<KernelPort> {
     let on_node = image.vips.iter().filter(|(_, vip)| vip.flags & abi::VIP_NODE_ADDR != 0);

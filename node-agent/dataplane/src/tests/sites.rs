@@ -134,6 +134,15 @@ fn a_service_fails_over_to_the_far_network_then_to_another_region_and_returns() 
 }
 
 #[test]
+fn a_region_whose_instances_have_no_port_takes_nothing_over() {
+    let mut world = World::new();
+    world.set_policy("mesh.failover", "eu");
+    let import = world.routing.federation.imports.get_mut(&("eu".to_owned(), "web".to_owned())).unwrap();
+    Arc::make_mut(import).groups[0].port = 0;
+    assert!(!world.run(Vec::new()).sites.services["web"].is_failed_over);
+}
+
+#[test]
 fn weights_apply_only_while_gateways_connect() {
     let (mut world, one) = (World::new(), instance("web", 1, 5));
     let two = Instance { weight: 2, ..instance("web", 2, 5) };

@@ -1,11 +1,14 @@
 //! Network namespaces that are kept by bind mounts. A thread cannot reliably return from another
 //! namespace, so each visit uses a new one.
 
+use crate::Mac;
 use crate::error::Error;
 use nix::mount::{MntFlags, MsFlags};
 use nix::sched::CloneFlags;
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 /// Creates a namespace, unless the file already refers to one.
@@ -24,6 +27,28 @@ pub(crate) fn create(path: &Path) -> Result<(), Error> {
     created.map_err(|source| Error::CreateNamespace { path: path.to_owned(), source })
 }
 
+/// Mounts a namespace again that lives on in its processes. It is recognized by its address, and by the MAC address of its
+/// gateway. Does nothing if no process has it.
+pub(crate) fn mount_again(path: &Path, address: Ipv4Addr, gateway_mac: Mac) -> Result<(), Error> {
+    let mac = gateway_mac.map(|byte| format!("{byte:02x}")).join(":");
+    let mut seen = BTreeSet::new();
+    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
+    let Some(process) = processes.find(|process| {
+        let has = |file: &str, word: &str| {
+            fs::read_to_string(process.join(file)).is_ok_and(|text| text.split_whitespace().any(|found| found == word))
+        };
+        fs::read_link(process.join("ns/net")).is_ok_and(|namespace| seen.insert(namespace))
+            && has("net/arp", &mac)
+            && has("net/fib_trie", &address.to_string())
+    }) else {
+        return Ok(());
+    };
+    let mounted = create_file(path).and_then(|()| {
+        Ok(nix::mount::mount(Some(&process.join("ns/net")), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+    });
+    mounted.map_err(|source| Error::CreateNamespace { path: path.to_owned(), source })
+}
+
 /// Unmounts and deletes the file, if it exists. The namespace itself disappears with its last process.
 pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     let failed = |source| Error::RemoveNamespace { path: path.to_owned(), source };
@@ -37,7 +62,7 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
 }
 
 /// Whether the path is a mounted namespace, and not just a file left by a crash.
-pub(crate) fn is_namespace(path: &Path) -> bool {
+pub fn is_namespace(path: &Path) -> bool {
     nix::sys::statfs::statfs(path).is_ok_and(|stat| stat.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
 }
 

@@ -53,7 +53,7 @@ pub struct ExistingNetwork {
     pub netns: Option<PathBuf>,
     /// Name and index of the veth's host side.
     pub link: Option<(String, u32)>,
-    /// The address in the host's route to the veth.
+    /// The address in the host's route to the veth or, without that route, in the namespace.
     pub address: Option<IpAddr>,
 }
 
@@ -74,8 +74,14 @@ impl Network {
     pub(super) async fn attach_as(&self, key: &str, attachment: &Attachment) -> Result<Attached, Error> {
         let (address, gateway) = (v4(attachment.address)?, v4(attachment.gateway)?);
         let netns = self.netns_dir.join(format!("{}{key}", self.netns_prefix()));
-        netns::create(&netns)?;
         let name = format!("{}{key}", self.link_prefix());
+        // A veth without a namespace file means that the file was removed, and tasks still run in the namespace.
+        if !netns::is_namespace(&netns)
+            && let Some(link) = self.find_link(&name).await?
+        {
+            netns::mount_again(&netns, address, link_mac(&link).unwrap_or_default())?;
+        }
+        netns::create(&netns)?;
         let link = self.create_veth(&name, &netns, attachment).await?;
         self.claim(&name, &link, attachment.alloc_id).await?;
         let host_mac = link_mac(&link).unwrap_or_default();
@@ -116,7 +122,11 @@ impl Network {
                 .entry(alloc.clone())
                 .or_insert_with(|| ExistingNetwork { short_id: alloc, ..ExistingNetwork::default() });
             existing.owner = owner;
-            existing.address = addresses.get(&ifindex).copied();
+            existing.address = match (addresses.get(&ifindex), &existing.netns) {
+                (Some(address), _) => Some(*address),
+                (None, Some(netns)) => address_inside(netns).await,
+                (None, None) => None,
+            };
             existing.link = Some((name, ifindex));
         }
         Ok(found)
@@ -146,7 +156,33 @@ impl Network {
         let veth = LinkVeth::new(name, INNER_LINK).set_info_data(peer).mtu(mtu).address(mac).build();
         let created = self.handle.link().add(veth).execute().await;
         unless_exists(created).map_err(Error::netlink(format!("create veth {name}")))?;
-        self.find_link(name).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))
+        if let Some(link) = self.find_link(name).await? {
+            return Ok(link);
+        }
+        // The namespace has its end of a veth already, so another program has renamed the node's end.
+        let renamed =
+            self.find_renamed(attachment.alloc_id).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))?;
+        let link = || LinkUnspec::new_with_index(renamed.header.index);
+        for change in [link().down().build(), link().name(name.to_owned()).build()] {
+            self.handle
+                .link()
+                .set(change)
+                .execute()
+                .await
+                .map_err(Error::netlink(format!("rename a veth to {name}")))?;
+        }
+        Ok(renamed)
+    }
+
+    /// The only link that has the allocation's id as its alias, and none of our names.
+    async fn find_renamed(&self, alloc_id: AllocId) -> Result<Option<LinkMessage>, Error> {
+        let mut links: Vec<LinkMessage> =
+            self.handle.link().get().execute().try_collect().await.map_err(Error::netlink("list the interfaces"))?;
+        let id = alloc_id.to_string();
+        links.retain(|link| {
+            link_alias(link) == Some(&id) && link_name(link).is_some_and(|name| !name.starts_with(&self.link_prefix()))
+        });
+        Ok(links.pop().filter(|_| links.is_empty()))
     }
 
     /// Verifies by its alias that the link belongs to this allocation: its name contains only the short id,
@@ -251,6 +287,16 @@ struct PeerConfig {
     gateway: Ipv4Addr,
     gateway_mac: Mac,
     attachment: Attachment,
+}
+
+/// The IPv4 address of a namespace's interface. `None` also if a crash has left the network incomplete.
+async fn address_inside(netns: &Path) -> Option<IpAddr> {
+    let read = |_: &tokio::runtime::Runtime| {
+        let own = nix::ifaddrs::getifaddrs().ok()?.filter(|found| found.interface_name == INNER_LINK);
+        own.filter_map(|found| Some(IpAddr::V4(found.address?.as_sockaddr_in()?.ip()))).next()
+    };
+    let netns = netns.to_owned();
+    blocking(move || netns::run_in(&netns, read)).await.ok().flatten()
 }
 
 async fn configure_peer(netns: &Path, inner: PeerConfig) -> Result<Mac, Error> {

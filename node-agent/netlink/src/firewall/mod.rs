@@ -332,7 +332,7 @@ fn ephemeral_ports() -> RangeInclusive<u16> {
 }
 
 /// The kernel parameter in which some of these ports are no longer reserved.
-pub(crate) fn missing_reservation(ports: &BTreeSet<u16>) -> Option<&'static str> {
+pub fn missing_reservation(ports: &BTreeSet<u16>) -> Option<&'static str> {
     let mut ephemeral = ports.range(ephemeral_ports()).peekable();
     ephemeral.peek()?;
     let reserved = ports::reserved();
@@ -354,11 +354,11 @@ fn list() -> Result<Vec<Chain>, Error> {
 /// precedence, so `ports` must not contain any of those. Packets from an engine's containers into the
 /// overlay also get the node's address there, because other nodes have a route to it.
 fn masquerade_rules(prefix: &str, ports: &RangeInclusive<u16>) -> Vec<Rule> {
-    let masquerade = |matches| Rule { matches, action: Action::Masquerade(ports.clone()) };
+    let masquerade = |matches: Vec<Match>| Rule::masquerade(&matches, ports);
     let leaving = masquerade(vec![from(prefix, true), to(prefix, false)]);
     let entering = ENGINES.map(|engine| masquerade(vec![from_link(engine), to(prefix, true)]));
     let of_builtin = masquerade(vec![from(&format!("{prefix}{CONTAINER_MARK}"), true), to(prefix, true)]);
-    [leaving, of_builtin].into_iter().chain(entering).collect()
+    [leaving, of_builtin].into_iter().chain(entering).flatten().collect()
 }
 
 fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
@@ -409,13 +409,9 @@ mod tests {
     #[test]
     fn rules_compile_to_nftables_expressions() {
         let names = |rule: &Rule| rule.expressions().into_iter().map(|(name, _)| name).collect::<Vec<_>>();
-        for masquerade in masquerade_rules("mc12", &LOCAL_PORTS) {
-            assert_eq!(
-                names(&masquerade),
-                ["meta", "cmp", "meta", "cmp", "counter", "immediate", "immediate", "masq"],
-                "{masquerade:?}"
-            );
-        }
+        let rules = masquerade_rules("mc12", &LOCAL_PORTS);
+        assert_eq!(names(&rules[0])[4..], ["meta", "cmp", "counter", "immediate", "immediate", "masq"]);
+        assert_eq!(names(&rules[2]), ["meta", "cmp", "meta", "cmp", "counter", "masq"]);
         let rules = forward_rules("mc12", &ForwardingMarks::from([("eth0".to_owned(), OPENED)]));
         assert_eq!(names(&rules[0])[4..7], ["ct", "bitwise", "cmp"]);
         assert_eq!(names(&rules[2]), ["meta", "cmp", "meta", "cmp", "counter", "immediate"]);

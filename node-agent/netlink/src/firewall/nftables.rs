@@ -65,18 +65,21 @@ pub const FORWARD: u32 = 2;
 pub const OUTPUT: u32 = 3;
 pub const POSTROUTING: u32 = 4;
 
+/// The sequence numbers of our changes, which their notifications repeat. Other programs count from zero or from the time.
+pub const OWN_SEQUENCES: std::ops::RangeInclusive<u32> = 0xd6c0_0000..=0xd6cf_ffff;
+
 /// Changes that the kernel applies atomically.
 #[derive(Debug)]
 pub struct Batch {
     /// Address family of the tables, as in linux/netfilter.h.
     family: u8,
     bytes: Vec<u8>,
-    messages: u32,
+    sequence: u32,
 }
 
 impl Batch {
     pub fn begin(family: u8) -> Self {
-        let mut batch = Self { family, bytes: Vec::new(), messages: 0 };
+        let mut batch = Self { family, bytes: Vec::new(), sequence: *OWN_SEQUENCES.start() };
         batch.push(BATCH_BEGIN, REQUEST, 0, SUBSYSTEM, Attributes::default());
         batch
     }
@@ -166,8 +169,8 @@ impl Batch {
     }
 
     fn push(&mut self, kind: u16, flags: u16, family: u8, resource: u16, attributes: Attributes) {
-        self.messages += 1;
-        self.bytes.extend(message(kind, flags, self.messages, family, resource, &attributes));
+        self.sequence += 1;
+        self.bytes.extend(message(kind, flags, self.sequence, family, resource, &attributes));
     }
 }
 

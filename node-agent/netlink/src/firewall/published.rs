@@ -58,12 +58,11 @@ impl Network {
             let shield =
                 Rule { matches: vec![from_link(&link), Match::DestinationRange(LOOPBACK)], action: Action::Drop };
             add_chain("shield", Hook { number: PREROUTING, priority: PRIORITY, kind: "filter" }, &[shield]);
-            let action = Action::Masquerade(ephemeral_ports());
-            let masquerade = Rule { matches: vec![to(&link, true), Match::Source(LOOPBACK)], action };
+            let masquerade = Rule::masquerade(&[to(&link, true), Match::Source(LOOPBACK)], &ephemeral_ports());
             add_chain(
                 "outgoing",
                 Hook { number: POSTROUTING, priority: SOURCE_NAT_PRIORITY, kind: "nat" },
-                &[masquerade],
+                &masquerade,
             );
         }
         batch.commit().map_err(Error::firewall("publish a container's ports"))?;

@@ -51,8 +51,8 @@ pub enum Action {
     Accept,
     Drop,
     /// Replaces the source address by that of the outgoing interface, and the source port by one in this
-    /// range.
-    Masquerade(RangeInclusive<u16>),
+    /// range, if there is one.
+    Masquerade(Option<RangeInclusive<u16>>),
     /// Replaces the destination address and port.
     DestinationNat(SocketAddrV4),
 }
@@ -136,6 +136,16 @@ const UDP: u8 = 17;
 const NAME_MAX: usize = 16;
 
 impl Rule {
+    /// Masquerades what matches. `nft` refuses to load a saved rule that has ports without a protocol, and with it the
+    /// machine's whole ruleset. So TCP and UDP have a rule each, and a third takes the rest.
+    pub fn masquerade(matches: &[Match], ports: &RangeInclusive<u16>) -> [Self; 3] {
+        let with_ports = |protocol| Self {
+            matches: [matches, &[Match::Protocol(protocol)]].concat(),
+            action: Action::Masquerade(Some(ports.clone())),
+        };
+        [with_ports(TCP), with_ports(UDP), Self { matches: matches.to_vec(), action: Action::Masquerade(None) }]
+    }
+
     pub fn expressions(&self) -> Vec<Expression> {
         let mut expressions: Vec<Expression> = self.matches.iter().flat_map(Match::expressions).collect();
         expressions.push(("counter", Attributes::default()));
@@ -211,7 +221,8 @@ impl Action {
         match self {
             Self::Accept => vec![verdict(NF_ACCEPT)],
             Self::Drop => vec![verdict(NF_DROP)],
-            Self::Masquerade(ports) => vec![
+            Self::Masquerade(None) => vec![("masq", Attributes::default())],
+            Self::Masquerade(Some(ports)) => vec![
                 immediate(REGISTER, value(&ports.start().to_be_bytes())),
                 immediate(SECOND_REGISTER, value(&ports.end().to_be_bytes())),
                 ("masq", masquerade()),

@@ -56,7 +56,7 @@ impl Network {
 
     /// Metric of this node's routes. It is higher than those in common use, so that any other route takes
     /// precedence.
-    pub(super) fn metric(&self) -> u32 {
+    pub(crate) fn metric(&self) -> u32 {
         u32::from_str_radix(&self.node, 16).unwrap_or(0) | 1 << 31
     }
 }

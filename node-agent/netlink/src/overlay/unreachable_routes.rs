@@ -13,8 +13,7 @@ use std::net::Ipv4Addr;
 impl Network {
     /// Makes exactly these blocks unreachable, unless another route leads there.
     pub async fn set_unreachable_routes(&self, blocks: &BTreeSet<IpNet>) -> Result<(), Error> {
-        // Differs from that of the plain routes, so that each kind is found by its own.
-        let metric = self.metric() ^ 1;
+        let metric = self.unreachable_metric();
         let mut present = self.routes_with_metric(metric).await?;
         for block in blocks.iter().filter_map(v4_block) {
             if present.remove(&block).is_none() {
@@ -27,5 +26,10 @@ impl Network {
             }
         }
         self.remove_routes(present).await
+    }
+
+    /// Differs from that of the plain routes, so that each kind is found by its own.
+    pub(crate) fn unreachable_metric(&self) -> u32 {
+        self.metric() ^ 1
     }
 }

@@ -18,12 +18,13 @@ use crate::cluster::discovery::ServerDiscovery;
 use crate::cluster::enroll::{EnrollError, NodeCredentials, TrustBundle};
 use crate::cluster::routing::{DeltaBaseMismatch, LatestRouting, SavedRouting};
 use crate::cluster::tunnels::Tunnels;
+use crate::node::repairs::Incident;
 use crate::node::store::{Store, StoreError};
 use crate::util::clock::human;
 use crate::util::grpc;
 use crate::util::random::Jitter;
 use assigned::AssignedAllocs;
-use cluster_state::FEATURE_LEVEL;
+use cluster_state::{FEATURE_LEVEL, features};
 use dialer::Dialer;
 use futures::future::BoxFuture;
 use liveness::Report;
@@ -78,8 +79,8 @@ pub struct Session {
     pub mesh: watch::Receiver<MeshProgress>,
     /// What the machine is short of, which heartbeats report.
     pub pressure: watch::Receiver<Pressure>,
-    /// Descriptions of the crashes of daemons. They wait here while there is no session.
-    pub crashes: mpsc::Receiver<String>,
+    /// They wait here while there is no session.
+    pub incidents: mpsc::Receiver<Incident>,
 }
 
 /// A server refused this node and gave a reason.
@@ -369,7 +370,7 @@ impl Session {
         // Waiting for the allocation manager would stop the heartbeats, and hide the end of the session.
         let mut undelivered: Option<Assignment> = None;
         let assignments = self.assignments.clone();
-        let records_crashes = self.status.borrow().feature_level >= cluster_state::features::DAEMON_CRASHES;
+        let feature_level = self.status.borrow().feature_level;
         let mut trust_changes = self.credentials.trust_changes();
         let mut progress =
             ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
@@ -400,9 +401,13 @@ impl Session {
                         Ok(())
                     }
                 },
-                Some(crash) = self.crashes.recv(), if records_crashes => {
-                    outbound.send(AgentMessage::DaemonCrash(crash)).await
-                }
+                Some(incident) = self.incidents.recv(), if feature_level >= features::DAEMON_CRASHES => match incident {
+                    Incident::DaemonCrash(crash) => outbound.send(AgentMessage::DaemonCrash(crash)).await,
+                    Incident::Repair(repair) if feature_level >= features::NODE_REPAIRS => {
+                        outbound.send(AgentMessage::Repair(repair)).await
+                    }
+                    Incident::Repair(_) => Ok(()),
+                },
                 report = probe_report(&mut outbound.probes) => outbound.send(probe_message(report)).await,
                 updates = outbound.reports.next_updates(may_report) => {
                     may_report = Instant::now() + REPORT_SPACING;

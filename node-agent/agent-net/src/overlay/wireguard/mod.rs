@@ -50,6 +50,14 @@ impl Wireguard {
         Some(WireguardInterfaces { device, tc_end, xdp_end })
     }
 
+    pub fn expected(&self, network: &Network, uplink_mtu: u32) -> Vec<netlink::Expected> {
+        let device_mtu = uplink_mtu.saturating_sub(OVERHEAD.into());
+        self.links
+            .as_ref()
+            .map(|links| network.expected_wireguard_links(links, uplink_mtu, device_mtu))
+            .unwrap_or_default()
+    }
+
     pub async fn update_mtu(&self, network: &Network, uplink_mtu: u32) -> Result<(), netlink::Error> {
         if self.links.is_some() {
             create_links(network, uplink_mtu).await?;

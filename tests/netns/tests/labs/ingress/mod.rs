@@ -145,10 +145,10 @@ fn a_kernel_port_stays_healthy_while_the_ingress_is_stopped(cluster: &Cluster) -
     let port = answers(cluster, 0, "9998/health/port-only", "OK");
     let node =
         cluster.client.run(&["curl", "-sS", "-m", "30", &format!("http://{}:9998/health", cluster.nodes[0].address)]);
-    netns::sh(&format!("kill -CONT {pid}"))?;
     port?;
     let node = node?;
     ensure!(node.contains("the ingress process is not responding"), "{node}");
+    // The agent replaces it.
     answers(cluster, 0, "9998/health", "OK")
 }
 
