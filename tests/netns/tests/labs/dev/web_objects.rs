@@ -66,8 +66,9 @@ pub fn check(dev: &Dev, browser: &Browser) -> Result<()> {
     page.merge_the_logs_of_a_job()?;
     page.look_at_servers_and_certificates()?;
     page.turn_pages()?;
-    page.delete_a_volume()?;
     browser.has_no_errors()?;
+    // The page's blocking query may be answered with 404 before the deletion is.
+    page.delete_a_volume()?;
     page.correct_a_job_file()?;
     page.edit_an_intention()?;
     let _us = dev.link_another_region()?;

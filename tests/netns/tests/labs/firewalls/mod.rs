@@ -65,6 +65,15 @@ fn everything_works_behind_firewalld() -> Result<()> {
     )?;
     scene.check().context("with the profiles")?;
     scene.on_nodes("! nft list table inet firewalld | grep 'comment \"meshctl-'")?;
+
+    // The commands of the manual's requirements open the nodes' ports, to the nodes alone.
+    scene.on_nodes(
+        "firewall-cmd --permanent --remove-service=meshctl-node && firewall-cmd --permanent --remove-port=6081/udp && \
+         firewall-cmd --permanent --zone=internal --add-source=10.77.0.0/24 && \
+         firewall-cmd --permanent --zone=internal --add-port=9998-9999/tcp && \
+         firewall-cmd --permanent --zone=internal --add-service=meshctl-node && firewall-cmd --reload",
+    )?;
+    scene.check().context("with the zone `internal`")?;
     drop(daemons);
     scene.cluster.lab.passed();
     Ok(())
