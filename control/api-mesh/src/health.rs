@@ -45,7 +45,9 @@ pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiRe
         };
         catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect()
     };
-    let (index, now, view) = (catalog.index(), clock::now(), state.traffic().view());
+    let index = catalog.index();
+    let now = clock::now();
+    let view = state.traffic().view();
     let stubs = SURVEYS.run(move || {
         let recent = recent_requests(&view, |_| true);
         let stubs = listed.iter().map(|(job, may_read)| {

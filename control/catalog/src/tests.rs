@@ -217,7 +217,8 @@ fn a_new_node_gets_the_lowest_block_that_nobody_holds() {
 #[test]
 fn the_late_end_of_a_cancelled_drain_leaves_its_node_eligible() {
     let mut log = Log::running();
-    let (node_id, eligibility) = (node_id(1), model::Eligibility::Ineligible);
+    let node_id = node_id(1);
+    let eligibility = model::Eligibility::Ineligible;
     log.must(Command::SetNodeDrain { node_id, drain: None, eligibility, meta: BTreeMap::new(), evals: Vec::new() });
     assert_eq!(log.state.nodes().get(node_id).unwrap().eligibility, model::Eligibility::Eligible);
 }

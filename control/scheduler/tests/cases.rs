@@ -118,7 +118,8 @@ fn only_nomads_drain_stops_an_allocation_that_fits_nowhere_else() {
     {
         execute(&mut cluster, line);
     }
-    let (state, eval) = (cluster.state(), cluster.eval("web"));
+    let state = cluster.state();
+    let eval = cluster.eval("web");
     let stops = |drains_without_capacity| {
         let view = scheduler::ClusterView { drains_without_capacity, ..cluster.view(&state, &eval) };
         let job = cluster.catalog.jobs().get(&eval.job_id).map(Arc::as_ref);
@@ -135,7 +136,8 @@ fn nothing_is_placed_or_moved_for_a_job_that_is_held_after_a_recovery() {
     for line in script.into_iter().chain(["node n2", "drain n1 never", "job web group api count=3"]) {
         execute(&mut cluster, line);
     }
-    let (state, eval) = (cluster.state(), cluster.eval("web"));
+    let state = cluster.state();
+    let eval = cluster.eval("web");
     let plan = |recovery_hold| {
         let view = scheduler::ClusterView { recovery_hold, ..cluster.view(&state, &eval) };
         let job = cluster.catalog.jobs().get(&eval.job_id).map(Arc::as_ref);

@@ -157,7 +157,9 @@ fn a_node_that_was_given_up_still_brings_its_work() {
     let (lost, snapshot) = changed_cluster();
     let mut heir = recovered(snapshot);
     let reason = model::node::NO_LONGER_AWAITED.to_owned();
-    let (node_id, epoch, status) = (node_id(1), Epoch(1), NodeStatus::Down);
+    let node_id = node_id(1);
+    let epoch = Epoch(1);
+    let status = NodeStatus::Down;
     heir.must(Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals: Vec::new() });
     join(&mut heir, &records(&lost, 1), 1);
     assert_eq!(live(&heir), [(alloc_id(3), 0, DesiredStatus::Run)]);

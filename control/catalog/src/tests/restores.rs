@@ -28,7 +28,8 @@ fn replace(log: &mut Log) {
 fn a_restored_deployment_reverts_no_version_that_may_have_succeeded() {
     let mut log = Log::running();
     let group = DeploymentGroup::new(&UpdatePolicy { auto_revert: true, ..Default::default() }, 1, 0, Timestamp::NEVER);
-    let (id, web) = (DeploymentId::from_random(1), log.state.jobs().get(&job_id("web")).unwrap());
+    let id = DeploymentId::from_random(1);
+    let web = log.state.jobs().get(&job_id("web")).unwrap();
     let deployment = Some(Deployment::begin(id, web, [("main".to_owned(), group)].into(), Timestamp::NEVER));
     let eval = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![eval.clone()]));

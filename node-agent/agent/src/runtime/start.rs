@@ -524,7 +524,8 @@ impl SessionStart {
         let applied_routing = routing::forward(Arc::clone(&api.data_path), cluster.routing_tx.subscribe());
         let data_dir = api.config.data_dir.clone();
         let node_id = api.description.watch().borrow().id;
-        let (routes, status) = (cluster.routing_tx.subscribe(), cluster.status_tx.subscribe());
+        let routes = cluster.routing_tx.subscribe();
+        let status = cluster.status_tx.subscribe();
         let path_check =
             agent_core::cluster::path_check::run(Arc::clone(&api.description), routes, status, api.repairs.clone());
         let session = Session {

@@ -147,7 +147,8 @@ impl Lab {
         let nodes = mesh::api(&cluster, "/v1/nodes")?;
         let n1 = nodes.as_array().into_iter().flatten().find(|node| node["Name"] == "n1");
         let id = n1.and_then(|node| node["ID"].as_str()).context("no node n1")?;
-        let (node, alloc) = (&id[..8], &local.alloc_id[..8]);
+        let node = &id[..8];
+        let alloc = &local.alloc_id[..8];
         let variables = format!(
             "VETH=mc{prefix}{alloc} OVERLAY=mc{prefix}mesh0 NETNS=meshctl-{node}-{alloc} TABLE=meshctl-{node} \
              ALLOC={address} POOL={POOL_ADDRESS} PINS={pins}/{id}",
