@@ -139,7 +139,7 @@ impl Catalog {
     }
 
     /// Turns canaries into ordinary allocations that hold their slots.
-    fn unmark_canaries(&mut self, at: ApplyContext, job_id: &JobId, id: DeploymentId, group: &str) {
+    pub(super) fn unmark_canaries(&mut self, at: ApplyContext, job_id: &JobId, id: DeploymentId, group: &str) {
         let canary = |alloc: &&Arc<Allocation>| alloc.group == group && counts_toward(alloc, id) && alloc.is_canary();
         let canaries: Vec<Arc<Allocation>> = self.allocs.of_job(job_id).filter(canary).cloned().collect();
         for alloc in canaries {

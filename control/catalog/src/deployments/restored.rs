@@ -2,6 +2,7 @@
 //! and their failure would revert a version that has long been serving.
 
 use super::deadlines::reset_deadlines;
+use crate::snapshot::restored_allocs::is_same_version;
 use crate::{ApplyContext, Catalog};
 use cluster_state::Deployment;
 use model::{Allocation, DeploymentStatus};
@@ -14,18 +15,48 @@ impl Catalog {
         for restored in active {
             let current = later.and_then(|later| Some((later, later.deployments.get(restored.id)?)));
             match current {
-                Some((later, current)) if current.is_active() || current.status == DeploymentStatus::Successful => {
-                    self.keep_progress(at, current, later);
-                }
-                _ => {
-                    let mut resumed = Deployment::clone(&restored);
-                    reset_deadlines(&mut resumed, at);
-                    // If its outcome is unknown, it may have succeeded.
-                    resumed.groups.values_mut().for_each(|group| group.auto_revert &= current.is_some());
-                    self.put_deployment(at, resumed);
-                }
+                Some((later, current)) if later.still_stands(current) => self.keep_progress(at, current, later),
+                _ => self.resume(at, &restored, later),
             }
         }
+    }
+
+    /// Whether the deployment's status is still the truth about its version. A failure that a revert or an update has
+    /// followed is not: the restore undoes those, and the deployment has to come to its verdict again.
+    fn still_stands(&self, deployment: &Deployment) -> bool {
+        let is_newest = self.jobs.get(&deployment.job_id).is_some_and(|job| job.version == deployment.job_version);
+        match deployment.status {
+            DeploymentStatus::Successful => true,
+            DeploymentStatus::Failed => is_newest,
+            _ => deployment.is_active(),
+        }
+    }
+
+    /// Continues a deployment from the snapshot's state, but with the promotions that `later` shows.
+    fn resume(&mut self, at: ApplyContext, restored: &Deployment, later: Option<&Catalog>) {
+        let current = later.and_then(|later| later.deployments.get(restored.id));
+        // A collected deployment has left only this trace of its success.
+        let has_succeeded = later.is_some_and(|later| later.is_stable_version_of(restored, self));
+
+        let mut resumed = restored.clone();
+        reset_deadlines(&mut resumed, at);
+        for (name, group) in &mut resumed.groups {
+            // If its outcome is unknown, it may have succeeded.
+            group.auto_revert &= current.is_some();
+            let was_promoted = current.and_then(|current| current.groups.get(name)).is_some_and(|group| group.promoted);
+            if group.awaits_promotion() && (was_promoted || has_succeeded) {
+                group.promoted = true;
+                self.unmark_canaries(at, &restored.job_id, restored.id, name);
+            }
+        }
+        self.put_deployment(at, resumed);
+    }
+
+    /// Whether the version that `deployment` rolls out in `snapshot` is stable here.
+    fn is_stable_version_of(&self, deployment: &Deployment, snapshot: &Catalog) -> bool {
+        let versions = snapshot.jobs.versions(&deployment.job_id);
+        let Some(deployed) = versions.iter().find(|job| job.version == deployment.job_version) else { return false };
+        self.jobs.versions(&deployment.job_id).iter().any(|job| job.stable && is_same_version(job, deployed))
     }
 
     /// Takes over the deployment's status, promotions and its members' health from `later`.

@@ -24,22 +24,61 @@ fn replace(log: &mut Log) {
     log.report(2, ClientStatus::Running);
 }
 
-#[test]
-fn a_restored_deployment_reverts_no_version_that_may_have_succeeded() {
-    let mut log = Log::running();
-    let group = DeploymentGroup::new(&UpdatePolicy { auto_revert: true, ..Default::default() }, 1, 0, Timestamp::NEVER);
-    let id = DeploymentId::from_random(1);
+/// Begins a deployment of the newest version of `web`.
+fn deploy(log: &mut Log, id: DeploymentId, canaries: u32) {
+    let policy = UpdatePolicy { auto_revert: true, ..Default::default() };
+    let group = DeploymentGroup::new(&policy, 1, canaries, Timestamp::NEVER);
     let web = log.state.jobs().get(&job_id("web")).unwrap();
     let deployment = Some(Deployment::begin(id, web, [("main".to_owned(), group)].into(), Timestamp::NEVER));
     let eval = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     let plan = Box::new(Plan { deployment, ..plan_of(&eval, Vec::new(), Vec::new()) });
     log.must(Command::ApplyPlan { plan, follow_up: None });
-    let snapshot = restore(&log);
+}
 
-    let update = DeploymentUpdate { status: Some(DeploymentStatus::Successful), ..DeploymentUpdate::of(id) };
+fn end_deployment(log: &mut Log, id: DeploymentId, status: DeploymentStatus) {
+    let update = DeploymentUpdate { status: Some(status), ..DeploymentUpdate::of(id) };
     let eval = log.new_eval("web");
     log.must(Command::UpdateDeployment { update, eval });
+}
+
+#[test]
+fn a_restored_deployment_that_has_failed_since_stays_failed() {
+    let mut log = Log::running();
+    let id = DeploymentId::from_random(1);
+    deploy(&mut log, id, 1);
+    let snapshot = restore(&log);
+    end_deployment(&mut log, id, DeploymentStatus::Failed);
+    log.must(snapshot);
+    assert_eq!(log.state.deployments().get(id).unwrap().status, DeploymentStatus::Failed);
+}
+
+#[test]
+fn a_restored_deployment_that_has_succeeded_and_was_collected_needs_no_promotion() {
+    let mut log = Log::running();
+    let id = DeploymentId::from_random(1);
+    deploy(&mut log, id, 1);
+    let snapshot = restore(&log);
+    end_deployment(&mut log, id, DeploymentStatus::Successful);
+    log.register(job("web", 2));
+    deploy(&mut log, DeploymentId::from_random(2), 0);
+    log.now += 24 * 3600;
+    let garbage = log.state.garbage(Timestamp::from_secs(log.now), cluster_state::Retention::DEFAULT, 10);
+    log.must(Command::CollectGarbage(Box::new(garbage)));
+    assert!(log.state.deployments().get(id).is_none());
+
+    log.must(snapshot);
+    assert!(log.state.deployments().get(id).unwrap().groups["main"].promoted);
+}
+
+#[test]
+fn a_restored_deployment_reverts_no_version_that_may_have_succeeded() {
+    let mut log = Log::running();
+    let id = DeploymentId::from_random(1);
+    deploy(&mut log, id, 0);
+    let snapshot = restore(&log);
+
+    end_deployment(&mut log, id, DeploymentStatus::Successful);
     log.must(snapshot.clone());
     assert_eq!(log.state.deployments().get(id).unwrap().status, DeploymentStatus::Successful);
     assert!(log.state.jobs().get(&job_id("web")).unwrap().stable);
