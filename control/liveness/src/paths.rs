@@ -75,8 +75,7 @@ impl PathSurvey {
     pub fn record(&mut self, peer: NodeId, largest: Option<u32>) {
         let Some(&expected) = self.peers.get(&peer) else { return };
         if largest >= Some(expected) {
-            self.suspects.remove(&peer);
-            return;
+            return self.clear(peer);
         }
         if self.suspects.len() >= SUSPECTS_MAX && !self.suspects.contains_key(&peer) {
             return;
@@ -88,6 +87,11 @@ impl PathSurvey {
             suspect.fault =
                 Some(largest.map_or(PathFault::Blocked, |passes| PathFault::SmallerMtu { passes, expected }));
         }
+    }
+
+    /// Forgets what is known of the path to a peer.
+    pub fn clear(&mut self, peer: NodeId) {
+        self.suspects.remove(&peer);
     }
 
     /// Whether a suspect's last result has no verdict yet, so that the next round should follow at once.

@@ -76,13 +76,12 @@ async fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
 struct PathCheck {
     socket: UdpSocket,
     survey: PathSurvey,
-    /// The name and address of each peer.
-    peers: BTreeMap<NodeId, (String, IpAddr)>,
+    peers: BTreeMap<NodeId, Arc<RoutedNode>>,
     last_nonce: u64,
 }
 
 impl PathCheck {
-    /// Chooses the ready nodes to which this one has a tunnel. WireGuard reports its own paths.
+    /// Chooses the nodes to which this one has a tunnel. WireGuard reports its own paths.
     fn set_nodes(&mut self, own_id: NodeId, nodes: &RoutedNodes) {
         let has_tunnel = |node: &&Arc<RoutedNode>| node.has_data_path() && !node.meta.contains_key(WIREGUARD_META_KEY);
         let mut sizes = BTreeMap::new();
@@ -90,13 +89,12 @@ impl PathCheck {
         if let Some(own) = nodes.iter().filter(has_tunnel).find(|node| node.id == own_id)
             && let Some(own_mtu) = own.mtu
         {
-            let is_peer = |node: &&Arc<RoutedNode>| {
-                node.id != own_id && node.status == NodeStatus::Ready && node.network() == own.network()
-            };
+            // A small MTU may also have broken the peer's session, so it need not be ready.
+            let is_peer = |node: &&Arc<RoutedNode>| node.id != own_id && node.network() == own.network();
             for peer in nodes.iter().filter(has_tunnel).filter(is_peer) {
                 let mtu = peer.mtu.unwrap_or(own_mtu).min(own_mtu).get();
                 sizes.insert(peer.id, mtu.clamp(PACKET_BYTES_MIN, PACKET_BYTES_MAX));
-                self.peers.insert(peer.id, (peer.name.clone(), peer.address));
+                self.peers.insert(peer.id, Arc::clone(peer));
             }
         }
         self.survey.set_peers(sizes);
@@ -108,7 +106,7 @@ impl PathCheck {
         let mut largest: BTreeMap<NodeId, Option<u32>> = round.keys().map(|peer| (*peer, None)).collect_map();
         let mut pending = BTreeMap::new();
         for (peer, sizes) in round {
-            let address = self.peers[&peer].1;
+            let address = self.peers[&peer].address;
             for size in sizes {
                 self.last_nonce += 1;
                 pending.insert(self.last_nonce, (peer, size));
@@ -131,14 +129,19 @@ impl PathCheck {
             }
         }
         for (peer, size) in largest {
-            self.survey.record(peer, size);
+            // The silence of a node that is not ready says nothing about the path.
+            if size.is_none() && self.peers[&peer].status != NodeStatus::Ready {
+                self.survey.clear(peer);
+            } else {
+                self.survey.record(peer, size);
+            }
         }
     }
 
     /// One line for the operator, or `None` if all paths work.
     fn problem(&self, own_name: &str) -> Option<String> {
         let describe = |(peer, fault): (NodeId, PathFault)| {
-            let between = format!("between `{own_name}` and `{}`", self.peers[&peer].0);
+            let between = format!("between `{own_name}` and `{}`", self.peers[&peer].name);
             match fault {
                 PathFault::Blocked => {
                     format!("nothing passes at UDP port {TUNNEL_PORT} {between}; allow that port in both directions")

@@ -72,6 +72,11 @@ fn lossy_paths_and_frozen_tasks_are_named() -> Result<()> {
     expect(&cluster, &["operator", "nodes"], "All 2 nodes are ready")?;
     drop_between_nodes("udp dport 6081")?;
     expect(&cluster, &["operator", "nodes"], "nothing passes at UDP port 6081 between `n1` and `n2`")?;
+
+    // A small MTU may break a node's session too, and then only its peers can tell the servers.
+    drop_between_nodes("udp dport 6081 ip length > 1300")?;
+    cluster.nodes[1].agent.take().map_or(Ok(()), netns::Process::kill)?;
+    expect(&cluster, &["operator", "nodes"], "only packets of up to 1300 bytes pass between `n1` and `n2`")?;
     cluster.lab.passed();
     Ok(())
 }
