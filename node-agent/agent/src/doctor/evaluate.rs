@@ -261,7 +261,7 @@ fn port(port: &Port, is_running: bool) -> Finding {
     if port.is_free {
         return Finding::good(&check, format!("{listener} is free"));
     }
-    if is_running && port.is_held_by_agent {
+    if is_running && port.is_held_by_agent && !port.is_foreign {
         return Finding::good(&check, format!("{listener} is in use by the running agent or server"));
     }
     let who = format!("find the program with `ss -lntup 'sport = :{number}'` and stop it");
@@ -357,7 +357,14 @@ mod tests {
     }
 
     fn port(number: u16, purpose: &'static str, is_held_by_agent: bool, is_needed: bool) -> Port {
-        Port { address: ([127, 0, 0, 1], number).into(), purpose, is_free: true, is_held_by_agent, is_needed }
+        Port {
+            address: ([127, 0, 0, 1], number).into(),
+            purpose,
+            is_free: true,
+            is_held_by_agent,
+            is_foreign: false,
+            is_needed,
+        }
     }
 
     /// Compares the findings that are not good, as `check: advice`.

@@ -1,5 +1,6 @@
 //! Collects facts about the machine.
 
+use super::port_owner;
 use crate::preflight;
 use agent_core::config::AgentConfig;
 use agent_core::datapath::TUNNEL_PORT;
@@ -84,6 +85,8 @@ pub struct Port {
     pub is_free: bool,
     /// Whether a running agent of ours explains why the port is taken.
     pub is_held_by_agent: bool,
+    /// Whether another program is known to hold it.
+    pub is_foreign: bool,
     /// Whether a node cannot work at all without the port.
     pub is_needed: bool,
 }
@@ -176,8 +179,10 @@ fn disk(data_dir: &Path) -> Option<Disk> {
 fn ports(config: &AgentConfig) -> Vec<Port> {
     let tcp = |address: SocketAddr| TcpListener::bind(address).is_ok();
     let udp = |address: SocketAddr| UdpSocket::bind(address).is_ok();
-    let needed =
-        |address, purpose, is_free| Port { address, purpose, is_free, is_held_by_agent: true, is_needed: true };
+    let needed = |address: SocketAddr, purpose, is_free: bool| {
+        let is_foreign = !is_free && port_owner::is_foreign(address.port());
+        Port { address, purpose, is_free, is_held_by_agent: true, is_foreign, is_needed: true }
+    };
     let useful = |address, purpose| Port { is_needed: false, ..needed(address, purpose, tcp(address)) };
     let http = config.http_bind.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, 4646)));
     // The port is served by our kernel program, but another overlay network on the machine could claim it,

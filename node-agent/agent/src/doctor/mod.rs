@@ -4,6 +4,7 @@
 
 mod evaluate;
 mod facts;
+mod port_owner;
 mod xdp;
 
 pub use evaluate::{Finding, Level, evaluate};
