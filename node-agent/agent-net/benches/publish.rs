@@ -52,7 +52,7 @@ fn measure_in_namespace(report: &mut Report) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let measured = runtime.block_on(measure(report));
     std::thread::sleep(Duration::from_millis(500)); // wait for the stack's thread to end
-    runtime.block_on(purge(node_id(0), Path::new(PINS)))?;
+    runtime.block_on(purge(node_id(0), Path::new(PINS), None))?;
     measured
 }
 
@@ -138,6 +138,7 @@ async fn measure(report: &mut Report) -> Result<()> {
 async fn start() -> Result<NetStack> {
     let config = NetConfig {
         repairs: Default::default(),
+        saved_settings: None,
         node_id: node_id(0),
         node_name: "n0".to_owned(),
         datacenter: "dc1".to_owned(),

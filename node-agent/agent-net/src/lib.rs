@@ -44,6 +44,7 @@ use bpf_loader::TrafficTable;
 use daemon::DaemonDir;
 use dataplane::KernelPort;
 use futures::future::BoxFuture;
+pub use host::saved_settings::SavedSettingsFile;
 pub use host_only::HostOnly;
 use model::{AllocId, NodeId, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
@@ -92,6 +93,7 @@ pub struct NetConfig {
     pub dns_acl: DnsAclWatch,
     pub intentions: IntentionsWatch,
     pub repairs: Repairs,
+    pub saved_settings: Option<SavedSettingsFile>,
 }
 
 impl NetConfig {
@@ -276,7 +278,11 @@ impl DataPath for NetStack {
 /// Removes everything of a node from the kernel: links, maps, namespaces, veths, the overlay address and
 /// firewall rules. Restores the forwarding and offload settings that were changed for it. The node's
 /// agent must not be running.
-pub fn purge(node_id: NodeId, pin_root: &Path) -> BoxFuture<'_, Result<(), NetError>> {
+pub fn purge(
+    node_id: NodeId,
+    pin_root: &Path,
+    saved_settings: Option<SavedSettingsFile>,
+) -> BoxFuture<'_, Result<(), NetError>> {
     Box::pin(async move {
         bpf_loader::detach_all(pin_root, &node_id.to_string())?;
         bpf_loader::remove_http_filters(&node_id.to_string(), bpf_loader::Features::probe());
@@ -292,7 +298,14 @@ pub fn purge(node_id: NodeId, pin_root: &Path) -> BoxFuture<'_, Result<(), NetEr
             network.remove_pool_addresses().await?;
         }
         network.remove_overlay_addresses().await?;
+        if let Some(file) = &saved_settings {
+            network.restore(&file.load())?;
+        }
         uplink::offloads::restore(&network.disabled_offloads().unwrap_or_default());
-        Ok(network.remove_firewall()?)
+        network.remove_firewall()?;
+        if let Some(file) = saved_settings {
+            file.remove();
+        }
+        Ok(())
     })
 }

@@ -121,12 +121,16 @@ pub fn purge_node(config: &AgentConfig, id: NodeId) -> LocalBoxFuture<'_, Result
 
 /// Removes a node's network and cgroups. Returns what could not be removed.
 async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
-    let network =
-        if may_have_data_path(config, id) { agent_net::purge(id, &config.data_path.pin_root).await } else { Ok(()) };
+    let network = if may_have_data_path(config, id) { remove_data_path(config, id).await } else { Ok(()) };
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
     let cgroups = cgroups::remove_node(&id.short());
     let cgroups = cgroups.err().map(|error| format!("cgroups of node {id} ({})", one_line(&error)));
     network.into_iter().chain(cgroups).collect()
+}
+
+async fn remove_data_path(config: &AgentConfig, id: NodeId) -> Result<(), impl std::error::Error> {
+    let saved_settings = agent_net::SavedSettingsFile::in_data_dir(&config.data_dir);
+    agent_net::purge(id, &config.data_path.pin_root, Some(saved_settings)).await
 }
 
 fn may_have_data_path(config: &AgentConfig, id: NodeId) -> bool {
@@ -148,7 +152,7 @@ pub fn detach(config: &AgentConfig) -> LocalBoxFuture<'_, Result<(), PurgeError>
         let mut leftovers = stop_daemons(&data);
         leftovers.extend(Cni::new(data.root(), config.tasks.cni.clone()).detach_all().await);
         if let Some(id) = node_id(&data).filter(|id| may_have_data_path(config, *id)) {
-            let network = agent_net::purge(id, &config.data_path.pin_root).await;
+            let network = remove_data_path(config, id).await;
             leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
         }
         if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }

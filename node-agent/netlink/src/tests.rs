@@ -585,7 +585,7 @@ fn a_machine_is_as_it_was_also_after_somebody_has_flushed_the_rules() {
         network.reserve_ports(&[50_051].into()).expect("keeps");
         let marks = network.saved_state().expect("lists");
         sh("nft flush ruleset");
-        network.restore(&marks).expect("remembers");
+        network.restore(&SavedState::from_text(&marks.to_text())).expect("remembers");
         assert!(!network.has_firewall().expect("lists"), "the rules are another matter");
         network.apply_firewall(Some("up0")).expect("guards again");
         assert_eq!(network.saved_state().expect("lists"), marks);

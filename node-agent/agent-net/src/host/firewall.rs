@@ -5,6 +5,7 @@
 //! and when one changes the rules. Other firewalls get rules for our traffic whenever they change. Remaining obstacles
 //! appear in every report.
 
+use super::saved_settings::SavedSettingsFile;
 use crate::problem::Problem;
 use ipnet::Ipv6Net;
 use model::mesh::mtls::TUNNEL_LISTENER_PORT;
@@ -38,6 +39,9 @@ pub struct Firewall {
     strict_reverse_path: Problem,
     /// State that is stored in the firewall table, to restore it if the rules are flushed.
     saved: SavedState,
+    saved_settings: Option<SavedSettingsFile>,
+    /// Whether another program has excluded the egress interface from forwarding while this agent ran.
+    was_excluded_since_start: bool,
     /// Why the rules are not in place, if so.
     ipv4_problem: Problem,
     /// The same for the IPv6 rules; `None` while the overlay does not use IPv6.
@@ -71,14 +75,17 @@ pub struct Firewall {
 
 impl Firewall {
     /// Writes the rules. Without an uplink, the interface of the default route is the egress interface.
-    pub async fn start(network: &Network, uplink: Option<&str>) -> Self {
+    pub async fn start(network: &Network, uplink: Option<&str>, saved_settings: Option<SavedSettingsFile>) -> Self {
         let egress_link = match uplink {
             Some(uplink) => Some(uplink.to_owned()),
             None => network.egress_link(crate::overlay::next_hops::DEFAULT_ROUTE_PROBE).await.ok(),
         };
         let watch = RulesetWatch::open(network).inspect_err(|error| on_watch_failure(error)).ok();
-        let mut firewall = Self { egress_link, is_uplink: uplink.is_some(), watch, ..Self::default() };
+        let saved = saved_settings.as_ref().map(SavedSettingsFile::load).unwrap_or_default();
+        let mut firewall =
+            Self { egress_link, is_uplink: uplink.is_some(), watch, saved, saved_settings, ..Self::default() };
         firewall.apply(network);
+        firewall.was_excluded_since_start = false;
         firewall
     }
 
@@ -169,7 +176,12 @@ impl Firewall {
     pub fn save_state(&mut self, network: &Network) {
         if self.ipv4_problem.is_clear()
             && let Ok(saved) = network.saved_state()
+            && saved != self.saved
         {
+            self.was_excluded_since_start |= saved.excluded_link().is_some() && self.saved.excluded_link().is_none();
+            if let Some(file) = &self.saved_settings {
+                file.save(&saved);
+            }
             self.saved = saved;
         }
     }
@@ -292,6 +304,8 @@ impl Firewall {
         let ports = [&self.reservation_problem, &self.forwarding_problem, &self.loopback_problem];
         let own = [&self.ipv4_problem, &self.strict_reverse_path, &self.listing_problem].into_iter().chain(ports);
         let own = own.chain(&self.ipv6_problem).filter_map(Problem::notice);
+        let excluded = self.saved.excluded_link().filter(|_| self.was_excluded_since_start);
+        let own = own.chain(excluded.map(explain_exclusion));
         own.chain(self.blocking_chains.iter().map(explain)).chain(self.legacy_chain.map(explain_legacy)).collect()
     }
 
@@ -308,6 +322,15 @@ impl Firewall {
             self.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
         }
     }
+}
+
+/// The agent keeps the parameter at 1, so it cannot see whether the other program has changed its mind.
+fn explain_exclusion(link: &str) -> String {
+    format!(
+        "another program disabled forwarding from {link}, so the agent has enabled it for allocations only, and drops \
+         other forwarded traffic from there; to forward that again, run `sysctl net.ipv4.ip_forward=0`, wait five \
+         seconds, and run `sysctl net.ipv4.ip_forward=1`"
+    )
 }
 
 /// Explains how to open iptables-legacy manually: inserting a rule would require rewriting all of its

@@ -4,3 +4,4 @@ pub mod firewall;
 pub mod loopback;
 pub mod networks;
 pub mod ports;
+pub mod saved_settings;

@@ -273,7 +273,7 @@ impl Stack {
     async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
         let Prerequisites { config, mut kernel, network, uplink, resolver } = prerequisites;
         let at_start = network.kernel_state().await?;
-        let firewall = Firewall::start(&network, config.uplink.as_deref()).await;
+        let firewall = Firewall::start(&network, config.uplink.as_deref(), config.saved_settings.clone()).await;
         let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
         uplink.tune();
         let wireguard = if config.data_path.wireguard {

@@ -124,6 +124,7 @@ impl NetStackLab {
     fn config(&self, number: u8) -> NetConfig {
         NetConfig {
             repairs: Default::default(),
+            saved_settings: None,
             node_id: self.nodes[usize::from(number) - 1],
             node_name: format!("n{number}"),
             datacenter: "dc1".to_owned(),
@@ -175,7 +176,7 @@ impl Drop for NetStackLab {
     fn drop(&mut self) {
         for (number, node) in (1..).zip(self.nodes) {
             let (netns, pins) = (self.netns(&format!("n{number}")), self.pins());
-            let purged = std::thread::spawn(move || within(&netns, move || block_on(purge(node, &pins)))).join();
+            let purged = std::thread::spawn(move || within(&netns, move || block_on(purge(node, &pins, None)))).join();
             if !matches!(purged, Ok(Ok(()))) {
                 eprintln!("n{number} left something: {purged:?}");
             }
@@ -588,7 +589,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
     one.attached().await.expect("attached");
     assert!(!merges(), "the old program serves until the first routing");
     drop(one);
-    within(&node, || block_on(purge(lab.nodes[0], &lab.pins()))).expect("is taken away");
+    within(&node, || block_on(purge(lab.nodes[0], &lab.pins(), None))).expect("is taken away");
     assert!(merges());
 }
 

@@ -632,6 +632,7 @@ fn net_config(
         dns_acl,
         intentions,
         repairs: local.repairs.clone(),
+        saved_settings: Some(agent_net::SavedSettingsFile::in_data_dir(&config.data_dir)),
     }
 }
 

@@ -79,6 +79,27 @@ const NFPROTO_IPV6: u8 = 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState(Vec<Chain>);
 
+impl SavedState {
+    /// One line for each record.
+    pub fn to_text(&self) -> String {
+        self.0.iter().map(|chain| format!("{} {} {}\n", chain.family, chain.table, chain.name)).collect()
+    }
+
+    pub fn from_text(text: &str) -> Self {
+        let parse = |line: &str| {
+            let (family, rest) = line.split_once(' ')?;
+            let (table, name) = rest.split_once(' ')?;
+            Some(Chain { family: family.parse().ok()?, table: table.into(), name: name.into(), ..Chain::default() })
+        };
+        Self(text.lines().filter_map(parse).collect())
+    }
+
+    /// The interface that was excluded from forwarding while all others forwarded.
+    pub fn excluded_link(&self) -> Option<&str> {
+        self.0.iter().find_map(|chain| chain.name.strip_prefix(EXCEPTED))
+    }
+}
+
 /// Interfaces for which forwarding was enabled, with the prefix under which each is recorded.
 type ForwardingMarks = BTreeMap<String, &'static str>;
 
@@ -182,7 +203,9 @@ impl Network {
     }
 
     fn restore_family(&self, family: &Family, SavedState(marks): &SavedState) -> Result<(), Error> {
-        let mut lost = marks.iter().filter(|chain| chain.family == family.number).peekable();
+        // A data directory may have been given to a node with another id.
+        let is_own = |chain: &&Chain| chain.table.starts_with(&self.table());
+        let mut lost = marks.iter().filter(|chain| chain.family == family.number).filter(is_own).peekable();
         if lost.peek().is_none() || !self.own_chains(family)?.is_empty() {
             return Ok(());
         }

@@ -174,10 +174,6 @@ impl Lab {
         self.cluster.nodes[0].agent.take().map_or(Ok(()), Process::kill)?;
         let script_of = |row: &&str| DAMAGE.iter().find(|(name, ..)| name == row).map(|(.., script)| *script);
         let damaged = rows.iter().filter_map(script_of).try_for_each(|script| self.run(script).map(drop));
-        // A known limit: only the ruleset records that the agent has enabled forwarding, and so has to drop transit traffic.
-        if rows.contains(&"ruleset flushed") {
-            self.run("sysctl -qew net.ipv6.conf.eth0.force_forwarding=0 net.ipv6.conf.all.forwarding=0")?;
-        }
         frozen.map(|daemon| self.stop_daemon(daemon)).transpose()?;
         self.cluster.start_agent(0, None)?;
         damaged?;

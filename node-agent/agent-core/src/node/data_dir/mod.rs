@@ -14,6 +14,7 @@
 //!            self-drain         from a drain that the node started itself until it is eligible again
 //!            routing.cache      the last routes, for a start without servers, see `daemons::ingress`
 //!            addresses.json     the addresses from pools that the node announces, see `agent_addresses`
+//!            host-settings      kernel settings as they were before the agent changed them, see `agent_net`
 //!            resolver/          socket and log of the DNS daemon
 //!            ingress/           socket and log of the HTTP ingress
 //!            connect/           socket and log of the service mesh
