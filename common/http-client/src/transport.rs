@@ -6,13 +6,19 @@ use crate::{Error, Proxies, RESPONSE_TIMEOUT};
 use hyper::Uri;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The head start of each address before the next one.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// A byte stream, with or without TLS.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -71,8 +77,36 @@ pub(crate) async fn dial_proxy(proxy: &Proxy) -> Result<TcpStream, Error> {
 }
 
 async fn dial(host: &str, port: u16) -> Result<TcpStream, Error> {
-    within(CONNECT_TIMEOUT, "connecting", async { TcpStream::connect((host, port)).await.map_err(Error::Connect) })
-        .await
+    let connecting = async { connect_to_any(lookup_host((host, port)).await?.collect()).await };
+    within(CONNECT_TIMEOUT, "connecting", async { connecting.await.map_err(Error::Connect) }).await
+}
+
+/// Tries the addresses side by side, each a moment after the one before, so that a silent one hides no other (RFC 8305).
+async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let mut untried = alternate_families(addresses).into_iter();
+    let mut attempts = JoinSet::new();
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    loop {
+        if let Some(address) = untried.next() {
+            attempts.spawn(TcpStream::connect(address));
+        }
+        tokio::select! {
+            ended = attempts.join_next() => match ended.transpose()? {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => failure = error,
+                None => return Err(failure),
+            },
+            () = sleep(ATTEMPT_DELAY), if untried.len() > 0 => {}
+        }
+    }
+}
+
+/// Keeps the resolver's order within each family, and its first choice.
+fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let first_is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    let (preferred, others): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|it| it.is_ipv4() == first_is_ipv4);
+    let rounds = 0..preferred.len().max(others.len());
+    rounds.flat_map(|round| [preferred.get(round), others.get(round)]).flatten().copied().collect()
 }
 
 /// `host[:port]`, without credentials.
@@ -93,4 +127,22 @@ pub(crate) fn host_and_port(uri: &Uri) -> Result<(String, u16), Error> {
         _ => uri.port_u16().ok_or(Error::InvalidUrl("expected a port from 0 to 65535"))?,
     };
     Ok((host.trim_matches(['[', ']']).to_owned(), port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_hide_the_next_one() {
+        // A listener whose queue is full ignores further connections.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let silent = socket.listen(0).unwrap();
+        let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+        let working = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = [&silent, &working].map(|listener| listener.local_addr().unwrap());
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect_to_any(addresses.into())).await.unwrap().unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
+    }
 }
