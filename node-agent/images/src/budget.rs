@@ -1,6 +1,7 @@
 //! The limits and the progress that all layers of one fetch share.
 
 use crate::error::Error;
+use crate::pacing::Pacer;
 use std::fmt;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -55,6 +56,7 @@ pub(crate) struct Budget {
 pub(crate) struct Metered<'a, R> {
     from: R,
     budget: &'a Budget,
+    pacer: Pacer,
 }
 
 impl Budget {
@@ -84,7 +86,7 @@ impl Budget {
     }
 
     pub fn meter<R: Read>(&self, from: R) -> Metered<'_, R> {
-        Metered { from, budget: self }
+        Metered { from, budget: self, pacer: Pacer::new() }
     }
 
     fn check_disk(&self) -> Result<(), Error> {
@@ -100,6 +102,7 @@ impl Budget {
 
 impl<R: Read> Read for Metered<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.pacer.pause_if_contended();
         let count = self.from.read(buffer)?;
         self.budget.charge(count as u64).map_err(io::Error::other)?;
         Ok(count)

@@ -5,7 +5,7 @@ use crate::budget::{Budget, Progress};
 use crate::error::{Error, FetchError};
 use crate::image::{Image, now_ns};
 use crate::load::load;
-use crate::pull::{Destination, Staged, pull};
+use crate::pull::{Destination, Staged, pull, resolve};
 use crate::registry::{Repository, host_of, url_of};
 use crate::store::{Lease, PULLS, Store};
 use containers::{Auth, RegistryCredentials};
@@ -20,6 +20,8 @@ use url::Url;
 use usertext::one_line;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a task that has a local image waits to hear whether that is current.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer timeouts are cut to this, so that a deadline can be computed.
 const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -39,7 +41,8 @@ pub struct Request {
     pub timeout: Duration,
     /// An archive to load instead of pulling. Its image is only for the task's namespace.
     pub archive: Option<File>,
-    /// If the disk is full, images that were unused for so long are removed to make room. `None` keeps them.
+    /// An engine removes images that were unused for so long. Here that happens only if the disk is full, but their tags
+    /// are resolved again. `None` keeps them.
     pub remove_unused_after: Option<Duration>,
 }
 
@@ -57,6 +60,8 @@ struct Fetch {
     name: Reference,
     progress: Arc<Progress>,
     deadline: Instant,
+    /// What the name has referred to so far, if the store has that.
+    local: Option<Image>,
     /// Closed when the caller has given up.
     caller: oneshot::Sender<()>,
 }
@@ -95,17 +100,18 @@ impl Fetch {
     ) -> Result<Self, Error> {
         let name = request.name.parse::<Reference>().map_err(|error| Error::InvalidName(error.to_string()))?;
         let deadline = Instant::now() + request.timeout.min(TIMEOUT_MAX);
-        Ok(Self { store, request, name, progress, deadline, caller })
+        Ok(Self { store, request, name, progress, deadline, local: None, caller })
     }
 
     fn run(mut self) -> Result<Fetched, Error> {
         let began_ns = now_ns();
-        let may_have_moved = self.name.digest().is_none() && self.name.tag().is_none_or(|tag| tag == "latest");
+        let may_have_moved = self.may_have_moved();
         // The lease also keeps the image's layers for the pull.
         let local = match self.find_local() {
             Some(lease) if !self.request.force && !may_have_moved => return Ok(Fetched { lease, warning: None }),
             local => local,
         };
+        self.local = local.as_ref().map(|lease| lease.image.clone());
         match (self.fetch_once(began_ns), local) {
             (Ok(lease), _) => Ok(Fetched { lease, warning: None }),
             (Err(error), Some(lease)) if !self.request.force => {
@@ -114,6 +120,15 @@ impl Fetch {
             }
             (Err(error), _) => Err(error),
         }
+    }
+
+    fn may_have_moved(&self) -> bool {
+        let has_expired = |delay| {
+            let unused_for = self.store.unused_for(&self.name.whole(), self.request.namespace.as_deref());
+            unused_for.is_some_and(|unused_for| unused_for >= delay)
+        };
+        let is_latest = self.name.tag().is_none_or(|tag| tag == "latest");
+        self.name.digest().is_none() && (is_latest || self.request.remove_unused_after.is_some_and(has_expired))
     }
 
     fn find_local(&self) -> Option<Lease> {
@@ -204,7 +219,11 @@ impl Fetch {
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Error::io("start a runtime for", root))?;
-        let source = Source { request: &self.request, name: &self.name, deadline: self.deadline, to: &to };
+        // A task that can start with the local image does not wait for a registry that refuses.
+        let has_fallback = self.local.is_some() && !self.request.force;
+        let retry_until = if has_fallback { Instant::now() } else { self.deadline };
+        let source =
+            Source { request: &self.request, name: &self.name, local: self.local.as_ref(), retry_until, to: &to };
         let staged = runtime.block_on(async {
             tokio::select! {
                 staged = source.stage() => staged,
@@ -229,7 +248,8 @@ impl Fetch {
 struct Source<'a> {
     request: &'a Request,
     name: &'a Reference,
-    deadline: Instant,
+    local: Option<&'a Image>,
+    retry_until: Instant,
     to: &'a Destination,
 }
 
@@ -259,9 +279,9 @@ impl Source<'_> {
             Some(auth) => Some(auth.clone()),
             None => self.node_credentials(registry).await?,
         };
-        match self.pull_from(&url, credentials.as_ref(), self.deadline, self.request.auth.is_some()).await {
+        match self.pull_from(&url, credentials.as_ref(), self.retry_until, self.request.auth.is_some()).await {
             Err(Error::Denied { .. }) if credentials.is_some() && self.request.auth_soft_fail => {
-                Ok((self.pull_from(&url, None, self.deadline, false).await?, false))
+                Ok((self.pull_from(&url, None, self.retry_until, false).await?, false))
             }
             pulled => Ok((pulled?, self.request.auth.is_some())),
         }
@@ -279,7 +299,14 @@ impl Source<'_> {
     async fn pull_from_mirror(&self, mirror: &str) -> Result<Staged, Error> {
         let url = Url::parse(mirror).map_err(|error| Error::invalid("mirror", error))?;
         let credentials = self.node_credentials(host_of(&url)).await?;
-        self.pull_from(mirror, credentials.as_ref(), Instant::now(), false).await
+        let pulled = self.pull_from(mirror, credentials.as_ref(), Instant::now(), false).await;
+        // A path replaces `/v2`, but containerd's users are used to it being appended.
+        let lacks_v2 = url.path() != "/" && !url.path().split('/').any(|segment| segment == "v2");
+        if lacks_v2 && matches!(pulled, Err(Error::NotFound { .. })) {
+            let appended = format!("{}/v2", mirror.trim_end_matches('/'));
+            return self.pull_from(&appended, credentials.as_ref(), Instant::now(), false).await;
+        }
+        pulled
     }
 
     /// `is_private`: the image will be only for the task's namespace, so it may share layers that are only for that.
@@ -287,13 +314,27 @@ impl Source<'_> {
         &self,
         url: &str,
         auth: Option<&Auth>,
-        deadline: Instant,
+        retry_until: Instant,
         is_private: bool,
     ) -> Result<Staged, Error> {
         let registries = &self.to.store.settings().registries;
-        let repository = Repository::new(url, self.name.repository(), auth, registries, deadline)?;
+        let repository = Repository::new(url, self.name.repository(), auth, registries, retry_until)?;
         let to = Destination { namespace: self.to.namespace.clone().filter(|_| is_private), ..self.to.clone() };
+        if let Some(local) = self.local.filter(|local| local.is_available_to(to.namespace.as_deref()))
+            && self.resolve(&repository).await?.as_ref() == Some(&local.digest)
+        {
+            let Image { digest, layers, config, .. } = local.clone();
+            return Ok(Staged { digest, layers, config, sources: Vec::new() });
+        }
         pull(&repository, self.name, &to).await
+    }
+
+    /// The digest that the name refers to, if the registry tells that without a pull.
+    async fn resolve(&self, repository: &Repository<'_>) -> Result<Option<String>, Error> {
+        let limit = if self.request.force { TIMEOUT_MAX } else { RESOLVE_TIMEOUT };
+        let silent =
+            |_| Error::Interrupted { host: repository.host(), cause: format!("no answer for {}s", limit.as_secs()) };
+        tokio::time::timeout(limit, resolve(repository, self.name)).await.map_err(silent)?
     }
 
     async fn node_credentials(&self, registry: &str) -> Result<Option<Auth>, Error> {

@@ -62,11 +62,12 @@ impl RunConfig {
     }
 }
 
-/// Parses an image's configuration, and checks that this node can run an image with it and so many layers.
-pub(crate) fn parse_config(json: &[u8], layers: usize) -> Result<ImageConfiguration, Error> {
+/// Parses an image's configuration, and checks that this node can run an image with it and so many layers. The
+/// configuration of a cross-built image may name its builder's platform, so an index is believed instead.
+pub(crate) fn parse_config(json: &[u8], layers: usize, is_listed_for_node: bool) -> Result<ImageConfiguration, Error> {
     let config: ImageConfiguration =
         serde_json::from_slice(json).map_err(|error| Error::invalid("image configuration", error))?;
-    if !is_own_platform(config.os(), config.architecture()) {
+    if !is_listed_for_node && !is_own_platform(config.os(), config.architecture()) {
         return Err(missing_platform(format!("{}/{}", config.os(), config.architecture())));
     }
     if layers > LAYERS_MAX {

@@ -18,6 +18,7 @@ mod gc;
 mod image;
 mod layer;
 mod load;
+mod pacing;
 mod pull;
 mod registry;
 mod store;

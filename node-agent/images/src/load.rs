@@ -44,7 +44,7 @@ pub(crate) fn load(file: File, name: &Reference, to: &Destination) -> Result<Sta
     let archive = Archive::index(decompressed(file, to)?)?;
     let saved = find_image(&archive, name)?;
     let config_json = archive.read(&saved.config)?;
-    let config = parse_config(&config_json, saved.layers.len())?;
+    let config = parse_config(&config_json, saved.layers.len(), false)?;
 
     // A layer is identified by its content, whatever the archive says.
     let mut layers = Vec::new();

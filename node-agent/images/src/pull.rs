@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::image::{DOCUMENT_BYTES_MAX, RunConfig, is_own_platform, missing_platform, parse_config};
 use crate::registry::Repository;
 use crate::store::{Lease, Staging, Store};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures::{StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
 use oci_spec::distribution::Reference;
@@ -36,6 +36,7 @@ const LAYERS_AT_ONCE: usize = 4;
 /// Chunks of up to 400 KB between the download of a layer and its unpacking.
 const CHUNKS_BUFFERED: usize = 8;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// So many attempts in a row may end without progress.
 const LAYER_ATTEMPTS: u32 = 3;
 const LAYER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -59,7 +60,7 @@ pub(crate) struct Staged {
 }
 
 pub(crate) async fn pull(repository: &Repository<'_>, name: &Reference, to: &Destination) -> Result<Staged, Error> {
-    let (digest, manifest) = find_manifest(repository, name).await?;
+    let Found { digest, manifest, is_listed_for_node } = find_manifest(repository, name).await?;
 
     // The configuration comes first, because it may show that the image is of no use here.
     let media_type = manifest.config().media_type().to_string();
@@ -70,7 +71,7 @@ pub(crate) async fn pull(repository: &Repository<'_>, name: &Reference, to: &Des
     let expected = hex_of(config_digest)?;
     let config = repository.read(&format!("blobs/{config_digest}"), None, DOCUMENT_BYTES_MAX).await?;
     verify(expected, &sha256(&config))?;
-    let config = RunConfig::of(&parse_config(&config, manifest.layers().len())?);
+    let config = RunConfig::of(&parse_config(&config, manifest.layers().len(), is_listed_for_node)?);
 
     // Find out which layers are missing.
     let hex = |layer: &Descriptor| hex_of(layer.digest().as_ref()).map(str::to_owned);
@@ -93,10 +94,29 @@ pub(crate) async fn pull(repository: &Repository<'_>, name: &Reference, to: &Des
     Ok(Staged { digest, layers, config, sources })
 }
 
-/// Returns the digest that the name refers to, and the manifest for this node's platform.
-async fn find_manifest(repository: &Repository<'_>, name: &Reference) -> Result<(String, ImageManifest), Error> {
-    let mut body = read_manifest(repository, name.digest().or(name.tag()).unwrap_or("latest")).await?;
+/// Asks for the digest that the name refers to. Docker Hub does not count that as a pull. `None` if the registry does
+/// not tell it.
+pub(crate) async fn resolve(repository: &Repository<'_>, name: &Reference) -> Result<Option<String>, Error> {
+    repository.digest_of(&format!("manifests/{}", tag_or_digest(name)), MANIFEST_TYPES).await
+}
+
+fn tag_or_digest(name: &Reference) -> &str {
+    name.digest().or(name.tag()).unwrap_or("latest")
+}
+
+struct Found {
+    /// Of what the name refers to, which may be an index.
+    digest: String,
+    manifest: ImageManifest,
+    /// An index says that it is for this node's platform.
+    is_listed_for_node: bool,
+}
+
+/// Finds the manifest for this node's platform.
+async fn find_manifest(repository: &Repository<'_>, name: &Reference) -> Result<Found, Error> {
+    let mut body = read_manifest(repository, tag_or_digest(name)).await?;
     let digest = format!("sha256:{}", sha256(&body));
+    let mut is_listed_for_node = false;
     for _ in 0..=INDEX_DEPTH_MAX {
         // Manifests need not state their media type.
         let document: Value = serde_json::from_slice(&body).map_err(|error| Error::invalid("manifest", error))?;
@@ -104,10 +124,13 @@ async fn find_manifest(repository: &Repository<'_>, name: &Reference) -> Result<
             return Err(Error::invalid("manifest", "schema 1 is obsolete; push the image again with a current tool"));
         }
         if document.get("manifests").is_none() {
-            return Ok((digest, serde_json::from_slice(&body).map_err(|error| Error::invalid("manifest", error))?));
+            let manifest = serde_json::from_slice(&body).map_err(|error| Error::invalid("manifest", error))?;
+            return Ok(Found { digest, manifest, is_listed_for_node });
         }
         let index: ImageIndex = serde_json::from_slice(&body).map_err(|error| Error::invalid("index", error))?;
-        body = read_manifest(repository, choose_platform(index.manifests())?.digest().as_ref()).await?;
+        let chosen = choose_platform(index.manifests())?;
+        is_listed_for_node = chosen.platform().is_some();
+        body = read_manifest(repository, chosen.digest().as_ref()).await?;
     }
     Err(Error::invalid("index", "it is nested too deeply"))
 }
@@ -142,39 +165,8 @@ fn choose_platform(manifests: &[Descriptor]) -> Result<&Descriptor, Error> {
     })
 }
 
-async fn download_layer(repository: &Repository<'_>, hex: &str, size: u64, to: &Destination) -> Result<(), Error> {
-    let mut attempt = 1;
-    loop {
-        let mut received = 0;
-        match try_download_layer(repository, hex, size, to, &mut received).await {
-            Ok(()) => {
-                to.progress.layers_done.fetch_add(1, Relaxed);
-                return Ok(());
-            }
-            Err(error @ (Error::Interrupted { .. } | Error::Request { .. })) if attempt < LAYER_ATTEMPTS => {
-                tracing::info!(
-                    layer = hex,
-                    error = usertext::one_line(&error),
-                    "failed to download a layer; will retry"
-                );
-                to.progress.bytes_done.fetch_sub(received, Relaxed);
-                sleep(LAYER_RETRY_DELAY * attempt).await;
-                attempt += 1;
-            }
-            Err(error) => return Err(blob::in_layer(hex)(error)),
-        }
-    }
-}
-
 /// Unpacks the layer on another thread while it arrives.
-async fn try_download_layer(
-    repository: &Repository<'_>,
-    hex: &str,
-    size: u64,
-    to: &Destination,
-    received: &mut u64,
-) -> Result<(), Error> {
-    let mut body = repository.get(&format!("blobs/sha256:{hex}"), None).await?;
+async fn download_layer(repository: &Repository<'_>, hex: &str, size: u64, to: &Destination) -> Result<(), Error> {
     let (chunks, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     let unpacking = tokio::task::spawn_blocking({
         let Destination { staging, budget, .. } = to.clone();
@@ -183,30 +175,77 @@ async fn try_download_layer(
         move || staging.add_layer(&hex, |root| blob::unpack(reader, &hex, root, &budget))
     });
 
-    let interrupted = |cause: String| Error::Interrupted { host: repository.host(), cause };
-    let download = async move {
+    let downloaded = Download { repository, hex, size, progress: &to.progress, chunks, received: 0 }.run().await;
+    let unpacked = unpacking.await.map_err(|error| Error::Archive(io::Error::other(error)))?;
+    downloaded.and(unpacked).map_err(blob::in_layer(hex))?;
+    to.progress.layers_done.fetch_add(1, Relaxed);
+    Ok(())
+}
+
+struct Download<'a> {
+    repository: &'a Repository<'a>,
+    hex: &'a str,
+    size: u64,
+    progress: &'a Progress,
+    chunks: mpsc::Sender<Bytes>,
+    /// How many bytes have been passed on.
+    received: u64,
+}
+
+impl Download<'_> {
+    /// Continues where a connection has ended.
+    async fn run(mut self) -> Result<(), Error> {
+        let mut fruitless = 0;
+        loop {
+            let before = self.received;
+            let error = match self.receive_rest().await {
+                // Nothing is left to ask for, and the digest tells whether it is right.
+                Err(Error::Interrupted { .. }) if self.received == self.size => return Ok(()),
+                Err(error @ (Error::Interrupted { .. } | Error::Request { .. })) => error,
+                ended => return ended,
+            };
+            fruitless = if self.received > before { 0 } else { fruitless + 1 };
+            if fruitless == LAYER_ATTEMPTS {
+                return Err(error);
+            }
+            let error = usertext::one_line(&error);
+            tracing::info!(
+                layer = self.hex,
+                received = self.received,
+                error,
+                "failed to download a layer; will resume"
+            );
+            sleep(LAYER_RETRY_DELAY * fruitless).await;
+        }
+    }
+
+    async fn receive_rest(&mut self) -> Result<(), Error> {
+        let interrupted = |cause: String| Error::Interrupted { host: self.repository.host(), cause };
+        let (mut body, offset) = self.repository.get_from(&format!("blobs/sha256:{}", self.hex), self.received).await?;
+        // A server without ranges starts again.
+        let mut known = self.received - offset;
         loop {
             let frame = timeout(IDLE_TIMEOUT, body.frame()).await;
             let frame = frame.map_err(|_| interrupted(format!("no data for {}s", IDLE_TIMEOUT.as_secs())))?;
             let Some(frame) = frame else { return Ok(()) };
-            let chunk = frame.map_err(|error| interrupted(usertext::one_line(&error)))?.into_data().unwrap_or_default();
-            *received += chunk.len() as u64;
-            to.progress.bytes_done.fetch_add(chunk.len() as u64, Relaxed);
-            if *received > size {
-                return Err(Error::invalid(
-                    "content",
-                    format!("it has more than the {size} bytes that the manifest states"),
-                ));
+            let mut chunk =
+                frame.map_err(|error| interrupted(usertext::one_line(&error)))?.into_data().unwrap_or_default();
+            let skipped = known.min(chunk.len() as u64);
+            chunk.advance(skipped as usize);
+            known -= skipped;
+
+            self.received += chunk.len() as u64;
+            self.progress.bytes_done.fetch_add(chunk.len() as u64, Relaxed);
+            if self.received > self.size {
+                let problem = format!("it has more than the {} bytes that the manifest states", self.size);
+                return Err(Error::invalid("content", problem));
             }
             // If the unpacking has failed, it has the error to report.
-            if chunks.send(chunk).await.is_err() {
+            if self.chunks.send(chunk).await.is_err() {
                 return Ok(());
             }
         }
-    };
-    let downloaded = download.await;
-    let unpacked = unpacking.await.map_err(|error| Error::Archive(io::Error::other(error)))?;
-    downloaded.and(unpacked)
+    }
 }
 
 struct ChunkReader {

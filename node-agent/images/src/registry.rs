@@ -9,12 +9,14 @@ use containers::Auth;
 use http_auth::ChallengeRef;
 use http_body_util::Full;
 use http_client::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, USER_AGENT, WWW_AUTHENTICATE,
+    ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, RANGE, RETRY_AFTER, USER_AGENT, WWW_AUTHENTICATE,
 };
 use http_client::{Incoming, Proxies, RESPONSE_TIMEOUT, Request, Response, StatusCode, Tls, Uri};
 use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,9 +25,13 @@ use tokio::time::{sleep, timeout};
 use url::{Position, Url};
 
 const REDIRECTS_MAX: usize = 10;
-/// How often a request is repeated if the server is failing, or limits the rate without saying for how long.
+/// How often a request is repeated if the network or the server is failing.
 const RETRIES_MAX: u32 = 3;
+/// The same if the server limits the rate without saying for how long. Many nodes may share one address.
+const RATE_LIMIT_RETRIES_MAX: u32 = 10;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+const DIGEST: &str = "docker-content-digest";
 /// Limit for a token or an error message.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 const DOCKER_HUB: &str = "docker.io";
@@ -50,9 +56,12 @@ pub(crate) struct Repository<'a> {
     credentials: Option<&'a Auth>,
     registries: &'a BTreeMap<String, RegistrySettings>,
     proxies: Proxies,
+    /// No request is repeated after this.
     deadline: Instant,
     /// The value of `Authorization`, once the registry has asked for one.
     authorization: RefCell<Option<String>>,
+    /// The same for the origins to which it redirects.
+    anonymous_tokens: RefCell<BTreeMap<String, String>>,
 }
 
 /// The content of a request.
@@ -62,6 +71,8 @@ struct Message<'a> {
     authorization: Option<&'a str>,
     /// Makes it a POST.
     form: Option<&'a str>,
+    is_head: bool,
+    range: Option<&'a str>,
 }
 
 /// The URL of the registry that an image's name begins with.
@@ -84,41 +95,87 @@ impl<'a> Repository<'a> {
         let token = credentials.map(|auth| &auth.registry_token).filter(|token| !token.is_empty());
         let authorization = RefCell::new(token.map(|token| format!("Bearer {token}")));
         let proxies = Proxies::from_env();
-        Ok(Self { base: RefCell::new(base), name, credentials, registries, proxies, deadline, authorization })
+        let base = RefCell::new(base);
+        let anonymous_tokens = RefCell::default();
+        Ok(Self { base, name, credentials, registries, proxies, deadline, authorization, anonymous_tokens })
     }
 
     pub fn host(&self) -> String {
         host_of(&self.base.borrow()).to_owned()
     }
 
-    /// Reads a whole manifest or blob.
+    /// Reads a whole manifest or blob. `path` is below the repository, such as `blobs/sha256:…`.
     pub async fn read(&self, path: &str, accept: Option<&str>, bytes_max: usize) -> Result<Bytes, Error> {
-        let body = self.get(path, accept).await?;
-        http_client::read_body(body, bytes_max).await.map_err(|source| Error::Request { host: self.host(), source })
+        let mut retries = 0;
+        loop {
+            let body = self.ask(path, Message { accept, ..Message::default() }).await?.into_body();
+            match http_client::read_body(body, bytes_max).await {
+                Ok(content) => return Ok(content),
+                Err(source) => {
+                    self.wait_after_failure(Error::Request { host: self.host(), source }, &mut retries).await?
+                }
+            }
+        }
     }
 
-    /// Requests a path below the repository, such as `blobs/sha256:…`.
-    pub async fn get(&self, path: &str, accept: Option<&str>) -> Result<Incoming, Error> {
-        let mut has_authenticated = false;
+    /// Requests a blob from `offset` on. Also returns where the body begins, which is 0 if the server has no ranges.
+    pub async fn get_from(&self, path: &str, offset: u64) -> Result<(Incoming, u64), Error> {
+        let range = (offset > 0).then(|| format!("bytes={offset}-"));
+        let response = self.ask(path, Message { range: range.as_deref(), ..Message::default() }).await?;
+        let begins_at = if response.status() == StatusCode::PARTIAL_CONTENT { offset } else { 0 };
+        Ok((response.into_body(), begins_at))
+    }
+
+    /// The digest of a manifest, by HEAD. `None` if the registry does not tell it that way.
+    pub async fn digest_of(&self, path: &str, accept: &str) -> Result<Option<String>, Error> {
+        match self.ask(path, Message { accept: Some(accept), is_head: true, ..Message::default() }).await {
+            Ok(response) => Ok(response.headers().get(DIGEST).and_then(|it| it.to_str().ok()).map(str::to_owned)),
+            // Some registries refuse the method. If more is wrong, the body of a GET explains it.
+            Err(Error::Status { .. } | Error::NotFound { .. } | Error::Denied { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns a successful response. Answers challenges, and repeats the request while that may help.
+    async fn ask(&self, path: &str, message: Message<'_>) -> Result<Response<Incoming>, Error> {
+        let mut challengers = Vec::new();
         let mut retries = 0;
         loop {
             let authorization = self.authorization.borrow().clone();
-            let message = Message { accept, authorization: authorization.as_deref(), form: None };
-            let (response, url) = self.request(path, message).await?;
-            let is_from_registry = url.origin() == self.base.borrow().origin();
+            let message = Message { authorization: authorization.as_deref(), ..message };
+            let (response, url) = match self.request(path, message).await {
+                Ok(answered) => answered,
+                Err(error) => {
+                    self.wait_after_failure(error, &mut retries).await?;
+                    continue;
+                }
+            };
             match response.status() {
-                StatusCode::OK => return Ok(response.into_body()),
+                StatusCode::OK | StatusCode::PARTIAL_CONTENT => return Ok(response),
                 // This also replaces a token that has expired during a long pull.
-                StatusCode::UNAUTHORIZED if is_from_registry && !has_authenticated => {
-                    has_authenticated = true;
-                    match self.authenticate(&response).await? {
-                        Some(value) => drop(self.authorization.replace(Some(value))),
-                        None => return Err(refusal(&url, response).await),
+                StatusCode::UNAUTHORIZED
+                    if !challengers.contains(&url.origin()) && challengers.len() < REDIRECTS_MAX =>
+                {
+                    challengers.push(url.origin());
+                    if !self.authenticate(&url, &response).await? {
+                        return Err(refusal(&url, response).await);
                     }
                 }
                 _ => self.wait_to_retry(&url, response, &mut retries).await?,
             }
         }
+    }
+
+    /// Waits if the network may be to blame, and the request is worth repeating. Otherwise returns the error.
+    async fn wait_after_failure(&self, error: Error, retries: &mut u32) -> Result<(), Error> {
+        let wait = backoff(*retries);
+        if !matches!(error, Error::Request { .. }) || *retries >= RETRIES_MAX || !self.has_time_for(wait) {
+            return Err(error);
+        }
+        tracing::info!(error = usertext::one_line(&error), ?wait, "failed to reach a registry; will retry");
+        *retries += 1;
+        sleep(wait).await;
+        Ok(())
     }
 
     /// Waits if the request is worth repeating. Otherwise returns the error that the response stands for.
@@ -128,9 +185,9 @@ impl<'a> Repository<'a> {
             return Err(refusal(url, response).await);
         }
         let requested = retry_after(&response);
-        let wait = requested.unwrap_or_default().max(FIRST_RETRY_DELAY * 2u32.pow((*retries).min(RETRIES_MAX)));
-        let is_in_time = wait < self.deadline.saturating_duration_since(Instant::now());
-        if is_in_time && (requested.is_some() || *retries < RETRIES_MAX) {
+        let wait = requested.unwrap_or_default().max(backoff(*retries));
+        let retries_max = if is_rate_limit { RATE_LIMIT_RETRIES_MAX } else { RETRIES_MAX };
+        if self.has_time_for(wait) && (requested.is_some() || *retries < retries_max) {
             tracing::info!(host = host_of(url), status = %response.status(), ?wait, "registry is busy; will retry");
             *retries += 1;
             sleep(wait).await;
@@ -140,6 +197,10 @@ impl<'a> Repository<'a> {
             return Err(Error::RateLimited { host: host_of(url).to_owned(), detail: detail(response).await, wait });
         }
         Err(refusal(url, response).await)
+    }
+
+    fn has_time_for(&self, wait: Duration) -> bool {
+        wait < self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Tries plain HTTP if the registry has no TLS, where that is allowed.
@@ -162,8 +223,12 @@ impl<'a> Repository<'a> {
         let mut url = first.clone();
         for _ in 0..=REDIRECTS_MAX {
             let is_first_origin = url.origin() == first.origin();
-            let message =
-                if is_first_origin { message } else { Message { accept: message.accept, ..Message::default() } };
+            let token = self.anonymous_tokens.borrow().get(&url.origin().ascii_serialization()).cloned();
+            let message = if is_first_origin {
+                message
+            } else {
+                Message { authorization: token.as_deref(), form: None, ..message }
+            };
             let response = self.send(&url, message).await?;
             if !response.status().is_redirection() {
                 return Ok((response, url));
@@ -201,13 +266,14 @@ impl<'a> Repository<'a> {
         let host = host_of(url).to_owned();
         let uri: Uri = url[..Position::AfterQuery].parse().map_err(|error| Error::invalid("URL", error))?;
         let mut request = Request::builder()
-            .method(if message.form.is_some() { "POST" } else { "GET" })
+            .method(message.method())
             .uri(&url[Position::BeforePath..Position::AfterQuery])
             .header(HOST, &host)
             .header(USER_AGENT, http_client::USER_AGENT);
         let content_type = message.form.map(|_| "application/x-www-form-urlencoded");
+        let Message { accept, authorization, range, .. } = message;
         for (name, value) in
-            [(ACCEPT, message.accept), (AUTHORIZATION, message.authorization), (CONTENT_TYPE, content_type)]
+            [(ACCEPT, accept), (AUTHORIZATION, authorization), (CONTENT_TYPE, content_type), (RANGE, range)]
         {
             if let Some(value) = value {
                 request = request.header(name, value);
@@ -221,30 +287,41 @@ impl<'a> Repository<'a> {
             Err(http_client::Error::Tls(cause)) if cause.to_string().contains("certificate") => {
                 Err(Error::Certificate { host, cause: cause.to_string() })
             }
-            // The server has answered in HTTP, or has hung up on what it took for a bad request.
-            Err(http_client::Error::Tls(cause)) if !cause.to_string().contains("alert") => Err(Error::NoTls { host }),
+            Err(http_client::Error::Tls(cause)) if self.lacks_tls(url, &cause) => Err(Error::NoTls { host }),
             Err(source) => Err(Error::Request { host, source }),
         }
     }
 
-    /// Answers a challenge. `None` if that needs credentials that we lack.
-    async fn authenticate(&self, response: &Response<Incoming>) -> Result<Option<String>, Error> {
+    /// Whether the server has answered a handshake in HTTP. It may also have hung up on what it took for a bad request,
+    /// but so does a broken network; that counts only where plain HTTP is expected.
+    fn lacks_tls(&self, url: &Url, failure: &io::Error) -> bool {
+        let has_answered = failure.kind() == io::ErrorKind::InvalidData;
+        !failure.to_string().contains("alert") && (has_answered || self.allows_plain_http(url))
+    }
+
+    /// Answers the challenge of the host of `url`. Returns `false` if that needs credentials that we lack. A host to which
+    /// the registry has redirected never gets the registry's credentials.
+    async fn authenticate(&self, url: &Url, response: &Response<Incoming>) -> Result<bool, Error> {
+        let is_registry = url.origin() == self.base.borrow().origin();
+        let credentials = self.credentials.filter(|_| is_registry);
         let headers = response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
         let challenges: Vec<ChallengeRef<'_>> =
             headers.filter_map(|header| http_auth::parse_challenges(header).ok()).flatten().collect();
-        match challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) {
-            Some(challenge) => Ok(Some(format!("Bearer {}", self.token(challenge).await?))),
-            None => Ok(self.basic_authorization()),
+        let answer = match challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) {
+            Some(challenge) => Some(format!("Bearer {}", self.token(challenge, credentials).await?)),
+            None => basic_authorization(credentials),
+        };
+        let Some(answer) = answer else { return Ok(false) };
+        if is_registry {
+            self.authorization.replace(Some(answer));
+        } else {
+            self.anonymous_tokens.borrow_mut().insert(url.origin().ascii_serialization(), answer);
         }
-    }
-
-    fn basic_authorization(&self) -> Option<String> {
-        let auth = self.credentials.filter(|auth| !auth.username.is_empty())?;
-        Some(format!("Basic {}", STANDARD.encode(format!("{}:{}", auth.username, auth.password))))
+        Ok(true)
     }
 
     /// Gets a token from the service that the challenge names.
-    async fn token(&self, challenge: &ChallengeRef<'_>) -> Result<String, Error> {
+    async fn token(&self, challenge: &ChallengeRef<'_>, credentials: Option<&Auth>) -> Result<String, Error> {
         let parameter = |name: &str| {
             let found = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
             found.map(|(_, value)| value.to_unescaped())
@@ -258,7 +335,7 @@ impl<'a> Repository<'a> {
 
         // An identity token is an OAuth 2 refresh token.
         let mut form = None;
-        match self.credentials.map(|auth| &auth.identity_token).filter(|token| !token.is_empty()) {
+        match credentials.map(|auth| &auth.identity_token).filter(|token| !token.is_empty()) {
             Some(token) => {
                 let mut encoder = url::form_urlencoded::Serializer::new(String::new());
                 encoder.extend_pairs([
@@ -270,16 +347,16 @@ impl<'a> Repository<'a> {
             }
             None => drop(realm.query_pairs_mut().extend_pairs(parameters)),
         }
-        let basic = self.basic_authorization().filter(|_| form.is_none());
-        let message = Message { accept: None, authorization: basic.as_deref(), form: form.as_deref() };
+        let basic = basic_authorization(credentials).filter(|_| form.is_none());
+        let message = Message { authorization: basic.as_deref(), form: form.as_deref(), ..Message::default() };
 
         let mut retries = 0;
         let response = loop {
-            let (response, url) = self.follow_redirects(realm.clone(), message).await?;
-            if response.status().is_success() {
-                break response;
+            match self.follow_redirects(realm.clone(), message).await {
+                Ok((response, _)) if response.status().is_success() => break response,
+                Ok((response, url)) => self.wait_to_retry(&url, response, &mut retries).await?,
+                Err(error) => self.wait_after_failure(error, &mut retries).await?,
             }
-            self.wait_to_retry(&url, response, &mut retries).await?;
         };
         let answer = read_json(response).await;
         let token =
@@ -301,6 +378,27 @@ impl<'a> Repository<'a> {
         let settings = self.registries.get(host_of(url)).cloned().unwrap_or_default();
         settings.insecure || (is_loopback && host_of(url) == self.host() && settings.ca_file.is_none())
     }
+}
+
+impl Message<'_> {
+    fn method(&self) -> &'static str {
+        match self.form {
+            Some(_) => "POST",
+            None if self.is_head => "HEAD",
+            None => "GET",
+        }
+    }
+}
+
+/// It doubles, and varies by half in both directions, so that nodes do not repeat their requests in step.
+fn backoff(retries: u32) -> Duration {
+    let jitter = (RandomState::new().hash_one(()) % 1000) as f64 / 1000.0;
+    FIRST_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(retries)).min(RETRY_DELAY_MAX).mul_f64(0.5 + jitter)
+}
+
+fn basic_authorization(credentials: Option<&Auth>) -> Option<String> {
+    let auth = credentials.filter(|auth| !auth.username.is_empty())?;
+    Some(format!("Basic {}", STANDARD.encode(format!("{}:{}", auth.username, auth.password))))
 }
 
 /// `host[:port]`

@@ -24,7 +24,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 pub(crate) const IMAGES: &str = "images";
 pub(crate) const LAYERS: &str = "layers";
@@ -140,10 +140,24 @@ impl Store {
 
     /// The image that the name referred to last, among those that the namespace may use.
     pub(crate) fn find(&self, name: &str, namespace: Option<&str>) -> Option<Lease> {
-        let mut named = self.available_to(namespace);
-        named.retain(|(_, image)| image.name == name);
-        let (dir, image) = named.into_iter().max_by_key(|(_, image)| image.fetched_at_ns)?;
+        let (dir, image) = self.newest(name, namespace)?;
         self.lease(dir, image)
+    }
+
+    /// For how long no task has used the image that [`Self::find`] returns.
+    pub(crate) fn unused_for(&self, name: &str, namespace: Option<&str>) -> Option<Duration> {
+        let dir = File::open(self.newest(name, namespace)?.0).ok()?;
+        // Garbage collection must not take this for a user's lock.
+        let _store_lock = self.lock().ok()?;
+        dir.try_lock().ok()?;
+        let last_used = dir.metadata().and_then(|metadata| metadata.modified());
+        drop(dir);
+        last_used.ok()?.elapsed().ok()
+    }
+
+    fn newest(&self, name: &str, namespace: Option<&str>) -> Option<(PathBuf, Image)> {
+        let named = self.available_to(namespace).into_iter().filter(|(_, image)| image.name == name);
+        named.max_by_key(|(_, image)| image.fetched_at_ns)
     }
 
     /// Images that supply as many of these layers as possible. Knowing the digest of another namespace's layer does not

@@ -9,5 +9,6 @@ mod common;
 mod layers;
 mod lifecycle;
 mod mock;
+mod network;
 mod protocol;
 mod real_registry;

@@ -9,6 +9,9 @@ use test_images::{Blob, Image};
 
 #[derive(Clone, Debug, Default)]
 pub struct Call {
+    pub is_head: bool,
+    /// Where the requested range begins.
+    pub offset: usize,
     /// With the query.
     pub target: String,
     pub authorization: String,
@@ -20,6 +23,8 @@ pub enum Answer {
     Whole(u16, String, Vec<u8>),
     /// Sends half of the body, and closes the connection.
     Broken,
+    /// Sends at most so many bytes of the requested range, and closes the connection.
+    Cut(usize),
     /// Sends half of the body, and waits for the client to leave.
     Stalled,
 }
@@ -94,7 +99,9 @@ impl Registry {
             reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
         let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name)).unwrap_or_default().to_owned();
         let target = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned();
-        let mut call = Call { target, authorization: header("authorization: "), body: String::new() };
+        let is_head = head.first().is_some_and(|line| line.starts_with("HEAD "));
+        let offset = header("range: bytes=").trim_end_matches('-').parse().unwrap_or(0);
+        let mut call = Call { is_head, offset, target, authorization: header("authorization: "), body: String::new() };
         reader.by_ref().take(header("content-length: ").parse().unwrap_or(0)).read_to_string(&mut call.body)?;
 
         let (hook, blob) = {
@@ -102,13 +109,20 @@ impl Registry {
             state.calls.push(call.clone());
             (state.hook.clone(), state.content.get(call.target.rsplit('/').next().unwrap()).cloned())
         };
+        let digest = blob.as_ref().map(|blob| format!("docker-content-digest: {}\r\n", blob.digest));
         let stored = blob.map(|blob| blob.bytes.to_vec());
         let missing = br#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
-        let answer = hook.and_then(|hook| hook(&call)).or_else(|| body(stored.clone()?));
+        let answer = hook.and_then(|hook| hook(&call)).or_else(|| Some(Answer::Whole(200, digest?, stored.clone()?)));
         match answer.unwrap_or(Answer::Whole(404, String::new(), missing.to_vec())) {
             Answer::Whole(status, headers, body) => {
                 write!(stream, "HTTP/1.1 {status} X\r\n{headers}content-length: {}\r\n\r\n", body.len())?;
-                stream.write_all(&body)
+                stream.write_all(if is_head { &[] } else { &body })
+            }
+            Answer::Cut(bytes_max) => {
+                let rest = &stored.unwrap()[offset..];
+                let status = if offset == 0 { 200 } else { 206 };
+                write!(stream, "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n", rest.len())?;
+                stream.write_all(&rest[..rest.len().min(bytes_max)])
             }
             partial => {
                 let body = stored.unwrap();
