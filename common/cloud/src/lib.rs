@@ -15,6 +15,7 @@ mod http;
 
 pub use aws::autoscaling::{Instance, Notices};
 pub use aws::client::AwsClient;
+pub use aws::ecr::ecr_region;
 pub use aws::s3::{Bucket, Upload};
 pub use aws::secrets_manager::Secret;
 pub use aws::sigv4::AwsCredentials;

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -16,6 +17,8 @@ use tokio::process::Command;
 
 /// Timeout for a helper, which may have to query a remote service.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(30);
+
+const ECR_HELPER: &str = "ecr-login";
 
 /// Docker Hub's name in image names, and its key in configuration files.
 const HUB: &str = "docker.io";
@@ -78,6 +81,8 @@ pub enum CredentialsError {
         #[source]
         source: std::io::Error,
     },
+    #[error("failed to log in to ECR")]
+    Ecr(#[source] cloud::CloudError),
     #[error("{helper} timed out after {}s", HELPER_TIMEOUT.as_secs())]
     HelperTimeout { helper: PathBuf },
     #[error("{helper} failed: {message}")]
@@ -108,7 +113,22 @@ impl RegistryCredentials {
 
 async fn run_named_helper(helper: Option<&String>, registry: &str) -> Result<Option<Auth>, CredentialsError> {
     let Some(helper) = helper.filter(|name| !name.is_empty()) else { return Ok(None) };
-    run_helper(Path::new(&format!("docker-credential-{helper}")), registry).await
+    match run_helper(Path::new(&format!("docker-credential-{helper}")), registry).await {
+        Err(CredentialsError::RunHelper { source, .. })
+            if helper == ECR_HELPER && source.kind() == ErrorKind::NotFound =>
+        {
+            ecr_login(registry).await
+        }
+        answered => answered,
+    }
+}
+
+/// What the helper for ECR does. Other registries get no login.
+async fn ecr_login(registry: &str) -> Result<Option<Auth>, CredentialsError> {
+    let Some(region) = cloud::ecr_region(registry) else { return Ok(None) };
+    let login = cloud::AwsClient::from_env(Some(region.to_owned())).ecr_login().await;
+    let (username, password) = login.map_err(CredentialsError::Ecr)?;
+    Ok(Some(Auth { username, password, server: registry.to_owned(), ..Auth::default() }))
 }
 
 impl ConfigFile {
