@@ -520,7 +520,7 @@ fn limit_memory_v2(dir: &Path, limits: &Limits) -> Result<(), CgroupError> {
     let reserved = limits.memory_max_bytes.map_or(0, |_| limits.memory_bytes);
     write(&dir.join("memory.low"), &reserved.to_string())?;
     write_if_present(&dir.join("memory.swap.max"), "0")?;
-    write_if_present(&dir.join("memory.oom.group"), "1")
+    write_if_present(&dir.join("memory.oom.group"), if limits.oom_kills_one_process { "0" } else { "1" })
 }
 
 /// Anonymous memory of a version 2 cgroup, which cannot be reclaimed by writing files back.

@@ -18,6 +18,9 @@ pub struct Limits {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_max_bytes: Option<u64>,
     pub pids_max: u64,
+    /// When memory runs out, the other processes go on, as under an engine. Version 1 always does that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub oom_kills_one_process: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -47,6 +47,15 @@ pub fn has_mount_attributes() -> bool {
     !probed.is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS))
 }
 
+/// Adds a seccomp filter to the calling thread, which needs `no_new_privs` or `CAP_SYS_ADMIN`. Libraries for this set
+/// `no_new_privs` themselves.
+pub fn install_seccomp_filter(instructions: &[libc::sock_filter]) -> io::Result<()> {
+    let len = instructions.len().try_into().map_err(io::Error::other)?;
+    let program = libc::sock_fprog { len, filter: instructions.as_ptr().cast_mut() };
+    // SAFETY: the program points to `len` instructions, which the kernel only copies.
+    check(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) })
+}
+
 /// Brings up the loopback interface of the socket's network namespace.
 pub fn set_loopback_up(socket: impl AsFd) -> io::Result<()> {
     let mut request = request_for("lo")?;

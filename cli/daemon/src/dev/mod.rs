@@ -152,6 +152,7 @@ async fn serve_until_signal(cluster: &Cluster<'_>, listener: Listener) -> Result
 fn agent_config(options: &Options, mode: AgentMode) -> Result<AgentConfig> {
     let address = options.uplink.as_deref().map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), interface_address)?;
     let mut defaults = AgentConfig::for_address(address);
+    defaults.tasks.containers.allows_new_privileges = true;
     defaults.tasks.containers.runtime =
         ContainerRuntime::parse(&options.container_runtime).context("unknown runtime")?;
     Ok(AgentConfig {

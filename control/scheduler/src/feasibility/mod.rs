@@ -12,7 +12,8 @@ use crate::feasibility::inventory::InventoryDemand;
 use model::job::driver::builtin;
 use model::node::cni_attribute;
 use model::{
-    Constraint, Job, NetworkMode, Node, NodeStatus, Operator, Plugin, PortRequest, Task, TaskDriver, TaskGroup,
+    Constraint, Job, NetworkMode, Node, NodeStatus, Operator, Plugin, PluginConfig, PortRequest, Task, TaskDriver,
+    TaskGroup,
 };
 use scalar::matches_glob;
 use std::collections::BTreeSet;
@@ -27,8 +28,8 @@ pub(crate) struct Feasibility<'a> {
     /// allocations that already run.
     job_constraints: Vec<Checker<'a>>,
     drivers: BTreeSet<&'static str>,
-    /// Options of containers that the built-in runtime does not support, with the tasks' drivers.
-    engine_options: Vec<(Plugin, String)>,
+    /// The configurations of the containers that the built-in runtime of some nodes cannot run.
+    demanding_containers: Vec<&'a PluginConfig>,
     /// Ports of host networks, with the networks' names.
     networks: Vec<(&'a PortRequest, &'a str)>,
     needs_vault: bool,
@@ -88,7 +89,7 @@ impl<'a> Feasibility<'a> {
             node_constraints: of_node,
             job_constraints: of_company,
             drivers,
-            engine_options: group.tasks.iter().filter_map(engine_option).collect(),
+            demanding_containers: group.tasks.iter().filter_map(demanding_container).collect(),
             networks,
             needs_vault,
             needs_identities,
@@ -185,9 +186,9 @@ impl<'a> Feasibility<'a> {
 
     /// The options that need a container engine, if the node has only the built-in runtime.
     fn missing_engines(&self, node: &Node) -> impl Iterator<Item = String> {
-        let unmet = self.engine_options.iter().filter(|(driver, _)| has_builtin_runtime(node, *driver));
-        unmet.map(|(driver, option)| {
-            format!("missing {} engine: the built-in runtime does not support {option}", driver.as_str())
+        self.demanding_containers.iter().filter_map(|config| {
+            let option = builtin::unsupported_option(config, builtin_revision(node, config.driver)?)?;
+            Some(format!("missing {} engine: the built-in runtime does not support {option}", config.driver.as_str()))
         })
     }
 
@@ -277,13 +278,15 @@ pub(crate) fn distinct_hosts<'a>(mut constraints: impl Iterator<Item = &'a Const
     })
 }
 
-fn engine_option(task: &Task) -> Option<(Plugin, String)> {
+fn demanding_container(task: &Task) -> Option<&PluginConfig> {
     let TaskDriver::Plugin(config) = &task.driver else { return None };
-    Some((config.driver, builtin::unsupported_option(config)?))
+    builtin::unsupported_option(config, 1).map(|_| config)
 }
 
-fn has_builtin_runtime(node: &Node, driver: Plugin) -> bool {
-    node.attributes.get(&builtin::runtime_attribute(driver)).is_some_and(|runtime| runtime == builtin::NAME)
+/// `None` if the node does not run the driver's tasks with the built-in runtime.
+fn builtin_revision(node: &Node, driver: Plugin) -> Option<u32> {
+    node.attributes.get(&builtin::runtime_attribute(driver)).filter(|runtime| *runtime == builtin::NAME)?;
+    Some(node.attributes.get(&builtin::revision_attribute(driver)).and_then(|text| text.parse().ok()).unwrap_or(1))
 }
 
 fn has_driver(node: &Node, name: &str) -> bool {

@@ -53,6 +53,7 @@ pub fn builtin(config: &AgentConfig, plugin: Plugin) -> Option<BuiltIn> {
         volumes: config.data_dir.join(NAMED_VOLUMES_DIR).join(plugin.as_str()),
         prefers_engine: runtime == ContainerRuntime::Auto,
         has_data_path: config.mode.has_data_path(),
+        allows_new_privileges: config.tasks.containers.allows_new_privileges,
     };
     (runtime != ContainerRuntime::Engine).then(|| BuiltIn::new(plugin, engine_options(config, plugin), options))
 }

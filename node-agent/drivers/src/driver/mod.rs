@@ -423,6 +423,7 @@ pub(crate) fn limits(launch: &Launch<'_>) -> Limits {
         memory_bytes: bytes(resources.memory_mb),
         memory_max_bytes: memory_max,
         pids_max: PIDS_MAX,
+        oom_kills_one_process: false,
     }
 }
 

@@ -1,10 +1,12 @@
 //! `task-init` for a container of the built-in runtime. Unless the task asks for an init process, this process becomes
 //! its program, which so is pid 1 as under an engine.
 
+use super::seccomp::Profile;
 use super::{
     DEFAULT_PATH, InitError, InitRequest, Never, Report, added_capabilities, apply_limits, become_user,
-    bound_capabilities, confine, drop_privileges, exit_code, give_pipes_to, image_root, is_program, kept_capabilities,
-    limit_resources, reap, reap_until, restrict_abstract_sockets, seccomp, set_capabilities, system, system_io,
+    bound_capabilities, drop_privileges, enter_user_namespace, exit_code, filter_system_calls, give_pipes_to,
+    image_root, is_program, kept_capabilities, limit_resources, needs_host_capabilities, reap, reap_until,
+    restrict_abstract_sockets, set_capabilities, system, system_io,
 };
 use crate::protocol::write_frame;
 use crate::task::image::{ImageRoot, NetworkKind};
@@ -19,6 +21,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Pid, chdir, setsid};
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::os::unix::process::CommandExt;
@@ -48,19 +51,25 @@ pub(super) fn run(
     // The user is known only inside the image, from where the task's directories may be hidden.
     let own_dirs = [&spec.dirs.local, &spec.dirs.secrets].map(File::open);
     image_root::enter(spec, root, image, &request.cgroup)?;
-    let account = account(spec)?;
+    let account = account(spec, image)?;
     for dir in own_dirs {
         let owned = dir.and_then(|dir| fchown(dir, Some(account.identity.uid), Some(account.identity.gid)));
         system_io("change the owner of the task's directories", owned)?;
     }
     give_pipes_to(Some(&account.identity))?;
 
-    confine(supervisor, spec, root, &account.identity)?;
     system("create a session", setsid())?;
+    let stdin = standard_input(image, &account)?;
+
+    // In a user namespace, capabilities work only on the container's own namespaces.
+    if !spec.is_in_nodes_network() && !image.acts_on_node() && !needs_host_capabilities(root, true) {
+        enter_user_namespace(supervisor)?;
+    }
+    confine(spec, root, image)?;
     let mut command = become_program(spec, root, &account)?;
     // Changing the user has cleared this.
     system("set the parent-death signal", prctl::set_pdeathsig(Signal::SIGKILL))?;
-    command.stdin(Stdio::null());
+    command.stdin(stdin);
     if !image.has_init {
         return Err(exec_failure(spec, &command.exec(), &command));
     }
@@ -78,15 +87,48 @@ pub(super) fn run(
 }
 
 /// Becomes an additional command in a running container. The caller has entered its namespaces.
-pub(super) fn join(spec: &TaskSpec, root: &RootSpec, has_terminal: bool) -> Result<Never, InitError> {
-    let account = account(spec)?;
+pub(super) fn join(
+    spec: &TaskSpec,
+    root: &RootSpec,
+    image: &ImageRoot,
+    has_terminal: bool,
+) -> Result<Never, InitError> {
+    let account = account(spec, image)?;
     give_pipes_to(Some(&account.identity))?;
     if has_terminal {
         system_io("give the task's user its terminal", fchown(io::stdin(), Some(account.identity.uid), None))?;
     }
-    drop_privileges(root)?;
+    confine(spec, root, image)?;
     let mut command = become_program(spec, root, &account)?;
     Err(exec_failure(spec, &command.exec(), &command))
+}
+
+/// The filters come first: without `no_new_privs`, installing them takes a capability that is dropped here.
+fn confine(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot) -> Result<(), InitError> {
+    if spec.is_in_nodes_network() && !image.privileges.is_privileged {
+        restrict_abstract_sockets()?;
+    }
+    if !image.privileges.has_no_seccomp_filter {
+        filter_system_calls(Profile::Container, root)?;
+    }
+    drop_privileges(root)
+}
+
+/// Nothing is ever written to it. The caller leads a new session.
+fn standard_input(image: &ImageRoot, account: &Account) -> Result<Stdio, InitError> {
+    if image.has_terminal {
+        // The supervisor has passed the terminal as the output.
+        system_io("take the terminal", rustix::process::ioctl_tiocsctty(io::stdout()).map_err(io::Error::from))?;
+        system_io("give the task's user its terminal", fchown(io::stdout(), Some(account.identity.uid), None))?;
+        return Ok(io::stdout().into());
+    }
+    if !image.is_interactive {
+        return Ok(Stdio::null());
+    }
+    // A pipe that its reader has open for writing, too, never ends.
+    let (reader, _writer) = system_io("create a pipe", io::pipe())?;
+    let both_ends = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()));
+    Ok(system_io("open the standard input", both_ends)?.into())
 }
 
 fn enter_empty_network() -> Result<(), InitError> {
@@ -97,9 +139,18 @@ fn enter_empty_network() -> Result<(), InitError> {
     system_io("allow low ports", fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"))
 }
 
-fn account(spec: &TaskSpec) -> Result<Account, InitError> {
+fn account(spec: &TaskSpec, image: &ImageRoot) -> Result<Account, InitError> {
     let user = spec.user.as_deref().unwrap_or_default();
-    find_in_image(user, &read_accounts("/etc/passwd"), &read_accounts("/etc/group")).map_err(InitError::Reported)
+    let groups = read_accounts("/etc/group");
+    let mut account = find_in_image(user, &read_accounts("/etc/passwd"), &groups).map_err(InitError::Reported)?;
+    for name in &image.added_groups {
+        let group = find_in_image(&format!("0:{name}"), "", &groups);
+        let gid = group.map_err(|problem| InitError::Reported(format!("group_add: {problem}")))?.identity.gid;
+        if !account.identity.groups.contains(&gid) {
+            account.identity.groups.push(gid);
+        }
+    }
+    Ok(account)
 }
 
 /// Empty if the image has no such regular file. It might be a pipe or an endless device.
@@ -133,8 +184,8 @@ fn become_program(spec: &TaskSpec, root: &RootSpec, account: &Account) -> Result
     set_capabilities(&kept)?;
     if account.identity.uid != 0 {
         caps::clear(None, CapSet::Effective)?;
-        // A program that a script starts cannot gain its file's capabilities. Those that the job has added reach it
-        // anyway, as with the `exec` driver.
+        // Under `no_new_privs`, a program that a script starts cannot gain its file's capabilities. Those that the job
+        // has added reach it anyway, as with the `exec` driver.
         let added = added_capabilities(root).intersection(&caps::read(None, CapSet::Permitted)?).copied().collect();
         caps::set(None, CapSet::Inheritable, &added)?;
         caps::set(None, CapSet::Ambient, &added)?;
@@ -145,10 +196,6 @@ fn become_program(spec: &TaskSpec, root: &RootSpec, account: &Account) -> Result
     let mut command = Command::new(find_program(spec, path)?);
     command.arg0(&spec.argv[0]).args(&spec.argv[1..]);
     command.env_clear().env("PATH", path).env("HOME", &account.home).envs(&spec.env);
-    if spec.is_in_nodes_network() {
-        restrict_abstract_sockets()?;
-    }
-    seccomp::apply(&kept)?;
     Ok(command)
 }
 

@@ -9,19 +9,20 @@ use super::rootfs::{
     DATA, DEVICES, RootError, SAFE, SHM_BYTES, at, make_dir, make_mounts_private, mount_below_dev, mount_fs,
     mount_proc, mount_sys, pivot, remount, remove,
 };
+use super::volume_copy::copy_directory;
 use crate::task::image::{ImageMount, ImageRoot, MountSource, SCRATCH_DIR};
 use crate::task::mount_source::open_source;
 use crate::task::spec::{RootSpec, TaskSpec};
 use cgroups::Cgroup;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use rustix::fs::{CWD, FileType};
+use rustix::fs::{CWD, FileType, Mode};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 use syscalls::isolation::{MOUNT_NO_DEVICES, MOUNT_NO_EXEC, MOUNT_NO_SUID, MOUNT_READ_ONLY, set_mount_attributes};
 
@@ -58,11 +59,16 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     let mut mounts = etc_files(root, &scratch)?;
     mounts.retain(|file| image.mounts.iter().all(|mount| mount.target != file.target));
     for (index, mount) in image.mounts.iter().enumerate() {
-        mounts.push(open_mount(mount, spec, &scratch.join(format!("volume-{index}")))?);
+        mounts.push(open_mount(mount, spec, image, &scratch.join(format!("volume-{index}")))?);
     }
     mounts.sort_by_key(|mount| mount.target.components().count());
     let devices = devices(image)?;
-    let cgroups = cgroups(cgroup)?;
+    let is_privileged = image.privileges.is_privileged;
+    let cgroups = cgroups(cgroup, !is_privileged)?;
+    let mut all_devices = Vec::new();
+    if is_privileged {
+        node_devices(Path::new("/dev"), &mut all_devices);
+    }
 
     make_mounts_private()?;
     let layers = image.fetched.as_ref().map_or(&[][..], |fetched| &fetched.layers);
@@ -70,17 +76,20 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
 
     // Attach it all.
     let top = Path::new("/");
+    add_engine_files(image)?;
     ["/dev", "/proc", "/sys"].into_iter().try_for_each(|dir| make_real_dir(Path::new(dir)))?;
-    mount_fs("tmpfs", Path::new("/dev"), DATA, "mode=0755,size=64m")?;
+    let dev_flags = if is_privileged { MsFlags::MS_NOSUID } else { DATA };
+    mount_fs("tmpfs", Path::new("/dev"), dev_flags, "mode=0755,size=64m")?;
     mount_below_dev(top, image.shm_bytes.unwrap_or(SHM_BYTES))?;
     devices.into_iter().try_for_each(attach)?;
-    mount_sys(top)?;
+    all_devices.iter().try_for_each(|(path, original)| copy_device(path, original))?;
+    if is_privileged { mount_fs("sysfs", Path::new("/sys"), DATA, "") } else { mount_sys(top) }?;
     attach_cgroups(cgroups)?;
     mounts.into_iter().try_for_each(attach)?;
     if let Some(work_dir) = &spec.work_dir {
         make_dir(&resolve(Path::new(work_dir))?)?;
     }
-    mount_proc(top)?;
+    if is_privileged { mount_fs("proc", Path::new("/proc"), DATA, "") } else { mount_proc(top) }?;
     if image.is_read_only {
         remount(top, MsFlags::MS_NODEV | MsFlags::MS_RDONLY)?;
     }
@@ -105,7 +114,7 @@ fn mount_overlay(layers: &[PathBuf], scratch: &Path) -> Result<PathBuf, RootErro
     at("change to", scratch, std::env::set_current_dir(scratch))?;
 
     // The upper directory never outlives the task. `volatile` spares the node a sync of its whole disk at the end.
-    // Set-user-id programs have no effect under `no_new_privs`, and `nosuid` would disable file capabilities.
+    // `no_new_privs` decides about set-user-id programs; `nosuid` would also disable the first program's capabilities.
     let options = format!("lowerdir={lower}empty,upperdir=upper,workdir=work,index=off,volatile");
     let mounted = mount(Some("overlay"), "merged", Some("overlay"), MsFlags::MS_NODEV, Some(options.as_str()));
     let explain = |errno| match errno {
@@ -138,7 +147,9 @@ fn etc_files(root: &RootSpec, scratch: &Path) -> Result<Vec<Pending>, RootError>
 }
 
 /// `unnamed` is the directory to use for a volume without a name.
-fn open_mount(mount: &ImageMount, spec: &TaskSpec, unnamed: &Path) -> Result<Pending, InitError> {
+fn open_mount(mount: &ImageMount, spec: &TaskSpec, image: &ImageRoot, unnamed: &Path) -> Result<Pending, InitError> {
+    // The cgroup decides which devices may be opened.
+    let flags = if image.privileges.may_gain { 0 } else { MOUNT_NO_SUID };
     let content = match &mount.source {
         MountSource::Bind { path, creates_missing, propagation } => {
             let source = open_source(path, *creates_missing, &spec.dirs)?;
@@ -147,7 +158,7 @@ fn open_mount(mount: &ImageMount, spec: &TaskSpec, unnamed: &Path) -> Result<Pen
                 "slave" => MsFlags::MS_SLAVE,
                 _ => MsFlags::MS_PRIVATE,
             };
-            Content::Tree(at("mount", path, clone_tree(source, Path::new(""), MOUNT_SAFE, propagation))?)
+            Content::Tree(at("mount", path, clone_tree(source, Path::new(""), flags, propagation))?)
         }
         MountSource::Volume { path, copies_image } => {
             let path = path.as_deref().unwrap_or(unnamed);
@@ -155,7 +166,7 @@ fn open_mount(mount: &ImageMount, spec: &TaskSpec, unnamed: &Path) -> Result<Pen
             let parent = path.parent().unwrap_or(path);
             at("create", parent, DirBuilder::new().recursive(true).mode(0o700).create(parent))?;
             make_dir(path)?;
-            let tree = clone_path(path, MOUNT_SAFE)?;
+            let tree = clone_path(path, flags | MOUNT_NO_DEVICES)?;
             if *copies_image { Content::Volume(tree) } else { Content::Tree(tree) }
         }
         MountSource::Tmpfs { bytes, mode } => Content::Tmpfs { bytes: *bytes, mode: *mode },
@@ -174,11 +185,22 @@ fn devices(image: &ImageRoot) -> Result<Vec<Pending>, RootError> {
             read_only: true,
         })
     };
-    standard.iter().map(|path| (path, path)).chain(granted).map(open).collect()
+    let mut devices: Vec<Pending> =
+        standard.iter().map(|path| (path, path)).chain(granted).map(open).collect::<Result<_, _>>()?;
+    if image.has_terminal {
+        // Programs find the name of their terminal by searching `/dev`.
+        let output = Path::new("/proc/self/fd/1");
+        devices.push(open((&at("read the link", output, fs::read_link(output))?, &PathBuf::from("/dev/console")))?);
+    }
+    if image.of_node.ipc {
+        let content = Content::Tree(clone_path(Path::new("/dev/shm"), MOUNT_SAFE)?);
+        devices.push(Pending { target: PathBuf::from("/dev/shm"), content, read_only: false });
+    }
+    Ok(devices)
 }
 
 /// The task's own cgroups, in which runtimes such as the JVM read their limits.
-fn cgroups(cgroup: &Cgroup) -> Result<Vec<Pending>, RootError> {
+fn cgroups(cgroup: &Cgroup, read_only: bool) -> Result<Vec<Pending>, RootError> {
     let mut dirs: Vec<(PathBuf, &PathBuf)> = Vec::new();
     for (controller, dir) in &cgroup.v1 {
         dirs.push((Path::new(CGROUP_DIR).join(controller.trim_start_matches("name=")), dir));
@@ -187,7 +209,7 @@ fn cgroups(cgroup: &Cgroup) -> Result<Vec<Pending>, RootError> {
         dirs.extend(cgroup.v2.iter().map(|dir| (PathBuf::from(CGROUP_DIR), dir)));
     }
     let open = |(target, dir): (PathBuf, &PathBuf)| {
-        Ok(Pending { target, content: Content::Tree(clone_path(dir, MOUNT_SAFE | MOUNT_NO_EXEC)?), read_only: true })
+        Ok(Pending { target, content: Content::Tree(clone_path(dir, MOUNT_SAFE | MOUNT_NO_EXEC)?), read_only })
     };
     dirs.into_iter().map(open).collect()
 }
@@ -283,39 +305,55 @@ fn fill_volume(tree: OwnedFd, target: &Path) -> Result<OwnedFd, RootError> {
         }
         return at("fill the volume with the image's", target, Err(error));
     }
-    let tree = clone_path(volume, MOUNT_SAFE)?;
+    let tree = clone_path(volume, 0)?;
     at("unmount", volume, umount2(volume, MntFlags::MNT_DETACH).map_err(io::Error::from))?;
     at("remove", volume, fs::remove_dir(volume))?;
     Ok(tree)
 }
 
-/// Copies directories, files and links with their owners and modes.
-fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let source = entry.path();
-        let copy = to.join(entry.file_name());
-        let kind = entry.file_type()?;
-        if kind.is_dir() {
-            fs::create_dir(&copy)?;
-            copy_directory(&source, &copy)?;
-        } else if kind.is_symlink() {
-            symlink(fs::read_link(&source)?, &copy)?;
-            copy_attributes(&source, &copy)?;
-        } else if kind.is_file() {
-            let mut file = File::create_new(&copy)?;
-            io::copy(&mut File::open(&source)?, &mut file)?;
-            file.set_modified(entry.metadata()?.modified()?)?;
-            copy_attributes(&source, &copy)?;
-        }
+/// Adds the files that programs expect from an engine. They go into the container's own layer.
+fn add_engine_files(image: &ImageRoot) -> Result<(), RootError> {
+    let mtab = resolve(Path::new("/etc"))?.join("mtab");
+    make_dir(mtab.parent().unwrap_or(&mtab))?;
+    at("clear", &mtab, remove(&mtab))?;
+    at("create the link", &mtab, symlink("/proc/mounts", &mtab))?;
+    if let Some(marker) = &image.marker_file {
+        let dir = resolve(marker.parent().unwrap_or(marker))?;
+        let marker = dir.join(marker.file_name().unwrap_or_default());
+        make_dir(&dir)?;
+        at("clear", &marker, remove(&marker))?;
+        at("create", &marker, File::options().write(true).create_new(true).mode(0o755).open(&marker))?;
     }
-    copy_attributes(from, to)
+    Ok(())
 }
 
-fn copy_attributes(from: &Path, to: &Path) -> io::Result<()> {
-    let original = fs::symlink_metadata(from)?;
-    lchown(to, Some(original.uid()), Some(original.gid()))?;
-    if original.is_symlink() { Ok(()) } else { fs::set_permissions(to, original.permissions()) }
+/// The node's device files below `dir`, without those of the file systems that are mounted there.
+fn node_devices(dir: &Path, found: &mut Vec<(PathBuf, fs::Metadata)>) {
+    let file_system = fs::metadata(dir).map(|dir| dir.dev()).ok();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let Ok(file) = entry.metadata() else { continue };
+        if file.is_dir() && Some(file.dev()) == file_system {
+            node_devices(&entry.path(), found);
+        } else if is_device(&file) && entry.file_name() != "console" {
+            found.push((entry.path(), file));
+        }
+    }
+}
+
+fn is_device(file: &fs::Metadata) -> bool {
+    file.file_type().is_char_device() || file.file_type().is_block_device()
+}
+
+/// Keeps what the container has there already.
+fn copy_device(path: &Path, original: &fs::Metadata) -> Result<(), RootError> {
+    if fs::symlink_metadata(path).is_ok() {
+        return Ok(());
+    }
+    make_dir(path.parent().unwrap_or(path))?;
+    let kind = FileType::from_raw_mode(original.mode());
+    let created = rustix::fs::mknodat(CWD, path, kind, Mode::empty(), original.rdev()).map_err(io::Error::from);
+    let owned = created.and_then(|()| lchown(path, Some(original.uid()), Some(original.gid())));
+    at("create", path, owned.and_then(|()| fs::set_permissions(path, original.permissions())))
 }
 
 /// Replaces whatever else the image has at the path.

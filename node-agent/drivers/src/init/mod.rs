@@ -14,9 +14,11 @@
 mod container;
 mod image_root;
 pub(crate) mod rootfs;
-pub(crate) mod seccomp;
+mod seccomp;
+mod volume_copy;
 
 use crate::init::rootfs::RootError;
+use crate::init::seccomp::Profile;
 use crate::protocol::{read_frame, write_frame};
 use crate::supervisor::exec::JoinRequest;
 use crate::task::spec::{Isolation, RootSpec, TaskSpec, VolumeBind};
@@ -24,7 +26,7 @@ use crate::users::Identity;
 use caps::{CapSet, Capability, CapsHashSet};
 use cgroups::{Cgroup, CgroupError};
 use daemon::complain;
-use landlock::{AccessFs, LandlockStatus, Ruleset, RulesetAttr, RulesetError, Scope};
+use landlock::{AccessFs, LandlockStatus, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, Scope};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
@@ -118,8 +120,6 @@ enum InitError {
         #[source]
         source: io::Error,
     },
-    #[error(transparent)]
-    Seccomp(#[from] crate::init::seccomp::SeccompError),
     #[error("failed to restrict the task's access to abstract Unix sockets (Landlock)")]
     Landlock(#[from] RulesetError),
     #[error("failed to drop capabilities")]
@@ -179,7 +179,7 @@ fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
     Ok(exit_code(&end))
 }
 
-/// Gives up the privileges that only building the task's environment has needed.
+/// Gives up the privileges that only building an `exec` task's environment has needed.
 fn confine(supervisor: &UnixStream, spec: &TaskSpec, root: &RootSpec, user: &Identity) -> Result<(), InitError> {
     // No user namespace for root in the node's network, who would lose access to low ports there, nor if the job added
     // capabilities that are ineffective in one.
@@ -216,8 +216,8 @@ fn try_join(file: &Path) -> Result<Never, InitError> {
     match (&request.spec.isolation, request.beside) {
         (Isolation::Exec(root), Some(pid)) => {
             enter_namespaces_of(pid)?;
-            if root.image.is_some() {
-                return container::join(&request.spec, root, request.tty);
+            if let Some(image) = &root.image {
+                return container::join(&request.spec, root, image, request.tty);
             }
             drop_privileges(root)?;
         }
@@ -273,10 +273,12 @@ fn hold() -> Result<ExitCode, InitError> {
 fn enter_namespaces(request: &InitRequest, root: &RootSpec) -> Result<(), InitError> {
     request.cgroup.enter()?;
     join_netns(request.spec.netns.as_deref())?;
-    let fresh =
-        CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWCGROUP;
+    let of_node = root.image.as_ref().map(|image| image.of_node).unwrap_or_default();
+    let mut fresh = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP;
+    fresh.set(CloneFlags::CLONE_NEWIPC, !of_node.ipc);
+    fresh.set(CloneFlags::CLONE_NEWUTS, !of_node.uts);
     system("create namespaces", unshare(fresh))?;
-    system("set the host name", sethostname(&root.hostname))
+    if of_node.uts { Ok(()) } else { system("set the host name", sethostname(&root.hostname)) }
 }
 
 /// Enters a new user namespace, so that the task's capabilities have no effect on anything outside.
@@ -320,11 +322,12 @@ fn kept_capabilities(root: &RootSpec) -> CapsHashSet {
 /// Drops all capabilities except those of the task and those needed to become its user. The process
 /// stays undumpable, so that not even a root task can access the node's files through `/proc/1`.
 fn drop_privileges(root: &RootSpec) -> Result<(), InitError> {
+    system("clear the dumpable flag", prctl::set_dumpable(false))?;
     let kept = kept_capabilities(root).into_iter().chain(SETUID_CAPABILITIES).collect();
     bound_capabilities(&kept)?;
     set_capabilities(&kept)?;
-    system("set no_new_privs", prctl::set_no_new_privs())?;
-    system("clear the dumpable flag", prctl::set_dumpable(false))
+    let may_gain = root.image.as_ref().is_some_and(|image| image.privileges.may_gain);
+    if may_gain { Ok(()) } else { system("set no_new_privs", prctl::set_no_new_privs()) }
 }
 
 /// Restricts the bounding set, so that neither this process nor its children can regain other
@@ -463,10 +466,15 @@ fn check_files(spec: &TaskSpec) -> Result<(), InitError> {
 
 /// Prevents access to abstract Unix sockets outside the task. They belong to a network namespace and
 /// have no file permissions, so in the node's network the task could connect to those of its services.
-/// Requires Linux 6.12.
+/// Requires Linux 6.12, and `no_new_privs` or `CAP_SYS_ADMIN`.
 fn restrict_abstract_sockets() -> Result<(), InitError> {
     let rules = Ruleset::default().scope(Scope::AbstractUnixSocket)?.create()?;
-    Ok(rules.restrict_self().map(drop)?)
+    Ok(rules.no_new_privs(false).restrict_self().map(drop)?)
+}
+
+fn filter_system_calls(profile: Profile, root: &RootSpec) -> Result<(), InitError> {
+    let applied = seccomp::apply(profile, &kept_capabilities(root));
+    system_io("install the seccomp filter (the kernel needs CONFIG_SECCOMP_FILTER)", applied)
 }
 
 /// The version of Landlock's ABI, if the kernel has it enabled.
@@ -511,7 +519,7 @@ fn program(spec: &TaskSpec, identity: Option<&Identity>) -> Result<Command, Init
 fn execute(command: &mut Command, spec: &TaskSpec) -> Result<Never, InitError> {
     if let Isolation::Exec(root) = &spec.isolation {
         // Last, so that the filter need not allow the steps before.
-        crate::init::seccomp::apply(&kept_capabilities(root))?;
+        filter_system_calls(Profile::Exec, root)?;
     }
     let error = command.exec();
     let program = PathBuf::from(command.get_program());

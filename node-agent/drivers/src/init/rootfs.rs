@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +25,8 @@ pub struct RootError {
 }
 
 pub(super) const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
+
+const NULL_DEVICE: &str = "/dev/null";
 
 /// Size of `/dev/shm`, as in Docker.
 pub(super) const SHM_BYTES: u64 = 64 << 20;
@@ -339,6 +341,10 @@ fn mount_kernel(root: &Path) -> Result<(), RootError> {
 
 pub(super) fn mount_sys(root: &Path) -> Result<(), RootError> {
     mount_fs("sysfs", &root.join("sys"), DATA | MsFlags::MS_RDONLY, "")?;
+    // These counters show what other processes do to the processors.
+    for cpu in fs::read_dir(root.join("sys/devices/system/cpu")).into_iter().flatten().flatten() {
+        mask(&cpu.path().join("thermal_throttle"))?;
+    }
     mask_below(root, "sys/")
 }
 
@@ -362,7 +368,18 @@ fn mask(path: &Path) -> Result<(), RootError> {
             Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(()),
             masked => masked,
         },
-        Ok(_) => bind(Path::new("/dev/null"), path, MsFlags::empty()),
+        Ok(_) => {
+            // A job's mount may have put something else there.
+            let null = at("examine", NULL_DEVICE.as_ref(), fs::symlink_metadata(NULL_DEVICE))?;
+            if !null.file_type().is_char_device() || null.rdev() != rustix::fs::makedev(1, 3) {
+                return at(
+                    "hide",
+                    path,
+                    Err(io::Error::other("/dev/null is not the null device; do not mount over it")),
+                );
+            }
+            bind(NULL_DEVICE.as_ref(), path, MsFlags::empty())
+        }
         Err(_) => Ok(()),
     }
 }

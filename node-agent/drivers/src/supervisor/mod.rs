@@ -205,7 +205,9 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
         identity.as_ref().map_or(Ok(()), |user| spec.dirs.chown_to(user)),
     )?;
     if let Isolation::Exec(root) = &spec.isolation {
-        cgroup.restrict_devices(&root.devices)?;
+        if !spec.image().is_some_and(|image| image.privileges.is_privileged) {
+            cgroup.restrict_devices(&root.devices)?;
+        }
         step("set the permissions of the task's directories", spec.dirs.make_writable_for_task())?;
     }
     let mut pumps = Vec::new();
@@ -217,9 +219,15 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
         }
         None => [None, None],
     };
-    let (stdout, first) = step("open the task's stdout log", log(spec, "stdout", forward_stdout))?;
-    let (stderr, second) = step("open the task's stderr log", log(spec, "stderr", forward_stderr))?;
-    pumps.extend(first.into_iter().chain(second));
+    let (mut stderr, stderr_pump) = step("open the task's stderr log", log(spec, "stderr", forward_stderr))?;
+    let (stdout, stdout_pump) = if spec.image().is_some_and(|image| image.has_terminal) {
+        let (terminal, pump) = step("open the task's terminal", logged_terminal(spec, forward_stdout))?;
+        stderr = step("open the task's terminal", terminal.try_clone())?.into();
+        (terminal.into(), Some(pump))
+    } else {
+        step("open the task's stdout log", log(spec, "stdout", forward_stdout))?
+    };
+    pumps.extend(stdout_pump.into_iter().chain(stderr_pump));
     let request = InitRequest { spec: spec.clone(), identity, cgroup, in_nodes_network: false };
     Ok(Prepared { request, stdout, stderr, pumps, image })
 }
@@ -259,13 +267,26 @@ pub(crate) fn identity(spec: &TaskSpec) -> Result<Option<Identity>, UserError> {
 
 /// An output stream for the task, and the thread that copies it to the log files.
 fn log(spec: &TaskSpec, stream: &str, forward: Option<LineSplitter>) -> io::Result<(Stdio, Option<JoinHandle<()>>)> {
-    let has_files = spec.logs.files_max > 0;
-    if !has_files && forward.is_none() {
+    let files = log_files(spec, stream)?;
+    if files.is_none() && forward.is_none() {
         return Ok((Stdio::null(), None));
     }
-    let files = has_files.then(|| Rotator::open(&spec.dirs.logs, &format!("{}.{stream}", spec.task), spec.logs));
     let (reader, writer) = io::pipe()?;
-    Ok((writer.into(), Some(spawn_copier(reader, files.transpose()?, forward)?)))
+    Ok((writer.into(), Some(spawn_copier(reader, files, forward)?)))
+}
+
+/// A terminal for the task, and the thread that copies its output to the log of standard output.
+fn logged_terminal(spec: &TaskSpec, forward: Option<LineSplitter>) -> io::Result<(OwnedFd, JoinHandle<()>)> {
+    let pty = nix::pty::openpty(None, None)?;
+    // These copies are closed on exec, unlike the originals.
+    let master = pty.master.try_clone()?;
+    let slave = pty.slave.try_clone()?;
+    Ok((slave, spawn_copier(master.into(), log_files(spec, "stdout")?, forward)?))
+}
+
+fn log_files(spec: &TaskSpec, stream: &str) -> io::Result<Option<Rotator>> {
+    let open = || Rotator::open(&spec.dirs.logs, &format!("{}.{stream}", spec.task), spec.logs);
+    (spec.logs.files_max > 0).then(open).transpose()
 }
 
 fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<ProcessOutcome, LaunchError> {
@@ -303,7 +324,7 @@ fn run_init(
         return Err(LaunchError::Reported("the task was killed before it started".to_owned()));
     }
     let isolated = matches!(request.spec.isolation, Isolation::Exec(_));
-    if isolated {
+    if isolated && !request.spec.image().is_some_and(|image| image.of_node.pid) {
         // From now on, this thread's children are created in a new pid namespace, the first one as its pid 1.
         step("create a pid namespace", unshare(CloneFlags::CLONE_NEWPID).map_err(Into::into))?;
     }

@@ -32,6 +32,48 @@ pub struct ImageRoot {
     pub network: NetworkKind,
     /// Gets the output in addition to the task's log files.
     pub log_forward: Option<LogForward>,
+    #[serde(default)]
+    pub privileges: Privileges,
+    #[serde(default)]
+    pub of_node: NodeNamespaces,
+    /// Names or numbers of groups that the process has besides its user's.
+    #[serde(default)]
+    pub added_groups: Vec<String>,
+    /// Standard input stays open, instead of being `/dev/null`.
+    #[serde(default)]
+    pub is_interactive: bool,
+    /// The standard streams are a terminal, whose output goes to the log of standard output.
+    #[serde(default)]
+    pub has_terminal: bool,
+    /// An empty file by which programs recognize the driver's engine.
+    #[serde(default)]
+    pub marker_file: Option<PathBuf>,
+}
+
+/// The default is the most confined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Privileges {
+    /// All capabilities and devices, and `/proc` and `/sys` in full.
+    pub is_privileged: bool,
+    /// Set-user-id bits and file capabilities take effect.
+    pub may_gain: bool,
+    pub has_no_seccomp_filter: bool,
+}
+
+/// The namespaces that a container shares with the node, besides the network's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeNamespaces {
+    pub pid: bool,
+    pub ipc: bool,
+    pub uts: bool,
+    pub user: bool,
+}
+
+impl ImageRoot {
+    /// Whether its capabilities have to work on something outside, which they would not in a user namespace.
+    pub(crate) fn acts_on_node(&self) -> bool {
+        self.privileges.is_privileged || self.of_node != NodeNamespaces::default()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

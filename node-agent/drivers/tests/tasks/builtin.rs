@@ -23,13 +23,24 @@ fn store(bench: &Bench) -> Store {
 
 fn options(bench: &Bench) -> BuiltInOptions {
     let volumes = bench.dir.path().join("volumes");
-    BuiltInOptions { store: store(bench), volumes, prefers_engine: false, has_data_path: true }
+    BuiltInOptions {
+        store: store(bench),
+        volumes,
+        prefers_engine: false,
+        has_data_path: true,
+        allows_new_privileges: false,
+    }
 }
 
 pub fn driver(bench: &Bench, allow: impl FnOnce(&mut DockerOptions)) -> BuiltIn {
     let mut restrictions = DockerOptions::new(Plugin::Docker, bench.dir.path().join("records"));
     allow(&mut restrictions);
     BuiltIn::new(Plugin::Docker, restrictions, options(bench))
+}
+
+/// With the setting of a new installation.
+pub fn permissive_driver(bench: &Bench, restrictions: DockerOptions) -> BuiltIn {
+    BuiltIn::new(Plugin::Docker, restrictions, BuiltInOptions { allows_new_privileges: true, ..options(bench) })
 }
 
 /// Puts the bench's image into the store, and lets the driver find it there.
@@ -103,15 +114,21 @@ async fn the_nodes_restrictions_apply_and_nothing_is_ignored() {
     let bench = Bench::new();
     let driver = driver(&bench, |_| {});
     for (key, value, reason) in [
-        ("pid_mode", text("host"), "does not support pid_mode"),
+        ("pid_mode", text("container:db"), "does not support pid_mode"),
+        ("pid_mode", text("host"), "requires privileged mode"),
+        ("privileged", ConfigValue::Bool(true), "requires privileged mode"),
+        ("security_opt", texts(&["seccomp=unconfined"]), "requires privileged mode"),
+        ("group_add", texts(&["nosuch"]), "group_add: "),
+        ("dns_servers", texts(&["${attr.missing}"]), "expected an IP address"),
+        ("volumes", texts(&["local:/dev"]), "/dev/null"),
         ("cap_add", texts(&["sys_admin"]), "SYS_ADMIN is not allowed on this node"),
         ("cap_drop", texts(&["flying"]), "unknown capability"),
         ("volumes", texts(&["/etc:/host"]), "disabled on this node"),
         ("volumes", texts(&["local:/proc/sys"]), "outside /proc"),
         ("volumes", texts(&["local:/etc/passwd"]), "one side is a directory"),
         ("devices", map(&[("host_path", text("/dev/kmsg"))]), "is not allowed on this node"),
-        ("sysctl", map(&[("vm.swappiness", text("1"))]), "not a parameter of a namespace"),
-        ("sysctl", map(&[("net./../vm/swappiness", text("1"))]), "not a parameter of a namespace"),
+        ("sysctl", map(&[("vm.swappiness", text("1"))]), "not a parameter of the container's namespaces"),
+        ("sysctl", map(&[("net./../vm/swappiness", text("1"))]), "not a parameter of the container's namespaces"),
         ("sysctl", map(&[("net.none", text("1"))]), "failed to set sysctl net.none"),
         ("ulimit", map(&[("files", text("1"))]), "unknown ulimit"),
     ] {
@@ -122,6 +139,17 @@ async fn the_nodes_restrictions_apply_and_nothing_is_ignored() {
         with(with(shell("true"), "network_mode", text("host")), "sysctl", map(&[("net.core.somaxconn", text("1"))]));
     assert!(refusal(&bench, &driver, of_node).await.contains("the node's own network"));
     assert!(refusal(&bench, &driver, vec![("image", text(IMAGE))]).await.contains("it has no command"));
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox"]
+async fn a_missing_socket_of_an_engine_is_not_created() {
+    let bench = Bench::new();
+    let socket = bench.dir.path().join("docker.sock");
+    let driver = driver(&bench, |options| options.volumes = true);
+    let mounted = with(shell("true"), "volumes", texts(&[&format!("{}:/docker.sock", socket.display())]));
+    assert!(refusal(&bench, &driver, mounted).await.contains("this node has no engine"));
+    assert!(!socket.exists());
 }
 
 #[tokio::test]

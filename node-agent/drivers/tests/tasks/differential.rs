@@ -1,6 +1,4 @@
 //! Runs the same image with the same job under Docker and the built-in runtime, and compares what the process sees.
-//!
-//! Docker runs with `no-new-privileges`, which the built-in runtime always sets.
 
 use crate::common::{Bench, plugin, task};
 use crate::containers::{Pairs, map, text, texts};
@@ -19,11 +17,13 @@ const IN_DOCKER: &str = "localhost/differential:1";
 const FILE_CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 const FILES: &str = r#"
-find /t | sort | while read path; do stat -c '%N %F %a %u:%g' $path; done
-find /t -type f | sort | xargs stat -c '%n %h %s %Y'
-find /t -type f | sort | xargs cat | md5sum
+find /t /volume | sort | while read path; do stat -c '%N %F %a %u:%g' $path; done
+find /t /volume -type f | sort | xargs stat -c '%n %h %s %Y'
+find /volume ! -type d | sort | xargs stat -c '%n %Y'
+find /t /volume -type f | sort | xargs cat | md5sum
+stat -c '%N %F %a %s' /.dockerenv /etc/mtab
 test $(stat -c %i /t/linked) = $(stat -c %i /t/links/second) && echo same inode
-/usr/sbin/getcap -r /t
+/usr/sbin/getcap -r /t /volume | sort
 stat -c '%n %a %u:%g' / /tmp /volume /volume/seed /dev/shm /dev/null /etc/hosts
 ls /dev | tr '\n' ' '
 "#;
@@ -33,6 +33,8 @@ echo "pid $$, arguments $0 $*"; id; pwd; umask; hostname
 env | grep -v '^NOMAD_\|^HOSTNAME=' | sort
 grep -E '^(Cap(Prm|Eff|Bnd|Amb)|NoNewPrivs|Seccomp|SigBlk):' /proc/self/status
 /t/capable/grep CapEff /proc/self/status
+/t/setuid-id -u
+linux32 uname -m
 ls /proc/self/fd | tr '\n' ' '
 for path in /x /volume/x /scratch/x /tmp/x /alloc/x /local/x /secrets/x /proc/sys/kernel/shmmax; do
   (echo 1 > $path) 2>/dev/null && echo "$path is writable"
@@ -45,21 +47,44 @@ ls /sys/class/net | grep -c '^lo$'
 true
 "#;
 
+/// What a privileged container, or one with the node's namespaces, has beyond others.
+const REACH: &str = r#"
+grep -E '^(CapEff|NoNewPrivs|Seccomp):' /proc/self/status
+for name in pid ipc uts user; do
+  test $(readlink /proc/self/ns/$name) = $(echo $NODE_NAMESPACES | tr ' ' '\n' | grep ^$name) && echo "$name is the node's"
+done
+mkdir /tmp/m; mount -t tmpfs none /tmp/m 2>/dev/null && echo may mount
+mknod /tmp/m/kmsg c 1 11 2>/dev/null && (exec 3</tmp/m/kmsg) 2>/dev/null && echo may open devices
+stat -c '%n %F %t:%T' /dev/kmsg /proc/kcore 2>/dev/null
+awk '$2 == "/sys" || $2 == "/proc/sys" { print $2, substr($4, 1, 2) }' /proc/mounts
+"#;
+
+const STREAMS: &str = r#"
+for stream in 0 1 2; do test -t $stream && echo "$stream is a terminal"; done
+echo "TERM=$TERM"; (exec 3</dev/tty) 2>/dev/null && echo it controls the session
+exec 4<&0; (cat <&4; touch /tmp/ended) & sleep 1; ls /tmp
+"#;
+
 const NAMES: &str = "echo $HOSTNAME; cat /etc/hostname; grep other /etc/hosts | awk '{ print $1, $2 }'; \
                      grep -v '^#' /etc/resolv.conf | sort; ulimit -Sn; ulimit -Hn";
 
 fn image() -> Image {
+    let own = |name| fs::read_link(format!("/proc/self/ns/{name}")).expect("exists").display().to_string();
+    let node_namespaces = format!("NODE_NAMESPACES={}", ["pid", "ipc", "uts", "user"].map(own).join(" "));
     let config = json!({
         "Entrypoint": ["/bin/sh", "-c"],
         "Cmd": [PROCESS, "default", "two words"],
-        "Env": ["PATH=/bin", "FROM_IMAGE=a=b", "GREETING=replaced by the task"],
+        "Env": ["PATH=/bin", "FROM_IMAGE=a=b", "GREETING=replaced by the task", node_namespaces],
         "WorkingDir": "/made/on/demand",
         "User": "web",
         "Volumes": { "/volume": {} },
     });
     let lower = Layer::default()
         .program("/usr/sbin/getcap")
+        .program("/usr/bin/id")
         .dir("t", 0o755)
+        .file("t/setuid-id", 0o4755, fs::read("/usr/bin/id").expect("is installed"))
+        .dir("t/omitted", 0o1777)
         .file("t/deleted", 0o644, "x")
         .file("t/deleted-dir/file", 0o644, "x")
         .file("t/opaque/old", 0o644, "x")
@@ -68,9 +93,16 @@ fn image() -> Image {
         .file("t/merged/lower", 0o644, "x")
         .owner(33, 34)
         .dir("volume", 0o750)
-        .file("volume/seed", 0o600, "seed");
+        .file("volume/seed", 0o600, "seed")
+        .hard_link("volume/same", 0o600, "volume/seed")
+        .dir("volume/inner", 0o2770)
+        .symlink("volume/inner/link", "../seed")
+        .fifo("volume/fifo")
+        .xattr("security.capability", &FILE_CAPABILITY)
+        .file("volume/capable", 0o755, "x");
     let upper = Layer::default()
         .dir("t", 0o755)
+        .file("t/omitted/file", 0o644, "x")
         .file("t/.wh.deleted", 0, "")
         .file("t/.wh.deleted-dir", 0, "")
         .dir("t/opaque", 0o755)
@@ -94,8 +126,8 @@ fn image() -> Image {
 }
 
 fn allow(options: &mut DockerOptions) {
-    options.allow_devices = vec!["/dev/zero".into()];
-    options.allow_capabilities = ["NET_ADMIN".to_owned()].into();
+    options.allow_privileged = true;
+    options.volumes = true;
 }
 
 async fn output(bench: &Bench, driver: &dyn Driver, image: &str, user: Option<&str>, pairs: &Pairs<'_>) -> String {
@@ -103,8 +135,9 @@ async fn output(bench: &Bench, driver: &dyn Driver, image: &str, user: Option<&s
     dirs.create().expect("makes");
     fs::write(dirs.local.join("app.conf"), "from the task's directory\n").expect("writes");
     fs::write(dirs.alloc.join("data/file"), "from the allocation's directory\n").expect("writes");
+    let hostname = if pairs.iter().any(|(key, _)| *key == "uts_mode") { "" } else { "box" };
     let pairs =
-        [&[("image", text(image)), ("hostname", text("box")), ("network_mode", text("none"))], &pairs[..]].concat();
+        [&[("image", text(image)), ("hostname", text(hostname)), ("network_mode", text("none"))], &pairs[..]].concat();
     let wanted = Task { user: user.map(str::to_owned), ..task(plugin(Plugin::Docker, &pairs)) };
     let handle = bench.start(&bench.prepare(driver, wanted).expect("prepares")).await;
     let status = handle.wait().await.expect("waits");
@@ -125,7 +158,7 @@ fn cases() -> Vec<(&'static str, Option<&'static str>, Pairs<'static>)> {
         ("readonly_rootfs", ConfigValue::Bool(true)),
         ("shm_size", ConfigValue::Integer(8 << 20)),
         ("mount", scratch),
-        ("volumes", texts(&["local/app.conf:/etc/app.conf:ro", "../alloc/data:/shared"])),
+        ("volumes", texts(&["local/app.conf:/etc/app.conf:ro", "../alloc/data:/shared", "/dev/null:/shared/file"])),
         ("devices", map(&[("host_path", text("/dev/zero")), ("container_path", text("/dev/other"))])),
         ("sysctl", map(&[("kernel.shmmax", text("12345678")), ("net.ipv4.ip_default_ttl", text("33"))])),
         ("cap_add", texts(&["net_admin"])),
@@ -139,7 +172,18 @@ fn cases() -> Vec<(&'static str, Option<&'static str>, Pairs<'static>)> {
         ("dns_options", texts(&["ndots:2"])),
         ("ulimit", map(&[("nofile", text("100:200"))])),
     ];
+    let with = |script: &str, key, value| vec![("command", text(script)), (key, value)];
+    let on = || ConfigValue::Bool(true);
+    let mut of_node = with(REACH, "pid_mode", text("host"));
+    of_node.extend([("ipc_mode", text("host")), ("uts_mode", text("host"))]);
     vec![
+        ("privileged", Some("root"), with(REACH, "privileged", on())),
+        ("the node's namespaces", Some("root"), of_node),
+        ("no new privileges", None, vec![("security_opt", texts(&["no-new-privileges"]))]),
+        ("added groups", None, with("id", "group_add", texts(&["ssl", "4242"]))),
+        ("no input", None, with(STREAMS, "interactive", ConfigValue::Bool(false))),
+        ("interactive", None, with(STREAMS, "interactive", on())),
+        ("a terminal", None, with(STREAMS, "tty", on())),
         ("files", Some("root"), vec![("command", text(FILES))]),
         ("the image's configuration", None, Vec::new()),
         ("a user without an entry", Some("4711"), Vec::new()),
@@ -163,19 +207,21 @@ async fn a_process_sees_the_same_as_under_docker() {
     assert!(loaded.status.success(), "{loaded:?}");
     let mut options = engines::options(Plugin::Docker, &socket);
     allow(&mut options);
-    let docker = Docker::new(Plugin::Docker, options);
+    let docker = Docker::new(Plugin::Docker, options.clone());
 
     let mut differences = Vec::new();
     for (name, user, pairs) in cases() {
-        // The first program gets its file capabilities as by Docker's default. Later ones gain nothing.
-        let mut in_docker = pairs.clone();
-        if name != "file capabilities" {
-            in_docker.push(("security_opt", texts(&["no-new-privileges"])));
-        }
-        let expected = output(&Bench::new(), &docker, IN_DOCKER, user, &in_docker).await;
         let mut bench = Bench::new();
         bench.image = Some(image.clone());
-        let seen = output(&bench, &crate::builtin::driver(&bench, allow), IMAGE, user, &pairs).await;
+        let seen =
+            output(&bench, &crate::builtin::permissive_driver(&bench, options.clone()), IMAGE, user, &pairs).await;
+        // Docker starts no privileged container where root lacks a capability. `cargo xtask vm --containers` has them all.
+        if name == "privileged" && caps::read(None, caps::CapSet::Bounding).expect("reads") != caps::all() {
+            let may_do_all = ["Seccomp:\t0", "may mount", "may open devices", "/sys rw"];
+            assert!(may_do_all.iter().all(|line| seen.contains(line)), "{seen}");
+            continue;
+        }
+        let expected = output(&Bench::new(), &docker, IN_DOCKER, user, &pairs).await;
         assert!(!expected.is_empty(), "{name}");
         assert!(name != "file capabilities" || seen == "CapEff:\t0000000000000400\n", "{seen}");
         let only_in = |one: &str, other: &str| {

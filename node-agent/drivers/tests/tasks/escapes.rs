@@ -65,7 +65,7 @@ async fn calls_that_administer_the_machine_or_reach_into_others_are_refused() {
         ("iopl", 172, "3"),
         ("vsock", 41, "40, 1, 0"),
         ("typing into a terminal", 16, "0, 0x5412, $s"),
-        ("x32", 0x4000_0000 + 165, "0, 0, 0, 0, 0"),
+        ("crypto socket", 41, "38, 5, 0"),
     ]);
     for user in USERS {
         let output = attempt(&Bench::new(), user, &script).await;
@@ -74,9 +74,10 @@ async fn calls_that_administer_the_machine_or_reach_into_others_are_refused() {
             assert!(line.ends_with("refused Operation not permitted"), "{user}: {line}");
         }
     }
-    let fallback = calls(&[("clone3", 435, "0, 0"), ("a call of the future", 580, "0")]);
+    let fallback =
+        calls(&[("clone3", 435, "0, 0"), ("a call of the future", 580, "0"), ("x32", 0x4000_0000 + 165, "0")]);
     let output = attempt(&Bench::new(), "nobody", &fallback).await;
-    assert_eq!(output.matches("refused Function not implemented").count(), 2, "{output}");
+    assert_eq!(output.matches("refused Function not implemented").count(), 3, "{output}");
 }
 
 #[tokio::test]

@@ -302,11 +302,11 @@ impl Fleet {
         let stats = api(&self.cluster, &format!("/v1/client/allocation/{id}/stats"))?;
         ensure!(stats["Tasks"]["first"]["ResourceUsage"]["MemoryStats"]["Usage"].as_u64() > Some(0), "{stats}");
 
-        let privileged = CACHE.replace("readonly_rootfs", "privileged");
-        let file = self.job_file("privileged", "n1", &privileged)?;
+        let sandboxed = CACHE.replace("readonly_rootfs", "runtime = \"runsc\"\nreadonly_rootfs");
+        let file = self.job_file("sandboxed", "n1", &sandboxed)?;
         let mut plan = self.cluster.servers[0].machine.command(&[&artifacts::binary(), "job", "plan", &file]);
         let plan = String::from_utf8(plan.output()?.stdout)?;
-        ensure!(plan.contains("the built-in runtime does not support privileged"), "{plan}");
+        ensure!(plan.contains("the built-in runtime does not support runtime"), "{plan}");
         Ok(())
     }
 

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerConfig {
     pub runtime: ContainerRuntime,
+    /// Set-user-id programs and file capabilities work in containers, as by Docker's default.
+    pub allows_new_privileges: bool,
     /// How much one image may expand to.
     pub image_size_mb_max: u64,
     /// By host, as in image names.
@@ -31,9 +33,14 @@ pub struct Registry {
 }
 
 impl Default for ContainerConfig {
-    /// The built-in runtime is off, so that an upgrade makes no node eligible for more jobs.
+    /// An upgrade must neither make a node eligible for more jobs, nor give its containers more privileges.
     fn default() -> Self {
-        Self { runtime: ContainerRuntime::Engine, image_size_mb_max: 64 << 10, registries: BTreeMap::new() }
+        Self {
+            runtime: ContainerRuntime::Engine,
+            allows_new_privileges: false,
+            image_size_mb_max: 64 << 10,
+            registries: BTreeMap::new(),
+        }
     }
 }
 
@@ -56,6 +63,9 @@ pub(super) fn containers(client: &mut Section, reader: &mut Reader<'_>) -> Conta
     let runtime = reader.one_of(&mut section, "runtime", &ContainerRuntime::NAMES);
     let config = ContainerConfig {
         runtime: runtime.and_then(|name| ContainerRuntime::parse(&name)).unwrap_or(default.runtime),
+        allows_new_privileges: reader
+            .flag(&mut section, "allow_new_privileges")
+            .unwrap_or(default.allows_new_privileges),
         image_size_mb_max: reader
             .number(&mut section, "max_image_size_mb", 1, 1 << 30)
             .unwrap_or(default.image_size_mb_max),

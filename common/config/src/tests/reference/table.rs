@@ -155,6 +155,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         extension("client.containers.runtime", "string", "`engine`",
             "What runs `docker` and `podman` tasks: `engine`, `built-in`, or `auto` for the built-in runtime unless \
              the driver's engine is installed. New installations set `auto`."),
+        extension("client.containers.allow_new_privileges", "bool", "`false`",
+            "Let set-user-id programs such as `sudo`, and file capabilities, work in containers. New installations set it."),
         extension("client.containers.max_image_size_mb", "number", "`65536`", "MiB that one image may expand to."),
         extension("client.containers.registry.NAME.mirrors", "list of strings", "",
             "URLs that are tried before the registry NAME, such as `docker.io`."),
@@ -273,7 +275,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         key("plugin.docker.config.auth.config", "path", "",
             "A registry credentials file, as `docker login` writes it."),
         key("plugin.docker.config.auth.helper", "string", "",
-            "A credential helper: `ecr-login` runs `docker-credential-ecr-login`."),
+            "A credential helper: `ecr-login` runs `docker-credential-ecr-login`, or without that program uses the \
+             machine's AWS credentials itself."),
         key("plugin.docker.config.gc.image", "bool", "`true`", "Remove unused images."),
         key("plugin.docker.config.gc.image_delay", "duration", "`3m`", "How long unused images are kept."),
     ]),

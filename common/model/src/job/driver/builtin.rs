@@ -1,11 +1,15 @@
 //! Which options of `docker` and `podman` tasks the built-in runtime supports. Tasks with others need an engine.
 
+use crate::TaskDriver;
 use crate::config_value::ConfigValue;
 use crate::job::driver::{Plugin, PluginConfig};
 use std::collections::BTreeMap;
 
 /// The value of a driver's attribute `runtime` on nodes that run its tasks without an engine.
 pub const NAME: &str = "built-in";
+
+/// It rises when the runtime supports more options. Nodes that report none have the first.
+pub const REVISION: u32 = 2;
 
 /// Keys that are supported with any value.
 const SUPPORTED: [&str; 33] = [
@@ -52,13 +56,24 @@ pub fn runtime_attribute(driver: Plugin) -> String {
     format!("driver.{}.runtime", driver.as_str())
 }
 
-/// Describes the first option of a container that only an engine supports.
-pub fn unsupported_option(config: &PluginConfig) -> Option<String> {
+/// The name of the node attribute with the runtime's [`REVISION`].
+pub fn revision_attribute(driver: Plugin) -> String {
+    format!("driver.{}.runtime_revision", driver.as_str())
+}
+
+/// The name and the value of an item of `security_opt`.
+pub fn security_option(option: &str) -> (&str, &str) {
+    option.split_once(['=', ':']).unwrap_or((option, "true"))
+}
+
+/// Describes the first option of a container that this revision of the runtime does not support.
+pub fn unsupported_option(config: &PluginConfig, revision: u32) -> Option<String> {
     if !config.driver.is_engine() {
         return None;
     }
     config.config.iter().filter(|(_, value)| is_set(value)).find_map(|(key, value)| match (key.as_str(), value) {
         (key, _) if SUPPORTED.contains(&key) => None,
+        (key, _) if revision >= 2 && is_supported_since_second_revision(key, value) => None,
         ("network_mode", ConfigValue::Text(mode)) => {
             (!["bridge", "default", "host", "none"].contains(&mode.as_str())).then(|| format!("network_mode {mode:?}"))
         }
@@ -70,6 +85,41 @@ pub fn unsupported_option(config: &PluginConfig) -> Option<String> {
         ("logging", ConfigValue::Map(logging)) => unsupported_logging(logging),
         (key, _) => Some(key.to_owned()),
     })
+}
+
+fn is_supported_since_second_revision(key: &str, value: &ConfigValue) -> bool {
+    match (key, value) {
+        ("privileged" | "interactive" | "tty" | "group_add", _) => true,
+        ("security_opt", ConfigValue::List(options)) => {
+            // The runtime applies no AppArmor profile and no SELinux label.
+            options.iter().map(|option| security_option(option.as_text().unwrap_or_default())).all(|option| {
+                matches!(
+                    option,
+                    ("no-new-privileges", "true" | "false")
+                        | ("seccomp" | "apparmor", "unconfined")
+                        | ("label", "disable")
+                )
+            })
+        }
+        (key, ConfigValue::Text(text)) => matches!(
+            (key, text.as_str()),
+            ("pid_mode" | "ipc_mode" | "uts_mode" | "userns_mode", "host")
+                | ("pid_mode" | "ipc_mode" | "uts_mode" | "cgroupns", "private")
+                | ("ipc_mode", "shareable")
+                | ("runtime", "runc" | "crun")
+        ),
+        _ => false,
+    }
+}
+
+impl TaskDriver {
+    /// The sources of a container's `volumes` and `mount` blocks, as the job has written them.
+    pub fn mount_sources(&self) -> Vec<&str> {
+        let Self::Plugin(config) = self else { return Vec::new() };
+        let listed = config.texts("volumes").into_iter().filter_map(|volume| volume.split(':').next());
+        let mounts = ["mount", "mounts"].into_iter().filter_map(|key| config.config.get(key)).flat_map(blocks);
+        listed.chain(mounts.map(|mount| text(mount, "source"))).collect()
+    }
 }
 
 /// Generated jobs list every key, with an empty value for those that they do not use.
@@ -145,22 +195,31 @@ mod tests {
 
     fn check(key: &str, value: ConfigValue, expected: Option<&str>) {
         let config = PluginConfig { driver: Plugin::Docker, config: [(key.to_owned(), value)].into() };
-        assert_eq!(unsupported_option(&config).as_deref(), expected, "{config:?}");
+        assert_eq!(unsupported_option(&config, REVISION).as_deref(), expected, "{config:?}");
     }
 
     #[test]
     fn a_key_that_is_not_listed_needs_an_engine_unless_it_is_unset() {
-        check("privileged", ConfigValue::Bool(true), Some("privileged"));
-        check("privileged", ConfigValue::Bool(false), None);
-        check("pid_mode", text("host"), Some("pid_mode"));
-        check("pid_mode", text(""), None);
+        check("mac_address", text("02:00:00:00:00:01"), Some("mac_address"));
+        check("mac_address", text(""), None);
         check("hostname", text("web"), None);
         let is_known = |key: &&str| Plugin::Podman.schema().iter().any(|known| known.name == *key);
         assert_eq!(SUPPORTED.iter().find(|key| !is_known(key)), None);
     }
 
     #[test]
+    fn an_older_node_supports_less() {
+        let config =
+            PluginConfig { driver: Plugin::Docker, config: [("tty".to_owned(), ConfigValue::Bool(true))].into() };
+        assert_eq!([1, 2].map(|revision| unsupported_option(&config, revision)), [Some("tty".to_owned()), None]);
+    }
+
+    #[test]
     fn some_keys_are_supported_only_with_some_values() {
+        check("pid_mode", text("host"), None);
+        check("pid_mode", text("container:db"), Some("pid_mode"));
+        check("security_opt", ConfigValue::List(vec![text("no-new-privileges")]), None);
+        check("security_opt", ConfigValue::List(vec![text("seccomp=/profile.json")]), Some("security_opt"));
         check("network_mode", text("host"), None);
         check("network_mode", text("backend"), Some("network_mode \"backend\""));
         check("volume_driver", text("local"), None);

@@ -1,7 +1,7 @@
 //! Fills in what a task leaves to its image, by Docker's rules.
 
 use super::translate::mount_point;
-use crate::task::image::{FetchedImage, ImageMount, MountSource};
+use crate::task::image::{FetchedImage, ImageMount, ImageRoot, MountSource};
 use crate::task::spec::{Isolation, SpecError, TaskSpec, is_real_time, named_signal};
 use images::{Lease, RunConfig};
 use std::collections::BTreeSet;
@@ -48,6 +48,17 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     // The supervisor has no use for credentials.
     image.pull.auth = None;
     spec.check()
+}
+
+/// A warning if the image expects to keep data at paths where the task mounts nothing.
+pub(super) fn unbacked_volumes(image: &ImageRoot, config: &RunConfig) -> Option<String> {
+    let is_mounted = |volume: &&String| {
+        mount_point(volume).is_some_and(|target| image.mounts.iter().any(|mount| mount.target == target))
+    };
+    let unbacked: Vec<&str> = config.volumes.iter().filter(|volume| !is_mounted(volume)).map(String::as_str).collect();
+    (!unbacked.is_empty()).then(|| {
+        format!("Data in {} is lost when the task restarts; mount a volume there to keep it", unbacked.join(", "))
+    })
 }
 
 /// An entry point of the task also discards the image's command. `[""]` removes the image's entry point.

@@ -42,6 +42,8 @@ pub struct BuiltInOptions {
     pub prefers_engine: bool,
     /// Containers in their own network need the node's data path.
     pub has_data_path: bool,
+    /// Set-user-id programs and file capabilities work, unless the task says `no-new-privileges`.
+    pub allows_new_privileges: bool,
 }
 
 /// The driver `docker` or `podman` on a node that may use the built-in runtime.
@@ -73,7 +75,7 @@ impl BuiltIn {
         // Snap has another name for the daemon.
         let names = [program.to_owned(), format!("docker.{program}")];
         is_configured
-            || socket.exists()
+            || self.restrictions.has_socket()
             || std::env::split_paths(&path)
                 .any(|dir| dir.is_absolute() && names.iter().any(|name| dir.join(name).is_file()))
     }
@@ -114,7 +116,8 @@ impl BuiltIn {
         let images::Fetched { lease, warning } = self.options.store.fetch(request, progress).await?;
         let digest = lease.image.digest.get(.."sha256:".len() + 12).unwrap_or_default();
         let runtime = format!("Runtime: {}, with image {} ({digest})", builtin::NAME, image.name);
-        Ok(Fetched { events: [runtime].into_iter().chain(warning).collect(), image: Some(lease) })
+        let unbacked = image_config::unbacked_volumes(image, &lease.image.config);
+        Ok(Fetched { events: [runtime].into_iter().chain(warning).chain(unbacked).collect(), image: Some(lease) })
     }
 }
 
@@ -144,10 +147,9 @@ impl Driver for BuiltIn {
         let own = [
             (builtin::runtime_attribute(self.plugin), builtin::NAME.to_owned()),
             (format!("driver.{}.os_type", self.name()), "linux".to_owned()),
+            (builtin::revision_attribute(self.plugin), builtin::REVISION.to_string()),
         ];
-        // Privileged containers need an engine.
-        let allowed = DockerOptions { allow_privileged: false, ..self.restrictions.clone() };
-        allowed.attributes(self.plugin).chain(own).collect_map()
+        self.restrictions.attributes(self.plugin).chain(own).collect_map()
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {
@@ -159,9 +161,14 @@ impl Driver for BuiltIn {
             _ => return Err(wrong_driver(self, launch)),
         };
         // The scheduler sends no such task here, unless its server is older or the node has lost its engine.
-        if let Some(option) = builtin::unsupported_option(config) {
+        if let Some(option) = builtin::unsupported_option(config, builtin::REVISION) {
             return Err(PrepareError::NeedsEngine { task: launch.task.name.clone(), driver: self.name(), option });
         }
+        // Jobs name this as their nameserver. The node's address in the container's network is one.
+        let mut values = launch.values();
+        let gateway =
+            launch.container_network.map(|own| own.gateway).or(launch.resolver).unwrap_or(launch.node.address);
+        values.insert("attr.driver.docker.bridge_ip".to_owned(), gateway.to_string());
         let reader = ConfigReader {
             launch,
             options: &self.restrictions,
@@ -169,9 +176,9 @@ impl Driver for BuiltIn {
             joins_namespaces: true,
             config,
             env: &container_env(launch),
-            values: &launch.values(),
+            values: &values,
         };
-        translate::task(&reader, &self.options.volumes)
+        translate::task(&reader, &self.options)
     }
 
     fn fetch<'a>(&'a self, spec: &'a TaskSpec, progress: Arc<Progress>) -> BoxFuture<'a, Result<Fetched, FetchError>> {
@@ -183,7 +190,7 @@ impl Driver for BuiltIn {
     }
 
     fn release(&self, alloc: AllocId) -> BoxFuture<'_, Result<(), containers::EngineError>> {
-        if self.restrictions.socket.exists() { self.engine.release(alloc) } else { Box::pin(async { Ok(()) }) }
+        if self.restrictions.has_socket() { self.engine.release(alloc) } else { Box::pin(async { Ok(()) }) }
     }
 
     /// An engine may have leftovers from the time before the node changed its runtime.

@@ -1,15 +1,17 @@
 //! Turns the description of an engine's container into an isolated task with an image as its root.
 
-use super::logging;
+use super::{BuiltInOptions, logging};
 use crate::driver::docker::config::ConfigReader;
 use crate::driver::etc_files::{LOCAL_HOSTS, hosts_file, resolv_conf};
 use crate::driver::{PrepareError, task_spec};
-use crate::task::image::{DeviceFile, ImageMount, ImageRoot, MountSource, NetworkKind};
-use crate::task::spec::{Isolation, RootSpec, TaskSpec};
+use crate::task::image::{DeviceFile, ImageMount, ImageRoot, MountSource, NetworkKind, NodeNamespaces, Privileges};
+use crate::task::spec::{Isolation, Limits, RootSpec, TaskSpec};
 use caps::Capability;
 use containers::{ContainerSpec, Device, ListedVolume, Mount, MountKind, Network};
+use model::Plugin;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -27,10 +29,11 @@ const NAMESPACED_SYSCTLS: [&str; 10] = [
     "kernel.shmmni",
 ];
 
+const ENGINE_SOCKETS: [&str; 2] = ["docker.sock", "podman.sock"];
+
 type Read<T> = Result<T, PrepareError>;
 
-/// `volumes` is the directory of named volumes.
-pub(super) fn task(reader: &ConfigReader<'_>, volumes: &Path) -> Read<TaskSpec> {
+pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<TaskSpec> {
     let container = reader.task()?.container;
     let launch = reader.launch;
     let (network, netns) = match &container.network {
@@ -45,7 +48,17 @@ pub(super) fn task(reader: &ConfigReader<'_>, volumes: &Path) -> Read<TaskSpec> 
 
     let mut spec = task_spec(launch, Vec::new(), reader.env.clone(), "SIGTERM", Isolation::Raw);
     spec.netns = netns;
-    spec.limits = reader.limits()?;
+    spec.limits = Limits { oom_kills_one_process: true, ..reader.limits()? };
+    if container.tty {
+        spec.env.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
+    }
+    let is_of_node = |mode: &Option<String>| mode.as_deref() == Some("host");
+    let of_node = NodeNamespaces {
+        pid: is_of_node(&container.pid_mode),
+        ipc: is_of_node(&container.ipc_mode),
+        uts: is_of_node(&container.uts_mode),
+        user: is_of_node(&container.userns_mode),
+    };
     spec.work_dir = container.work_dir.clone();
     spec.rlimits = rlimits(reader, &container)?;
     let image = ImageRoot {
@@ -55,17 +68,24 @@ pub(super) fn task(reader: &ConfigReader<'_>, volumes: &Path) -> Read<TaskSpec> 
         entrypoint: container.entrypoint.clone(),
         command: container.command.clone(),
         fetched: None,
-        mounts: mounts(reader, &container, volumes)?,
+        mounts: mounts(reader, &container, &options.volumes)?,
         devices: devices(reader, &container.devices)?,
         is_read_only: container.readonly_rootfs,
         has_init: container.init,
         shm_bytes: container.shm_bytes,
-        sysctls: sysctls(reader, &container)?,
+        sysctls: sysctls(reader, &container, of_node)?,
         network,
         log_forward: logging::apply(reader, &container, &mut spec.logs)?,
+        privileges: privileges(&container, options),
+        of_node,
+        added_groups: container.group_add.clone(),
+        is_interactive: container.interactive,
+        has_terminal: container.tty,
+        marker_file: Some(if reader.plugin == Plugin::Podman { "/run/.containerenv" } else { "/.dockerenv" }.into()),
     };
+    let kept = if container.privileged { vec!["all".to_owned()] } else { container.capabilities.clone() };
     spec.isolation = Isolation::Exec(RootSpec {
-        capabilities: Some(capabilities(reader, "cap_add", container.capabilities.iter().cloned())?),
+        capabilities: Some(capabilities(reader, "cap_add", kept.into_iter())?),
         added_capabilities: capabilities(reader, "cap_add", reader.texts("cap_add").into_iter())?,
         devices: image.devices.iter().map(|device| device.source.clone()).collect(),
         image: Some(Box::new(image)),
@@ -77,11 +97,31 @@ pub(super) fn task(reader: &ConfigReader<'_>, volumes: &Path) -> Read<TaskSpec> 
     Ok(spec)
 }
 
+fn privileges(container: &ContainerSpec, options: &BuiltInOptions) -> Privileges {
+    let has_option = |name: &str, value: &str| {
+        container
+            .security_opt
+            .iter()
+            .any(|option| model::job::driver::builtin::security_option(option) == (name, value))
+    };
+    Privileges {
+        is_privileged: container.privileged,
+        may_gain: (options.allows_new_privileges || container.privileged) && !has_option("no-new-privileges", "true"),
+        has_no_seccomp_filter: container.privileged || has_option("seccomp", "unconfined"),
+    }
+}
+
 /// The host name, the hosts file and the resolver's configuration.
 fn names(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<RootSpec> {
     let launch = reader.launch;
     let nodes_name = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let hostname = container.hostname.clone().unwrap_or_else(nodes_name);
+    let dns = reader.dns();
+    // An IPv6 address may name its interface.
+    let is_address = |server: &&String| server.split('%').next().is_some_and(|it| it.parse::<IpAddr>().is_ok());
+    if let Some(server) = dns.servers.iter().find(|server| !is_address(server)) {
+        return Err(reader.invalid("dns_servers", &format!("invalid server `{server}`: expected an IP address")));
+    }
     let (address, resolver) = match (&container.network, launch.container_network) {
         (Network::Namespace(_), _) => (launch.address, launch.resolver),
         (Network::Engine(_), Some(own)) => (Some(own.address), Some(own.gateway)),
@@ -94,7 +134,7 @@ fn names(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<RootSpec>
         _ => hosts_file(LOCAL_HOSTS, &hostname, address),
     };
     let hosts = hosts + &reader.extra_hosts(resolver.or(Some(launch.node.address)))?;
-    Ok(RootSpec { hosts: Some(hosts), resolv_conf: resolv_conf(&reader.dns(), resolver), ..RootSpec::new(hostname) })
+    Ok(RootSpec { hosts: Some(hosts), resolv_conf: resolv_conf(&dns, resolver), ..RootSpec::new(hostname) })
 }
 
 fn nodes_hosts() -> String {
@@ -133,7 +173,11 @@ fn rlimits(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<BTreeMa
 }
 
 /// Refuses parameters that would change the node.
-fn sysctls(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<BTreeMap<String, String>> {
+fn sysctls(
+    reader: &ConfigReader<'_>,
+    container: &ContainerSpec,
+    of_node: NodeNamespaces,
+) -> Read<BTreeMap<String, String>> {
     for name in container.sysctls.keys() {
         let is_plain = name.split('.').all(|part| !part.is_empty() && !part.contains('/'));
         let is_of_network = name.starts_with("net.");
@@ -141,10 +185,15 @@ fn sysctls(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<BTreeMa
             return Err(reader
                 .invalid("sysctl", &format!("{name} would change the node's own network; use another network_mode")));
         }
-        if !is_plain || !(is_of_network || NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix))) {
-            return Err(
-                reader.invalid("sysctl", &format!("{name} is not a parameter of a namespace; set it on the node"))
-            );
+        let is_of_node = if name == "kernel.domainname" { of_node.uts } else { of_node.ipc && !is_of_network };
+        if !is_plain
+            || is_of_node
+            || !(is_of_network || NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix)))
+        {
+            return Err(reader.invalid(
+                "sysctl",
+                &format!("{name} is not a parameter of the container's namespaces; set it on the node"),
+            ));
         }
     }
     Ok(container.sysctls.clone())
@@ -176,6 +225,16 @@ fn mount_block(reader: &ConfigReader<'_>, mount: &Mount, volumes: &Path) -> Read
 fn listed_volume(reader: &ConfigReader<'_>, volume: &ListedVolume, volumes: &Path) -> Read<ImageMount> {
     let options: Vec<&str> = volume.options.split(',').collect();
     let source = if volume.source.starts_with('/') {
+        // A directory in its place would also keep an engine from being installed later.
+        let path = Path::new(&volume.source);
+        if ENGINE_SOCKETS.iter().any(|name| path.ends_with(name)) && !path.exists() {
+            let problem = format!(
+                "{} does not exist, because this node has no engine; add a constraint on `attr.driver.{}.runtime`",
+                volume.source,
+                reader.plugin.as_str()
+            );
+            return Err(reader.invalid("volumes", &problem));
+        }
         let propagation = options.iter().find(|option| option.ends_with("shared") || option.ends_with("slave"));
         let propagation = propagation.copied().unwrap_or_default().to_owned();
         MountSource::Bind { path: PathBuf::from(&volume.source), creates_missing: true, propagation }

@@ -226,6 +226,11 @@ impl ConfigReader<'_> {
 
     /// The container's host name. Tasks that join a shared network namespace also share its host name.
     fn hostname(&self, network: &Network) -> Read<Option<String>> {
+        if self.text("uts_mode").as_deref() == Some("host") {
+            let conflict = "with uts_mode = \"host\" it is that of the node; remove one of them";
+            let is_requested = self.text("hostname").is_some();
+            return if is_requested { Err(self.invalid("hostname", conflict)) } else { Ok(None) };
+        }
         match (network, self.text("hostname")) {
             (Network::Sandbox(_), Some(_)) => Err(self.invalid(
                 "hostname",
@@ -512,10 +517,10 @@ impl ConfigReader<'_> {
         let dropped: BTreeSet<String> = self.texts("cap_drop").into_iter().map(name).collect();
         set.retain(|cap| !dropped.contains(cap) && !dropped.contains("ALL"));
         for cap in self.texts("cap_add").into_iter().map(name) {
-            let known = CAPABILITIES.contains(&cap.as_str()) || self.options.allow_capabilities.contains(&cap);
+            let known = CAPABILITIES.contains(&cap.as_str()) || self.options.allows_capability(&cap);
             if !known && !self.options.allow_privileged {
                 let problem = format!(
-                    "capability {cap} is not allowed on this node; start the agent with --docker-allow-privileged to allow it"
+                    "capability {cap} is not allowed on this node; add it to allow_caps of the driver in the agent's configuration"
                 );
                 return Err(self.invalid("cap_add", &problem));
             }
@@ -528,8 +533,7 @@ impl ConfigReader<'_> {
     fn security_opt(&self) -> Read<Vec<String>> {
         let options = self.texts("security_opt");
         let adds = |option: &String| {
-            let (name, value) = option.split_once(['=', ':']).unwrap_or((option, "true"));
-            matches!((name, value), ("no-new-privileges", "true") | ("mask", _))
+            matches!(model::job::driver::builtin::security_option(option), ("no-new-privileges", "true") | ("mask", _))
         };
         self.require_privileged("security_opt", !options.iter().all(adds))?;
         Ok(options)

@@ -85,6 +85,17 @@ impl DockerOptions {
         allowed.map(move |(key, _)| (format!("driver.{}.{key}", plugin.as_str()), "true".to_owned()))
     }
 
+    /// An engine creates a directory at the socket's path if a job mounts that while it is missing.
+    pub(super) fn has_socket(&self) -> bool {
+        std::fs::metadata(&self.socket).is_ok_and(|found| !found.is_dir())
+    }
+
+    /// `name` is in upper case, without `CAP_`. The node's list may have any spelling.
+    fn allows_capability(&self, name: &str) -> bool {
+        let mut allowed = self.allow_capabilities.iter().map(|allowed| allowed.to_ascii_uppercase());
+        allowed.any(|allowed| [name, "ALL"].contains(&allowed.trim_start_matches("CAP_")))
+    }
+
     fn allows_device(&self, path: &str) -> bool {
         use std::path::Component::{Normal, RootDir};
         let path = Path::new(path);
@@ -306,7 +317,7 @@ impl Driver for Docker {
 
     fn collect_garbage<'a>(&'a self, node: &'a str, is_live: IsLive<'a>) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async move {
-            if !self.options.socket.exists() {
+            if !self.options.has_socket() {
                 return Vec::new();
             }
             self.remove_orphans(node, is_live).await.unwrap_or_else(|error| vec![usertext::one_line(&error)])
