@@ -9,6 +9,7 @@ use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, unlinkat};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +71,26 @@ impl Beneath {
         fchmod(&file, Mode::from_bits_truncate(mode & 0o777))
             .map_err(|errno| path_error("set the mode of", path, errno))?;
         renameat(&dir, &scratch, &dir, &name).map_err(|errno| path_error("replace", path, errno))
+    }
+
+    /// Changes the content of an existing file, so that its mounts show it too. A reader may see a part of the change.
+    /// Anything but a regular file with one name is replaced, as by [`Self::write`].
+    pub fn overwrite(
+        &self,
+        path: &Path,
+        content: &[u8],
+        mode: u32,
+        owner: Option<(u32, u32)>,
+    ) -> Result<(), BeneathError> {
+        let (dir, name) = self.parent(path, true, owner)?;
+        let flags = OFlag::O_WRONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
+        let existing = is_kind(&dir, &name, SFlag::S_IFREG).then(|| openat(&dir, &name, flags, Mode::empty()).ok());
+        let is_plain = |file: &File| file.metadata().is_ok_and(|found| found.is_file() && found.nlink() == 1);
+        let Some(mut file) = existing.flatten().map(File::from).filter(is_plain) else {
+            return self.write(path, content, mode, owner);
+        };
+        let written = file.write_all(content).and_then(|()| file.set_len(content.len() as u64));
+        written.map_err(|source| BeneathError::Io { action: "write", path: path.to_owned(), source })
     }
 
     /// Reads a regular file of at most `bytes_max` bytes; `None` if it does not exist.

@@ -63,6 +63,10 @@ impl ConfinedPath {
         Beneath::open(&self.root)?.write(&self.path, content, mode, owner)
     }
 
+    pub fn overwrite(&self, content: &[u8], mode: u32, owner: Option<(u32, u32)>) -> Result<(), BeneathError> {
+        Beneath::open(&self.root)?.overwrite(&self.path, content, mode, owner)
+    }
+
     pub fn read(&self, bytes_max: u64) -> Result<Option<Vec<u8>>, BeneathError> {
         Beneath::open(&self.root)?.read(&self.path, bytes_max)
     }

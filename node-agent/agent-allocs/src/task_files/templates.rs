@@ -131,10 +131,20 @@ fn reload_for(mode: ChangeMode, data: &TemplateData) -> Option<Reload> {
     }
 }
 
+/// Whether a container of the group mounts a file of that name. A source can be written in many ways, and another file of
+/// the same name only costs the atomic replacement.
+fn is_mounted(inputs: &TaskInputs, destination: &ConfinedPath) -> bool {
+    let tasks = inputs.alloc.task_group().into_iter().flat_map(|group| &group.tasks);
+    let mut sources = tasks.flat_map(|task| task.driver.mount_sources());
+    sources.any(|source| std::path::Path::new(source).file_name() == destination.path.file_name())
+}
+
 struct ParsedTemplate {
     template: Template,
     spec: model::Template,
     destination: ConfinedPath,
+    /// A container mounts the file by itself, and would keep seeing the old one if it were replaced.
+    is_mounted: bool,
     /// `None` if it is not known what the file was rendered from.
     checksum: Option<Checksum>,
     /// Whether the last attempt to update the file failed.
@@ -192,6 +202,7 @@ impl TemplateSet {
             templates.push(ParsedTemplate {
                 template,
                 spec: model::Template { wait: model.wait.or(sources.template_wait), ..model.clone() },
+                is_mounted: is_mounted(inputs, &destination),
                 destination,
                 checksum,
                 is_unwritten: false,
@@ -359,7 +370,8 @@ impl ParsedTemplate {
             (None, None) => None,
             (uid, gid) => Some((uid.unwrap_or(0), gid.unwrap_or(0))),
         };
-        self.destination.write(text, self.mode(text), owner)
+        let write = if self.is_mounted { ConfinedPath::overwrite } else { ConfinedPath::write };
+        write(&self.destination, text, self.mode(text), owner)
     }
 
     /// A script with the default permissions may be run: Nomad makes the file that a task's `command` names executable,
