@@ -177,7 +177,8 @@ draft_configuration() {
 			  token_file        = "$CONFIG/token"
 
 			  containers {
-			    runtime = "auto"
+			    runtime              = "auto"
+			    allow_new_privileges = true
 			  }
 			}
 		END

@@ -84,7 +84,6 @@ module "nodes" {
   config = templatefile("${path.module}/templates/agent.hcl.tftpl", {
     datacenter   = each.key
     server_query = local.server_query
-    docker       = each.value.docker
     telemetry    = local.serves_metrics
 
     # An NLB passes on whatever headers the client sends, so only ALBs are trusted.

@@ -55,7 +55,7 @@ variable "datacenters" {
     disk_gib       = optional(number, 50)
     subnet_ids     = optional(list(string))     # default: the cluster's
     drain_deadline = optional(string, "10m")    # how long scale-in and instance refresh wait for allocations to move
-    docker         = optional(bool, true)       # installs Docker and the ECR credential helper
+    docker         = optional(bool, true)       # false: the built-in runtime runs containers
     policy_arns    = optional(list(string), []) # more IAM policies for the nodes' role; for tasks, see job_roles
     config         = optional(string, "")       # meshctl configuration that overrides the module's
     setup_script   = optional(string, "")       # runs as root with sh before meshctl starts
