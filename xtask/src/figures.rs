@@ -43,6 +43,17 @@ pub fn update() -> Result<()> {
     let names = Benchmark::value_variants().iter().map(|benchmark| benchmark.name());
     let shown = names.filter(|name| page.contains(&format!("{START}{name} -->")));
     let results = Results::of(shown.map(|name| last_run(&name)).collect::<Result<_>>()?)?;
+    store(&results)
+}
+
+/// Like [`update`], but keeps the stored results of all other benchmarks.
+pub fn update_one(benchmark: Benchmark) -> Result<()> {
+    let mut results = stored_results()?;
+    results.add(last_run(&benchmark.name())?)?;
+    store(&results)
+}
+
+fn store(results: &Results) -> Result<()> {
     fs::write(root().join(RESULTS), results.to_json()?).with_context(|| format!("failed to write {RESULTS}"))?;
     write_pages()
 }

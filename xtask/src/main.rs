@@ -128,7 +128,11 @@ enum Command {
     /// Build the manual in target/book/ with mdBook, and check every link of the docs. Needs micromamba.
     Book,
     /// Take the results of the last run of each benchmark into docs/figures.md and the README.
-    Figures,
+    Figures {
+        /// Only this one; its table then names its own commit.
+        #[arg(value_enum)]
+        name: Option<bench::Benchmark>,
+    },
     /// Take the screenshots in docs/images/ again, of a lab with real traffic: about five minutes.
     Screenshots,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
@@ -143,6 +147,9 @@ enum Command {
         /// With arm64: run the example and its traffic on the cross-built release instead.
         #[arg(long, value_enum, default_value = "amd64")]
         arch: Arch,
+        /// Compare the built-in container runtime with Docker instead, on Debian 12 with systemd and cgroup version 2.
+        #[arg(long, conflicts_with_all = ["kernel", "arch"])]
+        containers: bool,
     },
     /// Run a benchmark against a baseline measured in the same run; writes target/bench/NAME.json, and fails if a
     /// target is missed.
@@ -244,15 +251,16 @@ fn main() -> Result<ExitCode> {
         Command::Test { changed: Some(revision), .. } => ci::test_changed(&revision),
         Command::Test { selection, .. } => suite::run(&selection, Speed::Normal),
         Command::SlowTests(selection) => suite::run(&selection, Speed::Slow),
-        Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),
-        Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),
+        Command::Vm { containers: true, .. } => vm::containers::run(),
+        Command::Vm { kernel, arch: Arch::Amd64, .. } => vm::run(&kernel),
+        Command::Vm { kernel, arch: Arch::Arm64, .. } => vm::run_arm64(&kernel),
         Command::Bench { name, parts } => return bench::run(name, &parts),
         Command::Fuzz { seconds, target } => fuzz::run(seconds, target.as_deref()),
         Command::Differential { arguments } => differential::run(&arguments),
         Command::UiLint => ui_lint::run(),
         Command::Docs => ci::docs(),
         Command::Book => book::run(),
-        Command::Figures => figures::update(),
+        Command::Figures { name } => name.map_or_else(figures::update, figures::update_one),
         Command::Screenshots => screenshots::run(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Chaos { seed, minutes, revision } => chaos::run(seed, minutes, revision.as_deref()),

@@ -6,6 +6,7 @@
 //! modules, the test programs and `meshctl`, which are all static. The machine is emulated, because KVM fails in many
 //! machines that are virtual themselves. That is about ten times slower.
 
+pub mod containers;
 mod debian;
 mod qemu;
 

@@ -39,10 +39,13 @@ pub struct Measured {
     pub rows: Vec<Row>,
 }
 
-/// One whole run of each benchmark, all of the same commit and on the same machine.
+/// One whole run of each benchmark.
 #[derive(Deserialize)]
 pub struct Results {
     pub origin: Origin,
+    /// The origins of the benchmarks that were published by themselves since.
+    #[serde(default)]
+    pub later_origins: BTreeMap<String, Origin>,
     pub benchmarks: BTreeMap<String, Vec<Row>>,
 }
 
@@ -117,15 +120,22 @@ impl Origin {
     }
 }
 
+impl Run {
+    fn check(&self, benchmark: &str) -> Result<()> {
+        let advice = format!("run `cargo xtask bench {benchmark}` again");
+        ensure!(self.arguments.is_empty(), "{benchmark} ran only with `{}`; {advice}", self.arguments.join(" "));
+        ensure!(!self.origin.is_modified, "{benchmark} measured uncommitted changes; commit them, and {advice}");
+        Ok(())
+    }
+}
+
 impl Results {
     /// Refuses runs that cannot stand on one page.
     pub fn of(runs: Vec<Measured>) -> Result<Self> {
         let origin = runs.first().context("there are no benchmarks")?.run.origin.clone();
         let mut benchmarks = BTreeMap::new();
         for Measured { benchmark, run, rows } in runs {
-            let advice = format!("run `cargo xtask bench {benchmark}` again");
-            ensure!(run.arguments.is_empty(), "{benchmark} ran only with `{}`; {advice}", run.arguments.join(" "));
-            ensure!(!run.origin.is_modified, "{benchmark} measured uncommitted changes; commit them, and {advice}");
+            run.check(&benchmark)?;
             ensure!(
                 run.origin == origin,
                 "the runs differ in commit or machine; run `cargo xtask release-check bench`\n{benchmark}: {:?}\nothers: {origin:?}",
@@ -133,7 +143,15 @@ impl Results {
             );
             benchmarks.insert(benchmark, rows);
         }
-        Ok(Self { origin, benchmarks })
+        Ok(Self { origin, later_origins: BTreeMap::new(), benchmarks })
+    }
+
+    /// Adds or replaces one benchmark, which keeps its own origin.
+    pub fn add(&mut self, Measured { benchmark, run, rows }: Measured) -> Result<()> {
+        run.check(&benchmark)?;
+        self.later_origins.insert(benchmark.clone(), run.origin);
+        self.benchmarks.insert(benchmark, rows);
+        Ok(())
     }
 
     /// A line for each row, so that a diff shows which results have changed.
@@ -144,7 +162,11 @@ impl Results {
             benchmarks.push(format!("\"{name}\": [\n{}\n]", rows.join(",\n")));
         }
         let origin = serde_json::to_string(&self.origin)?;
-        Ok(format!("{{\"origin\": {origin}, \"benchmarks\": {{\n{}\n}}}}\n", benchmarks.join(",\n")))
+        let later = serde_json::to_string(&self.later_origins)?;
+        Ok(format!(
+            "{{\"origin\": {origin}, \"later_origins\": {later}, \"benchmarks\": {{\n{}\n}}}}\n",
+            benchmarks.join(",\n")
+        ))
     }
 }
 

@@ -23,7 +23,9 @@ pub fn block(name: &str, results: &Results) -> Result<String> {
         "headlines" => headlines(results),
         _ => {
             let rows = results.benchmarks.get(name).with_context(|| format!("there are no results of {name}"))?;
-            Ok(format!("Command: `cargo xtask bench {name}`\n\n{}", table(rows)))
+            let later = results.later_origins.get(name);
+            let origin = later.map(|origin| format!(", at commit `{}` on {}", origin.commit, machine(origin)));
+            Ok(format!("Command: `cargo xtask bench {name}`{}\n\n{}", origin.unwrap_or_default(), table(rows)))
         }
     }
 }
@@ -33,8 +35,9 @@ fn summary(results: &Results) -> String {
     let targets = rows().filter(|row| row.verdict.is_some()).count();
     let missed = rows().filter(|row| row.verdict == Some(Verdict::Missed)).count();
     let Origin { version, commit, .. } = &results.origin;
+    let figures = if results.later_origins.is_empty() { "All figures" } else { "Figures that name no other commit" };
     format!(
-        "All figures are of meshctl {version} at commit `{commit}`, from one run of each benchmark on\n{}.\n\
+        "{figures} are of meshctl {version} at commit `{commit}`, from one run of each benchmark on\n{}.\n\
          meshctl misses {missed} of the project's {targets} targets.\n",
         machine(&results.origin)
     )

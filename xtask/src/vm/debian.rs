@@ -9,6 +9,7 @@ use std::process::Command;
 
 /// What the acceptance scripts run.
 const TOOLS: &str = "iproute2,ethtool,curl,bind9-dnsutils";
+const SYSTEMD: &str = "systemd-sysv,udev,dbus,initramfs-tools";
 
 pub struct Debian {
     pub arch: Arch,
@@ -18,17 +19,22 @@ pub struct Debian {
 impl Debian {
     /// The files of a kernel, busybox and the tools. No program of theirs is run, so this works for any architecture.
     pub fn unpacked(&self) -> Result<PathBuf> {
-        self.bootstrap("extract", "busybox-static,dash")
+        self.bootstrap("extract", "extract", "busybox-static,dash")
     }
 
     /// A configured system that boots with systemd.
     pub fn installed(&self) -> Result<PathBuf> {
-        self.bootstrap("essential", "systemd-sysv,udev,dbus,initramfs-tools")
+        self.bootstrap("essential", "essential", SYSTEMD)
     }
 
-    fn bootstrap(&self, variant: &str, packages: &str) -> Result<PathBuf> {
+    /// The same with Docker, and with the programs that the tests' images are made of.
+    pub fn with_docker(&self) -> Result<PathBuf> {
+        self.bootstrap("docker", "essential", &format!("{SYSTEMD},docker.io,busybox-static,libcap2-bin"))
+    }
+
+    fn bootstrap(&self, name: &str, variant: &str, packages: &str) -> Result<PathBuf> {
         let (arch, suite) = (self.arch.debian(), self.suite);
-        let system = root().join(format!("target/vm/debian-{suite}-{arch}-{variant}"));
+        let system = root().join(format!("target/vm/debian-{suite}-{arch}-{name}"));
         if !system.exists() {
             println!("fetching Debian {suite} for {arch}");
             setup::ensure_installed(&[Package::new("mmdebstrap", "mmdebstrap", "makes a virtual machine's system")])?;
