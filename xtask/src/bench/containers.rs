@@ -2,7 +2,7 @@
 //! from the same `docker-registry` on the node's loopback.
 
 use anyhow::{Context, Result, ensure};
-use bench_report::{Parts, ROUNDS, Report, Row, Series, alternate};
+use bench_report::{Parts, ROUNDS, Report, Row, Series, alternate, cpu_time};
 use netns::docker::Engine;
 use netns::mesh::api;
 use netns::{Cluster, ClusterOptions, Lab, Machine, wait_for};
@@ -25,12 +25,14 @@ const LAYER_BYTES: u64 = 60_000_000;
 /// Where the files for the large image come from: many small ones and some large ones, as in real images.
 const LAYER_SOURCES: [&str; 3] = ["/usr/include", "/usr/bin", "/usr/lib"];
 const SOURCE_FILE_BYTES_MAX: u64 = 8_000_000;
+const BUSY_LOOP: &str = "while :; do :; done # neighbour of a pull";
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 type Part = fn(&mut Bench) -> Result<()>;
 
-/// The large pull is last, because memory that the runtimes free after it would hide their growth.
-const PARTS: [(&str, Part); 3] = [("start", Bench::start), ("memory", Bench::memory), ("pull", Bench::pull)];
+/// The large pulls are last, because memory that the runtimes free after them would hide their growth.
+const PARTS: [(&str, Part); 4] =
+    [("start", Bench::start), ("memory", Bench::memory), ("pull", Bench::pull), ("neighbours", Bench::neighbours)];
 
 #[derive(Clone, Copy)]
 enum Runtime {
@@ -147,6 +149,41 @@ impl Bench {
         let row =
             Row::cost("pull and unpack 300 MB in five layers", "s", ours).note(format!("{compressed} MB with gzip"));
         self.report.add(row.baseline(docker).baseline(podman).target_ratio(1.0));
+        Ok(())
+    }
+
+    /// The CPU time that busy tasks get while the node pulls an image, and while it does nothing else.
+    fn neighbours(&mut self) -> Result<()> {
+        self.storage.publish("large", "1", &[&large_image()?]);
+        let count = std::thread::available_parallelism()?.get();
+        let job = self.job_file("busy", count, "", &format!("entrypoint = [\"/bin/sh\", \"-c\", \"{BUSY_LOOP}\"]"))?;
+        self.cluster.meshctl(&["job", "run", "-detach", &job])?;
+        let tasks = wait_for("the busy tasks", TIMEOUT, || {
+            Ok(Some(netns::pids_with_argument(BUSY_LOOP)?).filter(|pids| pids.len() == count))
+        })?;
+        let used = || tasks.iter().map(|pid| cpu_time(*pid)).sum::<Result<Duration, _>>();
+
+        let mut pulls = Vec::new();
+        let samples = alternate(ROUNDS, &[Some(LARGE), None], |image| {
+            self.image(&["prune"])?;
+            netns::sh("sync")?;
+            let used_before = used()?;
+            let began = Instant::now();
+            match image {
+                Some(image) => {
+                    self.image(&["pull", image])?;
+                    pulls.push(began.elapsed().as_secs_f64());
+                }
+                None => std::thread::sleep(Duration::from_secs(3)),
+            }
+            anyhow::Ok((used()? - used_before).div_duration_f64(began.elapsed()))
+        })?;
+        self.stop_job("busy")?;
+
+        let [pulling, idle] = series(["meshctl", "without a pull"], samples);
+        let row = Row::rate("CPU time of busy tasks during that pull", "cores", pulling);
+        let note = format!("the pull then takes {:.1} s", bench_report::median(pulls));
+        self.report.add(row.baseline(idle).target_ratio(0.8).note(note));
         Ok(())
     }
 
