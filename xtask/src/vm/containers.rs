@@ -17,7 +17,9 @@ const UNIT: &str = "containers.service";
 pub fn run() -> Result<()> {
     setup::run()?;
     setup::ensure_installed(&[Package::new("e2fsprogs", "mke2fs", "makes the virtual machine's disk")])?;
-    let programs = suite::build(&["--package", "drivers", "--package", "features"])?;
+    // With the other two packages, the libraries have the features of every other build.
+    let packages = ["drivers", "meshctl", "features"].map(|name| ["--package", name]).concat();
+    let programs = suite::build(&[&packages[..], &["--test", "tasks"]].concat())?;
     let tests = programs.iter().find(|program| program.is("tasks")).context("cargo built no tests of the drivers")?;
     let system = Debian { arch: Arch::HOST, suite: "bookworm" }.with_docker()?;
 

@@ -29,7 +29,7 @@ impl Debian {
 
     /// The same with Docker, and with the programs that the tests' images are made of.
     pub fn with_docker(&self) -> Result<PathBuf> {
-        self.bootstrap("docker", "essential", &format!("{SYSTEMD},docker.io,busybox-static,libcap2-bin"))
+        self.bootstrap("docker", "essential", &format!("{SYSTEMD},docker.io,apparmor,busybox-static,libcap2-bin"))
     }
 
     fn bootstrap(&self, name: &str, variant: &str, packages: &str) -> Result<PathBuf> {
