@@ -776,6 +776,7 @@ async fn a_listener_shadowed_by_a_host_port_is_reported() {
 async fn an_uplink_without_the_nodes_address_is_refused() {
     let config = NetConfig {
         repairs: Default::default(),
+        saved_settings: None,
         node_id: NodeId::from_random(9),
         node_name: "n9".to_owned(),
         datacenter: "dc1".to_owned(),
