@@ -10,6 +10,14 @@ pub struct DeviceRule {
     pub minor: Option<u32>,
 }
 
+/// Which device files the processes may create. They can open only the allowed ones in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mknod {
+    Nothing,
+    Allowed,
+    Any,
+}
+
 // From linux/bpf.h and linux/bpf_common.h.
 const PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const ATTACH_CGROUP_DEVICE: u32 = 6;
@@ -26,16 +34,16 @@ const MKNOD: i32 = 1;
 const BLOCK: i32 = 1;
 const CHARACTER: i32 = 2;
 
-/// Restricts the cgroup to these devices, and forbids creating device files. Applies to current and
+/// Restricts the cgroup to these devices. Applies to current and
 /// future processes, until the cgroup is removed.
-pub fn allow_devices(cgroup: &Path, allowed: &[DeviceRule]) -> io::Result<()> {
-    let program = syscalls::load_program(PROG_TYPE_CGROUP_DEVICE, &program(allowed))?;
+pub fn allow_devices(cgroup: &Path, allowed: &[DeviceRule], mknod: Mknod) -> io::Result<()> {
+    let program = syscalls::load_program(PROG_TYPE_CGROUP_DEVICE, &program(allowed, mknod))?;
     syscalls::attach_to_cgroup(File::open(cgroup)?, program, ATTACH_CGROUP_DEVICE)
 }
 
 /// Generates the program, which returns 1 for allowed accesses. Its context (register 1) consists of
 /// three words: access and type, major and minor number.
-fn program(allowed: &[DeviceRule]) -> Vec<u64> {
+fn program(allowed: &[DeviceRule], mknod: Mknod) -> Vec<u64> {
     let [verdict, context, kind, major, minor, access] = [0, 1, 2, 3, 4, 5];
     let mut code = vec![
         instruction(LOAD_WORD, kind, context, 0, 0),
@@ -46,9 +54,14 @@ fn program(allowed: &[DeviceRule]) -> Vec<u64> {
         instruction(AND, access, 0, 0, MKNOD),
         instruction(AND, kind, 0, 0, 0xffff),
         instruction(SET, verdict, 0, 0, 0),
-        instruction(SKIP_IF_EQUAL, access, 0, 1, 0),
-        instruction(EXIT, 0, 0, 0, 0),
     ];
+    if mknod != Mknod::Allowed {
+        code.extend([
+            instruction(SKIP_IF_EQUAL, access, 0, 2, 0),
+            instruction(SET, verdict, 0, 0, (mknod == Mknod::Any).into()),
+            instruction(EXIT, 0, 0, 0, 0),
+        ]);
+    }
     for rule in allowed {
         let wanted = if rule.block { BLOCK } else { CHARACTER };
         let mut tests = vec![(kind, wanted), (major, rule.major.cast_signed())];
@@ -91,7 +104,7 @@ mod tests {
         let cgroup = cgroup2().join(format!("meshctl-devices-{}", std::process::id()));
         fs::create_dir(&cgroup).unwrap();
         let character = |major, minor| DeviceRule { block: false, major, minor };
-        let allowed = allow_devices(&cgroup, &[character(5, None), character(1, Some(3))]);
+        let allowed = allow_devices(&cgroup, &[character(5, None), character(1, Some(3))], Mknod::Nothing);
         let script = format!(
             "echo 0 > {}/cgroup.procs; n=/tmp/meshctl-device-$$; echo x > /dev/null && echo null; \
              head -c 1 /dev/zero > /dev/null && echo zero; head -c 1 /dev/urandom > /dev/null && echo random; \

@@ -1,6 +1,6 @@
 //! Device files in the form that cgroups need.
 
-use crate::device_program::DeviceRule;
+use crate::device_program::{DeviceRule, Mknod};
 use nix::sys::stat::{SFlag, major, minor, stat};
 use std::path::Path;
 
@@ -16,6 +16,9 @@ pub(crate) const DEFAULT_DEVICES: [DeviceRule; 8] = [
     character(136, None),
 ];
 
+/// `/dev/net/tun`. Using it takes `CAP_NET_ADMIN`.
+pub(crate) const TUN: DeviceRule = character(10, Some(200));
+
 const fn character(major: u32, minor: Option<u32>) -> DeviceRule {
     DeviceRule { block: false, major, minor }
 }
@@ -30,10 +33,11 @@ pub(crate) fn rule_of(file: &Path) -> Option<DeviceRule> {
     is_device.then_some(DeviceRule { block: kind == SFlag::S_IFBLK, major, minor: Some(minor) })
 }
 
-/// Formats a rule for cgroup version 1: reading and writing, but not creating.
-pub(crate) fn line(rule: &DeviceRule) -> String {
+/// Formats a rule for cgroup version 1.
+pub(crate) fn line(rule: &DeviceRule, mknod: Mknod) -> String {
     let minor = rule.minor.map_or_else(|| "*".to_owned(), |minor| minor.to_string());
-    format!("{} {}:{minor} rw", if rule.block { 'b' } else { 'c' }, rule.major)
+    let access = if mknod == Mknod::Nothing { "rw" } else { "rwm" };
+    format!("{} {}:{minor} {access}", if rule.block { 'b' } else { 'c' }, rule.major)
 }
 
 #[cfg(test)]
@@ -42,10 +46,10 @@ mod tests {
 
     #[test]
     fn files_become_rules_that_cgroups_read() {
-        let line_of = |file: &str| rule_of(Path::new(file)).map(|rule| line(&rule));
+        let line_of = |file: &str| rule_of(Path::new(file)).map(|rule| line(&rule, Mknod::Nothing));
         assert_eq!(line_of("/dev/null").as_deref(), Some("c 1:3 rw"));
         assert_eq!(line_of("/etc/passwd"), None);
         assert_eq!(line_of("/dev/none"), None);
-        assert_eq!(line(&character(136, None)), "c 136:* rw");
+        assert_eq!(line(&character(136, None), Mknod::Allowed), "c 136:* rwm");
     }
 }

@@ -10,9 +10,9 @@ mod devices;
 mod limits;
 
 pub use daemons::{avoid_oom_killer, daemon_dirs, join_daemon, kill_daemon};
+pub use device_program::Mknod;
 pub use limits::{CpuQuota, Limits};
 
-use device_program::DeviceRule;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
@@ -266,18 +266,28 @@ impl Cgroup {
         Ok(None)
     }
 
-    /// Restricts access to the standard devices and those in `own`, and forbids creating device files. Only
-    /// for a cgroup without processes.
-    pub fn restrict_devices(&self, own: &[PathBuf]) -> Result<(), CgroupError> {
-        let rules: Vec<DeviceRule> =
-            devices::DEFAULT_DEVICES.into_iter().chain(own.iter().filter_map(|file| devices::rule_of(file))).collect();
+    /// Whether [`Self::restrict_devices`] has any effect.
+    pub fn can_restrict_devices(&self) -> bool {
+        self.v1.contains_key("devices") || self.v2.is_some()
+    }
+
+    /// Restricts access to the standard devices and those in `own`. Only for a cgroup without processes.
+    pub fn restrict_devices(&self, own: &[PathBuf], mknod: Mknod) -> Result<(), CgroupError> {
+        let mut rules = devices::DEFAULT_DEVICES.to_vec();
+        rules.extend(own.iter().filter_map(|file| devices::rule_of(file)));
+        // The entry points of VPNs create it themselves.
+        rules.extend((mknod == Mknod::Any).then_some(devices::TUN));
         match (self.v1.get("devices"), &self.v2) {
             (Some(dir), _) => {
                 write(&dir.join("devices.deny"), "a")?;
-                rules.iter().try_for_each(|rule| write(&dir.join("devices.allow"), &devices::line(rule)))
+                let mut lines: Vec<String> = rules.iter().map(|rule| devices::line(rule, mknod)).collect();
+                if mknod == Mknod::Any {
+                    lines.extend(["c *:* m", "b *:* m"].map(String::from));
+                }
+                lines.iter().try_for_each(|line| write(&dir.join("devices.allow"), line))
             }
             (None, Some(dir)) => {
-                device_program::allow_devices(dir, &rules).map_err(io_error(dir, "restrict the devices of"))
+                device_program::allow_devices(dir, &rules, mknod).map_err(io_error(dir, "restrict the devices of"))
             }
             (None, None) => Ok(()),
         }

@@ -51,7 +51,7 @@ pub enum Error {
     )]
     MissingPlatform { wanted: String, available: String },
     #[error(
-        "digest mismatch: expected {expected}, but the content has {actual}; it is damaged, so push the image again"
+        "digest mismatch: expected {expected}, but the content has {actual}; it was damaged on the way, or in the registry; if this recurs, push the image again"
     )]
     DigestMismatch { expected: String, actual: String },
     #[error("layer {digest}")]

@@ -65,8 +65,15 @@ impl RunConfig {
 /// Parses an image's configuration, and checks that this node can run an image with it and so many layers. The
 /// configuration of a cross-built image may name its builder's platform, so an index is believed instead.
 pub(crate) fn parse_config(json: &[u8], layers: usize, is_listed_for_node: bool) -> Result<ImageConfiguration, Error> {
-    let config: ImageConfiguration =
-        serde_json::from_slice(json).map_err(|error| Error::invalid("image configuration", error))?;
+    let invalid = |error| Error::invalid("image configuration", error);
+    let mut document: serde_json::Value = serde_json::from_slice(json).map_err(invalid)?;
+    // Docker takes one word in place of a list.
+    for pointer in ["/config/Entrypoint", "/config/Cmd"] {
+        if let Some(word) = document.pointer_mut(pointer).filter(|value| value.is_string()) {
+            *word = vec![word.take()].into();
+        }
+    }
+    let config: ImageConfiguration = serde_json::from_value(document).map_err(invalid)?;
     if !is_listed_for_node && !is_own_platform(config.os(), config.architecture()) {
         return Err(missing_platform(format!("{}/{}", config.os(), config.architecture())));
     }

@@ -121,7 +121,11 @@ impl<'a> Repository<'a> {
     /// Requests a blob from `offset` on. Also returns where the body begins, which is 0 if the server has no ranges.
     pub async fn get_from(&self, path: &str, offset: u64) -> Result<(Incoming, u64), Error> {
         let range = (offset > 0).then(|| format!("bytes={offset}-"));
-        let response = self.ask(path, Message { range: range.as_deref(), ..Message::default() }).await?;
+        let response = match self.ask(path, Message { range: range.as_deref(), ..Message::default() }).await {
+            // Some servers refuse ranges instead of ignoring them.
+            Err(Error::Status { .. }) if range.is_some() => self.ask(path, Message::default()).await?,
+            answered => answered?,
+        };
         let begins_at = if response.status() == StatusCode::PARTIAL_CONTENT { offset } else { 0 };
         Ok((response.into_body(), begins_at))
     }
@@ -181,7 +185,7 @@ impl<'a> Repository<'a> {
     /// Waits if the request is worth repeating. Otherwise returns the error that the response stands for.
     async fn wait_to_retry(&self, url: &Url, response: Response<Incoming>, retries: &mut u32) -> Result<(), Error> {
         let is_rate_limit = response.status() == StatusCode::TOO_MANY_REQUESTS;
-        if !is_rate_limit && !matches!(response.status().as_u16(), 500 | 502..=504) {
+        if !is_rate_limit && !matches!(response.status().as_u16(), 408 | 500 | 502..=504) {
             return Err(refusal(url, response).await);
         }
         let requested = retry_after(&response);

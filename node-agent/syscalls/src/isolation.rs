@@ -56,6 +56,17 @@ pub fn install_seccomp_filter(instructions: &[libc::sock_filter]) -> io::Result<
     check(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) })
 }
 
+/// Gives the two signals that glibc keeps for its threads their default action. Its `posix_spawn` leaves them ignored, and
+/// its `sigaction` refuses them. Only for a process with one thread.
+pub fn reset_reserved_signals() -> io::Result<()> {
+    // The kernel's `struct sigaction` with `SIG_DFL`, no flags and an empty mask.
+    let default = [0_u64; 4];
+    [32, 33].into_iter().try_for_each(|signal: i32| {
+        // SAFETY: the kernel only reads the action, which is as long as it expects, and the old one is not asked for.
+        check(unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, &raw const default, 0_usize, size_of::<u64>()) })
+    })
+}
+
 /// Brings up the loopback interface of the socket's network namespace.
 pub fn set_loopback_up(socket: impl AsFd) -> io::Result<()> {
     let mut request = request_for("lo")?;

@@ -68,7 +68,8 @@ fn resolv_conf_over(nodes: &str, dns: &DnsConfig, resolver: Option<IpAddr>) -> S
     let options = directive_values(nodes, &["options"]).concat();
     for (word, own, nodes) in [("search", &dns.searches, &searches), ("options", &dns.options, &options)] {
         let values = if own.is_empty() { nodes } else { own };
-        if !values.is_empty() {
+        // The root domain by itself means that nothing is searched.
+        if !values.is_empty() && values[..] != ["."] {
             text.push_str(&format!("{word} {}\n", values.join(" ")));
         }
     }

@@ -127,6 +127,8 @@ fn standard_input(image: &ImageRoot, account: &Account) -> Result<Stdio, InitErr
     }
     // A pipe that its reader has open for writing, too, never ends.
     let (reader, _writer) = system_io("create a pipe", io::pipe())?;
+    // Programs open it again as `/dev/stdin`.
+    system_io("give the task's user its input", fchown(&reader, Some(account.identity.uid), None))?;
     let both_ends = File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()));
     Ok(system_io("open the standard input", both_ends)?.into())
 }
@@ -168,6 +170,7 @@ fn read_accounts(path: &str) -> String {
 /// Gives this process the program's user and restrictions, and returns the command.
 fn become_program(spec: &TaskSpec, root: &RootSpec, account: &Account) -> Result<Command, InitError> {
     system("unblock signals", SigSet::all().thread_unblock())?;
+    system_io("reset the C library's signals", syscalls::isolation::reset_reserved_signals())?;
     umask(Mode::from_bits_truncate(0o022));
     limit_resources();
     apply_limits(spec)?;

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 use syscalls::isolation::{MOUNT_NO_DEVICES, MOUNT_NO_EXEC, MOUNT_NO_SUID, MOUNT_READ_ONLY, set_mount_attributes};
 
@@ -47,6 +47,7 @@ enum Content {
     Tmpfs {
         bytes: Option<u64>,
         mode: Option<u32>,
+        copies_image: bool,
     },
 }
 
@@ -65,21 +66,22 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     let devices = devices(image)?;
     let is_privileged = image.privileges.is_privileged;
     let cgroups = cgroups(cgroup, !is_privileged)?;
-    let mut all_devices = Vec::new();
+    let mut all_devices = standard_devices()?;
+    // As under an engine, the cgroup decides which device files can be opened.
+    let root_flags = if cgroup.can_restrict_devices() { MsFlags::empty() } else { MsFlags::MS_NODEV };
     if is_privileged {
         node_devices(Path::new("/dev"), &mut all_devices);
     }
 
     make_mounts_private()?;
     let layers = image.fetched.as_ref().map_or(&[][..], |fetched| &fetched.layers);
-    pivot(&mount_overlay(layers, &scratch)?)?;
+    pivot(&mount_overlay(layers, &scratch, root_flags)?)?;
 
     // Attach it all.
     let top = Path::new("/");
     add_engine_files(image)?;
     ["/dev", "/proc", "/sys"].into_iter().try_for_each(|dir| make_real_dir(Path::new(dir)))?;
-    let dev_flags = if is_privileged { MsFlags::MS_NOSUID } else { DATA };
-    mount_fs("tmpfs", Path::new("/dev"), dev_flags, "mode=0755,size=64m")?;
+    mount_fs("tmpfs", Path::new("/dev"), MsFlags::MS_NOSUID, "mode=0755,size=64m")?;
     mount_below_dev(top, image.shm_bytes.unwrap_or(SHM_BYTES))?;
     devices.into_iter().try_for_each(attach)?;
     all_devices.iter().try_for_each(|(path, original)| copy_device(path, original))?;
@@ -91,13 +93,13 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     }
     if is_privileged { mount_fs("proc", Path::new("/proc"), DATA, "") } else { mount_proc(top) }?;
     if image.is_read_only {
-        remount(top, MsFlags::MS_NODEV | MsFlags::MS_RDONLY)?;
+        remount(top, root_flags | MsFlags::MS_RDONLY)?;
     }
     Ok(())
 }
 
 /// Returns the mount point.
-fn mount_overlay(layers: &[PathBuf], scratch: &Path) -> Result<PathBuf, RootError> {
+fn mount_overlay(layers: &[PathBuf], scratch: &Path, flags: MsFlags) -> Result<PathBuf, RootError> {
     for name in ["empty", "merged", "upper", "work"] {
         make_dir(&scratch.join(name))?;
     }
@@ -116,7 +118,7 @@ fn mount_overlay(layers: &[PathBuf], scratch: &Path) -> Result<PathBuf, RootErro
     // The upper directory never outlives the task. `volatile` spares the node a sync of its whole disk at the end.
     // `no_new_privs` decides about set-user-id programs; `nosuid` would also disable the first program's capabilities.
     let options = format!("lowerdir={lower}empty,upperdir=upper,workdir=work,index=off,volatile");
-    let mounted = mount(Some("overlay"), "merged", Some("overlay"), MsFlags::MS_NODEV, Some(options.as_str()));
+    let mounted = mount(Some("overlay"), "merged", Some("overlay"), flags, Some(options.as_str()));
     let explain = |errno| match errno {
         Errno::ENODEV => io::Error::other("the kernel has no overlayfs; load it with `modprobe overlay`"),
         Errno::EINVAL => {
@@ -169,14 +171,19 @@ fn open_mount(mount: &ImageMount, spec: &TaskSpec, image: &ImageRoot, unnamed: &
             let tree = clone_path(path, flags | MOUNT_NO_DEVICES)?;
             if *copies_image { Content::Volume(tree) } else { Content::Tree(tree) }
         }
-        MountSource::Tmpfs { bytes, mode } => Content::Tmpfs { bytes: *bytes, mode: *mode },
+        &MountSource::Tmpfs { bytes, mode, copies_image } => Content::Tmpfs { bytes, mode, copies_image },
     };
     Ok(Pending { target: mount.target.clone(), content, read_only: mount.read_only })
 }
 
+/// The container gets copies of these, so that it may change or replace them.
+fn standard_devices() -> Result<Vec<(PathBuf, fs::Metadata)>, RootError> {
+    let examine = |path: PathBuf| Ok((path.clone(), at("examine", &path, fs::metadata(&path))?));
+    DEVICES.into_iter().map(|name| examine(Path::new("/dev").join(name))).collect()
+}
+
 /// Device files can be written through a read-only mount, but their owner and mode on the node cannot be changed.
 fn devices(image: &ImageRoot) -> Result<Vec<Pending>, RootError> {
-    let standard = DEVICES.map(|name| Path::new("/dev").join(name));
     let granted = image.devices.iter().map(|device| (&device.source, &device.target));
     let open = |(source, target): (&PathBuf, &PathBuf)| {
         Ok(Pending {
@@ -185,8 +192,7 @@ fn devices(image: &ImageRoot) -> Result<Vec<Pending>, RootError> {
             read_only: true,
         })
     };
-    let mut devices: Vec<Pending> =
-        standard.iter().map(|path| (path, path)).chain(granted).map(open).collect::<Result<_, _>>()?;
+    let mut devices: Vec<Pending> = granted.map(open).collect::<Result<_, _>>()?;
     if image.has_terminal {
         // Programs find the name of their terminal by searching `/dev`.
         let output = Path::new("/proc/self/fd/1");
@@ -247,7 +253,8 @@ fn attach(mount: Pending) -> Result<(), RootError> {
     let tree = match mount.content {
         Content::Tree(tree) => tree,
         Content::Volume(tree) => fill_volume(tree, &target)?,
-        Content::Tmpfs { bytes, mode } => return attach_tmpfs(&target, bytes, mode, mount.read_only),
+        Content::Tmpfs { bytes, mode, copies_image: true } => filled_tmpfs(&target, bytes, mode)?,
+        Content::Tmpfs { bytes, mode, .. } => return attach_tmpfs(&target, bytes, mode, mount.read_only),
     };
     if mount.read_only {
         at("set the flags of", &target, set_mount_attributes(&tree, MOUNT_READ_ONLY, 0))?;
@@ -289,6 +296,21 @@ fn attach_tmpfs(target: &Path, bytes: Option<u64>, mode: Option<u32>, read_only:
     mount_fs("tmpfs", target, if read_only { flags | MsFlags::MS_RDONLY } else { flags }, &options)
 }
 
+/// A detached tmpfs with what the image has at `target`.
+fn filled_tmpfs(target: &Path, bytes: Option<u64>, mode: Option<u32>) -> Result<OwnedFd, RootError> {
+    let filling = Path::new(FILLING_DIR);
+    let size = bytes.filter(|bytes| *bytes != 0).map(|bytes| format!(",size={bytes}")).unwrap_or_default();
+    make_dir(filling)?;
+    mount_fs("tmpfs", filling, SAFE, &format!("mode=1777{size}"))?;
+    if target.is_dir() && !target.starts_with("/dev") && !target.starts_with("/sys") {
+        at("fill the tmpfs with the image's", target, copy_directory(target, filling))?;
+    }
+    if let Some(mode) = mode.filter(|mode| *mode != 0) {
+        at("set the mode of", target, fs::set_permissions(filling, PermissionsExt::from_mode(mode)))?;
+    }
+    detach_filled()
+}
+
 /// Copies what the image has at `target` into the volume, if that is empty. Returns the volume, detached again.
 fn fill_volume(tree: OwnedFd, target: &Path) -> Result<OwnedFd, RootError> {
     if !target.is_dir() || target.starts_with("/dev") || target.starts_with("/sys") {
@@ -305,6 +327,11 @@ fn fill_volume(tree: OwnedFd, target: &Path) -> Result<OwnedFd, RootError> {
         }
         return at("fill the volume with the image's", target, Err(error));
     }
+    detach_filled()
+}
+
+fn detach_filled() -> Result<OwnedFd, RootError> {
+    let volume = Path::new(FILLING_DIR);
     let tree = clone_path(volume, 0)?;
     at("unmount", volume, umount2(volume, MntFlags::MNT_DETACH).map_err(io::Error::from))?;
     at("remove", volume, fs::remove_dir(volume))?;

@@ -205,8 +205,12 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
         identity.as_ref().map_or(Ok(()), |user| spec.dirs.chown_to(user)),
     )?;
     if let Isolation::Exec(root) = &spec.isolation {
-        if !spec.image().is_some_and(|image| image.privileges.is_privileged) {
-            cgroup.restrict_devices(&root.devices)?;
+        match spec.image().map(|image| image.privileges) {
+            Some(privileges) if privileges.is_privileged => {}
+            // Such a file in a shared directory would give the node's other users its device.
+            Some(privileges) if privileges.may_gain => cgroup.restrict_devices(&root.devices, cgroups::Mknod::Any)?,
+            Some(_) => cgroup.restrict_devices(&root.devices, cgroups::Mknod::Allowed)?,
+            None => cgroup.restrict_devices(&root.devices, cgroups::Mknod::Nothing)?,
         }
         step("set the permissions of the task's directories", spec.dirs.make_writable_for_task())?;
     }

@@ -115,20 +115,16 @@ pub struct ImageMount {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountSource {
     /// A path of the node. `propagation` has the names of `mount(8)`; empty for private.
-    Bind {
-        path: PathBuf,
-        creates_missing: bool,
-        propagation: String,
-    },
+    Bind { path: PathBuf, creates_missing: bool, propagation: String },
     /// A directory that the runtime manages. If it is empty, it gets what the image has at the target.
     /// Without a path it is discarded with the container.
-    Volume {
-        path: Option<PathBuf>,
-        copies_image: bool,
-    },
+    Volume { path: Option<PathBuf>, copies_image: bool },
     Tmpfs {
         bytes: Option<u64>,
         mode: Option<u32>,
+        /// As under Podman: it begins with what the image has at the target, and programs in it can run.
+        #[serde(default)]
+        copies_image: bool,
     },
 }
 

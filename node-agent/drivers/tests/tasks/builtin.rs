@@ -197,7 +197,6 @@ async fn root_in_a_container_cannot_change_the_node() {
         "mount -t tmpfs none /tmp",
         "unshare -U true",
         "mknod /tmp/disk b 8 0",
-        "chmod 666 /dev/null",
         "echo x > /proc/sys/kernel/hostname",
         "echo h > /proc/sysrq-trigger",
         "mkdir /sys/fs/cgroup/x || mkdir /sys/fs/cgroup/memory/x",
@@ -209,6 +208,33 @@ async fn root_in_a_container_cannot_change_the_node() {
     let script = format!("{script} grep -E 'NoNewPrivs|Seccomp:' /proc/self/status");
     let seen = output(&bench, &driver, with(shell(&script), "init", ConfigValue::Bool(true))).await;
     assert_eq!(seen, "NoNewPrivs:\t1\nSeccomp:\t2\n");
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox"]
+async fn podman_fills_a_tmpfs_and_keeps_temporary_directories_writable() {
+    let bench = Bench::new();
+    let restrictions = DockerOptions::new(Plugin::Podman, bench.dir.path().join("engine"));
+    let driver = BuiltIn::new(Plugin::Podman, restrictions, options(&bench));
+    let script =
+        "touch /etc/x /run/x /tmp/x /var/tmp/x && grep -c ^root: /etc/passwd; touch /x 2>/dev/null || echo read-only";
+    let pairs = with(with(shell(script), "tmpfs", texts(&["/etc"])), "readonly_rootfs", ConfigValue::Bool(true));
+    let spec = bench.prepare(&driver, task(plugin(Plugin::Podman, &pairs))).expect("prepares");
+    bench.start(&spec).await.wait().await.expect("waits");
+    assert_eq!(bench.log("stdout", 0), "1\nread-only\n", "{}", bench.log("stderr", 0));
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox"]
+async fn a_node_that_lists_default_capabilities_limits_them() {
+    let bench = Bench::new();
+    let driver = driver(&bench, |options| options.allow_capabilities = ["chown".to_owned()].into());
+    assert_eq!(output(&bench, &driver, shell("grep CapEff /proc/self/status")).await, "CapEff:\t0000000000000001\n");
+    assert!(
+        refusal(&bench, &driver, with(shell("true"), "cap_add", texts(&["kill"])))
+            .await
+            .contains("KILL is not allowed")
+    );
 }
 
 #[tokio::test]

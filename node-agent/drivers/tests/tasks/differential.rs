@@ -31,7 +31,7 @@ ls /dev | tr '\n' ' '
 const PROCESS: &str = r#"
 echo "pid $$, arguments $0 $*"; id; pwd; umask; hostname
 env | grep -v '^NOMAD_\|^HOSTNAME=' | sort
-grep -E '^(Cap(Prm|Eff|Bnd|Amb)|NoNewPrivs|Seccomp|SigBlk):' /proc/self/status
+grep -E '^(Cap(Prm|Eff|Bnd|Amb)|NoNewPrivs|Seccomp|SigBlk|SigIgn):' /proc/self/status
 /t/capable/grep CapEff /proc/self/status
 /t/setuid-id -u
 linux32 uname -m
@@ -59,9 +59,19 @@ stat -c '%n %F %t:%T' /dev/kmsg /proc/kcore 2>/dev/null
 awk '$2 == "/sys" || $2 == "/proc/sys" { print $2, substr($4, 1, 2) }' /proc/mounts
 "#;
 
+/// Creating a device file needs a container without a user namespace.
+const DEVICES: &str = r#"
+touch /dev/null && chmod 660 /dev/full && rm /dev/random && echo the standard devices are its own
+cp /bin/busybox /dev/true && /dev/true && echo may run programs in /dev
+mknod /tmp/null c 1 3 && echo x > /tmp/null && echo may create a standard device
+mknod /tmp/kmsg c 1 11 && echo may create another
+(exec 3</tmp/kmsg) 2>/dev/null || echo but not open it
+"#;
+
 const STREAMS: &str = r#"
 for stream in 0 1 2; do test -t $stream && echo "$stream is a terminal"; done
 echo "TERM=$TERM"; (exec 3</dev/tty) 2>/dev/null && echo it controls the session
+(exec 3</dev/stdin) && echo it can open its input
 exec 4<&0; (cat <&4; touch /tmp/ended) & sleep 1; ls /tmp
 "#;
 
@@ -179,6 +189,7 @@ fn cases() -> Vec<(&'static str, Option<&'static str>, Pairs<'static>)> {
     vec![
         ("privileged", Some("root"), with(REACH, "privileged", on())),
         ("the node's namespaces", Some("root"), of_node),
+        ("devices", Some("root"), with(DEVICES, "cap_add", texts(&["net_admin"]))),
         ("no new privileges", None, vec![("security_opt", texts(&["no-new-privileges"]))]),
         ("added groups", None, with("id", "group_add", texts(&["ssl", "4242"]))),
         ("no input", None, with(STREAMS, "interactive", ConfigValue::Bool(false))),

@@ -64,6 +64,22 @@ fn a_layer_arrives_through_connections_that_end_early() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_timeout_and_a_refused_range_do_not_fail_a_pull() {
+    let registry = Registry::start();
+    let image = image(&[]).layer(Layer::default().file("noise", 0o644, noise(1, 1_000_000)));
+    let name = registry.publish("1", &[&image]);
+    let layer = image.layers[0].digest.clone();
+    let calls = AtomicUsize::new(0);
+    registry.intercept(move |call| match call.target.contains(&layer).then(|| calls.fetch_add(1, SeqCst))? {
+        0 => status(408, ""),
+        1 => Some(Answer::Cut(100_000)),
+        _ => status(416, "").filter(|_| call.offset > 0),
+    });
+    TestStore::new().fetch(request(&name)).unwrap();
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_broken_handshake_is_repeated_and_not_taken_for_plain_http() {
     let storage = TcpListener::bind("127.0.0.1:0").unwrap();
     let location = format!("location: https://{}/blob", storage.local_addr().unwrap());

@@ -261,7 +261,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         key("plugin.docker.config.allow_privileged", "bool", "`false`",
             "Allow privileged containers, and access to the node's devices and namespaces."),
         key("plugin.docker.config.allow_caps", "list of strings", "the driver's default list",
-            "Capabilities that containers may have."),
+            "Capabilities that containers may have. A list that names none of the default 13 adds to them."),
         key("plugin.docker.config.allow_runtimes", "list of strings", "any", "The OCI runtimes that tasks may choose."),
         key("plugin.docker.config.extra_labels", "list of strings", "",
             "Nomad's optional container labels, such as `job_name` or `task*`."),

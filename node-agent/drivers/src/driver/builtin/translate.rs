@@ -29,6 +29,8 @@ const NAMESPACED_SYSCTLS: [&str; 10] = [
     "kernel.shmmni",
 ];
 
+/// Podman mounts a tmpfs at each of these if the root is read-only.
+const WRITABLE_UNDER_PODMAN: [&str; 3] = ["/run", "/tmp", "/var/tmp"];
 const ENGINE_SOCKETS: [&str; 2] = ["docker.sock", "podman.sock"];
 
 type Read<T> = Result<T, PrepareError>;
@@ -201,7 +203,17 @@ fn sysctls(
 
 fn mounts(reader: &ConfigReader<'_>, container: &ContainerSpec, volumes: &Path) -> Read<Vec<ImageMount>> {
     let blocks = container.mounts.iter().map(|mount| mount_block(reader, mount, volumes));
-    blocks.chain(container.volumes.iter().map(|volume| listed_volume(reader, volume, volumes))).collect()
+    let listed = container.volumes.iter().map(|volume| listed_volume(reader, volume, volumes));
+    let mut mounts: Vec<ImageMount> = blocks.chain(listed).collect::<Read<_>>()?;
+    if reader.plugin == Plugin::Podman && container.readonly_rootfs {
+        for target in WRITABLE_UNDER_PODMAN.map(PathBuf::from) {
+            if mounts.iter().all(|mount| mount.target != target) {
+                let source = MountSource::Tmpfs { bytes: None, mode: None, copies_image: true };
+                mounts.push(ImageMount { source, target, read_only: false });
+            }
+        }
+    }
+    Ok(mounts)
 }
 
 fn mount_block(reader: &ConfigReader<'_>, mount: &Mount, volumes: &Path) -> Read<ImageMount> {
@@ -215,7 +227,9 @@ fn mount_block(reader: &ConfigReader<'_>, mount: &Mount, volumes: &Path) -> Read
             let path = (!name.is_empty()).then(|| named_volume(reader, "mount", name, volumes)).transpose()?;
             MountSource::Volume { path, copies_image: !options.no_copy }
         }
-        MountKind::Tmpfs { bytes, mode } => MountSource::Tmpfs { bytes: *bytes, mode: *mode },
+        MountKind::Tmpfs { bytes, mode } => {
+            MountSource::Tmpfs { bytes: *bytes, mode: *mode, copies_image: reader.plugin == Plugin::Podman }
+        }
     };
     Ok(ImageMount { source, target: target(reader, "mount", &mount.target)?, read_only: mount.read_only })
 }

@@ -6,9 +6,8 @@ use crate::driver::etc_files::{LOCAL_HOSTS, group_dns, hosts_file, requested_hos
 use crate::driver::{CPU_PERIOD_US, Launch, PrepareError, cpu_quota, limits, resources};
 use crate::task::spec::{ContainerTask, Directories, Limits, Sharing, VolumeBind};
 use containers::{
-    Auth, CAPABILITIES, ContainerSpec, Device, Dns, Endpoint, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, LABEL_TASK,
-    ListedVolume, Logging, Mount, MountKind, Network, Published, Pull, SandboxSpec, Ulimit, VolumeOptions, image_name,
-    sandbox_name,
+    Auth, ContainerSpec, Device, Dns, Endpoint, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, LABEL_TASK, ListedVolume, Logging,
+    Mount, MountKind, Network, Published, Pull, SandboxSpec, Ulimit, VolumeOptions, image_name, sandbox_name,
 };
 use model::interpolation::interpolate;
 use model::{ConfigValue, DnsConfig, LogConfig, NetworkMode, Plugin, PluginConfig};
@@ -513,11 +512,12 @@ impl ConfigReader<'_> {
 
     fn capabilities(&self) -> Read<Vec<String>> {
         let name = |text: String| text.to_ascii_uppercase().trim_start_matches("CAP_").to_owned();
-        let mut set: BTreeSet<String> = CAPABILITIES.map(str::to_owned).into();
+        let defaults = self.options.default_capabilities();
+        let mut set: BTreeSet<String> = defaults.iter().map(|name| (*name).to_owned()).collect();
         let dropped: BTreeSet<String> = self.texts("cap_drop").into_iter().map(name).collect();
         set.retain(|cap| !dropped.contains(cap) && !dropped.contains("ALL"));
         for cap in self.texts("cap_add").into_iter().map(name) {
-            let known = CAPABILITIES.contains(&cap.as_str()) || self.options.allows_capability(&cap);
+            let known = defaults.contains(&cap.as_str()) || self.options.allows_capability(&cap);
             if !known && !self.options.allow_privileged {
                 let problem = format!(
                     "capability {cap} is not allowed on this node; add it to allow_caps of the driver in the agent's configuration"

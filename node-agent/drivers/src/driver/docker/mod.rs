@@ -96,6 +96,14 @@ impl DockerOptions {
         allowed.any(|allowed| [name, "ALL"].contains(&allowed.trim_start_matches("CAP_")))
     }
 
+    /// Those that a container has without asking. As in Nomad, the node's list limits them. But a list that names none of them
+    /// only adds to them, or it would leave no ordinary image running.
+    fn default_capabilities(&self) -> Vec<&'static str> {
+        let listed: Vec<&str> =
+            containers::CAPABILITIES.into_iter().filter(|name| self.allows_capability(name)).collect();
+        if listed.is_empty() { containers::CAPABILITIES.to_vec() } else { listed }
+    }
+
     fn allows_device(&self, path: &str) -> bool {
         use std::path::Component::{Normal, RootDir};
         let path = Path::new(path);
