@@ -36,7 +36,8 @@ pub(crate) async fn list_pools(State(state): AppState, options: QueryOptions) ->
 }
 
 pub(crate) async fn set_pool(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let pool = AddressPool::try_from(read_body::<Pool>(&body)?).map_err(HttpError::bad_request)?;
+    let pool =
+        AddressPool::try_from(read_body::<Pool>(&body)?).map_err(|error| HttpError::bad_request(error.to_string()))?;
     let index = state.propose(Command::SetAddressPool(pool)).await?.index;
     Ok(json_response(&state, &options, index, &Value::Null))
 }

@@ -99,6 +99,13 @@ impl PathSurvey {
         self.suspects.values().any(|suspect| !suspect.is_stable())
     }
 
+    /// The peers that nothing reaches. If all suspects are such, and there is no room for more, that is taken to be all.
+    pub fn blocked_peers(&self) -> BTreeSet<NodeId> {
+        let blocked = self.faults().filter(|(_, fault)| *fault == PathFault::Blocked).map(|(peer, _)| peer);
+        let blocked: BTreeSet<NodeId> = blocked.collect();
+        if blocked.len() == SUSPECTS_MAX { self.peers.keys().copied().collect() } else { blocked }
+    }
+
     pub fn faults(&self) -> impl Iterator<Item = (NodeId, PathFault)> {
         self.suspects.iter().filter_map(|(id, suspect)| Some((*id, suspect.fault?)))
     }

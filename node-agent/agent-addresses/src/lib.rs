@@ -8,11 +8,13 @@
 //! What it puts into the kernel stays when the agent exits. Without a pool it only waits for one.
 
 mod link;
+mod obstacle;
 mod plan;
 mod routes;
 mod saved;
 mod segment;
 mod speaker;
+mod substitutes;
 
 use agent_core::cluster::SessionStatus;
 use agent_core::datapath::DataPath;

@@ -18,6 +18,8 @@ const FRAME_BYTES_MAX: usize = 1514;
 pub enum Received {
     Advert(Sender, Vec<Claim>),
     Neighbour(IpAddr, Mac),
+    /// A client looks for this address.
+    Asked(IpAddr),
     ProbeAnswer(NodeAddress),
 }
 
@@ -59,6 +61,17 @@ impl Link {
         })
     }
 
+    /// The IPv4 broadcast addresses of the interface's segments.
+    pub fn broadcast_addresses(name: &str) -> Vec<IpAddr> {
+        let of_link = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|found| found.interface_name == name);
+        let broadcast = |found: nix::ifaddrs::InterfaceAddress| {
+            let host_bits = !found.netmask?.as_sockaddr_in()?.ip();
+            // A /31 and a /32 have none.
+            (host_bits.to_bits() > 1).then_some(IpAddr::V4(found.address?.as_sockaddr_in()?.ip() | host_bits))
+        };
+        of_link.filter_map(broadcast).collect()
+    }
+
     /// Sends a whole Ethernet frame. Everything is repeated, so a failure only counts as a loss.
     pub fn send(&self, frame: &[u8]) {
         if let Err(error) = self.adverts.send(frame) {
@@ -79,7 +92,10 @@ impl Link {
         read_all(&self.adverts, |frame| {
             received.extend(advert::decode(frame).map(|(sender, claims)| Received::Advert(sender, claims)));
         });
-        read_all(&self.arp, |frame| received.extend(neighbour::arp_sender(frame).and_then(other)));
+        read_all(&self.arp, |frame| {
+            received.extend(neighbour::arp_sender(frame).and_then(other));
+            received.extend(neighbour::arp_target(frame).map(Received::Asked));
+        });
         if let Some(socket) = &self.icmpv6 {
             read_all(socket, |message| received.extend(neighbour::advertised(message).and_then(other)));
         }

@@ -1,7 +1,7 @@
 //! The addresses that this node may announce, according to the routing.
 
 use agent_core::datapath::DataPath;
-use model::{NodeId, RoutingSnapshot};
+use model::{NodeId, NodeStatus, RoutingSnapshot};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,12 +10,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// So many are enough to find one that has the servers.
+const PEERS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// The same number on all nodes of a cluster.
     pub cluster: u64,
     pub entries: BTreeMap<IpAddr, Entry>,
+    /// Other nodes of each routed pool.
+    #[serde(default)]
+    pub peers: BTreeMap<String, Vec<IpAddr>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,12 +38,22 @@ impl Entry {
 }
 
 impl Plan {
+    pub fn peers_for(&self, address: IpAddr) -> &[IpAddr] {
+        self.entries.get(&address).and_then(|entry| self.peers.get(&entry.pool)).map_or(&[], Vec::as_slice)
+    }
+
     fn of(routing: &RoutingSnapshot, own: NodeId) -> Self {
         let addresses = &routing.addresses;
         let mut entries = BTreeMap::new();
+        let mut peers = BTreeMap::new();
         for pool in addresses.pools.values() {
             if !routing.nodes.iter().any(|node| node.id == own && pool.allows_node(node)) {
                 continue;
+            }
+            if pool.route_table.is_some() {
+                let others = routing.nodes.iter().filter(|node| node.id != own && pool.allows_node(node));
+                let others = others.filter(|node| node.has_data_path() && node.status != NodeStatus::Down);
+                peers.insert(pool.name.clone(), others.take(PEERS_MAX).map(|node| node.address).collect());
             }
             let entry = |services| Entry { pool: pool.name.clone(), services, route_table: pool.route_table };
             entries.extend(pool.ingress.iter().map(|address| (*address, entry(Vec::new()))));
@@ -51,7 +66,7 @@ impl Plan {
         }
         // The prefix is derived from the cluster's first certificate.
         let prefix = routing.ipv6_prefix.iter().flat_map(|prefix| prefix.bytes());
-        Self { cluster: prefix.fold(0, |sum: u64, byte| sum.rotate_left(8) ^ u64::from(byte)), entries }
+        Self { cluster: prefix.fold(0, |sum: u64, byte| sum.rotate_left(8) ^ u64::from(byte)), entries, peers }
     }
 }
 

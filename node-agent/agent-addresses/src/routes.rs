@@ -13,13 +13,23 @@ use usertext::one_line;
 /// The pause after a failure to write the routes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Why a node does not announce an address that it can serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Withdrawal {
+    Leaving,
+    /// It has lost the servers or the instances, and another node has not.
+    CutOff,
+    /// The routes could not be written.
+    Failure,
+}
+
 pub struct Routes {
     network: Network,
     /// What the kernel was last given, and when. `None` while it has what an earlier agent left.
     written: Option<(BTreeSet<PoolRoute>, Instant)>,
     failure: Option<String>,
-    /// Whether each address is announced, and since when if this agent has changed that.
-    states: BTreeMap<IpAddr, (bool, Option<Timestamp>)>,
+    /// Why each address is not announced, if so, and since when if this agent has changed that.
+    states: BTreeMap<IpAddr, (Option<Withdrawal>, Option<Timestamp>)>,
 }
 
 impl Routes {
@@ -27,13 +37,12 @@ impl Routes {
         Self { network, written: None, failure: None, states: BTreeMap::new() }
     }
 
-    /// `tables` has the addresses that this node can serve. A node that is leaving withdraws them, but still accepts
+    /// `tables` has the addresses that this node can serve. For a withdrawn one it still accepts
     /// the packets that routers send until they have noticed.
-    pub async fn sync(&mut self, tables: &BTreeMap<IpAddr, u32>, is_leaving: bool) {
+    pub async fn sync(&mut self, tables: &BTreeMap<IpAddr, u32>, withdrawal: impl Fn(IpAddr) -> Option<Withdrawal>) {
         let mut wanted: BTreeSet<PoolRoute> = tables.keys().copied().map(PoolRoute::Local).collect();
-        if !is_leaving {
-            wanted.extend(tables.iter().map(|(&address, &table)| PoolRoute::Announced { address, table }));
-        }
+        let announced = tables.iter().filter(|(address, _)| withdrawal(**address).is_none());
+        wanted.extend(announced.map(|(&address, &table)| PoolRoute::Announced { address, table }));
         let needs_retry = |at: &Instant| at.elapsed() >= RETRY_INTERVAL && self.failure.is_some();
         if self.written.as_ref().is_some_and(|(written, at)| *written == wanted && !needs_retry(at)) {
             return;
@@ -44,11 +53,11 @@ impl Routes {
         }
 
         self.states.retain(|address, _| tables.contains_key(address));
-        let is_announced = !is_leaving && self.failure.is_none();
         for address in tables.keys() {
-            if self.states.get(address).is_none_or(|(was_announced, _)| *was_announced != is_announced) {
-                tracing::info!(%address, is_announced, "set the route to an address");
-                self.states.insert(*address, (is_announced, self.written.is_some().then(clock::now)));
+            let withdrawn = if self.failure.is_some() { Some(Withdrawal::Failure) } else { withdrawal(*address) };
+            if self.states.get(address).is_none_or(|(before, _)| *before != withdrawn) {
+                tracing::info!(%address, ?withdrawn, "set the route to an address");
+                self.states.insert(*address, (withdrawn, self.written.is_some().then(clock::now)));
             }
         }
         self.written = Some((wanted, Instant::now()));
@@ -75,18 +84,27 @@ impl Routes {
     }
 
     pub fn announces_any(&self) -> bool {
-        self.states.values().any(|(is_announced, _)| *is_announced)
+        self.states.values().any(|(withdrawn, _)| withdrawn.is_none())
+    }
+
+    pub fn announces(&self, address: IpAddr) -> bool {
+        self.states.get(&address).is_some_and(|(withdrawn, _)| withdrawn.is_none())
     }
 
     pub fn add_to_status(&self, status: &mut AddressStatus, node: &str) {
-        let Some((is_announced, since)) = self.states.get(&status.address) else { return };
+        let Some((withdrawn, since)) = self.states.get(&status.address) else { return };
         status.since = since.map(|since| since.0);
         status.problems.extend(self.failure.clone());
-        if *is_announced {
-            status.holders.push(node.to_owned());
-            status.reason = format!("{node} has added its route");
-        } else if self.failure.is_none() {
-            status.reason = format!("{node} was drained or shut down");
+        match withdrawn {
+            None => {
+                status.holders.push(node.to_owned());
+                status.reason = format!("{node} has added its route");
+            }
+            Some(Withdrawal::Leaving) => status.reason = format!("{node} was drained or shut down"),
+            Some(Withdrawal::CutOff) => {
+                status.reason = format!("{node} lost contact with the servers or the instances")
+            }
+            Some(Withdrawal::Failure) => {}
         }
     }
 }

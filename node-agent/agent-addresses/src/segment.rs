@@ -1,13 +1,16 @@
 //! Addresses for which one node answers ARP and NDP. Runs the election, and gives the uplink what this node has won.
 
 use crate::link::{Link, Received};
+use crate::obstacle::Obstacle;
 use agent_core::util::clock;
 use failover::advert::{self, Sender};
-use failover::{AGENT_TIMEOUT, Cause, Election, Fitness, Move, NodeAddress, Now, neighbour};
+use failover::neighbour::Frame;
+use failover::{AGENT_TIMEOUT, Cause, Election, Fitness, Move, NodeAddress, Now};
 use netlink::{Network, UplinkAddresses};
 use nomad_api::routes::addresses::AddressStatus;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use usertext::one_line;
@@ -26,10 +29,13 @@ pub struct Segment {
     election: Election,
     started: Instant,
     link: Option<Link>,
+    /// The uplink's addresses that are from no pool.
+    pub own_addresses: Vec<IpAddr>,
+    broadcast_addresses: Vec<IpAddr>,
     /// What the uplink was last given, and when.
     written: Option<(UplinkAddresses, Instant)>,
     /// The last failure to change the uplink's addresses, and its time.
-    failure: Option<(String, Instant)>,
+    failure: Option<(Obstacle, Instant)>,
     /// How the earlier agent got its addresses. `None` once those in the kernel are adopted.
     inherited: Option<BTreeMap<IpAddr, Move>>,
 }
@@ -38,44 +44,60 @@ impl Segment {
     pub fn new(network: Network, name: String, own: NodeAddress, inherited: BTreeMap<IpAddr, Move>) -> Self {
         let election = Election::new(own);
         let started = Instant::now();
-        let (link, written, failure) = Default::default();
-        Self { network, name, own, cluster: 0, election, started, link, written, failure, inherited: Some(inherited) }
+        Self {
+            network,
+            name,
+            own,
+            cluster: 0,
+            election,
+            started,
+            link: None,
+            own_addresses: Vec::new(),
+            broadcast_addresses: Vec::new(),
+            written: None,
+            failure: None,
+            inherited: Some(inherited),
+        }
     }
 
     /// Opens the sockets for the uplink as it is now. Fails with the reason if the node cannot hold any address.
-    pub async fn check_link(&mut self, name: &str) -> Result<(), String> {
-        let uplink = self.network.uplink(name).await.map_err(|error| one_line(&error))?;
+    pub async fn check_link(&mut self, name: &str) -> Result<(), Obstacle> {
+        let uplink = self.network.uplink(name).await?;
         if self.link.as_ref().is_none_or(|link| (link.ifindex, link.mac) != (uplink.ifindex, uplink.mac)) {
             let opened = Link::open(&uplink, self.own);
-            self.link = Some(opened.map_err(|error| format!("failed to open packet sockets on {name}: {error}"))?);
+            self.link =
+                Some(opened.map_err(|error| Obstacle::Sockets { uplink: name.to_owned(), source: Arc::new(error) })?);
         }
+        self.own_addresses = uplink.addresses;
+        self.broadcast_addresses = Link::broadcast_addresses(name);
         if !Link::is_running(name) {
-            return Err(format!("the uplink {name} is down"));
+            return Err(Obstacle::UplinkDown(name.to_owned()));
         }
         self.failure.take_if(|(_, at)| at.elapsed() > RENEW_INTERVAL);
         self.failure.as_ref().map_or(Ok(()), |(failure, _)| Err(failure.clone()))
     }
 
     /// Fails if clients or routers on the uplink's segment would not ask for the address.
-    pub async fn check_address(&self, address: IpAddr) -> Result<(), String> {
+    pub async fn check_address(&self, address: IpAddr) -> Result<(), Obstacle> {
         let Some(link) = &self.link else { return Ok(()) };
+        if self.broadcast_addresses.contains(&address) {
+            return Err(Obstacle::Broadcast);
+        }
         match self.network.next_hop(address).await {
             Ok(hop) if hop.ifindex == link.ifindex && hop.address == address => Ok(()),
             Ok(hop) if hop.ifindex == LOOPBACK => match self.network.pool_addresses(link.ifindex).await {
-                Ok(own) if !own.contains(&address) => {
-                    Err("it is in use as an address of the node; remove it there".into())
-                }
+                Ok(own) if !own.contains(&address) => Err(Obstacle::OwnAddress),
                 _ => Ok(()),
             },
-            _ => Err("it is outside the uplink's segment; correct the pool, or give it `-route-table`".into()),
+            _ => Err(Obstacle::OutsideSegment),
         }
     }
 
     /// Fails if the address belongs to the segment. Every node with a route to it would answer ARP.
-    pub async fn check_routed_address(&self, address: IpAddr) -> Result<(), String> {
+    pub async fn check_routed_address(&self, address: IpAddr) -> Result<(), Obstacle> {
         let on_link = self.link.as_ref().map(|link| netlink::NextHop { ifindex: link.ifindex, address });
         if on_link.is_some() && self.network.next_hop(address).await.ok() == on_link {
-            return Err("it is inside the uplink's segment; choose another range, or remove `-route-table`".into());
+            return Err(Obstacle::InsideSegment);
         }
         Ok(())
     }
@@ -96,6 +118,11 @@ impl Segment {
         }
     }
 
+    /// See [`Election::set_stranded`].
+    pub fn set_stranded(&mut self, addresses: &BTreeSet<IpAddr>) {
+        self.election.set_stranded(addresses.clone());
+    }
+
     /// Returns whether this node has taken or released an address.
     pub async fn tick(&mut self, fitness: Fitness) -> bool {
         let now = self.now();
@@ -107,6 +134,7 @@ impl Segment {
                 }
                 Received::Advert(..) => {}
                 Received::Neighbour(address, mac) => self.election.on_neighbour(now.monotonic, address, mac),
+                Received::Asked(address) => self.election.on_asked(address),
                 Received::ProbeAnswer(node) => self.election.on_probe_answer(node),
             }
         }
@@ -116,13 +144,17 @@ impl Segment {
         let sender = Sender { cluster: self.cluster, node: self.own, name: self.name.clone(), mac: link.mac };
         advert::encode(&sender, &output.claims).iter().for_each(|frame| link.send(frame));
         output.probes.iter().for_each(|node| link.probe(*node));
-        output.queries.iter().for_each(|address| link.send(&neighbour::query(link.mac, *address)));
         let wanted = self.wanted_addresses();
         if self.written.as_ref().is_none_or(|(written, at)| *written != wanted || at.elapsed() >= RENEW_INTERVAL) {
             self.write_addresses(link.ifindex, wanted).await;
         }
-        if let Some(link) = self.link.as_ref().filter(|_| self.failure.is_none()) {
-            output.announcements.iter().for_each(|address| link.send(&neighbour::announcement(link.mac, *address)));
+        // An address is announced only once the uplink has it.
+        if let Some(link) = &self.link {
+            for (address, frame) in output.frames {
+                if frame == Frame::Query || self.failure.is_none() {
+                    link.send(&frame.encode(link.mac, address));
+                }
+            }
         }
         output.has_moved
     }
@@ -166,7 +198,7 @@ impl Segment {
             tracing::info!(%address, "released an address");
         }
         if let Err(error) = self.network.set_pool_addresses(ifindex, &wanted).await {
-            self.failure = Some((one_line(&error), Instant::now()));
+            self.failure = Some((error.into(), Instant::now()));
         }
         self.written = Some((wanted, Instant::now()));
     }

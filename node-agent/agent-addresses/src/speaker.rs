@@ -1,13 +1,16 @@
 //! Follows the plan: finds out which of its addresses this node can serve, and has those announced.
 
+use crate::obstacle::Obstacle;
 use crate::plan::{self, Entry, Plan};
-use crate::routes::Routes;
+use crate::routes::{Routes, Withdrawal};
 use crate::saved::{self, Saved};
 use crate::segment::Segment;
+use crate::substitutes::SubstituteSearch;
 use crate::{Announcer, Report, Sources};
 use agent_core::node::repairs::{Damage, DamageKind};
 use agent_core::util::clock::every;
 use failover::{Fitness, TICK};
+use model::RoutedService;
 use netlink::Network;
 use nomad_api::routes::addresses::AddressStatus;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,8 +60,11 @@ struct Speaker {
     plan: Plan,
     segment: Segment,
     routes: Routes,
+    substitutes: SubstituteSearch,
     /// Why this node cannot serve an address of the plan.
-    obstacles: BTreeMap<IpAddr, String>,
+    obstacles: BTreeMap<IpAddr, Obstacle>,
+    /// The addresses whose instances this node cannot reach. It gives way to a node that can.
+    stranded: BTreeSet<IpAddr>,
     /// What the firewall's guard was last written for.
     guarded: Option<BTreeMap<IpAddr, Vec<u16>>>,
     /// The number of repairs of the firewall when the guard was last written. The network stack notices its damage.
@@ -78,7 +84,7 @@ impl Speaker {
         let own = if let IpAddr::V4(own) = sources.address { own } else { Ipv4Addr::UNSPECIFIED };
         let segment = Segment::new(network.clone(), sources.name.clone(), own, held);
         let routes = Routes::new(network.clone());
-        let (obstacles, guarded, connected_at) = Default::default();
+        let substitutes = SubstituteSearch::new(sources.address);
         let watch = network.watch().ok();
         Self {
             sources,
@@ -88,13 +94,15 @@ impl Speaker {
             plan,
             segment,
             routes,
-            obstacles,
-            guarded,
+            substitutes,
+            obstacles: BTreeMap::new(),
+            stranded: BTreeSet::new(),
+            guarded: None,
             firewall_repairs: 0,
             watch,
             may_be_damaged: false,
             is_drained,
-            connected_at,
+            connected_at: None,
         }
     }
 
@@ -115,6 +123,10 @@ impl Speaker {
                 self.check(fitness).await;
                 (checked_at, last_fitness) = (Instant::now(), Some(fitness));
             }
+            let can_substitute = |address| {
+                fitness == Fitness::Ready && self.routes.announces(address) && !self.stranded.contains(&address)
+            };
+            self.substitutes.receive(&self.plan, can_substitute);
             if self.segment.tick(fitness).await || is_check_due {
                 self.publish();
             }
@@ -145,11 +157,11 @@ impl Speaker {
 
     /// Passes on the addresses that this node can serve now.
     async fn check(&mut self, fitness: Fitness) {
-        let guard = self.update_guard();
         let link = match &self.sources.uplink {
             Some(name) => self.segment.check_link(name).await,
-            None => Err("the node has no uplink".to_owned()),
+            None => Err(Obstacle::NoUplink),
         };
+        let guard = self.update_guard();
         let (mut on_segment, mut tables, mut obstacles) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for (address, entry) in &self.plan.entries {
             let mut checked = guard.clone().and(link.clone()).and_then(|()| self.check_entry(*address, entry));
@@ -166,9 +178,35 @@ impl Speaker {
             }
         }
         self.obstacles = obstacles;
+        self.stranded = self.find_stranded();
         self.segment.set_addresses(&on_segment).await;
-        self.routes.sync(&tables, fitness == Fitness::Leaving).await;
+        self.segment.set_stranded(&self.stranded);
+        let routed: BTreeSet<IpAddr> = tables.keys().copied().collect();
+        let substituted = self
+            .substitutes
+            .check(&self.plan, &routed, |address| fitness == Fitness::CutOff || self.stranded.contains(&address));
+        let withdrawal = |address: IpAddr| match fitness {
+            Fitness::Leaving => Some(Withdrawal::Leaving),
+            _ => substituted.contains(&address).then_some(Withdrawal::CutOff),
+        };
+        self.routes.sync(&tables, withdrawal).await;
         self.repair().await;
+    }
+
+    fn find_stranded(&self) -> BTreeSet<IpAddr> {
+        let blocked = self.sources.repairs.blocked_peers();
+        let routing = self.sources.routing.borrow();
+        let Some(routing) = routing.as_ref().filter(|_| !blocked.is_empty()) else { return BTreeSet::new() };
+        let is_out_of_reach = |service: &RoutedService| {
+            let mut active = service.instances.iter().filter(|instance| instance.is_active()).peekable();
+            active.peek().is_some() && active.all(|instance| blocked.contains(&instance.node_id))
+        };
+        let is_stranded = |entry: &Entry| {
+            let mut behind =
+                routing.services.values().filter(|one| entry.is_ingress() || entry.services.contains(&one.name));
+            behind.any(|service| is_out_of_reach(service))
+        };
+        self.plan.entries.iter().filter(|(_, entry)| is_stranded(entry)).map(|(address, _)| *address).collect()
     }
 
     /// Puts back the addresses and routes that another program has removed.
@@ -193,17 +231,20 @@ impl Speaker {
         }
     }
 
-    fn check_entry(&self, address: IpAddr, entry: &Entry) -> Result<(), String> {
+    fn check_entry(&self, address: IpAddr, entry: &Entry) -> Result<(), Obstacle> {
+        if self.segment.own_addresses.contains(&address) {
+            return Err(Obstacle::OwnAddress);
+        }
         if address.is_ipv6() && !netlink::has_ipv6() {
-            return Err("the node's kernel has no IPv6".to_owned());
+            return Err(Obstacle::NoIpv6);
         }
         if !entry.is_ingress() {
             return Ok(());
         }
         if self.ingress_ports(address).is_empty() {
-            return Err("the node has no ingress that listens on all addresses of this family".to_owned());
+            return Err(Obstacle::NoIngress);
         }
-        self.sources.ingress_problem.borrow().clone().map_or(Ok(()), Err)
+        self.sources.ingress_problem.borrow().clone().map_or(Ok(()), |problem| Err(Obstacle::IngressFailing(problem)))
     }
 
     fn ingress_ports(&self, address: IpAddr) -> Vec<u16> {
@@ -213,18 +254,20 @@ impl Speaker {
         self.sources.ingress_listeners.iter().filter(accepts).map(SocketAddr::port).collect()
     }
 
-    fn update_guard(&mut self) -> Result<(), String> {
+    fn update_guard(&mut self) -> Result<(), Obstacle> {
         let ports = |(address, entry): (&IpAddr, &Entry)| {
             (*address, if entry.is_ingress() { self.ingress_ports(*address) } else { Vec::new() })
         };
-        let wanted: BTreeMap<IpAddr, Vec<u16>> = self.plan.entries.iter().map(ports).collect();
+        // The servers do not know all of a node's addresses, so a pool may have one. SSH must go on working there.
+        let foreign = self.plan.entries.iter().filter(|(address, _)| !self.segment.own_addresses.contains(address));
+        let wanted: BTreeMap<IpAddr, Vec<u16>> = foreign.map(ports).collect();
         let repairs = self.sources.repairs.count(DamageKind::Firewall);
         let may_be_changed = std::mem::replace(&mut self.firewall_repairs, repairs) != repairs;
         if may_be_changed
             || self.guarded.as_ref() != Some(&wanted)
             || !(wanted.is_empty() || self.network.has_pool_guard())
         {
-            self.network.guard_pool_addresses(&wanted).map_err(|error| one_line(&error))?;
+            self.network.guard_pool_addresses(&wanted)?;
             self.guarded = Some(wanted);
         }
         Ok(())
@@ -244,7 +287,12 @@ impl Speaker {
 
     fn status(&self, address: IpAddr, entry: &Entry) -> AddressStatus {
         let mut status = AddressStatus::new(address, &entry.pool, entry.services.clone());
-        status.problems.extend(self.obstacles.get(&address).cloned());
+        status.problems.extend(self.obstacles.get(&address).map(|obstacle| one_line(obstacle)));
+        if self.stranded.contains(&address) {
+            status
+                .problems
+                .push("the node cannot reach the instances of a service; see `meshctl operator nodes`".to_owned());
+        }
         self.segment.add_to_status(&mut status);
         self.routes.add_to_status(&mut status, &self.sources.name);
         status

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! "mca1" | cluster (8) | node (4) | length of name (1) | name | number of claims (1) | claims
-//! claim: address (16) | fitness (1) | cause, or 0 if not held (1) | earlier holder (4) | time (8)
+//! claim: address (16) | fitness (1) | cause, or 0 if not held (1) | earlier holder (4) | time, or view if not held (8)
 //! ```
 
 use crate::neighbour::{BROADCAST, ethernet};
@@ -62,7 +62,7 @@ fn put_claim(frame: &mut Vec<u8>, claim: &Claim) {
     frame.push(code(&FITNESSES, claim.fitness));
     frame.push(code(&CAUSES, claim.held.map(|held| held.cause)));
     frame.extend(claim.held.and_then(|held| held.from).unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
-    frame.extend(claim.held.map_or(0, |held| held.at).to_be_bytes());
+    frame.extend(claim.held.map_or(claim.view, |held| held.at).to_be_bytes());
 }
 
 fn code<T: PartialEq>(all: &[T], value: T) -> u8 {
@@ -94,7 +94,8 @@ fn take_claim(bytes: &mut &[u8]) -> Option<Claim> {
     // A later release may know more causes. Its node holds the address all the same.
     let cause = CAUSES.get(usize::from(cause)).copied().unwrap_or(Some(Cause::Vacant));
     let fitness = *FITNESSES.get(usize::from(fitness))?;
-    Some(Claim { address, fitness, held: cause.map(|cause| Move { cause, from, at }) })
+    let held = cause.map(|cause| Move { cause, from, at });
+    Some(Claim { address, fitness, held, view: if held.is_some() { 0 } else { at } })
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {

@@ -3,9 +3,10 @@
 //! A node never gives an address to another. The successor takes it, and the holder releases it on hearing a holder of
 //! higher rank. So a handover has no gap, and the same rule ends the double holding after a partition.
 
-use crate::election::{Now, Output, Peer, SILENCE, Standing};
-use crate::{AGENT_TIMEOUT, Cause, Claim, Fitness, Mac, Move, NodeAddress};
-use std::collections::BTreeMap;
+use crate::election::{Now, Peer, SILENCE, Standing};
+use crate::neighbour::Frame;
+use crate::{AGENT_TIMEOUT, Cause, Claim, Fitness, Mac, Move, NodeAddress, TICK};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -21,11 +22,24 @@ const SETTLE: Duration = Duration::from_secs(10);
 /// How long a node asks whether an address without a known holder is in use, and how often it tries again.
 const CHECK: Duration = Duration::from_millis(300);
 const CHECK_AGAIN: Duration = Duration::from_secs(5);
-/// How often a holder asks whether another machine has its address, and how long an answer is reported.
+/// How many queries a check sends.
+const CHECK_QUERIES: u32 = 2;
+/// How often a holder may ask whether another machine has its address, and how long an answer is reported.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 const FOREIGN_LIFETIME: Duration = Duration::from_secs(12);
-/// The pauses between the announcements of a move, last first. Switches drop broadcasts under load.
-const ANNOUNCEMENT_PAUSES: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(1), Duration::from_millis(200)];
+/// The frames that announce a move, each with the pause before it. Switches drop broadcasts under load. The last one
+/// follows the expiry of the address at a holder whose agent has stopped, which has answered ARP until then.
+const ANNOUNCEMENTS: [(Duration, Frame); 7] = [
+    (Duration::ZERO, Frame::Announcement),
+    (Duration::ZERO, Frame::Reply),
+    (Duration::from_millis(300), Frame::Announcement),
+    (Duration::from_secs(1), Frame::Announcement),
+    (Duration::from_millis(1500), Frame::Announcement),
+    (Duration::ZERO, Frame::Reply),
+    (Duration::from_secs(6), Frame::Announcement),
+];
+/// The least time between two beginnings of those.
+const ANNOUNCE_AGAIN: Duration = Duration::from_millis(300);
 /// How long a node repeats that it no longer takes part.
 const FAREWELL: Duration = Duration::from_millis(400);
 
@@ -38,10 +52,41 @@ pub(crate) struct Context<'a> {
 
 #[derive(Debug)]
 enum Role {
-    Standby { waits_since: Option<Duration> },
-    Checking { since: Duration },
-    Holding { held: Move, pauses: Vec<Duration>, announce_at: Option<Duration>, query_at: Duration },
-    Retired { since: Duration },
+    Standby {
+        waits_since: Option<Duration>,
+    },
+    /// `queried_at` is the time of the last of its `queries`.
+    Checking {
+        since: Duration,
+        queries: u32,
+        queried_at: Duration,
+    },
+    Holding(Holding),
+    Retired {
+        since: Duration,
+    },
+}
+
+#[derive(Debug)]
+struct Holding {
+    held: Move,
+    /// The position in [`ANNOUNCEMENTS`] of the next frame, and when that is due.
+    step: usize,
+    step_at: Duration,
+    /// When the first of them was last sent.
+    announced_at: Option<Duration>,
+    queried_at: Duration,
+    /// Since the last query, a client has looked for the address, and another machine may have answered it.
+    was_asked: bool,
+}
+
+/// A frame that a contest wants to send. The more urgent one compares less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Due {
+    /// It repeats what the same kind of frame has said already.
+    is_repetition: bool,
+    pub frame: Frame,
+    since: Duration,
 }
 
 const STANDBY: Role = Role::Standby { waits_since: None };
@@ -56,6 +101,9 @@ pub(crate) struct Contest {
     claims: BTreeMap<NodeAddress, (Claim, Duration)>,
     last_holder: Option<NodeAddress>,
     foreign: Option<(Mac, Duration)>,
+    /// The holders that this node saw last, and how often they have changed; see [`Claim::view`].
+    seen_holders: BTreeSet<NodeAddress>,
+    view: u64,
 }
 
 /// Another node's claim that counts.
@@ -69,13 +117,31 @@ struct Rival {
 
 impl Contest {
     pub fn new(address: IpAddr, is_sticky: bool, now: Duration) -> Self {
-        let (claims, last_holder, foreign) = Default::default();
-        Self { address, is_sticky, joined_at: now, role: STANDBY, claims, last_holder, foreign }
+        Self {
+            address,
+            is_sticky,
+            joined_at: now,
+            role: STANDBY,
+            claims: BTreeMap::new(),
+            last_holder: None,
+            foreign: None,
+            seen_holders: BTreeSet::new(),
+            view: 0,
+        }
     }
 
     pub fn hold(&mut self, now: Duration, held: Move) {
-        let pauses = ANNOUNCEMENT_PAUSES.to_vec();
-        self.role = Role::Holding { held, pauses, announce_at: Some(now), query_at: now + QUERY_INTERVAL };
+        let holding = Holding { held, step: 0, step_at: now, announced_at: None, queried_at: now, was_asked: false };
+        self.role = Role::Holding(holding);
+    }
+
+    fn announce_again(&mut self, now: Duration) {
+        if let Role::Holding(holding) = &mut self.role
+            && holding.step > 0
+        {
+            holding.step = 0;
+            holding.step_at = holding.announced_at.map_or(now, |at| now.max(at + ANNOUNCE_AGAIN));
+        }
     }
 
     pub fn retire(&mut self, now: Duration) {
@@ -93,12 +159,13 @@ impl Contest {
     }
 
     pub fn held(&self) -> Option<Move> {
-        if let Role::Holding { held, .. } = self.role { Some(held) } else { None }
+        if let Role::Holding(Holding { held, .. }) = self.role { Some(held) } else { None }
     }
 
     pub fn claim(&self, fitness: Fitness) -> Claim {
         let fitness = if self.is_retired() { Fitness::Unable } else { fitness };
-        Claim { address: self.address, fitness, held: self.held() }
+        let held = self.held();
+        Claim { address: self.address, fitness, held, view: if held.is_some() { 0 } else { self.view } }
     }
 
     pub fn is_claimed_by(&self, node: NodeAddress) -> bool {
@@ -106,7 +173,11 @@ impl Contest {
     }
 
     pub fn on_claim(&mut self, now: Duration, node: NodeAddress, mac: Mac, claim: Claim) {
-        self.claims.insert(node, (claim, now));
+        let before = self.claims.insert(node, (claim, now));
+        // A node that was out of reach may have held the address meanwhile, and an older release does not say so.
+        if before.is_none_or(|(before, at)| before.view != claim.view || now - at >= CLAIM_LIFETIME) {
+            self.announce_again(now);
+        }
         if claim.held.is_some() {
             self.foreign.take_if(|(foreign, _)| *foreign == mac);
         }
@@ -116,6 +187,12 @@ impl Contest {
         let is_holder = |node: NodeAddress| self.is_claimed_by(node) || self.last_holder == Some(node);
         if !peers.iter().any(|(node, peer)| peer.mac == mac && is_holder(*node)) {
             self.foreign = Some((mac, now));
+        }
+    }
+
+    pub fn on_asked(&mut self) {
+        if let Role::Holding(holding) = &mut self.role {
+            holding.was_asked = true;
         }
     }
 
@@ -136,14 +213,14 @@ impl Contest {
         now - self.joined_at < LISTEN
     }
 
-    pub fn tick(&mut self, context: &Context<'_>, output: &mut Output) {
+    pub fn tick(&mut self, context: &Context<'_>) {
         self.claims.retain(|node, _| context.peers.contains_key(node));
         if self.is_retired() {
             return;
         }
         if context.fitness == Fitness::Unable {
             // What it has heard is outdated by the time it is able again.
-            *self = Self::new(self.address, self.is_sticky, context.now.monotonic);
+            *self = Self { view: self.view, ..Self::new(self.address, self.is_sticky, context.now.monotonic) };
             return;
         }
         let rivals = self.rivals(context);
@@ -156,7 +233,7 @@ impl Contest {
         match (self.held(), holder.filter(|holder| self.held().is_none() || holder.is_awake)) {
             (Some(_), Some(holder)) if outranks(&holder) => self.role = STANDBY,
             // Its announcements may have come after ours.
-            (Some(held), Some(_)) => self.hold(context.now.monotonic, held),
+            (Some(_), Some(_)) => self.announce_again(context.now.monotonic),
             (Some(_), None) => {}
             (None, Some(holder)) => self.challenge(context, holder, ahead),
             (None, None) => self.fill_vacancy(context, ahead),
@@ -164,7 +241,13 @@ impl Contest {
         if let Some(holder) = holder {
             self.last_holder = Some(holder.node);
         }
-        self.send_due(context.now.monotonic, output);
+
+        let others = rivals.iter().filter(|rival| rival.claim.held.is_some()).map(|rival| rival.node);
+        let holders: BTreeSet<NodeAddress> = others.chain(self.held().map(|_| context.own)).collect();
+        if holders != self.seen_holders {
+            self.seen_holders = holders;
+            self.view += 1;
+        }
     }
 
     fn rivals(&self, context: &Context<'_>) -> Vec<Rival> {
@@ -198,10 +281,10 @@ impl Contest {
 
     fn fill_vacancy(&mut self, context: &Context<'_>, ahead: u32) {
         let now = context.now.monotonic;
-        if let Role::Checking { since } = self.role {
+        if let Role::Checking { since, queries, queried_at } = self.role {
             if self.foreign.is_some_and(|(_, at)| at >= since) {
                 self.role = STANDBY;
-            } else if now - since >= CHECK {
+            } else if queries == CHECK_QUERIES && now - queried_at >= CHECK - TICK {
                 self.foreign = None;
                 self.hold(now, Move { cause: Cause::Vacant, from: None, at: context.now.unix });
             }
@@ -215,7 +298,7 @@ impl Contest {
                 self.hold(now, Move { cause: self.fate_of(from, context), from: Some(from), at: context.now.unix })
             }
             None if self.foreign.is_some_and(|(_, at)| now - at < CHECK_AGAIN) => {}
-            None => self.role = Role::Checking { since: now },
+            None => self.role = Role::Checking { since: now, queries: 0, queried_at: now },
         }
     }
 
@@ -240,18 +323,46 @@ impl Contest {
         now - since >= delay + turn * ahead.min(TURNS_MAX)
     }
 
-    fn send_due(&mut self, now: Duration, output: &mut Output) {
+    /// The next frame, if it is due.
+    pub fn due(&self, now: Duration) -> Option<Due> {
+        match &self.role {
+            Role::Checking { since, queries, queried_at } => {
+                let is_due = *queries == 0 || (*queries < CHECK_QUERIES && *queried_at < now);
+                is_due.then_some(Due { is_repetition: false, frame: Frame::Query, since: *since })
+            }
+            Role::Holding(holding) => {
+                if let Some((_, frame)) = ANNOUNCEMENTS.get(holding.step).filter(|_| holding.step_at <= now) {
+                    // The first announcement of every move comes before the second of any.
+                    let is_repetition = holding.step > 1 || (holding.step == 0 && holding.announced_at.is_some());
+                    return Some(Due { is_repetition, frame: *frame, since: holding.step_at });
+                }
+                // RFC 5227 forbids periodic queries by ARP.
+                let has_foreign = self.foreign.is_some_and(|(_, at)| now - at < FOREIGN_LIFETIME);
+                let has_reason = holding.was_asked || has_foreign || self.address.is_ipv6();
+                let since = holding.queried_at + QUERY_INTERVAL;
+                (has_reason && since <= now).then_some(Due { is_repetition: true, frame: Frame::Query, since })
+            }
+            Role::Standby { .. } | Role::Retired { .. } => None,
+        }
+    }
+
+    /// Records that the frame of [`Self::due`] was sent.
+    pub fn on_sent(&mut self, now: Duration, frame: Frame) {
         match &mut self.role {
-            Role::Checking { .. } => output.queries.push(self.address),
-            Role::Holding { pauses, announce_at, query_at, .. } => {
-                if announce_at.is_some_and(|at| at <= now) {
-                    output.announcements.push(self.address);
-                    *announce_at = pauses.pop().map(|pause| now + pause);
+            Role::Checking { queries, queried_at, .. } => {
+                *queries += 1;
+                *queried_at = now;
+            }
+            Role::Holding(holding) if frame == Frame::Query => {
+                holding.queried_at = now;
+                holding.was_asked = false;
+            }
+            Role::Holding(holding) => {
+                if holding.step == 0 {
+                    holding.announced_at = Some(now);
                 }
-                if *query_at <= now {
-                    output.queries.push(self.address);
-                    *query_at = now + QUERY_INTERVAL;
-                }
+                holding.step += 1;
+                holding.step_at = now + ANNOUNCEMENTS.get(holding.step).map_or(Duration::ZERO, |(pause, _)| *pause);
             }
             Role::Standby { .. } | Role::Retired { .. } => {}
         }

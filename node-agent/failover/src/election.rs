@@ -2,8 +2,10 @@
 
 use crate::advert::Sender;
 use crate::contest::{Contest, Context};
+use crate::neighbour::Frame;
+use crate::pacing::ArpBudget;
 use crate::{AGENT_TIMEOUT, Claim, Fitness, Mac, Move, NodeAddress};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -32,10 +34,8 @@ pub struct Output {
     pub claims: Vec<Claim>,
     /// [`Election::held`] has changed.
     pub has_moved: bool,
-    /// Addresses to send [`crate::neighbour::announcement`] for.
-    pub announcements: Vec<IpAddr>,
-    /// Addresses to send [`crate::neighbour::query`] for.
-    pub queries: Vec<IpAddr>,
+    /// ARP and NDP frames to send.
+    pub frames: Vec<(IpAddr, Frame)>,
     /// Nodes whose kernel is to be probed.
     pub probes: Vec<NodeAddress>,
 }
@@ -82,21 +82,36 @@ impl Peer {
 pub struct Election {
     own: NodeAddress,
     fitness: Fitness,
+    stranded: BTreeSet<IpAddr>,
     peers: BTreeMap<NodeAddress, Peer>,
     contests: BTreeMap<IpAddr, Contest>,
     /// What the last tick would have broadcast.
     claims: Vec<Claim>,
     ticks: u64,
+    arp_budget: ArpBudget,
 }
 
 impl Election {
     pub fn new(own: NodeAddress) -> Self {
-        let (peers, contests, claims) = Default::default();
-        Self { own, fitness: Fitness::Ready, peers, contests, claims, ticks: 0 }
+        Self {
+            own,
+            fitness: Fitness::Ready,
+            stranded: BTreeSet::new(),
+            peers: BTreeMap::new(),
+            contests: BTreeMap::new(),
+            claims: Vec::new(),
+            ticks: 0,
+            arp_budget: ArpBudget::default(),
+        }
     }
 
     pub fn set_fitness(&mut self, fitness: Fitness) {
         self.fitness = fitness;
+    }
+
+    /// Sets the addresses whose instances this node cannot reach. For those it ranks as if it had lost the servers.
+    pub fn set_stranded(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.stranded = addresses;
     }
 
     /// Sets the addresses that this node can serve. Those with `true` stay with their holder while it is fit, because a
@@ -147,17 +162,27 @@ impl Election {
         }
     }
 
+    /// A client has looked for the address by ARP.
+    pub fn on_asked(&mut self, address: IpAddr) {
+        if let Some(contest) = self.contests.get_mut(&address) {
+            contest.on_asked();
+        }
+    }
+
     pub fn tick(&mut self, now: Now) -> Output {
         self.ticks += 1;
         self.peers.retain(|_, peer| now.monotonic - peer.heard_at < 2 * AGENT_TIMEOUT);
         self.contests.retain(|_, contest| !contest.is_over(now.monotonic));
         let mut output = Output { probes: self.probe_silent_holders(now.monotonic), ..Output::default() };
-        let context = Context { now, own: self.own, fitness: self.fitness, peers: &self.peers };
-        for contest in self.contests.values_mut() {
-            contest.tick(&context, &mut output);
+        let mut claims = Vec::new();
+        for (address, contest) in &mut self.contests {
+            let fitness =
+                if self.stranded.contains(address) { self.fitness.min(Fitness::CutOff) } else { self.fitness };
+            contest.tick(&Context { now, own: self.own, fitness, peers: &self.peers });
+            claims.push(contest.claim(fitness));
         }
+        output.frames = self.take_due_frames(now.monotonic);
 
-        let claims: Vec<Claim> = self.contests.values().map(|contest| contest.claim(self.fitness)).collect();
         let held = |claims: &[Claim]| claims.iter().filter(|claim| claim.held.is_some()).copied().collect::<Vec<_>>();
         output.has_moved = held(&claims) != held(&self.claims);
         let is_retiring = self.contests.values().any(Contest::is_retired);
@@ -168,6 +193,23 @@ impl Election {
         }
         self.claims = claims;
         output
+    }
+
+    /// The most urgent frames first. Those beyond the budget stay due.
+    fn take_due_frames(&mut self, now: Duration) -> Vec<(IpAddr, Frame)> {
+        let due = self.contests.iter().filter_map(|(address, contest)| Some((contest.due(now)?, *address)));
+        let mut queue: BTreeSet<_> = due.collect();
+        let mut frames = Vec::new();
+        while let Some((due, address)) = queue.pop_first() {
+            if address.is_ipv4() && !self.arp_budget.take(now) {
+                continue;
+            }
+            let Some(contest) = self.contests.get_mut(&address) else { continue };
+            contest.on_sent(now, due.frame);
+            queue.extend(contest.due(now).map(|next| (next, address)));
+            frames.push((address, due.frame));
+        }
+        frames
     }
 
     fn probe_silent_holders(&mut self, now: Duration) -> Vec<NodeAddress> {

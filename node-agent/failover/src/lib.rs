@@ -7,6 +7,10 @@ pub mod advert;
 mod contest;
 mod election;
 pub mod neighbour;
+mod pacing;
+pub mod routed;
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;
 
@@ -31,7 +35,7 @@ pub enum Fitness {
     Unable,
     /// It is drained or shutting down.
     Leaving,
-    /// It has no contact with the servers, so its routes may be outdated.
+    /// It has no contact with the servers, so its routes may be outdated, or it cannot reach the instances.
     CutOff,
     Ready,
 }
@@ -43,6 +47,9 @@ pub struct Claim {
     pub fitness: Fitness,
     /// Set if the node holds the address.
     pub held: Option<Move>,
+    /// Changes whenever the node sees other holders than before, itself included. Its neighbours' caches may have followed
+    /// another one, so the holder announces the address again. 0 from a holder, and from nodes of older releases.
+    pub view: u64,
 }
 
 /// How an address came to its holder.
@@ -75,7 +82,7 @@ impl Cause {
             Self::AgentStopped => format!("the agent of {from} was stopped for a minute"),
             Self::HolderLeaving => format!("{from} was drained or shut down"),
             Self::HolderUnable => format!("{from} could no longer serve it"),
-            Self::HolderCutOff => format!("{from} lost contact with the servers"),
+            Self::HolderCutOff => format!("{from} lost contact with the servers or the instances"),
             Self::Spread => format!("taken from {from} to spread the addresses"),
         }
     }

@@ -10,6 +10,7 @@ const ETHERNET_BYTES: usize = 14;
 /// Ethernet and IPv4, with their address lengths.
 const ARP_FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const ARP_REQUEST: [u8; 2] = [0, 1];
+const ARP_REPLY: [u8; 2] = [0, 2];
 
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
@@ -21,8 +22,31 @@ const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const SOLICITED_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
 
+/// What a node sends about an address. The more urgent one compares less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Frame {
+    Announcement,
+    Query,
+    /// The announcement as an ARP reply, because some routers learn from nothing else.
+    Reply,
+}
+
+impl Frame {
+    pub fn encode(self, own: Mac, address: IpAddr) -> Vec<u8> {
+        match (self, address) {
+            (Self::Query, _) => query(own, address),
+            (Self::Reply, IpAddr::V4(address)) => {
+                let header = ethernet(BROADCAST, own, ETHER_TYPE_ARP);
+                // Linux takes a reply for gratuitous only if both MAC addresses are equal.
+                [&header[..], &ARP_FORMAT, &ARP_REPLY, &own, &address.octets(), &own, &address.octets()].concat()
+            }
+            (Self::Announcement | Self::Reply, _) => announcement(own, address),
+        }
+    }
+}
+
 /// Asks whether any machine has the address. It changes nobody's cache.
-pub fn query(own: Mac, address: IpAddr) -> Vec<u8> {
+fn query(own: Mac, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => request(BROADCAST, own, Ipv4Addr::UNSPECIFIED, address),
         IpAddr::V6(address) => {
@@ -57,7 +81,15 @@ pub fn arp_sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     Some((IpAddr::from(*rest.first_chunk::<4>()?), *mac))
 }
 
-/// The same for an ICMPv6 message, if it is a neighbour advertisement with a MAC address.
+/// The address that a client looks for with an ARP request. A query has no sender, and an announcement is its own target.
+pub fn arp_target(frame: &[u8]) -> Option<IpAddr> {
+    let addresses = frame.get(ETHERNET_BYTES..)?.strip_prefix(&ARP_FORMAT)?.strip_prefix(&ARP_REQUEST)?;
+    let sender: &[u8; 4] = addresses.get(6..)?.first_chunk()?;
+    let target: &[u8; 4] = addresses.get(16..)?.first_chunk()?;
+    (*sender != [0; 4] && sender != target).then(|| IpAddr::from(*target))
+}
+
+/// Like [`arp_sender`] for an ICMPv6 message, if it is a neighbour advertisement with a MAC address.
 pub fn advertised(message: &[u8]) -> Option<(IpAddr, Mac)> {
     let ([kind, ..], rest) = message.split_first_chunk::<8>()?;
     let (target, options) = rest.split_first_chunk::<16>().filter(|_| *kind == ADVERTISEMENT)?;

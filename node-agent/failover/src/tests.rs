@@ -1,6 +1,8 @@
 //! Elections among simulated nodes, which exchange the real frames.
 
 use crate::advert::{self, Sender};
+use crate::neighbour::Frame;
+use crate::pacing::FRAMES_PER_SECOND_MAX;
 use crate::{AGENT_TIMEOUT, Cause, Claim, Election, Fitness, Mac, Move, NodeAddress, Now, Standing, TICK, neighbour};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,6 +24,7 @@ struct Segment {
     has_foreign: bool,
     /// The node to which a router would send packets for [`ADDRESS`].
     announced: Option<usize>,
+    sent: Vec<(Duration, usize, IpAddr, Frame)>,
 }
 
 fn sender(index: usize) -> Sender {
@@ -40,7 +43,13 @@ impl Segment {
             election.set_addresses(Duration::ZERO, addresses);
             Node { election, has_agent: true, side: Some(0) }
         };
-        Self { nodes: (0..count).map(node).collect(), now: Duration::ZERO, has_foreign: false, announced: None }
+        Self {
+            nodes: (0..count).map(node).collect(),
+            now: Duration::ZERO,
+            has_foreign: false,
+            announced: None,
+            sent: Vec::new(),
+        }
     }
 
     /// Three nodes, one of which holds [`ADDRESS`].
@@ -74,12 +83,13 @@ impl Segment {
                 self.nodes[index].election.on_probe_answer(probed);
             }
         }
-        if self.has_foreign && output.queries.contains(&ADDRESS) {
+        if self.has_foreign && output.frames.contains(&(ADDRESS, Frame::Query)) {
             self.nodes[index].election.on_neighbour(now, ADDRESS, FOREIGN);
         }
-        if output.announcements.contains(&ADDRESS) {
+        if output.frames.contains(&(ADDRESS, Frame::Announcement)) {
             self.announced = Some(index);
         }
+        self.sent.extend(output.frames.into_iter().map(|(address, frame)| (now, index, address, frame)));
     }
 
     fn holders(&self, address: IpAddr) -> Vec<usize> {
@@ -110,9 +120,37 @@ impl Segment {
 fn every_address_gets_one_holder_and_they_spread() {
     let addresses = (0..60).map(|last| (IpAddr::from([198, 51, 100, last]), false)).collect();
     let mut segment = Segment::new(3, &addresses);
-    segment.run(secs(2));
+    segment.run(secs(25));
     assert!(addresses.keys().all(|address| segment.holders(*address).len() == 1));
     assert!(segment.nodes.iter().all(|node| node.election.held().len() >= 10));
+}
+
+#[test]
+fn arp_stays_within_its_budget_and_ends() {
+    let addresses = (0..40).map(|last| (IpAddr::from([198, 51, 100, last]), false)).collect();
+    let mut segment = Segment::new(2, &addresses);
+    segment.run(secs(90));
+    let moved = segment.nodes[0].election.held();
+    segment.nodes[0].side = None;
+    let lost_at = segment.now;
+    segment.run(secs(90));
+
+    for (from, node, ..) in &segment.sent {
+        let in_second = segment.sent.iter().filter(|(at, by, ..)| by == node && (*from..=*from + secs(1)).contains(at));
+        assert!(in_second.count() <= FRAMES_PER_SECOND_MAX);
+    }
+    let delay = |address: &IpAddr, kind| {
+        let mut of_move =
+            segment.sent.iter().filter(|(at, _, about, frame)| *at > lost_at && about == address && *frame == kind);
+        of_move.next().unwrap().0 - lost_at
+    };
+    let mut delays: Vec<Duration> = moved.keys().map(|address| delay(address, Frame::Announcement)).collect();
+    delays.sort();
+    for (position, delay) in delays.into_iter().enumerate() {
+        assert!(delay <= secs(1) + Duration::from_millis(1100) * (position / 10) as u32, "{position}: {delay:?}");
+    }
+    assert!(moved.keys().all(|address| delay(address, Frame::Reply) < secs(10)));
+    assert!(segment.sent.iter().all(|(at, ..)| *at < lost_at + secs(60)));
 }
 
 #[test]
@@ -201,6 +239,14 @@ fn a_node_that_alone_has_lost_the_servers_gives_way() {
 }
 
 #[test]
+fn a_holder_that_cannot_reach_the_instances_gives_way() {
+    let (mut segment, first) = Segment::settled(true);
+    segment.nodes[first].election.set_stranded([ADDRESS].into());
+    segment.run(secs(11));
+    assert_ne!(segment.holder(), first);
+}
+
+#[test]
 fn each_side_of_a_partition_has_a_holder_until_it_heals() {
     let (mut segment, first) = Segment::settled(false);
     segment.nodes[first].side = Some(1);
@@ -232,6 +278,7 @@ fn an_address_in_use_is_not_announced_and_a_later_intruder_is_reported() {
     let holder = segment.holder();
     assert_eq!(segment.foreign(holder), None);
     segment.has_foreign = true;
+    segment.nodes[holder].election.on_asked(ADDRESS);
     segment.run(secs(6));
     assert_eq!((segment.holder(), segment.foreign(holder)), (holder, Some(FOREIGN)));
 }
@@ -239,7 +286,8 @@ fn an_address_in_use_is_not_announced_and_a_later_intruder_is_reported() {
 #[test]
 fn frames_are_read_back_and_truncated_ones_are_ignored() {
     let held = Some(Move { cause: Cause::Spread, from: Some(sender(1).node), at: 9 });
-    let claim = |last| Claim { address: [0x2001, 0xdb8, 0, 0, 0, 0, 0, last].into(), fitness: Fitness::CutOff, held };
+    let claim =
+        |last| Claim { address: [0x2001, 0xdb8, 0, 0, 0, 0, 0, last].into(), fitness: Fitness::CutOff, held, view: 0 };
     let claims: Vec<Claim> = (0..100).map(claim).collect();
     let frames = advert::encode(&Sender { name: "n".repeat(200), ..sender(0) }, &claims);
     assert!(frames.iter().all(|frame| frame.len() <= 1280));
@@ -249,6 +297,12 @@ fn frames_are_read_back_and_truncated_ones_are_ignored() {
     assert_eq!(truncated, [false].into());
 
     assert_eq!(neighbour::arp_sender(&neighbour::announcement(FOREIGN, ADDRESS)), Some((ADDRESS, FOREIGN)));
+    assert_eq!(neighbour::arp_sender(&Frame::Reply.encode(FOREIGN, ADDRESS)), Some((ADDRESS, FOREIGN)));
+    let request = neighbour::request([0xff; 6], FOREIGN, sender(0).node, Ipv4Addr::new(192, 0, 2, 100));
+    assert_eq!(neighbour::arp_target(&request), Some(ADDRESS));
+    for own in [Frame::Announcement, Frame::Query, Frame::Reply] {
+        assert_eq!(neighbour::arp_target(&own.encode(FOREIGN, ADDRESS)), None);
+    }
     let frame = neighbour::announcement(FOREIGN, claims[1].address);
     assert_eq!(neighbour::advertised(&frame[54..]), Some((claims[1].address, FOREIGN)));
 }

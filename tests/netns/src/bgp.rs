@@ -28,6 +28,11 @@ impl Daemons {
     /// Starts the router's daemon. It spreads connections over all nodes that announce an address.
     pub fn start(cluster: &Cluster) -> Result<Self> {
         cluster.router.sh("sysctl -qw net.ipv4.fib_multipath_hash_policy=1 net.ipv6.fib_multipath_hash_policy=1")?;
+        // Some routers insist on the source ports of RFC 5881.
+        let strict = "add table inet bfd; add chain inet bfd input { type filter hook input priority 0; }; \
+                      add rule inet bfd input udp dport 3784 udp sport < 49152 drop";
+        cluster.router.run(&["nft", strict])?;
+        cluster.router.run(&["sysctl", "-qp", &artifacts::repository_file("deploy/bgp/sysctl.conf")])?;
         let mut config = ROUTER.to_owned();
         for node in &cluster.nodes {
             for (family, address) in [("ipv4", node.address.clone()), ("ipv6", ipv6_counterpart(&node.address))] {
@@ -45,7 +50,19 @@ impl Daemons {
     /// Starts BIRD on a node. It reads `table`.
     pub fn add_bird(&mut self, cluster: &Cluster, node: usize, table: u32) -> Result<()> {
         let config = shipped(cluster, node, "bird.conf")?.replace("table 200", &format!("table {table}"));
-        self.spawn_bird(cluster, &cluster.nodes[node].machine, &config)
+        let machine = &cluster.nodes[node].machine;
+        machine.run(&["sysctl", "-qp", &artifacts::repository_file("deploy/bgp/sysctl.conf")])?;
+        self.spawn_bird(cluster, machine, &config)
+    }
+
+    /// Waits until the router has this many BFD sessions that are up.
+    pub fn wait_for_bfd(&self, cluster: &Cluster, count: usize) -> Result<()> {
+        let socket = self.path(&format!("bird-{}.sock", cluster.router.name())).display().to_string();
+        wait_for("the BFD sessions", TIMEOUT, || {
+            let sessions = cluster.router.run(&["birdc", "-s", &socket, "show", "bfd", "sessions"])?;
+            anyhow::ensure!(sessions.matches(" Up ").count() == count, "{sessions}");
+            Ok(Some(()))
+        })
     }
 
     /// Starts FRR, on one node at most. It reads the main table.

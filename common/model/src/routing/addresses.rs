@@ -110,24 +110,43 @@ impl From<IpNet> for AddressRange {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid range `{}`: {problem}", text.escape_debug())]
+pub struct InvalidRange {
+    text: String,
+    problem: RangeProblem,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum RangeProblem {
+    #[error("the network begins at {0}; write that, or FIRST-LAST")]
+    HasHostBits(IpAddr),
+    #[error("it mixes IPv4 and IPv6")]
+    MixedFamilies,
+    #[error("write the lower address first")]
+    Reversed,
+    #[error("expected 192.0.2.0/28, 192.0.2.10-192.0.2.19 or a single address")]
+    Malformed,
+}
+
 impl FromStr for AddressRange {
-    type Err = String;
+    type Err = InvalidRange;
 
     /// Reads `192.0.2.0/28`, `192.0.2.10-192.0.2.19` or a single address.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = |reason: &str| Err(format!("invalid range `{}`: {reason}", text.escape_debug()));
+    fn from_str(text: &str) -> Result<Self, InvalidRange> {
+        let invalid = |problem| Err(InvalidRange { text: text.to_owned(), problem });
         if let Ok(network) = text.trim().parse::<IpNet>() {
             if network.addr() != network.network() {
-                return invalid(&format!("the network begins at {}; write that, or FIRST-LAST", network.network()));
+                return invalid(RangeProblem::HasHostBits(network.network()));
             }
             return Ok(network.into());
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         match (first.trim().parse::<IpAddr>(), last.trim().parse::<IpAddr>()) {
-            (Ok(first), Ok(last)) if first.is_ipv4() != last.is_ipv4() => invalid("it mixes IPv4 and IPv6"),
-            (Ok(first), Ok(last)) if first > last => invalid("write the lower address first"),
+            (Ok(first), Ok(last)) if first.is_ipv4() != last.is_ipv4() => invalid(RangeProblem::MixedFamilies),
+            (Ok(first), Ok(last)) if first > last => invalid(RangeProblem::Reversed),
             (Ok(first), Ok(last)) => Ok(Self { first, last }),
-            _ => invalid("expected 192.0.2.0/28, 192.0.2.10-192.0.2.19 or a single address"),
+            _ => invalid(RangeProblem::Malformed),
         }
     }
 }
@@ -145,7 +164,8 @@ mod tests {
 
     #[test]
     fn ranges_are_read_in_three_forms_and_nonsense_is_refused() {
-        let read = |text: &str| text.parse::<AddressRange>().map(|range| range.to_string());
+        let read =
+            |text: &str| text.parse::<AddressRange>().map(|range| range.to_string()).map_err(|error| error.to_string());
         assert_eq!(read("192.0.2.4/30").unwrap(), "192.0.2.4-192.0.2.7");
         assert_eq!(read("2001:db8::1 - 2001:db8::5").unwrap(), "2001:db8::1-2001:db8::5");
         assert_eq!(read("192.0.2.9").unwrap(), "192.0.2.9");

@@ -4,6 +4,7 @@
 //! so it finds its addresses again until it is purged.
 
 mod assign;
+mod pool_error;
 mod pools;
 
 use crate::{ApplyContext, Catalog};

@@ -1,14 +1,15 @@
 //! Creates, changes and deletes address pools. No change may take an address from a service.
 
 use super::assign::check_limit;
+use super::pool_error::{PoolError, Purpose};
 use crate::{ApplyContext, Catalog};
 use cluster_state::Refusal;
 use model::{AddressPool, AddressRange, Addresses, namespace};
 
-const POOLS_MAX: usize = 64;
-const NAME_BYTES_MAX: usize = 63;
+pub(super) const POOLS_MAX: usize = 64;
+pub(super) const NAME_BYTES_MAX: usize = 63;
 /// For each list of a pool, and for each text in one.
-const ENTRIES_MAX: usize = 256;
+pub(super) const ENTRIES_MAX: usize = 256;
 /// The kernel's tables `unspec` and `local`.
 const RESERVED_TABLES: [u32; 2] = [0, 255];
 /// Ranges in which no client can reach a machine.
@@ -23,59 +24,57 @@ impl Catalog {
             .and_then(|()| self.check_ranges(pool))
             .and_then(|()| self.check_users(&pool.name, Some(pool)))
             .and_then(|()| check_totals(&changed));
-        checked.map_err(|reason| refusal(&pool.name, reason))?;
+        checked.map_err(|error| refusal(&pool.name, &error))?;
         self.store_addresses(at, changed);
         self.assign_addresses(at);
         Ok(())
     }
 
     pub(crate) fn delete_address_pool(&mut self, at: ApplyContext, name: &str) -> Result<(), Refusal> {
-        self.check_users(name, None).map_err(|reason| refusal(name, reason))?;
+        self.check_users(name, None).map_err(|error| refusal(name, &error))?;
         let mut changed = self.addresses().as_ref().clone();
         if changed.pools.remove(name).is_none() {
-            return Err(refusal(name, "address pool not found; see `meshctl address pool list`".to_owned()));
+            return Err(refusal(name, &PoolError::NotFound));
         }
         self.store_addresses(at, changed);
         Ok(())
     }
 
     /// Refuses ranges with addresses that have another purpose.
-    fn check_ranges(&self, pool: &AddressPool) -> Result<(), String> {
-        let mut taken: Vec<(AddressRange, String)> = Vec::new();
+    fn check_ranges(&self, pool: &AddressPool) -> Result<(), PoolError> {
+        let mut taken: Vec<(AddressRange, Purpose)> = Vec::new();
         let unusable = UNUSABLE.iter().filter_map(|text| text.parse().ok());
-        taken.extend(unusable.map(|range| (range, "addresses that clients cannot reach".to_owned())));
+        taken.extend(unusable.map(|range| (range, Purpose::Unreachable)));
         if let Some(record) = self.cluster.bootstrap_record() {
             // The nodes' own segment may lie in a part of that range which no node has.
             if pool.route_table.is_some() {
-                taken.push((record.alloc_range.into(), "the allocations' range".to_owned()));
+                taken.push((record.alloc_range.into(), Purpose::Allocations));
             }
-            taken.push((record.vip_range.into(), "the range of virtual addresses".to_owned()));
+            taken.push((record.vip_range.into(), Purpose::VirtualAddresses));
         }
         for node in self.nodes.iter() {
-            taken.extend(
-                node.blocks.iter().map(|block| ((*block).into(), format!("the allocations of `{}`", node.name))),
-            );
+            taken.extend(node.blocks.iter().map(|block| ((*block).into(), Purpose::AllocationsOf(node.name.clone()))));
         }
         for other in self.addresses().pools.values().filter(|other| other.name != pool.name) {
-            taken.extend(other.ranges.iter().map(|range| (*range, format!("pool `{}`", other.name))));
+            taken.extend(other.ranges.iter().map(|range| (*range, Purpose::OtherPool(other.name.clone()))));
         }
         for range in &pool.ranges {
             if let Some((other, purpose)) = taken.iter().find(|(other, _)| other.overlaps(*range)) {
-                return Err(format!("the range {range} overlaps {purpose} ({other}); choose other addresses"));
+                return Err(PoolError::Overlap { range: *range, other: *other, purpose: purpose.clone() });
             }
-            taken.push((*range, "another range of this pool".to_owned()));
+            taken.push((*range, Purpose::SamePool));
         }
 
         let nodes = self.nodes.iter().map(|node| (node.address, &node.name));
         let servers = self.cluster.servers().map(|server| (server.rpc_address.ip(), &server.name));
         match nodes.chain(servers).find(|(address, _)| pool.contains(*address)) {
-            Some((address, name)) => Err(format!("{address} is in use by the machine `{name}`; leave it out")),
+            Some((address, name)) => Err(PoolError::AddressOfMachine { address, machine: name.clone() }),
             None => Ok(()),
         }
     }
 
     /// Checks that the pool's services keep their addresses if it is replaced, or else deleted.
-    fn check_users(&self, name: &str, replacement: Option<&AddressPool>) -> Result<(), String> {
+    fn check_users(&self, name: &str, replacement: Option<&AddressPool>) -> Result<(), PoolError> {
         let Some(current) = self.addresses().pools.get(name) else { return Ok(()) };
         for (address, services) in self.addresses().assigned.iter().filter(|(address, _)| current.contains(**address)) {
             let Some(service) = services.first() else { continue };
@@ -85,47 +84,45 @@ impl Catalog {
                     && pool.allows_namespace(namespace::split(service).0)
             };
             if !replacement.is_some_and(keeps) {
-                return Err(format!(
-                    "service `{service}` would lose its address {address}; remove its tag or purge its job first"
-                ));
+                return Err(PoolError::InUse { service: service.clone(), address: *address });
             }
         }
         Ok(())
     }
 }
 
-fn check_form(pool: &AddressPool) -> Result<(), String> {
+fn check_form(pool: &AddressPool) -> Result<(), PoolError> {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&pool.name.len()) || !pool.name.bytes().all(is_name_byte) {
-        return Err(format!("a pool's name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`"));
+        return Err(PoolError::InvalidName);
     }
     if pool.ranges.is_empty() {
-        return Err("a pool needs at least one range of addresses".to_owned());
+        return Err(PoolError::NoRange);
     }
     let texts = pool.nodes.iter().chain(&pool.namespaces).chain(pool.node_meta.keys()).chain(pool.node_meta.values());
     let lengths = [pool.ranges.len(), pool.nodes.len(), pool.namespaces.len(), pool.node_meta.len()];
     if texts.map(String::len).chain(lengths).any(|length| length > ENTRIES_MAX) {
-        return Err(format!("a list may have {ENTRIES_MAX} entries of as many bytes; use patterns with `*`"));
+        return Err(PoolError::ListTooLong);
     }
     if let Some(table) = pool.route_table.filter(|table| RESERVED_TABLES.contains(table)) {
-        return Err(format!("routing table {table} is reserved for the kernel; choose another"));
+        return Err(PoolError::ReservedTable(table));
     }
     match pool.ingress.iter().find(|address| !pool.contains(**address)) {
-        Some(address) => Err(format!("the ingress address {address} is in none of the pool's ranges")),
+        Some(address) => Err(PoolError::IngressOutside(*address)),
         None => Ok(()),
     }
 }
 
-fn check_totals(addresses: &Addresses) -> Result<(), String> {
+fn check_totals(addresses: &Addresses) -> Result<(), PoolError> {
     if addresses.pools.len() > POOLS_MAX {
-        return Err(format!("the cluster already has the maximum of {POOLS_MAX} address pools"));
+        return Err(PoolError::TooManyPools);
     }
     [true, false]
         .into_iter()
         .try_for_each(|is_ipv4| check_limit(addresses, is_ipv4, 0))
-        .map_err(|unmet| unmet.to_string())
+        .map_err(PoolError::TooManyAddresses)
 }
 
-fn refusal(name: &str, reason: String) -> Refusal {
-    Refusal::StoreInvalid { name: name.to_owned(), reason }
+fn refusal(name: &str, error: &PoolError) -> Refusal {
+    Refusal::StoreInvalid { name: name.to_owned(), reason: error.to_string() }
 }

@@ -22,8 +22,9 @@ pub fn to_external(uplink: &Uplink, mapped: Ip6) -> Ip6 {
     uplink.to_external(mapped, lookup)
 }
 
+/// This node's address with that key.
 #[inline(always)]
-fn lookup(surrogate: Be32) -> Option<Ip6> {
+pub fn lookup(surrogate: Be32) -> Option<Ip6> {
     // SAFETY: the value is copied at once. Entries are not changed, only added and removed.
     unsafe { EXTERNAL_ADDRS.get(surrogate) }.copied()
 }

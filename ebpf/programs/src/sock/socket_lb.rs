@@ -75,6 +75,11 @@ pub trait SockAddr {
     fn source(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
         Self::destination(ctx)
     }
+    /// The key and the port of a destination that is one of this node's further IPv6 addresses.
+    #[inline(always)]
+    fn external_destination(_: &SockAddrContext) -> Option<(Be32, Be16)> {
+        None
+    }
     /// Replaces the address and port in the context.
     fn set(ctx: &SockAddrContext, addr: Be32, port: Be16);
     /// Whether the packets are IPv6. Those to IPv4-mapped addresses are not.
@@ -333,7 +338,12 @@ fn service<N: SockAddr>(ctx: &SockAddrContext) -> Option<Service> {
 /// allocation's socket, frontends with one of the flags `opted_out` are not translated.
 #[inline(always)]
 pub fn service_from<N: SockAddr>(ctx: &SockAddrContext, proto: u8, source: Be32, opted_out: u16) -> Option<Service> {
-    let (addr, port) = N::destination(ctx)?;
+    // The host's packets to its own addresses pass no other program, unlike an allocation's.
+    let (addr, port) = match N::destination(ctx) {
+        Some(destination) => destination,
+        None if has_veth(source) => return None,
+        None => N::external_destination(ctx)?,
+    };
     let original_dst = VipKey { addr, port, proto, pad: 0 };
 
     // On the host, localhost stands for the node's address. In an allocation, it is the allocation

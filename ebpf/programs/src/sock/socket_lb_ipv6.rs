@@ -4,6 +4,7 @@
 
 use crate::{
     shared::{
+        external_addrs,
         maps::{BLOCKS, UPLINK},
         snat::external_backend_or,
     },
@@ -40,14 +41,22 @@ impl SockAddr for Inet6 {
         })
     }
 
+    #[inline(always)]
+    fn external_destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        let surrogate = address(ctx).surrogate();
+        (external_addrs::lookup(surrogate) == Some(address(ctx))).then(|| (surrogate, port(ctx)))
+    }
+
     /// Keeps the first 96 bits, so that the new address has the same form as the old one: overlay
-    /// or IPv4-mapped. Only an external backend has an address of its own.
+    /// or IPv4-mapped. Only an external backend and the node's further addresses have their own.
     #[inline(always)]
     fn set(ctx: &SockAddrContext, addr: Be32, port: Be16) {
         let replacement = match address(ctx) {
             mapped if mapped.has_same_prefix(Ip6::MAPPED) => mapped.map_ipv4(addr),
             _ if addr == LOCALHOST => LOCALHOST_V6,
-            _ if is_surrogate(addr) => external_backend_or(addr, overlay_prefix().map_ipv4(addr)),
+            _ if is_surrogate(addr) => {
+                external_backend_or(addr, external_addrs::lookup(addr).unwrap_or(overlay_prefix().map_ipv4(addr)))
+            }
             _ => overlay_prefix().map_ipv4(addr),
         };
         // SAFETY: the fields are writable for this program type, word by word.

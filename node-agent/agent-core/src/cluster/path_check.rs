@@ -51,6 +51,7 @@ pub async fn run(
             check.set_nodes(own.id, &nodes);
         }
         check.round().await;
+        repairs.set_blocked_peers(check.survey.blocked_peers());
 
         // A new attribute starts a new session, which must not count as a loss of the servers and clear it again.
         let damage = repairs.traffic_problem().map(|problem| format!("on {}, {problem}", own.name));

@@ -1,7 +1,8 @@
 //! Counts and reports what the agent repairs on its machine, and slows down when another program keeps undoing it.
 
+use model::NodeId;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -60,6 +61,7 @@ struct State {
     /// By the first damage of each repair.
     recent: BTreeMap<Damage, Streak>,
     uplink_problem: Option<String>,
+    blocked_peers: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -149,6 +151,15 @@ impl Repairs {
     /// Records why the uplink is unusable, which the agent cannot repair.
     pub fn set_uplink_problem(&self, problem: Option<String>) {
         self.state.lock().uplink_problem = problem;
+    }
+
+    /// The nodes to which no tunnel packet passes, which no repair can change.
+    pub fn blocked_peers(&self) -> BTreeSet<NodeId> {
+        self.state.lock().blocked_peers.clone()
+    }
+
+    pub fn set_blocked_peers(&self, peers: BTreeSet<NodeId>) {
+        self.state.lock().blocked_peers = peers;
     }
 
     /// The lasting damage that explains best why traffic fails on this node.

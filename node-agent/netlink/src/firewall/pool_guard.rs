@@ -13,7 +13,7 @@ const CHAIN: &str = "input";
 const ICMP: [u8; 2] = [1, 58];
 
 impl Network {
-    /// Drops everything for these addresses, except ICMP and the TCP ports that are listed for each.
+    /// Drops everything for these addresses, except ICMP, the TCP ports that are listed for each, and the node's own packets.
     pub fn guard_pool_addresses(&self, open_ports: &BTreeMap<IpAddr, Vec<u16>>) -> Result<(), Error> {
         if open_ports.is_empty() && !self.has_pool_guard() {
             return Ok(());
@@ -45,6 +45,8 @@ impl Network {
 
 fn rules(open_ports: &BTreeMap<IpAddr, Vec<u16>>) -> Vec<Rule> {
     let mut rules = ICMP.map(|number| Rule { matches: vec![Match::Protocol(number)], action: Action::Accept }).to_vec();
+    // A program on this node that connects to such an address also gets it as its source.
+    rules.push(Rule { matches: vec![Match::FromLink("lo".to_owned())], action: Action::Accept });
     for (address, ports) in open_ports {
         for port in ports {
             let matches = vec![Match::Address(*address), Match::Port { port: *port, is_udp: false }];

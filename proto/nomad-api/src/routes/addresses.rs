@@ -53,9 +53,9 @@ impl From<&AddressPool> for Pool {
 }
 
 impl TryFrom<Pool> for AddressPool {
-    type Error = String;
+    type Error = model::InvalidRange;
 
-    fn try_from(pool: Pool) -> Result<Self, String> {
+    fn try_from(pool: Pool) -> Result<Self, Self::Error> {
         let Pool { name, ranges, route_table, nodes, node_meta, namespaces, ingress } = pool;
         let ranges = ranges.iter().map(|range| range.parse()).collect::<Result<_, _>>()?;
         Ok(Self { name, ranges, route_table, nodes, node_meta, namespaces, ingress })

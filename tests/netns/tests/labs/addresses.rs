@@ -89,7 +89,7 @@ fn restart_agent(cluster: &mut Cluster, node: usize) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs lab, bird, frr, chromium"]
+#[ignore = "needs lab, bird, frr, chromium, nft"]
 fn addresses_keep_their_connections_on_a_segment_and_behind_a_router() -> Result<()> {
     let mut cluster = app::start_without_agents("addr", 3)?;
     // A new port may change the bridge's MAC address, which the nodes cache as their router's.
@@ -122,7 +122,10 @@ fn serves_services_and_the_ingress(cluster: &Cluster) -> Result<()> {
     WEB.wait_until_routed(cluster)?;
     let of_mail = SocketAddr::new(lan(201), 443);
     for target in at_443(WEB_ADDRESSES).into_iter().chain([of_mail, SocketAddr::new(INGRESS, 9999)]) {
-        mesh::wait_for_status(&cluster.client, target, "/", 200)?;
+        // The holder is among the nodes.
+        for client in [&cluster.client, &cluster.nodes[0].machine, &cluster.nodes[1].machine] {
+            mesh::wait_for_status(client, target, "/", 200)?;
+        }
     }
     let web = app::instances(cluster, "web")?;
     let is_from_web = |target| -> Result<bool> {
@@ -169,6 +172,8 @@ fn announces_no_wrong_address(cluster: &Cluster, foreign: &Machine) -> Result<()
     foreign.sh("ip address add 10.77.0.201/32 dev eth0")?;
     let node = &cluster.nodes[holder(cluster, lan(201))?].machine;
     wait_for("doctor's finding", TIMEOUT, || {
+        // The holder looks for other machines only after a client has asked for the address.
+        cluster.router.run(&["sh", "-c", "ip neighbour flush to 10.77.0.201; curl -s -m 1 10.77.0.201:443 || true"])?;
         let output = String::from_utf8(node.command(&[&cluster.binary(), "doctor"]).output()?.stdout)?;
         ensure!(output.contains("the foreign machine"), "{output}");
         Ok(Some(()))
@@ -272,6 +277,7 @@ fn is_announced_by_bird_and_frr(cluster: &mut Cluster) -> Result<()> {
     shop.wait_until_routed(cluster)?;
     let paths = |cluster: &Cluster, count| addresses.iter().try_for_each(|at| wait_for_paths(cluster, *at, count));
     paths(cluster, 3)?;
+    daemons.wait_for_bfd(cluster, 3 * addresses.len())?;
     mesh::wait_for_status(&cluster.client, "198.51.100.9:9999".parse()?, "/", 200)?;
     let mut connections = Connections::open(&cluster.client, &at_443(addresses), CONNECTIONS)?;
 
@@ -294,6 +300,16 @@ fn is_announced_by_bird_and_frr(cluster: &mut Cluster) -> Result<()> {
     paths(cluster, 2)?;
     ensure!(connections.count_lost() == 0, "the loss of a node has broken connections");
     cluster.reconnect(&cluster.nodes[1].machine)?;
+
+    // A node that alone has lost the servers withdraws its routes. A restarted agent knows at once that it has.
+    paths(cluster, 3)?;
+    let server = cluster.servers[0].address.clone();
+    cluster.nodes[2].machine.sh(&format!("ip route add blackhole {server}"))?;
+    cluster.nodes[2].agent.take().map(Process::kill).transpose()?;
+    cluster.start_agent(2, None)?;
+    paths(cluster, 2)?;
+    cluster.nodes[2].machine.sh(&format!("ip route del blackhole {server}"))?;
+    paths(cluster, 3)?;
 
     meshctl(cluster, "job stop -detach shop")?;
     paths(cluster, 0)?;
