@@ -17,6 +17,7 @@ mod paths;
 mod service;
 mod shared_values;
 mod volume;
+mod waking;
 
 pub use analysis::{analysis, percent};
 pub use autoscaling::scaling_schedule;
@@ -38,3 +39,4 @@ pub use paths::{mount_point, perms, task_or_alloc_path, task_path, without_paren
 pub use service::{service_address, service_tags_and_meta};
 pub use shared_values::SharedValues;
 pub use volume::{csi_service, volume};
+pub use waking::waking_warnings;

@@ -85,7 +85,13 @@ impl Histogram {
 
     /// The sum of all durations, each taken to be in the middle of its bucket.
     pub fn sum(&self) -> Duration {
-        let middle = |bucket| u64::midpoint(lower_bound_micros(bucket), lower_bound_micros(bucket + 1));
+        self.sum_capped(Duration::MAX)
+    }
+
+    /// The same, but no duration counts for more than `cap`.
+    pub fn sum_capped(&self, cap: Duration) -> Duration {
+        let cap = u64::try_from(cap.as_micros()).unwrap_or(u64::MAX);
+        let middle = |bucket| u64::midpoint(lower_bound_micros(bucket), lower_bound_micros(bucket + 1)).min(cap);
         let sums = self.buckets().map(|(bucket, count)| middle(bucket).saturating_mul(count));
         Duration::from_micros(sums.fold(0, u64::saturating_add))
     }

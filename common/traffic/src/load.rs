@@ -21,13 +21,18 @@ pub struct LoadReport {
     pub allocs: Vec<AllocLoad>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceLoad {
     pub service: Arc<str>,
     /// Requests, and connections whose requests are not counted.
     pub calls: u64,
-    /// The sum of the requests' latencies. Divided by the span, it is the mean number in flight (Little's law).
+    /// The sum of the ended requests' latencies, each up to [`LOAD_INTERVAL`]. Divided by the span, it is the mean number in
+    /// flight (Little's law), unless some take longer.
     pub busy: Duration,
+    /// How many requests were open at the node's proxies, both at the beginning of the span and at its end.
+    pub open: u32,
+    /// The kernel has seen requests of HTTP/1, so [`AllocLoad::unanswered`] counts requests.
+    pub has_direct_http: bool,
 }
 
 /// Only what the allocation's group is scaled by is measured.
@@ -37,7 +42,9 @@ pub struct AllocLoad {
     pub usage: Option<Usage>,
     /// The open TCP connections to its services.
     pub connections: Option<u32>,
-    /// A long-lived connection has carried data.
+    /// Those on which the client has spoken last, and has had no answer for the whole span.
+    pub unanswered: u32,
+    /// Its sockets show that it is in use.
     pub is_active: bool,
 }
 

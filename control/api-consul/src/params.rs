@@ -126,7 +126,9 @@ impl ConsulParams {
         if let Some(near) = near.map(|node| Near::new(node.id, &node.meta)) {
             rows.shared_sort_by_key(|row| match host(row) {
                 Host::Node(node) => near.distance(Some((&node.id, &node.meta))),
-                Host::ExternalNode(_) | Host::AddressOnly(_) | Host::Server { .. } => near.distance(None),
+                Host::ExternalNode(_) | Host::AddressOnly(_) | Host::Virtual { .. } | Host::Server { .. } => {
+                    near.distance(None)
+                }
             });
         }
     }

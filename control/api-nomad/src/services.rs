@@ -23,9 +23,10 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
     let filter = options.filter.take();
     blocking_query(&state, &options, &[Table::Services], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
+        let placeholders = catalog.all_placeholders(state.datacenter());
         let mut all: BTreeMap<&str, Services<'_>> = BTreeMap::new();
         let is_listed = |instance: &&Instance| !(options.compatibility_mode && is_of_the_cluster(instance));
-        for instance in catalog.services().instances().filter(is_registered).filter(is_listed) {
+        for instance in catalog.services().instances().chain(&placeholders).filter(is_registered).filter(is_listed) {
             let (namespace, name) = namespace::split(&instance.service);
             let permission = Permission::Service { namespace, name: &instance.service, verb: Verb::Read };
             if (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission) {
@@ -66,7 +67,9 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<Name>, options
     let catalog = options
         .wait_for_index(&state, vec![Topic::service(&name)], &|catalog| catalog.services().modify_index(&name))
         .await?;
+    let placeholders = catalog.placeholders(&name, state.datacenter());
     let mut instances: Vec<&Instance> = catalog.services().instances_of(&name).filter(is_registered).collect();
+    instances.extend(&placeholders);
     choice.iter().for_each(|choice| choice.apply(&mut instances));
     Ok(json_response(&state, &options, catalog.services().modify_index(&name), &registrations(instances)))
 }

@@ -12,14 +12,20 @@ use model::{
     AllocId, Allocation, Autoscaling, DesiredStatus, Index, Job, JobId, NodeId, ScalingMetric, TaskGroup, Timestamp,
     namespace,
 };
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The chart has a point for each step, and covers an hour.
 const HISTORY_STEP_SECONDS: u32 = 10;
 const HISTORY_POINTS: usize = 360;
-/// The meta of a dry run's event is this, its count and a brace. A new leader continues from that count.
-const DRY_RUN_META: &str = r#"{"DryRunCount":"#;
+
+/// The meta of a dry run's event. A new leader continues from that count.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DryRunMeta {
+    dry_run_count: u32,
+}
 
 pub(crate) struct Group {
     job: Arc<Job>,
@@ -39,6 +45,9 @@ pub(crate) struct Group {
 struct State {
     scaler: Scaler,
     is_woken: bool,
+    /// Clients have spoken HTTP/1 to the instances without a proxy. In other protocols, a client that has spoken last may
+    /// be waiting for nothing.
+    has_direct_http: bool,
     reason: Reason,
     limit: Option<Limit>,
     history: VecDeque<Point>,
@@ -145,6 +154,10 @@ impl Group {
             stops_when_idle: scaling.min == 0 && !self.services.is_empty(),
         };
         let silent_node = totals.silent_node.as_ref().filter(|_| spec.scales_by_calls());
+        let has_direct_http =
+            |service: &Arc<str>| totals.services.get(&**service).is_some_and(|total| total.has_direct_http);
+        let is_seen_now = self.services().any(has_direct_http);
+        self.state.has_direct_http |= is_seen_now;
         let mut sample = self.sample(auto, totals);
         sample.is_incomplete |= silent_node.is_some();
 
@@ -182,7 +195,7 @@ impl Group {
             let Some(total) = totals.services.get(&**service) else { continue };
             sample.has_traffic = true;
             sample.load[ScalingMetric::RequestsPerSecond as usize] += total.calls_per_second * share;
-            sample.load[ScalingMetric::RequestsInFlight as usize] += total.in_flight * share;
+            sample.load[ScalingMetric::RequestsInFlight as usize] += total.in_flight.max(total.open.into()) * share;
         }
         // In a dry run the instances are still there, so no client ever has to wait.
         sample.is_woken |= auto.dry_run && sample.has_traffic;
@@ -190,8 +203,10 @@ impl Group {
         // Only healthy instances count, so the CPU time that others need to start does not.
         let needs_usage = auto.has_target(ScalingMetric::Cpu) || auto.has_target(ScalingMetric::Memory);
         let needs_connections = auto.has_target(ScalingMetric::Connections);
+        let mut unanswered = 0.0;
         for alloc in &self.ready {
             let load = totals.allocs.get(&(alloc.node, alloc.id));
+            unanswered += load.map_or(0.0, |load| load.unanswered.into());
             sample.has_traffic |= load.is_some_and(|load| load.is_active);
             match load.and_then(|load| load.connections) {
                 Some(connections) => sample.load[ScalingMetric::Connections as usize] += f64::from(connections),
@@ -204,6 +219,11 @@ impl Group {
                 }
                 None => sample.is_incomplete |= needs_usage,
             }
+        }
+        // The instances also see the requests that the proxies have counted.
+        if self.state.has_direct_http {
+            let in_flight = &mut sample.load[ScalingMetric::RequestsInFlight as usize];
+            *in_flight = in_flight.max(unanswered);
         }
         // Without a healthy instance, nothing tells how much these would have to do.
         sample.is_incomplete |= (needs_usage || needs_connections) && self.ready.is_empty() && self.count > 1;
@@ -249,7 +269,14 @@ impl Group {
 impl State {
     fn new(count: u32, now: Now) -> Self {
         let scaler = Scaler::new(count, now.monotonic);
-        Self { scaler, is_woken: false, reason: Reason::Inherited, limit: None, history: VecDeque::new() }
+        Self {
+            scaler,
+            is_woken: false,
+            has_direct_http: false,
+            reason: Reason::Inherited,
+            limit: None,
+            history: VecDeque::new(),
+        }
     }
 
     fn message(&self) -> String {
@@ -283,13 +310,14 @@ impl ReadyAlloc {
 impl Change {
     /// The command that applies the change, or only records it.
     pub fn into_command(self, eval: Evaluation) -> Command {
+        let meta = self.is_dry_run.then_some(DryRunMeta { dry_run_count: self.to });
         let event = ScalingEvent {
             group: self.group,
             count: (!self.is_dry_run).then_some(self.to),
             previous_count: self.from,
             message: self.message,
             is_error: false,
-            meta: if self.is_dry_run { format!("{DRY_RUN_META}{}}}", self.to) } else { String::new() },
+            meta: meta.and_then(|meta| serde_json::to_string(&meta).ok()).unwrap_or_default(),
             eval_id: None,
             at: Timestamp::NEVER,
             index: Index(0),
@@ -306,7 +334,7 @@ impl Change {
 /// The count of the group's newest event, if that is a dry run's.
 fn dry_run_count(catalog: &Catalog, job: &JobId, group: &TaskGroup) -> Option<u32> {
     let newest = catalog.jobs().scaling_events(job).iter().find(|event| event.group == group.name)?;
-    newest.meta.strip_prefix(DRY_RUN_META)?.strip_suffix('}')?.parse().ok()
+    serde_json::from_str::<DryRunMeta>(&newest.meta).ok().map(|meta| meta.dry_run_count)
 }
 
 /// The group's share of the service's active instances; all if there are none.

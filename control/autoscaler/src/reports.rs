@@ -25,7 +25,10 @@ pub(crate) struct Reports {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ServiceTotal {
     pub calls_per_second: f64,
+    /// From the latencies of the requests that have ended.
     pub in_flight: f64,
+    pub open: u32,
+    pub has_direct_http: bool,
 }
 
 pub(crate) struct Totals<'a> {
@@ -63,6 +66,8 @@ impl Reports {
                 let total = services.entry(&load.service).or_default();
                 total.calls_per_second += load.calls as f64 / seconds;
                 total.in_flight += load.busy.as_secs_f64() / seconds;
+                total.open = total.open.saturating_add(load.open);
+                total.has_direct_http |= load.has_direct_http;
             }
             for load in &report.allocs {
                 let is_active = load.is_active || self.unseen_allocs.contains(&load.id);

@@ -29,7 +29,8 @@ fn by_rate() -> Autoscaling {
 }
 
 fn calls(calls: u64, busy_seconds: u64) -> LoadReport {
-    let load = ServiceLoad { service: "web".into(), calls, busy: Duration::from_secs(busy_seconds) };
+    let load =
+        ServiceLoad { service: "web".into(), calls, busy: Duration::from_secs(busy_seconds), ..ServiceLoad::default() };
     LoadReport { services: vec![load], ..idle() }
 }
 
@@ -104,6 +105,36 @@ fn a_short_delay_does_not_undo_a_spike_that_lasts() {
 }
 
 #[test]
+fn requests_count_while_they_are_open() {
+    let open = ServiceLoad { service: "web".into(), open: 8, ..ServiceLoad::default() };
+    let mut cluster = Cluster::new(1, 0, target(ScalingMetric::RequestsInFlight, 2));
+    assert_eq!(
+        cluster.run(600, Some(LoadReport { services: vec![open], ..idle() })),
+        ["1 to 4: 8 requests in flight, target 2"]
+    );
+}
+
+#[test]
+fn unanswered_connections_are_requests_only_where_clients_speak_http() {
+    let load =
+        AllocLoad { id: AllocId::from_random(1), usage: None, connections: None, unanswered: 8, is_active: true };
+    let waiting = LoadReport { allocs: vec![load], ..idle() };
+    let mut cluster = Cluster::new(1, 0, target(ScalingMetric::RequestsInFlight, 2));
+    assert_eq!(cluster.run(600, Some(waiting.clone())), NONE);
+    let http = ServiceLoad { service: "web".into(), calls: 1, has_direct_http: true, ..ServiceLoad::default() };
+    cluster.run(1, Some(LoadReport { services: vec![http], ..idle() }));
+    cluster.run(10, Some(waiting));
+    assert!(cluster.job().groups[0].count > 1);
+}
+
+#[test]
+fn a_dry_run_stores_its_count_as_earlier_releases_did() {
+    let mut cluster = Cluster::new(1, 1, Autoscaling { dry_run: true, ..by_rate() });
+    cluster.run(1, Some(calls(1340, 0)));
+    assert_eq!(cluster.catalog.jobs().scaling_events(&cluster.job().id)[0].meta, r#"{"DryRunCount":7}"#);
+}
+
+#[test]
 fn a_backlog_during_a_start_causes_no_overshoot() {
     let mut cluster = Cluster::new(2, 1, target(ScalingMetric::RequestsInFlight, 10));
     assert_eq!(cluster.run(1, Some(calls(100, 40))), ["2 to 4: 40 requests in flight, target 10"]);
@@ -139,7 +170,8 @@ fn the_highest_count_of_several_targets_wins() {
     auto.targets.insert(ScalingMetric::Cpu, 50);
     let mut cluster = Cluster::new(1, 1, auto);
     let usage = Some(Usage { cpu_mhz: 2 * cluster.job().groups[0].resources().cpu_mhz, memory_bytes: 0 });
-    let allocs = vec![AllocLoad { id: AllocId::from_random(1), usage, connections: None, is_active: false }];
+    let allocs =
+        vec![AllocLoad { id: AllocId::from_random(1), usage, connections: None, unanswered: 0, is_active: false }];
     assert_eq!(cluster.run(5, Some(LoadReport { allocs, ..calls(500, 0) })), ["1 to 4: 200% CPU in total, target 50%"]);
 }
 

@@ -249,7 +249,8 @@ fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
     for alloc in catalog.allocs.of_job(id) {
         let exists =
             job.group(&alloc.group).is_some_and(|group| is_system || catalog.jobs.has_slot(id, group, alloc.slot));
-        if exists && (!follows_nodes || catalog.nodes.contains(alloc.node_id)) {
+        let is_tie = catalog.feature_level >= features::UPDATES_AT_ZERO && catalog.jobs.ties_scaled_slot(alloc);
+        if (exists || is_tie) && (!follows_nodes || catalog.nodes.contains(alloc.node_id)) {
             let slot = (alloc.group.as_str(), alloc.slot, is_system.then_some(alloc.node_id));
             let age = (alloc.created_at_index, alloc.id);
             newest.entry(slot).and_modify(|known: &mut (Index, AllocId)| *known = age.max(*known)).or_insert(age);

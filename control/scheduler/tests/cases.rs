@@ -20,7 +20,7 @@
 //!                 update.max_parallel= update.canary= update.order= update.auto_revert=yes update.auto_promote=yes
 //!                 update.resize=yes update.explicit=yes
 //!                 reschedule=never|FUNCTION:DELAY[:MAX] attempts=N/INTERVAL lost_after= replace=no reconcile=
-//!                 migrate= migrate.time= scaling=MIN-MAX cores=N device=NAME:N[:LEFT|OP|RIGHT[|WEIGHT]]
+//!                 migrate= migrate.time= scaling=MIN-MAX to_zero=yes cores=N device=NAME:N[:LEFT|OP|RIGHT[|WEIGHT]]
 //!                 volume=SOURCE[:ro][:single][:per_alloc][:sticky] csi=SOURCE:MODE[:ro][:per_alloc] vault=yes identity=NAME intentions=enforce]…
 //! stop JOB [purge]       restart JOB
 //! report ALLOC|* pending|running|unhealthy|failed|complete|cut-off      cut-off: stopped by its node, which reached no server
@@ -36,6 +36,7 @@
 //! changes JOB     what a dry run says of each group
 //! watch JOB       takes the step that is due in the job's deployment and shows how the deployment stands
 //! promote JOB     promotes its canaries        pause|resume|fail JOB        scale JOB COUNT
+//! autoscale JOB COUNT     as the autoscaler does, without a version        gc
 //! drain NODE SECONDSs|never|force|off [but system]     a node's drain
 //! retry JOB       plans with what has failed to be placed again, whatever the reschedule policy says
 //! allocs          what is live and where        why ALLOC       what was kept of its placement
@@ -236,6 +237,11 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         ["pause", name] => return step(cluster, name, |update| update.status = Some(DeploymentStatus::Paused)),
         ["resume", name] => return step(cluster, name, |update| update.status = Some(DeploymentStatus::Running)),
         ["scale", name, count] => return scale(cluster, name, count.parse().unwrap()),
+        ["autoscale", name, count] => autoscale(cluster, name, count.parse().unwrap()),
+        ["gc"] => {
+            let garbage = cluster.catalog.garbage(Timestamp(u64::MAX / 2), cluster_state::Retention::NONE, 100);
+            cluster.apply(Command::CollectGarbage(Box::new(garbage))).unwrap();
+        }
         ["fail", name] => return step(cluster, name, |update| update.status = Some(DeploymentStatus::Failed)),
         ["csi", name, "gone"] => {
             change_volume(cluster, VolumeChange::Deregister { id: (*name).to_owned(), force: false })
@@ -455,20 +461,31 @@ fn set_update(policy: &mut UpdatePolicy, key: &str, value: &str) {
     }
 }
 
-fn scale(cluster: &mut Cluster, job: &str, count: u32) -> String {
-    let (job_id, eval) = (cluster.eval(job).job_id, cluster.eval(job));
-    let group = cluster.catalog.jobs().get(&job_id).unwrap().groups[0].name.clone();
-    let event = ScalingEvent {
-        group,
+fn scaling_event(group: &TaskGroup, count: u32) -> ScalingEvent {
+    ScalingEvent {
+        group: group.name.clone(),
         count: Some(count),
-        previous_count: 0,
+        previous_count: group.count,
         message: String::new(),
         is_error: false,
         meta: String::new(),
         eval_id: None,
         at: Timestamp::NEVER,
         index: Index(0),
-    };
+    }
+}
+
+fn autoscale(cluster: &mut Cluster, job: &str, count: u32) {
+    let eval = cluster.eval(job);
+    let job = cluster.catalog.jobs().get(&eval.job_id).unwrap();
+    let event = scaling_event(&job.groups[0], count);
+    cluster.apply(Command::Autoscale { job_id: job.id.clone(), version: job.version, event, eval }).unwrap();
+}
+
+fn scale(cluster: &mut Cluster, job: &str, count: u32) -> String {
+    let eval = cluster.eval(job);
+    let job_id = eval.job_id.clone();
+    let event = scaling_event(&cluster.catalog.jobs().get(&job_id).unwrap().groups[0], count);
     match cluster.apply(Command::ScaleJob { job_id: job_id.clone(), event, eval }) {
         Ok(_) => format!("{job} version {}\n", cluster.catalog.jobs().get(&job_id).unwrap().version),
         Err(refusal) => format!("{refusal}\n"),
@@ -562,6 +579,13 @@ fn set_group(group: &mut TaskGroup, key: &str, value: &str) {
             let (min, max) = (min.parse().unwrap(), max.parse().unwrap());
             group.scaling =
                 Some(Scaling { min, max, enabled: true, policy: "{}".to_owned(), keeps_count: true, auto: None });
+        }
+        "to_zero" => {
+            add_port(group, "http", None, None);
+            group.services.push(Service { port_label: Some("http".to_owned()), ..checked_service("web") });
+            let auto = Some(Box::default());
+            group.scaling =
+                Some(Scaling { min: 0, max: 1, enabled: true, policy: "{}".to_owned(), keeps_count: true, auto });
         }
         "lost_after" => group.disconnect.lost_after = seconds(value),
         "replace" => group.disconnect.replace = value != "no",
@@ -924,7 +948,11 @@ fn conclusion(applied: &Applied, eval: &Evaluation) -> String {
 fn second_plan(cluster: &mut Cluster, job: &str) -> String {
     let again = cluster.eval(job);
     let plan = cluster.plan(&again);
-    if plan.is_noop() { String::new() } else { format!("a second plan is not empty: {plan:?}\n") }
+    if plan.is_noop() {
+        return String::new();
+    }
+    let changes = [plan.placements.len(), plan.stops.len(), plan.in_place.len()];
+    format!("a second plan is not empty: {changes:?} placed, stopped and updated\n")
 }
 
 fn allocs(cluster: &Cluster) -> String {

@@ -29,6 +29,8 @@ const DOWNLOAD_DIR: &str = ".arriving";
 /// File with the id of the allocation whose disk is still to be taken over. It lies beside the tasks' directories,
 /// where they cannot write.
 const SOURCE_FILE: &str = ".awaited";
+/// File with the name of a service that scales to zero. While that sleeps, the directory is kept for the next allocation.
+const SLEEPER_FILE: &str = ".sleeper";
 /// Received chunks that may wait to be written.
 const CHUNKS_MAX: usize = 8;
 
@@ -51,6 +53,20 @@ fn may_migrate(alloc: &Allocation) -> bool {
 pub fn record_source(data: &DataDir, alloc: &Allocation) -> io::Result<()> {
     let local = source(alloc).filter(|previous| data.alloc(*previous).is_dir());
     local.map_or(Ok(()), |previous| fs::write(data.alloc(alloc.id).join(SOURCE_FILE), previous.to_string()))
+}
+
+/// Marks a sticky disk whose successor may come after any length of time.
+pub fn record_sleeper(data: &DataDir, alloc: &Allocation) -> io::Result<()> {
+    let group = alloc.task_group().filter(|group| is_sticky(alloc) && group.scales_to_zero() && alloc.slot == 0);
+    let Some(service) = group.and_then(|group| group.services_with_port().next()) else { return Ok(()) };
+    let name = model::namespace::key(alloc.job_id().namespace(), &service.name);
+    fs::write(data.alloc(alloc.id).join(SLEEPER_FILE), &*name)
+}
+
+/// Whether the directory of an ended allocation has the disk of a service that is at zero. Without a routing, it may.
+pub fn is_of_sleeper(dir: &Path, routing: Option<&model::RoutingSnapshot>) -> bool {
+    let Ok(name) = fs::read_to_string(dir.join(SLEEPER_FILE)) else { return false };
+    routing.is_none_or(|routing| routing.services.get(&name).is_some_and(|service| service.standby().is_some()))
 }
 
 /// The directories of the previous allocation and of those whose disks never reached it, the newest first.
@@ -109,7 +125,12 @@ async fn wait_for_previous(data: &DataDir, alloc: &Allocation) {
 /// Moves the data of allocations on this node. One that is still running keeps its data.
 fn move_local(data: &DataDir, alloc: &Allocation) -> io::Result<()> {
     let sources = sources(data, alloc);
-    sources.iter().filter(|previous| !has_tasks(previous)).try_for_each(|previous| move_dirs(previous, data, alloc))
+    for previous in sources.iter().filter(|previous| !has_tasks(previous)) {
+        move_dirs(previous, data, alloc)?;
+        // Most directories have none.
+        let _ = fs::remove_file(previous.join(SLEEPER_FILE));
+    }
+    Ok(())
 }
 
 fn move_dirs(from: &Path, data: &DataDir, alloc: &Allocation) -> io::Result<()> {

@@ -101,7 +101,8 @@ impl Collector {
                     observations.extend(self.observe(&mut kernel, &mut redirected, &workloads, &mut load).await);
                     if is_load_due {
                         let node = Arc::clone(&self.node.borrow());
-                        load.meter.report(node, read_at).await;
+                        load.meter.add_open_requests(self.open_requests().await, &self.routing());
+                        load.meter.report(node, self.routing(), read_at).await;
                     }
                 }
                 let is_late = std::mem::replace(&mut last_tick, Instant::now()).elapsed() > REPORT_SPAN_MAX;
@@ -201,6 +202,14 @@ impl Collector {
         observations.extend(refused.iter().map(|entry| refusals::observation(entry, &routing)));
         self.totals.add_refusals(refused, Instant::now().into_std());
         observations
+    }
+
+    async fn open_requests(&self) -> [ingress::open_requests::OpenRequests; 2] {
+        let (of_ingress, of_mesh) = tokio::join!(
+            timeout(SOURCE_TIMEOUT, self.ingress.open_requests()),
+            timeout(SOURCE_TIMEOUT, self.service_mesh.open_requests()),
+        );
+        [of_ingress.unwrap_or_default(), of_mesh.unwrap_or_default()]
     }
 
     async fn sample_usage(&self, meter: &Arc<Mutex<UsageMeter>>, workloads: Arc<Workloads>) -> Report {

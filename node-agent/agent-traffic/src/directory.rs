@@ -93,6 +93,7 @@ impl<'a> Directory<'a> {
 
     /// Whether the address is a node's own, on the uplink or in the overlay.
     pub fn is_node(&self, address: IpAddr) -> bool {
+        let address = registered_form(self.routing, address);
         let mut nodes = self.routing.nodes.iter();
         nodes.any(|node| node.address == address || model::overlay_address(&node.blocks) == Some(address))
     }

@@ -67,8 +67,8 @@ pub use http::protocol::{
 };
 pub use protocol::{
     AllocListeners, Backup, Changes, ConnectionStats, Endpoint, Exposed, HOST, HostListeners, Inbound, Instance,
-    ListWaiting, Mode, Node, Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT, TakeBackup, TakeRefusals,
-    TakeTraffic, Target, TrafficCounts, TrafficEntry, Update,
+    ListOpenRequests, ListWaiting, Mode, Node, Outbound, ProxyOptions, Service, Settings, Status, TUNNEL_PORT,
+    TakeBackup, TakeRefusals, TakeTraffic, Target, TrafficCounts, TrafficEntry, Update,
 };
 pub use stats::metric_families;
 

@@ -5,8 +5,8 @@ use crate::http::{self, HttpState};
 use crate::listeners::{self, Inherited, Listeners};
 use crate::net::{Host, Netns, OpenRedirectHooks, open_pinned};
 use crate::protocol::{
-    AllocListeners, Backup, Endpoint, HOST, HostListeners, LIST_WAITING, STATE, Status, TAKE_BACKUP, TAKE_REFUSALS,
-    TAKE_TRAFFIC, TakeBackup, TrafficEntry, UPDATE, Update,
+    AllocListeners, Backup, Endpoint, HOST, HostListeners, LIST_OPEN_REQUESTS, LIST_WAITING, SHARE_WAITING, STATE,
+    ShareWaiting, Status, TAKE_BACKUP, TAKE_REFUSALS, TAKE_TRAFFIC, TakeBackup, TrafficEntry, UPDATE, Update,
 };
 use crate::revocation::Revocations;
 use crate::shared::Shared;
@@ -15,6 +15,7 @@ use crate::tls::{KeyStore, StoredKey};
 use crate::worker::Workers;
 use bpf_loader::SynFilter;
 use daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
+use ingress::waiting::{WAITING, Waiter};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,12 +24,16 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// Interval for retrying to listen, and for looking whether the namespaces of former allocations are gone.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a connection may take to arrive that the kernel has redirected here before a successor listened.
 const REDIRECT_GRACE: Duration = Duration::from_secs(1);
+/// How often a replaced process asks its successor about the services for which its calls wait.
+const SHARE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the successor lists those calls as waiting.
+const SHARED_WAITER_LIFETIME: Duration = Duration::from_millis(500);
 
 pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
     run_with(directory, Box::new(open_pinned))
@@ -49,7 +54,7 @@ pub fn run_with(directory: &Path, open_redirect_hooks: OpenRedirectHooks) -> Res
         // The predecessor stops listening when its control socket is taken.
         let process = Process::new(state, inherited, open_redirect_hooks)?;
         let events = ControlSocket::take_over(directory, handover)?;
-        process.serve_control(events).await;
+        process.serve_control(events, directory).await;
         Ok(())
     })
 }
@@ -87,6 +92,8 @@ struct Process {
     /// The namespaces of former allocations, while connections use them.
     departed: Vec<Weak<Netns>>,
     revocations: Revocations,
+    /// Who waits at replaced processes, and when they last said so.
+    shared_waiters: BTreeMap<Waiter, Instant>,
 }
 
 struct Alloc {
@@ -116,13 +123,14 @@ impl Process {
             inherited,
             departed: Vec::new(),
             revocations: Revocations::default(),
+            shared_waiters: BTreeMap::new(),
         };
         process.apply(Update { restored_keys: state.keys, ..state.update });
         process.inherited.clear();
         Ok(process)
     }
 
-    async fn serve_control(mut self, mut events: mpsc::Receiver<ControlEvent>) {
+    async fn serve_control(mut self, mut events: mpsc::Receiver<ControlEvent>, directory: &Path) {
         let mut retries = interval(RETRY_INTERVAL);
         retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -135,7 +143,7 @@ impl Process {
                     Some(ControlEvent::HandOver(successor)) => {
                         drop(self.handover_state().map(|state| successor.send(state)));
                     }
-                    Some(ControlEvent::Replaced) => return self.drain().await,
+                    Some(ControlEvent::Replaced) => return self.drain(directory).await,
                     Some(ControlEvent::Stop) | None => return,
                 },
                 _ = retries.tick() => {
@@ -153,7 +161,9 @@ impl Process {
         match kind {
             UPDATE => json_frame(kind, &self.apply(serde_json::from_slice(body)?)),
             TAKE_TRAFFIC => json_frame(kind, &self.take_traffic()),
-            LIST_WAITING => json_frame(kind, &ingress::waiting::WAITING.list()),
+            LIST_WAITING => json_frame(kind, &self.list_waiting()),
+            SHARE_WAITING => json_frame(kind, &self.on_shared_waiters(serde_json::from_slice(body)?)),
+            LIST_OPEN_REQUESTS => json_frame(kind, &ingress::open_requests::list()),
             TAKE_REFUSALS => json_frame(kind, &self.shared.refusals.lock().take()),
             TAKE_BACKUP => {
                 let TakeBackup { keys_only } = serde_json::from_slice(body)?;
@@ -161,6 +171,21 @@ impl Process {
             }
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
+    }
+
+    fn list_waiting(&mut self) -> Vec<Waiter> {
+        self.shared_waiters.retain(|_, shared_at| shared_at.elapsed() < SHARED_WAITER_LIFETIME);
+        WAITING.list().into_iter().chain(self.shared_waiters.keys().cloned()).collect()
+    }
+
+    /// See [`ShareWaiting`].
+    fn on_shared_waiters(&mut self, waiters: Vec<Waiter>) -> Option<Update> {
+        let is_sleeping = |waiter: &Waiter| {
+            self.tables.services.get(&waiter.service).is_some_and(|entry| entry.service.wake_timeout.is_some())
+        };
+        let has_woken = !waiters.iter().all(is_sleeping);
+        self.shared_waiters.extend(waiters.into_iter().map(|waiter| (waiter, Instant::now())));
+        has_woken.then(|| self.export())
     }
 
     fn take_traffic(&self) -> Vec<TrafficEntry> {
@@ -324,6 +349,9 @@ impl Process {
 
     /// Opens the listeners that have changed or failed.
     fn listen(&mut self) {
+        if self.shared.is_replaced() {
+            return;
+        }
         self.open_data_path();
         let settings = &self.tables.settings;
         let (host, listeners) = &mut self.host;
@@ -404,7 +432,7 @@ impl Process {
     }
 
     /// Serves the open connections until they end, without a timeout.
-    async fn drain(mut self) {
+    async fn drain(mut self, directory: &Path) {
         self.shared.set_replaced();
         if self.all_listeners().map(Listeners::close_unless_redirected).filter(|is_redirected| *is_redirected).count()
             > 0
@@ -416,8 +444,29 @@ impl Process {
         self.host.1.update(Vec::new(), &self.workers, &mut self.inherited);
         self.workers.drain();
         while !self.workers.are_done() {
-            sleep(RETRY_INTERVAL).await;
+            let waiters = WAITING.list();
+            if waiters.is_empty() {
+                sleep(RETRY_INTERVAL).await;
+            } else {
+                self.share_waiters(directory, waiters).await;
+                sleep(SHARE_INTERVAL).await;
+            }
             self.check_departed();
+        }
+    }
+
+    /// Has the successor wake the services, and takes its tables once they have instances. The held calls then go on here.
+    async fn share_waiters(&mut self, directory: &Path, waiters: Vec<Waiter>) {
+        let Some(mut successor) = daemon::DaemonConnection::open(crate::DAEMON.command, directory) else { return };
+        match timeout(RETRY_INTERVAL, successor.call(&ShareWaiting(waiters))).await {
+            Ok(Ok(Some(update))) => {
+                self.apply(update);
+                let allocs = std::mem::take(&mut self.allocs);
+                self.depart(allocs);
+            }
+            Ok(Ok(None)) => {}
+            Ok(Err(error)) => ingress::log_failure!("failed to hand over held calls: {}", usertext::one_line(&error)),
+            Err(_) => ingress::log_failure!("timed out handing over held calls"),
         }
     }
 }

@@ -18,6 +18,8 @@ pub const STATE: u8 = 5;
 /// [`TakeTraffic`]. An older daemon closes the connection instead of answering.
 pub const TAKE_TRAFFIC: u8 = 6;
 pub const LIST_WAITING: u8 = 9;
+pub const LIST_OPEN_REQUESTS: u8 = 10;
+pub const SHARE_WAITING: u8 = 11;
 /// [`TakeRefusals`]. An older daemon closes the connection instead of answering.
 pub const TAKE_REFUSALS: u8 = 7;
 /// [`TakeBackup`]. An older daemon closes the connection instead of answering.
@@ -360,6 +362,38 @@ impl Request for ListWaiting {
 
     fn encode(&self) -> io::Result<Vec<u8>> {
         json_frame(LIST_WAITING, &())
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct ListOpenRequests;
+
+impl Request for ListOpenRequests {
+    type Response = ingress::open_requests::OpenRequests;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(LIST_OPEN_REQUESTS, &())
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// Tells a replaced process's successor who waits there, because the agent talks only to the successor. Once one of those
+/// services has an instance, the response is the successor's state.
+#[derive(Clone, Debug)]
+pub(crate) struct ShareWaiting(pub Vec<ingress::waiting::Waiter>);
+
+impl Request for ShareWaiting {
+    type Response = Option<Update>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(SHARE_WAITING, &self.0)
     }
 
     fn decode(_: u8, body: &[u8]) -> io::Result<Self::Response> {

@@ -144,9 +144,7 @@ impl DaemonClient {
 
     /// Connects to whichever daemon is running, whatever its program and settings.
     pub fn attach(&self) -> Option<DaemonConnection> {
-        let stream = connect(&self.dir.directory).ok()?;
-        stream.set_nonblocking(true).ok()?;
-        Some(DaemonConnection { command: self.kind.command, stream: UnixStream::from_std(stream).ok()? })
+        DaemonConnection::open(self.kind.command, &self.dir.directory)
     }
 
     /// Sends one request to whichever daemon is running. `None` if there is none, or if the request fails.
@@ -209,6 +207,13 @@ impl DaemonClient {
 }
 
 impl DaemonConnection {
+    /// Connects to whichever daemon runs in the directory. `command` names it in errors.
+    pub fn open(command: &'static str, directory: &std::path::Path) -> Option<Self> {
+        let stream = connect(directory).ok()?;
+        stream.set_nonblocking(true).ok()?;
+        Some(Self { command, stream: UnixStream::from_std(stream).ok()? })
+    }
+
     /// The id of the daemon's process.
     pub fn pid(&self) -> Option<i32> {
         self.stream.peer_cred().ok()?.pid()

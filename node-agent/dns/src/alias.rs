@@ -1,7 +1,8 @@
 //! Aliases for the HTTP ingress, from `register=` in `urlprefix-` tags. fabio registers itself under these names, so
 //! that clients find it by a route's host. Here an alias resolves to the queried node, unless its ingress is disabled.
 
-use crate::zone::{Zone, is_listed, lower};
+use crate::standby::listed_tags;
+use crate::zone::{Zone, lower};
 use imbl::OrdSet;
 use model::{RoutedNode, RoutedService, namespace};
 use route_tags::Route;
@@ -26,9 +27,8 @@ pub(crate) fn update(aliases: &mut Aliases, old: Option<&RoutedService>, new: Op
 /// The aliases that a service registers, which are in its own namespace.
 fn registered_by(service: Option<&RoutedService>) -> BTreeSet<Arc<str>> {
     let of = |service: &RoutedService| {
-        let instances = service.instances.iter().filter(|instance| is_listed(instance));
         // Few tags have such a name, and parsing them all would take long.
-        let tags = instances.flat_map(|instance| &instance.tags).filter(|tag| tag.contains("register="));
+        let tags = listed_tags(service).filter(|tag| tag.contains("register="));
         let names = tags.filter_map(|tag| Route::parse(tag)?.ok()?.rules.ok()?.register);
         let namespace = namespace::split(&service.name).0;
         names.map(|name| namespace::key(namespace, &lower(&name)).into_owned().into()).collect()
@@ -51,8 +51,7 @@ impl Zone {
         let is_for_host = |route: Route| {
             !route.is_passthrough && route.rules.is_ok() && (route.host.is_empty() || route.host.starts_with(&host))
         };
-        let instances = self.service(service)?.instances.iter().filter(|instance| is_listed(instance));
-        let tags: BTreeSet<&String> = instances.flat_map(|instance| &instance.tags).collect();
+        let tags: BTreeSet<&String> = listed_tags(self.service(service)?).collect();
         let has_route = tags.into_iter().filter_map(|tag| Route::parse(tag)?.ok()).any(is_for_host);
         self.own_node().filter(|_| self.has_ingress && has_route)
     }

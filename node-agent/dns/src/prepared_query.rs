@@ -48,6 +48,11 @@ impl Zone {
             return found.iter().map(Cow::Borrowed).collect();
         }
         let name = lower(&query.service);
+        let mut placeholders = self.service(&name).map(|service| self.placeholders(service)).unwrap_or_default();
+        placeholders.retain(|one| query.matches(one, &NO_META));
+        if !placeholders.is_empty() {
+            return placeholders.into_iter().map(Cow::Owned).collect();
+        }
         let node = |instance: &Instance| self.node_by_id(instance.node_id);
         let external_meta =
             |instance: &Instance| self.routing.external_nodes.get(&instance.node_name).map(|node| &node.meta);

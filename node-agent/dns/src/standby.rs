@@ -1,37 +1,27 @@
-//! The instance names of a service that is scaled to zero. They lead to its virtual address, where a connection wakes it.
+//! The names of a service that is scaled to zero. They lead to its virtual address, where a connection wakes it.
 
 use crate::name::ServiceLookup;
-use crate::zone::Zone;
-use model::{AllocId, Health, Index, Instance, InstanceNetwork, JobId, NodeId, RoutedService, Steering};
+use crate::zone::{Zone, is_listed};
+use model::{Instance, RoutedService};
 
 impl Zone {
-    /// An instance for each port of the virtual address, if the service's job declares what the lookup asks for.
-    pub(crate) fn standby_instances(&self, service: &RoutedService, lookup: &ServiceLookup) -> Vec<Instance> {
-        let Some(standby) = service.standby().filter(|_| self.has_vips) else { return Vec::new() };
-        if lookup.tag.as_ref().is_some_and(|tag| !standby.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))) {
-            return Vec::new();
-        }
-        let at_port = |port: u16| Instance {
-            service: service.name.clone(),
-            job_id: JobId::in_default(""),
-            alloc_id: AllocId::from_random(0),
-            node_id: NodeId::from_random(0),
-            node_name: String::new(),
-            datacenter: self.datacenter.clone(),
-            address: service.vip,
-            port,
-            vip_port: Some(port),
-            tags: Vec::new(),
-            meta: Default::default(),
-            weight: 1,
-            network: InstanceNetwork::Bridge,
-            health: Health::Passing,
-            draining: false,
-            modified_at_index: Index::default(),
-            steering: Steering::default(),
-            advertised_addr: None,
-            connect_port: None,
-        };
-        service.ports.iter().map(|declared| at_port(declared.port)).collect()
+    /// Empty unless the service is at zero.
+    pub(crate) fn placeholders(&self, service: &RoutedService) -> Vec<Instance> {
+        if self.has_vips && service.standby().is_some() { service.placeholders(&self.datacenter) } else { Vec::new() }
     }
+
+    /// The placeholders, if the service's job declares what the lookup asks for.
+    pub(crate) fn standby_instances(&self, service: &RoutedService, lookup: &ServiceLookup) -> Vec<Instance> {
+        let mut found = self.placeholders(service);
+        if let Some(tag) = &lookup.tag {
+            found.retain(|one| one.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
+        }
+        found
+    }
+}
+
+/// The tags of the service's listed instances, or at zero those that its job declares.
+pub(crate) fn listed_tags(service: &RoutedService) -> impl Iterator<Item = &String> {
+    let instances = service.instances.iter().filter(|instance| is_listed(instance));
+    instances.flat_map(|instance| &instance.tags).chain(service.standby().into_iter().flat_map(|standby| &standby.tags))
 }

@@ -43,6 +43,7 @@ mod filters;
 mod http;
 #[doc(hidden)]
 pub mod log;
+pub mod open_requests;
 mod options;
 mod pacing;
 mod random;
@@ -60,8 +61,8 @@ pub use daemon::certificates::{CertificateReport, CertificateStatus, Certificate
 pub use daemon::health::{ServiceHealth, Unhealthy};
 pub use daemon::pages::Pages;
 pub use daemon::protocol::{
-    AllocationRanges, CloseTap, GetReport, ListWaiting, NodeState, OverrideList, ReadTap, Report, RouteEntry,
-    TakeTraffic, Update,
+    AllocationRanges, CloseTap, GetReport, ListOpenRequests, ListWaiting, NodeState, OverrideList, ReadTap, Report,
+    RouteEntry, TakeTraffic, Update,
 };
 pub use daemon::standby::{AdminSocket, answer_health_check};
 pub use options::{ClientCertificates, ExternalAuth, LogFormat, Options, Secure, Strategy, Tracing, UpstreamLimits};

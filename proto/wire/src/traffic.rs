@@ -66,12 +66,15 @@ pub fn encode_load(report: &LoadReport) -> pb::LoadReport {
         service: load.service.to_string(),
         calls: load.calls,
         busy_us: load.busy.as_micros() as u64,
+        open: load.open,
+        has_direct_http: load.has_direct_http,
     });
     let to_usage = |Usage { cpu_mhz, memory_bytes }| pb::TrafficUsage { alloc: Vec::new(), cpu_mhz, memory_bytes };
     let allocs = report.allocs.iter().map(|load| pb::AllocLoad {
         alloc: to_uuid(load.id.0),
         usage: load.usage.map(to_usage),
         connections: load.connections,
+        unanswered: load.unanswered,
         is_active: load.is_active,
     });
     let span_us = report.span.as_micros() as u64;
@@ -80,13 +83,23 @@ pub fn encode_load(report: &LoadReport) -> pb::LoadReport {
 
 pub fn decode_load(message: &pb::LoadReport) -> Result<LoadReport> {
     let mut report = LoadReport { span: Duration::from_micros(message.span_us), ..LoadReport::default() };
-    for_each_in(&message.services, "services", |pb::ServiceLoad { service, calls, busy_us }| {
-        report.services.push(ServiceLoad { service: service.into(), calls, busy: Duration::from_micros(busy_us) });
-        Ok(())
-    })?;
-    for_each_in(&message.allocs, "allocs", |pb::AllocLoad { alloc, usage, connections, is_active }| {
+    for_each_in(
+        &message.services,
+        "services",
+        |pb::ServiceLoad { service, calls, busy_us, open, has_direct_http }| {
+            report.services.push(ServiceLoad {
+                service: service.into(),
+                calls,
+                busy: Duration::from_micros(busy_us),
+                open,
+                has_direct_http,
+            });
+            Ok(())
+        },
+    )?;
+    for_each_in(&message.allocs, "allocs", |pb::AllocLoad { alloc, usage, connections, unanswered, is_active }| {
         let usage = usage.map(|usage| Usage { cpu_mhz: usage.cpu_mhz, memory_bytes: usage.memory_bytes });
-        report.allocs.push(AllocLoad { id: uuid(&alloc, "alloc")?, usage, connections, is_active });
+        report.allocs.push(AllocLoad { id: uuid(&alloc, "alloc")?, usage, connections, unanswered, is_active });
         Ok(())
     })?;
     Ok(report)

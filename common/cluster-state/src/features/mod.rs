@@ -129,3 +129,5 @@ pub const NODE_REPAIRS: u32 = 13;
 pub const STALLED_TASKS: u32 = 13;
 /// Ending a drain that has ended already does not make the node ineligible.
 pub const DRAIN_END_KEEPS_ELIGIBILITY: u32 = 13;
+/// A new version of a job wakes its groups that are scaled to zero, and those keep the allocations that tie them to their data.
+pub const UPDATES_AT_ZERO: u32 = 13;

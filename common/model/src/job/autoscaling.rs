@@ -138,6 +138,11 @@ impl TaskGroup {
             || self.autoscaling().is_some_and(|auto| metrics.into_iter().any(|metric| auto.has_target(metric)))
     }
 
+    /// Whether the group stops when it is idle, and the first client wakes it. A dry run does not.
+    pub fn scales_to_zero(&self) -> bool {
+        self.scales_itself() && self.stops_when_idle()
+    }
+
     /// The services that can get traffic.
     pub fn services_with_port(&self) -> impl Iterator<Item = &Service> {
         self.all_services().filter(|service| service.port_label.is_some())

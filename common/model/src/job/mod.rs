@@ -369,6 +369,17 @@ impl Job {
 }
 
 impl TaskGroup {
+    /// The port on the virtual address: the service's meta `vip_port`, else the port label's `to`, else its static port.
+    pub fn vip_port(&self, service: &Service, meta: &BTreeMap<String, String>) -> Option<u16> {
+        let label = service.port_label.as_ref()?;
+        let own = match self.ports().iter().find(|port| port.label == *label) {
+            Some(request) => request.to.or(request.static_port),
+            None => Some(self.unreserved_port(label)?),
+        };
+        // Interpolated values were never validated, so an invalid one is treated as absent.
+        crate::service::validation::requested_vip_port(meta).unwrap_or_default().or(own)
+    }
+
     /// A group with one instance, no tasks, and the defaults of a service job; but without an update policy.
     pub fn named(name: &str) -> Self {
         Self {

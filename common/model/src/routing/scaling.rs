@@ -1,7 +1,9 @@
 //! What nodes know about a service whose group is scaled by its traffic.
 
 use super::RoutedService;
+use crate::{AllocId, Health, Index, Instance, InstanceNetwork, JobId, NodeId, Steering};
 use ipnet::IpNet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +28,40 @@ pub struct Standby {
     pub wake_timeout: Duration,
 }
 
+impl Standby {
+    /// What lookups get in place of an instance: the virtual address, at which a connection wakes the service.
+    pub fn placeholder(&self, service: &str, vip: IpAddr, port: u16, datacenter: &str) -> Instance {
+        Instance {
+            service: service.to_owned(),
+            job_id: JobId::in_default(""),
+            alloc_id: AllocId::from_random(0),
+            node_id: NodeId::from_random(0),
+            node_name: String::new(),
+            datacenter: datacenter.to_owned(),
+            address: vip,
+            port,
+            vip_port: Some(port),
+            tags: self.tags.clone(),
+            meta: Default::default(),
+            weight: 1,
+            network: InstanceNetwork::Bridge,
+            health: Health::Passing,
+            draining: false,
+            modified_at_index: Index::default(),
+            steering: Steering::default(),
+            advertised_addr: None,
+            connect_port: None,
+        }
+    }
+}
+
 impl RoutedService {
+    /// A [`Standby::placeholder`] for each port of a service that scales to zero, whether or not it has an instance.
+    pub fn placeholders(&self, datacenter: &str) -> Vec<Instance> {
+        let ServiceScaling::ToZero(standby) = &self.scaling else { return Vec::new() };
+        self.ports.iter().map(|declared| standby.placeholder(&self.name, self.vip, declared.port, datacenter)).collect()
+    }
+
     pub fn scales_to_zero(&self) -> bool {
         matches!(self.scaling, ServiceScaling::ToZero(_))
     }

@@ -86,9 +86,11 @@ pub(crate) fn of_service<'a>(
     name: &'a str,
     of_servers: &'a str,
 ) -> impl Iterator<Item = Registration<'a>> {
-    let instances = catalog.services().instances_of(catalog.services().registered_name(name)).filter(is_registered);
+    let service = catalog.services().registered_name(name);
+    let instances = catalog.services().instances_of(service).filter(is_registered);
     let registered = instances.map(|instance| Registration::of(catalog, instance));
-    registered.chain(server_services::registrations(catalog, name, of_servers))
+    let placeholders = Registration::placeholders(catalog, service, datacenters::consul_name(catalog, of_servers));
+    registered.chain(placeholders).chain(server_services::registrations(catalog, name, of_servers))
 }
 
 /// Those that the request asks for and the caller may see, in the order of the response.
@@ -227,13 +229,14 @@ pub(crate) async fn services(State(state): AppState, params: ConsulParams) -> Ap
     let catalog = params.options.wait_for_tables(&state, tables).await?;
     params.check_datacenter(&catalog, state.datacenter())?;
     let listing = Listing::new(&state, &catalog, &params);
+    let placeholders = catalog.all_placeholders(datacenters::consul_name(&catalog, state.datacenter()));
     let mut services: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
     let wanted = |instance: &&Instance| {
         is_registered(instance)
             && params.can_read_service(instance)
             && params.matches_host(&host_of(&catalog, instance))
     };
-    for instance in catalog.services().instances().filter(wanted) {
+    for instance in catalog.services().instances().chain(&placeholders).filter(wanted) {
         if params.matches_filter(|| Registration::of(&catalog, instance).to_catalog_service(params.style))? {
             services.entry(&instance.service).or_default().extend(&instance.tags);
         }

@@ -10,6 +10,7 @@ use model::{CatalogEntry, ExternalNode, ExternalService, GatewayKind, Index, Ins
 use ordered::CollectMap;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Whether the instance is listed. As in Nomad and Consul, a draining one is not, so that clients stop using it in
@@ -24,6 +25,11 @@ pub enum Host<'a> {
     Node(&'a Node),
     ExternalNode(&'a ExternalNode),
     AddressOnly(&'a Instance),
+    /// The virtual address of a service that is scaled to zero.
+    Virtual {
+        address: IpAddr,
+        datacenter: &'a str,
+    },
     /// A server on a machine without an agent.
     Server {
         server: &'a ServerRecord,
@@ -52,6 +58,7 @@ impl<'a> Host<'a> {
             | Host::ExternalNode(ExternalNode { name, .. })
             | Host::Server { server: ServerRecord { name, .. }, .. } => Cow::Borrowed(name),
             Host::AddressOnly(instance) => Cow::Owned(instance.address.to_string()),
+            Host::Virtual { address, .. } => Cow::Owned(address.to_string()),
         }
     }
 
@@ -60,7 +67,7 @@ impl<'a> Host<'a> {
         match self {
             Host::Node(node) => node.consul_id(),
             Host::ExternalNode(node) => node.id.clone(),
-            Host::AddressOnly(_) | Host::Server { .. } => String::new(),
+            Host::AddressOnly(_) | Host::Virtual { .. } | Host::Server { .. } => String::new(),
         }
     }
 
@@ -69,6 +76,7 @@ impl<'a> Host<'a> {
             Host::Node(node) => node.address.to_string(),
             Host::ExternalNode(node) => node.address.clone(),
             Host::AddressOnly(instance) => instance.address.to_string(),
+            Host::Virtual { address, .. } => address.to_string(),
             Host::Server { server, .. } => server.rpc_address.ip().to_string(),
         }
     }
@@ -78,7 +86,7 @@ impl<'a> Host<'a> {
             Host::Node(node) => node.consul_datacenter(),
             Host::ExternalNode(node) => &node.datacenter,
             Host::AddressOnly(instance) => &instance.datacenter,
-            Host::Server { datacenter, .. } => datacenter,
+            Host::Virtual { datacenter, .. } | Host::Server { datacenter, .. } => datacenter,
         }
     }
 
@@ -93,7 +101,7 @@ impl<'a> Host<'a> {
             Host::Node(node) => consul_api::Node::agent_meta(node, style),
             Host::ExternalNode(node) => consul_meta(&node.meta).into_iter().map(owned).collect_map(),
             Host::AddressOnly(_) => [owned(("external-node", "true"))].into(),
-            Host::Server { .. } => BTreeMap::new(),
+            Host::Virtual { .. } | Host::Server { .. } => BTreeMap::new(),
         }
     }
 
@@ -102,6 +110,7 @@ impl<'a> Host<'a> {
             Host::Node(node) => return consul_api::Node::from_agent(node, style),
             Host::ExternalNode(node) => (Some(node), node.created_at_index, node.modified_at_index),
             Host::AddressOnly(instance) => (None, instance.modified_at_index, instance.modified_at_index),
+            Host::Virtual { .. } => (None, Index::default(), Index::default()),
             Host::Server { index, .. } => (None, index, index),
         };
         let address = self.address();
@@ -179,6 +188,15 @@ impl<'a> Registration<'a> {
     pub fn from_external(catalog: &'a Catalog, external: &'a ExternalService, instance: &'a Instance) -> Self {
         let (host, source) = (Host::AddressOnly(instance), Source::External(external));
         Self { instance: Cow::Borrowed(instance), host, source, proxy_port: None, catalog }
+    }
+
+    /// Empty unless the service is scaled to zero.
+    pub fn placeholders(catalog: &'a Catalog, service: &str, datacenter: &'a str) -> Vec<Self> {
+        let registration = |instance: Instance| {
+            let host = Host::Virtual { address: instance.address, datacenter };
+            Self { instance: Cow::Owned(instance), host, source: Source::Job(None), proxy_port: None, catalog }
+        };
+        catalog.placeholders(service, datacenter).into_iter().map(registration).collect()
     }
 
     pub fn of_server(catalog: &'a Catalog, instance: Instance, host: Host<'a>) -> Self {

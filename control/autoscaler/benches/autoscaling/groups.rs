@@ -24,7 +24,12 @@ pub fn run(report: &mut Report) -> Result<(), Error> {
     let mut reports = vec![LoadReport { span: Duration::from_secs(1), ..LoadReport::default() }; NODES];
     for number in 0..GROUPS * OBSERVERS {
         let service = format!("s{}", number / OBSERVERS).into();
-        reports[number % NODES].services.push(ServiceLoad { service, calls: 100, busy: Duration::from_secs(1) });
+        reports[number % NODES].services.push(ServiceLoad {
+            service,
+            calls: 100,
+            busy: Duration::from_secs(1),
+            ..ServiceLoad::default()
+        });
     }
     let messages: Vec<_> = reports.iter().map(wire::traffic::encode_load).collect();
 

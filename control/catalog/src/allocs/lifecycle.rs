@@ -170,8 +170,10 @@ impl Catalog {
         let mut slots_seen = BTreeSet::new();
         for (age, alloc) in ended.iter().enumerate() {
             let node = alloc.job.kind.is_system().then_some(alloc.node_id);
+            let is_tie =
+                self.feature_level >= cluster_state::features::UPDATES_AT_ZERO && self.jobs.ties_scaled_slot(alloc);
             let newest_of_slot =
-                self.jobs.slot_exists(alloc) && slots_seen.insert((alloc.group.clone(), alloc.slot, node));
+                (self.jobs.slot_exists(alloc) || is_tie) && slots_seen.insert((alloc.group.clone(), alloc.slot, node));
             if age >= TERMINAL_ALLOCS_MAX && !newest_of_slot && !self.is_in_reschedule_history(alloc, at.time) {
                 self.remove_alloc(at, alloc.id);
             }

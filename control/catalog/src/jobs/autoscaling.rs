@@ -9,7 +9,7 @@ use super::validation::{check_eval, check_job};
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog};
 use cluster_state::{Deployment, Evaluation, JobRecord, Refusal, ScalingEvent};
-use model::{Job, JobId};
+use model::{Allocation, Job, JobId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -17,6 +17,15 @@ impl Jobs {
     /// The jobs that are not stopped and have a group for which the autoscaler decides.
     pub fn autoscaled(&self) -> impl Iterator<Item = &JobId> {
         self.autoscaled.iter()
+    }
+
+    /// Whether the allocation's slot may be filled again by the autoscaler, whose new allocation then needs this one's node.
+    pub(crate) fn ties_scaled_slot(&self, alloc: &Allocation) -> bool {
+        let group = self.get(alloc.job_id()).filter(|job| !job.stopped).and_then(|job| job.group(&alloc.group));
+        group.is_some_and(|group| {
+            let has_data = group.disk_sticky || group.disk_migrate || group.volumes.iter().any(|volume| volume.sticky);
+            has_data && group.scales_itself() && group.scaling.as_ref().is_some_and(|scaling| alloc.slot < scaling.max)
+        })
     }
 
     pub(super) fn index_autoscaled_job(&mut self, job: &Job) {
@@ -82,6 +91,28 @@ impl Catalog {
         }
         self.upsert_eval(at, eval);
         Ok(())
+    }
+}
+
+/// Gives the groups that are at zero one instance, so that a deployment can test the newest version. The autoscaler stops it
+/// when that has ended and the service is idle.
+pub(super) fn wake_for_deployment(at: ApplyContext, stored: &mut JobRecord, eval: &Evaluation) {
+    let newest = Arc::clone(stored.newest());
+    for group in newest.groups.iter().filter(|group| group.count == 0 && group.scales_to_zero()) {
+        set_automatic_count(stored, &group.name, 1);
+        let event = ScalingEvent {
+            group: group.name.clone(),
+            count: Some(1),
+            previous_count: 0,
+            message: format!("0 to 1: version {} is deployed", newest.version),
+            is_error: false,
+            meta: String::new(),
+            eval_id: Some(eval.id),
+            at: at.time,
+            index: at.index,
+        };
+        stored.scaling_events.insert(0, event);
+        prune_events(&mut stored.scaling_events, &group.name);
     }
 }
 

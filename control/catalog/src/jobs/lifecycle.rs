@@ -75,6 +75,10 @@ impl Catalog {
             None => {}
         }
 
+        if is_new && !stays_stopped && self.feature_level() >= features::UPDATES_AT_ZERO {
+            super::autoscaling::wake_for_deployment(at, &mut stored, eval);
+        }
+
         // The job has its user's word now, but nodes that have not joined may still run more of it.
         let awaits_nodes = stored.recovery_hold.is_some() && self.nodes.awaiting_rejoin().next().is_some();
         stored.recovery_hold = awaits_nodes.then_some(RecoveryHold::AwaitsNodes);
@@ -182,8 +186,11 @@ impl Catalog {
         self.jobs.check_not_held(id)?;
         let restarts = newest.restarts.wrapping_add(1);
         let next_version = Job { version: newest.version + 1, restarts, submitted_at: at.time, ..Job::clone(newest) };
-        let stored =
+        let mut stored =
             with_version(JobRecord::clone(existing), Job { stable: false, ..next_version }, at.index, self.rules());
+        if self.feature_level() >= features::UPDATES_AT_ZERO {
+            super::autoscaling::wake_for_deployment(at, &mut stored, eval);
+        }
         let version = stored.newest().version;
         self.put_job(at, stored);
         self.cancel_deployments(at, id, Some(version), "the job was restarted");

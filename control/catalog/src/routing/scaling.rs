@@ -3,7 +3,7 @@
 use crate::Catalog;
 use crate::watch::changes::diff_rows;
 use model::interpolation::has_references;
-use model::{Autoscaling, JobId, Service, ServiceScaling, Standby, Steering, namespace};
+use model::{Autoscaling, Instance, Job, JobId, Service, ServiceScaling, Standby, Steering, namespace};
 use route_tags::claim::REFUSED_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,12 +52,49 @@ impl ScaledServices {
 }
 
 impl Catalog {
+    /// What lookups get while a service that scales to zero has no instance that takes clients; see [`Standby::placeholder`].
+    pub fn placeholders(&self, service: &str, datacenter: &str) -> Vec<Instance> {
+        // The usual case needs no look at the jobs.
+        if self.services.instances_of(service).any(Instance::is_active) {
+            return Vec::new();
+        }
+        let (in_namespace, name) = namespace::split(service);
+        let jobs =
+            self.jobs.autoscaled().filter(|id| id.namespace() == in_namespace).filter_map(|id| self.jobs.get(id));
+        jobs.flat_map(|job| self.placeholders_of(job, datacenter, |declared| declared == name)).collect()
+    }
+
+    /// The placeholders of all services.
+    pub fn all_placeholders(&self, datacenter: &str) -> Vec<Instance> {
+        let jobs = self.jobs.autoscaled().filter_map(|id| self.jobs.get(id));
+        jobs.flat_map(|job| self.placeholders_of(job, datacenter, |_| true)).collect()
+    }
+
+    fn placeholders_of(&self, job: &Job, datacenter: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<Instance> {
+        let mut found = Vec::new();
+        for group in job.groups.iter().filter(|group| group.scales_to_zero()) {
+            for declared in group.services_with_port().filter(|declared| is_wanted(&declared.name)) {
+                let service = namespace::key(job.id.namespace(), &declared.name);
+                if !self.services.instances_of(&service).any(Instance::is_active)
+                    && let Some(auto) = group.autoscaling()
+                    && let Some(vip) = self.services.vip(&service)
+                    && let Some(port) = group.vip_port(declared, &declared.meta)
+                {
+                    let placeholder =
+                        self.standby(&job.id, declared, auto).placeholder(&service, vip, port, datacenter);
+                    found.push(Instance { job_id: job.id.clone(), meta: declared.meta.clone(), ..placeholder });
+                }
+            }
+        }
+        found
+    }
+
     /// The job's services whose traffic the autoscaler needs, by their cluster-wide names.
     pub(crate) fn scaled_services(&self, id: &JobId) -> BTreeMap<String, ServiceScaling> {
         let mut services = BTreeMap::new();
         let Some(job) = self.jobs.get(id).filter(|job| !job.stopped) else { return services };
         for group in job.groups.iter().filter(|group| group.scales_by_calls()) {
-            let to_zero = group.autoscaling().filter(|_| group.scales_itself() && group.stops_when_idle());
+            let to_zero = group.autoscaling().filter(|_| group.scales_to_zero());
             for service in group.services_with_port() {
                 let name = namespace::key(id.namespace(), &service.name).into_owned();
                 let scaling = services.entry(name).or_insert(ServiceScaling::ByLoad);

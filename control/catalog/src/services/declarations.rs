@@ -2,7 +2,6 @@
 
 use crate::Catalog;
 use model::interpolation::has_references;
-use model::service::validation;
 use model::{Allocation, Instance, Job, Service, TaggedAddress, TaskGroup, VipPort, namespace};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +45,7 @@ pub(crate) fn vip_ports(job: &Job) -> BTreeMap<String, BTreeSet<VipPort>> {
         for service in group.all_services().filter(|service| !has_references(&service.name)) {
             let accepts_udp =
                 service.tags.iter().flat_map(|tag| tag.split_whitespace()).any(|word| word == "proto=udp");
-            let port = vip_port(group, service, &service.meta).map(|port| VipPort { port, accepts_udp });
+            let port = group.vip_port(service, &service.meta).map(|port| VipPort { port, accepts_udp });
             let name = namespace::key(job.id.namespace(), &service.name).into_owned();
             ports.entry(name).or_default().extend(port);
         }
@@ -58,17 +57,4 @@ pub(crate) fn vip_ports(job: &Job) -> BTreeMap<String, BTreeSet<VipPort>> {
 pub(super) fn service_keys(job: &Job) -> impl Iterator<Item = Cow<'_, str>> {
     let services = job.groups.iter().flat_map(TaskGroup::all_services).filter(|service| !has_references(&service.name));
     services.map(|service| namespace::key(job.id.namespace(), &service.name))
-}
-
-/// The port on the virtual address: the service's meta `vip_port`, else the port label's `to`, else
-/// its static port.
-pub(super) fn vip_port(group: &TaskGroup, service: &Service, meta: &BTreeMap<String, String>) -> Option<u16> {
-    let label = service.port_label.as_ref()?;
-    let request = group.ports().iter().find(|port| port.label == *label);
-    let own = match request {
-        Some(request) => request.to.or(request.static_port),
-        None => Some(group.unreserved_port(label)?),
-    };
-    // Interpolated values were never validated, so an invalid one is treated as absent.
-    validation::requested_vip_port(meta).unwrap_or_default().or(own)
 }

@@ -1,6 +1,5 @@
 //! Derives service instances from an allocation and its node, or from a registration.
 
-use super::declarations::vip_port;
 use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
 use model::interpolation::{has_references, within_budget};
@@ -143,7 +142,7 @@ fn instance(
         datacenter: node.datacenter.clone(),
         address,
         port,
-        vip_port: vip_port(group, service, &meta),
+        vip_port: group.vip_port(service, &meta),
         tags: tags.into_owned(),
         weight: service.weights.of(health),
         network,

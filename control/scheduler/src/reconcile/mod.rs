@@ -17,6 +17,7 @@ mod outdated;
 mod preempt;
 pub(crate) mod regional;
 mod restarts;
+mod sleeping;
 pub(crate) mod slots;
 mod system;
 
@@ -208,9 +209,10 @@ impl<'a> Reconciler<'_, 'a> {
         let slots_of: Vec<GroupSlots<'a>> = job.groups.iter().map(|group| self.assign_slots(group, running)).collect();
         let scope = |name: &str| {
             let of_group = job.groups.iter().zip(&slots_of).find(|(group, _)| group.name == name);
-            of_group.map_or(Scope::default(), |(_, slots_of)| Scope {
+            of_group.map_or(Scope::default(), |(group, slots_of)| Scope {
                 total: slots_of.slots.len(),
-                outdated: slots_of.slots.iter().filter(|slot| slot.outdated.is_some()).count(),
+                outdated: slots_of.slots.iter().filter(|slot| slot.outdated.is_some()).count()
+                    + usize::from(self.version_to_wake(group, slots_of).is_some()),
             })
         };
         let deployment = self.deployment(job, scope, view);
@@ -439,15 +441,19 @@ impl<'a> Reconciler<'_, 'a> {
             let before = || self.job_to_refill(*number, established.get(number).copied(), update);
             slot.alone().is_some_and(Allocation::is_canary) && before().version < self.job.version
         };
+        let is_beginning = update.deployment == Some(self.deployment_id());
+        let to_wake = self.version_to_wake(group, slots_of).filter(|_| is_beginning);
         let slots = (0..).zip(&slots_of.slots);
         let empty = slots.filter(|(number, slot)| slot.is_empty() || lacks_old(number, slot)).map(|(number, _)| number);
         for slot in empty.collect::<Vec<u32>>() {
             let last = established.get(&slot).copied();
-            let of_added = self.job_for_added_slot(group, slot, update);
+            let of_added = to_wake.clone().or_else(|| self.job_for_added_slot(group, slot, update));
             if last.is_none() && of_added.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
                 // An empty slot without history could only run the version that is being tested or paused.
                 continue;
             }
+            // The new version is placed beside the stable one by a later plan.
+            let precedes_new = of_added.is_some() && (to_wake.is_some() || matches!(update.stage, Stage::Canaries(_)));
             let job = of_added.unwrap_or_else(|| self.job_to_refill(slot, last, update));
             match self.history.refill(slot, last, &job) {
                 Refill::Now(empty) => {
@@ -456,6 +462,9 @@ impl<'a> Reconciler<'_, 'a> {
                     let empty = EmptySlot { pinned_node: self.sticky_node_after(request, last), ..empty };
                     let placed = self.place(request, group, &empty, &job, self.membership(update, false));
                     slots_of.slots[slot as usize].busy = placed;
+                    if placed && precedes_new && group.scales_to_zero() {
+                        self.follow_up_at(self.now.plus(std::time::Duration::from_secs(1)));
+                    }
                     if !placed {
                         self.preempt_or_wait(group, &empty, &job, empty.pinned_node);
                     }

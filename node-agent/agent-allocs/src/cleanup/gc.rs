@@ -50,8 +50,7 @@ fn collect_while(root: &Path, owners: &Owners, keep_max: usize, is_full: impl Fn
         if ended.len() - index <= keep_max && !is_full() {
             break;
         }
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if let Some(marked) = owners.unless_needed(&name, || mark_for_deletion(path)) {
+        if let Some(marked) = owners.unless_needed(path, || mark_for_deletion(path)) {
             record(path, marked.and_then(|marked| remove_marked(&marked)));
         }
     }
@@ -85,7 +84,7 @@ fn candidates(root: &Path, owners: &Owners) -> io::Result<(Vec<PathBuf>, Vec<Pat
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(DELETING_PREFIX) {
             leftovers.push(entry.path());
-        } else if let Some(Ok(meta)) = owners.unless_needed(&name, || entry.metadata()) {
+        } else if let Some(Ok(meta)) = owners.unless_needed(&entry.path(), || entry.metadata()) {
             ended.push((meta.modified()?, entry.path()));
         }
     }

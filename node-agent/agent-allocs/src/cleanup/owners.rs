@@ -6,9 +6,10 @@
 //! will never have one.
 
 use crate::disk_migration;
-use model::{AllocId, Allocation};
+use model::{AllocId, Allocation, RoutingSnapshot};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 /// Clones share their state.
@@ -20,6 +21,8 @@ pub struct Claims {
     pub live: BTreeSet<AllocId>,
     /// Allocations whose directories must stay, alive or not.
     pub needed: BTreeSet<AllocId>,
+    /// Tells which services are at zero, and so need their sticky disks again.
+    pub routing: Option<RoutingSnapshot>,
 }
 
 impl Owners {
@@ -45,9 +48,11 @@ impl Owners {
 
     /// Runs `remove`, which deletes a directory, unless the directory is needed. It cannot become needed
     /// meanwhile.
-    pub fn unless_needed<T>(&self, name: &str, remove: impl FnOnce() -> T) -> Option<T> {
+    pub fn unless_needed<T>(&self, dir: &Path, remove: impl FnOnce() -> T) -> Option<T> {
         let claims = self.0.lock();
-        let is_needed = name.parse().is_ok_and(|id| claims.needed.contains(&id));
+        let id = dir.file_name().and_then(|name| name.to_str()?.parse().ok());
+        let is_needed = id.is_some_and(|id| claims.needed.contains(&id))
+            || disk_migration::is_of_sleeper(dir, claims.routing.as_ref());
         (!is_needed).then(remove)
     }
 }

@@ -103,7 +103,8 @@ impl Manager {
                 needed.insert(*id);
             }
         }
-        self.owners.replace(Claims { live: self.live_ids().collect(), needed });
+        let routing = self.context.sources.routing.borrow().clone();
+        self.owners.replace(Claims { live: self.live_ids().collect(), needed, routing });
     }
 
     /// Measures the allocations' disk usage in the background, and sends the result to `results`.

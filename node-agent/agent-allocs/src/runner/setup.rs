@@ -147,6 +147,7 @@ impl Setup {
         self.context.data_dir.create_alloc_dir(&self.alloc)?;
         if self.is_first {
             disk_migration::record_source(&self.context.data_dir, &self.alloc)?;
+            disk_migration::record_sleeper(&self.context.data_dir, &self.alloc)?;
         }
         Ok(())
     }

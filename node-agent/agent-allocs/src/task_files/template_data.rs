@@ -587,10 +587,12 @@ fn service_names(routing: &RoutingSnapshot, namespace: &str, datacenter: Option<
             .instances
             .iter()
             .filter(|one| datacenter.is_none_or(|wanted| consul_datacenter(routing, one) == wanted));
-        if its_namespace != namespace || instances.clone().next().is_none() {
+        let standby = service.standby();
+        if its_namespace != namespace || (instances.clone().next().is_none() && standby.is_none()) {
             return None;
         }
-        let tags: BTreeSet<&String> = instances.flat_map(|instance| &instance.tags).collect();
+        let declared = standby.into_iter().flat_map(|standby| &standby.tags);
+        let tags: BTreeSet<&String> = instances.flat_map(|instance| &instance.tags).chain(declared).collect();
         Some((name.to_owned(), tags.into_iter().cloned().collect()))
     };
     Fetched::Found(Content::ServiceNames(routing.services.values().filter_map(|service| entry(service)).collect_map()))
@@ -608,6 +610,17 @@ fn services(
         dns::server_services(routing, datacenter).into_iter().find(|service| service.name == name)
     };
     let Some(service) = routing.services.get(name).cloned().or_else(of_servers) else { return Fetched::Absent };
+
+    // The virtual address stays the same when the service sleeps and wakes, so its callers are not restarted each time.
+    if let Some(node) = routing.nodes.iter().find(|node| node.has_data_path()) {
+        let entry = |one: &Instance| Some(service_entry(routing, one, address_of(one)?));
+        let placeholders: Vec<ServiceEntry> =
+            service.placeholders(node.consul_datacenter()).iter().filter_map(entry).collect();
+        if !placeholders.is_empty() {
+            return Fetched::Found(Content::Services(placeholders));
+        }
+    }
+
     let used =
         service.instances.iter().filter(|instance| any || instance.health == Health::Passing && !instance.draining);
     let entries = used.filter_map(|instance| Some(service_entry(routing, instance, address_of(instance)?)));

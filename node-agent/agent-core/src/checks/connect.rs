@@ -18,7 +18,11 @@ pub async fn resolve(host: &str) -> Result<SocketAddr, ProbeError> {
 }
 
 pub async fn tcp(target: SocketAddr) -> Result<TcpStream, ProbeError> {
-    TcpStream::connect(target).await.map_err(|source| ProbeError::Connect { target, source })
+    let stream = TcpStream::connect(target).await.map_err(|source| ProbeError::Connect { target, source })?;
+    if let Ok(local) = stream.local_addr() {
+        super::own_ports::record(local.port());
+    }
+    Ok(stream)
 }
 
 /// Connects to a check's target, with TLS if it has options for that. `protocol` is offered by ALPN; without one, no

@@ -8,12 +8,14 @@ mod connect;
 mod error;
 mod grpc;
 mod http;
+mod own_ports;
 mod plan;
 mod probe;
 #[cfg(test)]
 mod tests;
 mod tracker;
 
+pub use own_ports::is_port_of_check;
 pub use plan::{CheckPlan, CheckProtocol};
 pub use probe::is_timing_out;
 pub use tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker, NO_RESULT_YET};

@@ -219,6 +219,11 @@ impl Ingress {
         daemon.client().query(&TakeTraffic).await.unwrap_or_default()
     }
 
+    pub async fn open_requests(&self) -> ingress::open_requests::OpenRequests {
+        let Some(daemon) = &self.daemon else { return Vec::new() };
+        daemon.client().query(&ingress::ListOpenRequests).await.unwrap_or_default()
+    }
+
     /// Who waits for a service that is scaled to zero.
     pub async fn waiting(&self) -> Vec<ingress::waiting::Waiter> {
         let Some(daemon) = &self.daemon else { return Vec::new() };

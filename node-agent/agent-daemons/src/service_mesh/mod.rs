@@ -132,6 +132,12 @@ impl ServiceMesh {
         self.progress.subscribe()
     }
 
+    /// The HTTP requests that this node's callers have open.
+    pub async fn open_requests(&self) -> ingress::open_requests::OpenRequests {
+        let Some(link) = &self.link else { return Vec::new() };
+        link.daemon.query(&connect::ListOpenRequests).await.unwrap_or_default()
+    }
+
     /// Who waits for a service that is scaled to zero.
     pub async fn waiting(&self) -> Vec<ingress::waiting::Waiter> {
         let Some(link) = &self.link else { return Vec::new() };

@@ -6,21 +6,25 @@
 //! kernel, ingress, mesh proxy ──> wakes ────> leader
 //! ```
 
+mod connections;
 mod instances;
 pub(crate) mod wakes;
 
+use super::directory::Directory;
 use super::observation::Observation;
 use super::workloads::Workloads;
 use agent_core::cluster::client::ServerClient;
+use ingress::open_requests::OpenRequests;
 use instances::InstanceMeter;
 use model::{Node, RoutedService, RoutingSnapshot, ServiceScaling};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
-use traffic::{IDLE_LOAD_INTERVAL, LOAD_INTERVAL, LoadReport, ServiceLoad};
+use traffic::{IDLE_LOAD_INTERVAL, LOAD_INTERVAL, LoadReport, ServiceLoad, Source};
 use wire::pb::traffic_client::TrafficClient;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,6 +63,8 @@ pub struct LoadMeter {
     workloads: watch::Receiver<Arc<Workloads>>,
     reports: mpsc::Sender<LoadReport>,
     services: BTreeMap<Arc<str>, ServiceLoad>,
+    /// The requests that were open at the proxies at the last report, by service.
+    open_before: BTreeMap<Arc<str>, u32>,
     /// Taken while it samples.
     instances: Option<InstanceMeter>,
     /// The beginning of the time that `services` covers.
@@ -74,7 +80,16 @@ impl LoadMeter {
         reports: mpsc::Sender<LoadReport>,
     ) -> Self {
         let services = BTreeMap::new();
-        Self { scaled, workloads, reports, services, instances: None, since: Instant::now(), idle_since: None }
+        Self {
+            scaled,
+            workloads,
+            reports,
+            services,
+            open_before: BTreeMap::new(),
+            instances: None,
+            since: Instant::now(),
+            idle_since: None,
+        }
     }
 
     /// Resolves when the collector should read its sources and call [`Self::report`].
@@ -97,24 +112,52 @@ impl LoadMeter {
     pub fn add(&mut self, observations: &[Observation], routing: &RoutingSnapshot) {
         if !self.is_needed() {
             self.services.clear();
+            self.instances = None;
             self.since = Instant::now();
             return;
         }
         for observation in observations {
             let service = &observation.key.service;
-            let is_scaled = routing.services.get(&**service).is_some_and(|one| one.scaling != ServiceScaling::Fixed);
-            let Some(calls) = admitted_calls(observation).filter(|_| is_scaled) else { continue };
-            let empty = || ServiceLoad { service: Arc::clone(service), calls: 0, busy: Duration::ZERO };
-            let load = self.services.entry(Arc::clone(service)).or_insert_with(empty);
+            let Some(calls) = admitted_calls(observation).filter(|_| is_scaled(routing, service)) else { continue };
+            let load = self.load_of(service);
             load.calls += calls;
             if observation.key.instance.is_some() {
-                load.busy += observation.stats.latency.sum();
+                // What a longer request took before this report has been counted while it was open.
+                load.busy += observation.stats.latency.sum_capped(LOAD_INTERVAL);
+                load.has_direct_http |=
+                    observation.key.source == Source::Kernel && observation.stats.counters.requests > 0;
             }
         }
     }
 
+    /// Takes the requests that are open at the ingress and at the mesh proxy now. Call it once before each report.
+    pub fn add_open_requests(&mut self, of_proxies: [OpenRequests; 2], routing: &RoutingSnapshot) {
+        // A request of the ingress may pass the mesh proxy, too.
+        let mut by_instance: BTreeMap<SocketAddr, u32> = BTreeMap::new();
+        for (address, open) in of_proxies.into_iter().flatten() {
+            by_instance.entry(address).and_modify(|known| *known = open.max(*known)).or_insert(open);
+        }
+        let directory = Directory::new(routing, by_instance.keys().map(SocketAddr::ip));
+        let mut open_now: BTreeMap<Arc<str>, u32> = BTreeMap::new();
+        for (address, open) in by_instance {
+            if let Some(instance) = directory.instances_at(address).find(|one| is_scaled(routing, &one.service)) {
+                *open_now.entry(instance.service.as_str().into()).or_default() += open;
+            }
+        }
+        // One reading of short requests varies by chance. Those are known exactly from their latencies.
+        for (service, open) in &open_now {
+            self.load_of(service).open = self.open_before.get(service).copied().unwrap_or(0).min(*open);
+        }
+        self.open_before = open_now;
+    }
+
+    fn load_of(&mut self, service: &Arc<str>) -> &mut ServiceLoad {
+        let empty = || ServiceLoad { service: Arc::clone(service), ..ServiceLoad::default() };
+        self.services.entry(Arc::clone(service)).or_insert_with(empty)
+    }
+
     /// `read_at` is when the sources were read.
-    pub async fn report(&mut self, node: Arc<Node>, read_at: Instant) {
+    pub async fn report(&mut self, node: Arc<Node>, routing: RoutingSnapshot, read_at: Instant) {
         let span = read_at - std::mem::replace(&mut self.since, read_at);
         let services = std::mem::take(&mut self.services).into_values().collect();
         let mut report = LoadReport { span, services, allocs: Vec::new() };
@@ -122,7 +165,7 @@ impl LoadMeter {
         let workloads = Arc::clone(&self.workloads.borrow());
         let mut meter = self.instances.take().unwrap_or_default();
         if !workloads.autoscaled.is_empty() {
-            let sampled = spawn_blocking(move || (meter.sample(&node, &workloads), meter));
+            let sampled = spawn_blocking(move || (meter.sample(&node, &workloads, &routing), meter));
             if let Ok((allocs, meter)) = sampled.await {
                 report.allocs = allocs;
                 self.instances = Some(meter);
@@ -140,13 +183,21 @@ impl LoadMeter {
     }
 }
 
+fn is_scaled(routing: &RoutingSnapshot, service: &str) -> bool {
+    routing.services.get(service).is_some_and(|one| one.scaling != ServiceScaling::Fixed)
+}
+
 /// The calls that were meant for an instance. `None` if there was no such traffic, not even bytes. Requests that a proxy
-/// has refused and connections that have failed are no load, and do not keep a service awake.
+/// has refused or answered itself, and connections that have failed, are no load and do not keep a service awake.
 fn admitted_calls(Observation { key, stats, .. }: &Observation) -> Option<u64> {
     let counters = &stats.counters;
-    let refused = if key.instance.is_none() { counters.status_4xx } else { 0 };
+    let requests = match (key.instance, key.source) {
+        (Some(_), _) => counters.requests,
+        (None, Source::Ingress) => counters.unavailable + counters.timeouts,
+        (None, _) => counters.requests.saturating_sub(counters.status_4xx),
+    };
     let connections = counters.connections.saturating_sub(counters.connections_failed);
-    let calls = counters.requests.saturating_sub(refused) + connections;
+    let calls = requests + connections;
     let has_bytes = key.instance.is_some() && counters.bytes_in + counters.bytes_out > 0;
     (key.region.is_none() && (calls > 0 || has_bytes)).then_some(calls)
 }
@@ -173,7 +224,7 @@ pub async fn send_reports(mut reports: mpsc::Receiver<LoadReport>, servers: Serv
 mod tests {
     use super::*;
     use model::AllocId;
-    use traffic::{Caller, Counters, FlowKey, Source};
+    use traffic::{Caller, Counters, FlowKey};
 
     #[test]
     fn refused_calls_are_no_traffic_but_bytes_on_an_open_connection_are() {
@@ -184,6 +235,8 @@ mod tests {
         let instance = Some(AllocId::from_random(1));
         let refused = Counters { requests: 3, status_4xx: 3, bytes_out: 90, ..Counters::default() };
         assert_eq!(calls(None, refused), None);
+        assert_eq!(calls(None, Counters { requests: 3, ..Counters::default() }), None, "redirects");
+        assert_eq!(calls(None, Counters { requests: 3, unavailable: 2, ..Counters::default() }), Some(2));
         assert_eq!(calls(instance, refused), Some(3), "the instance has answered these");
         assert_eq!(calls(instance, Counters { connections: 2, connections_failed: 2, ..Counters::default() }), None);
         assert_eq!(calls(instance, Counters { bytes_in: 1, ..Counters::default() }), Some(0));

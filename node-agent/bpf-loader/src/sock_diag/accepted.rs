@@ -85,7 +85,7 @@ pub fn reset_sockets(netns: &Path, sockets: &[AcceptedSocket]) -> Result<u64, In
 }
 
 /// Reads an `inet_diag_msg` with its attributes. `None` if the socket is not the instance's.
-fn read(socket: &[u8], instance: SocketAddrV4) -> Option<AcceptedSocket> {
+pub(super) fn read(socket: &[u8], instance: SocketAddrV4) -> Option<AcceptedSocket> {
     let (family, identity): (u8, [u8; SOCKID_LEN]) = (*socket.first()?, chunk(socket, 4)?);
     let address = |at| match family {
         AF_INET => chunk::<4>(&identity, at).map(IpAddr::from),

@@ -6,6 +6,7 @@
 //! Sockets that connected to an instance directly are not affected.
 
 pub(crate) mod accepted;
+pub(crate) mod closed;
 pub(crate) mod ipv6_clients;
 pub(crate) mod listeners;
 pub(crate) mod socket_lb;

@@ -6,8 +6,8 @@ use crate::daemon::health::{ServiceHealth, Unhealthy};
 use crate::daemon::ledger::{Ledger, Recent};
 use crate::daemon::pages::Pages;
 use crate::daemon::protocol::{
-    ADD_TRAFFIC, AllocationRanges, CLOSE_TAP, LIST_WAITING, LISTENING, NodeState, OverrideList, READ_TAP, REPORT,
-    ReadTap, Report, RouteEntry, TAKE_TRAFFIC, UPDATE, Update,
+    ADD_TRAFFIC, AllocationRanges, CLOSE_TAP, LIST_OPEN_REQUESTS, LIST_WAITING, LISTENING, NodeState, OverrideList,
+    READ_TAP, REPORT, ReadTap, Report, RouteEntry, TAKE_TRAFFIC, UPDATE, Update,
 };
 use crate::filters::SharedFilters;
 use crate::options::Options;
@@ -110,6 +110,7 @@ impl Coordinator {
                 self.ledger.lock().add(serde_json::from_slice::<Vec<_>>(body).ok()?, Instant::now());
                 Some(frame(ADD_TRAFFIC, &[]))
             }
+            LIST_OPEN_REQUESTS => json_frame(LIST_OPEN_REQUESTS, &crate::open_requests::list()).ok(),
             LIST_WAITING => json_frame(LIST_WAITING, &crate::waiting::WAITING.list()).ok(),
             READ_TAP => json_frame(READ_TAP, &self.read_tap(&serde_json::from_slice(body).ok()?)).ok(),
             CLOSE_TAP => {

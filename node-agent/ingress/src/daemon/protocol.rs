@@ -27,6 +27,7 @@ pub const ADD_TRAFFIC: u8 = 7;
 pub const READ_TAP: u8 = 8;
 pub const CLOSE_TAP: u8 = 9;
 pub const LIST_WAITING: u8 = 10;
+pub const LIST_OPEN_REQUESTS: u8 = 11;
 
 /// An update of services' routes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -138,6 +139,9 @@ pub struct TakeTraffic;
 #[derive(Clone, Copy, Debug)]
 pub struct ListWaiting;
 
+#[derive(Clone, Copy, Debug)]
+pub struct ListOpenRequests;
+
 /// Passes the traffic of a replaced process to its successor.
 #[derive(Clone, Debug)]
 pub(crate) struct AddTraffic(pub Vec<TrafficEntry>);
@@ -161,6 +165,18 @@ impl Request for TakeTraffic {
 
     fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
         decode(TAKE_TRAFFIC, kind, body)
+    }
+}
+
+impl Request for ListOpenRequests {
+    type Response = crate::open_requests::OpenRequests;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(frame(LIST_OPEN_REQUESTS, &[]))
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
+        decode(LIST_OPEN_REQUESTS, kind, body)
     }
 }
 

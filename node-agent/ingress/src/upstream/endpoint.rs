@@ -1,6 +1,7 @@
 //! What a thread knows about one instance's address: its keep-alive connections, its load, and whether it is ejected.
 
 use crate::clock::now;
+use crate::open_requests::Gauge;
 use crate::options::UpstreamLimits;
 use crate::transport::Connection;
 use crate::upstream::pooled::{Channel, Http2Connection};
@@ -8,6 +9,7 @@ use crate::upstream::tls;
 use route_tags::{Rules, Upstream};
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
@@ -26,7 +28,7 @@ pub struct Endpoint {
     failures: Cell<u32>,
     ejected_until: Cell<u32>,
     /// The number of [`Lease`]s.
-    active: Cell<u32>,
+    active: Gauge,
     /// Whether the latest connection goes through the service mesh.
     pub(super) is_via_mesh: Cell<bool>,
     /// There is nearly always one pool. Routes that reach the same address with different settings have one each.
@@ -53,6 +55,11 @@ pub struct Pool {
 }
 
 impl Endpoint {
+    /// One whose active requests the autoscaler hears of.
+    pub fn listed(address: SocketAddr) -> Self {
+        Self { active: Gauge::listed(address), ..Self::default() }
+    }
+
     pub fn is_ejected(&self, now: u32) -> bool {
         self.ejected_until.get() > now
     }
@@ -126,7 +133,7 @@ impl Endpoint {
 
 impl Lease {
     pub(super) fn of(endpoint: &Rc<Endpoint>) -> Self {
-        endpoint.active.update(|active| active + 1);
+        endpoint.active.set(endpoint.active() + 1);
         Self(Rc::clone(endpoint))
     }
 
@@ -143,7 +150,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.0.active.update(|active| active - 1);
+        self.0.active.set(self.0.active() - 1);
     }
 }
 

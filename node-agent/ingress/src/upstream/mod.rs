@@ -116,7 +116,9 @@ impl Upstreams {
 
     /// Opens a connection outside the pool. If that fails, the instance is ejected for a while.
     pub async fn open(&self, target: &Target) -> io::Result<(Stream, Lease)> {
-        let lease = Lease::of(self.endpoints.borrow_mut().entry(target.address).or_default());
+        // The inbound side of the mesh leaves the counting to the caller's.
+        let create = || Rc::new(if self.is_dedicated { Endpoint::default() } else { Endpoint::listed(target.address) });
+        let lease = Lease::of(self.endpoints.borrow_mut().entry(target.address).or_insert_with(create));
         let limit =
             target.rules.filters.as_ref().and_then(|filters| filters.dial_timeout).unwrap_or(self.limits.dial_timeout);
         let error = match timeout(limit, self.dial(target, lease.endpoint())).await {

@@ -1,0 +1,29 @@
+//! The update of a group that was scaled to zero. The catalog has given it one slot, and that is empty.
+//!
+//! With an instance running, canaries and start-first updates would keep the stable version serving until the new one has
+//! proved itself. So the stable version starts first here, and the next plan goes on as at any other count.
+
+use super::job_diff::{GroupChange, group_change};
+use super::{GroupSlots, Reconciler};
+use cluster_state::features;
+use model::{Job, TaskGroup};
+use std::sync::Arc;
+
+impl Reconciler<'_, '_> {
+    /// The stable version that has to run before the newest one is rolled out to this group, if any. It is asked only when
+    /// a deployment begins.
+    pub(super) fn version_to_wake(&self, group: &TaskGroup, slots_of: &GroupSlots<'_>) -> Option<Arc<Job>> {
+        let keeps_old_serving = group.update.is_some_and(|policy| policy.canary > 0) || self.moves_start_first(group);
+        let is_asleep = group.scales_to_zero() && matches!(&slots_of.slots[..], [only] if only.is_empty());
+        if !keeps_old_serving || !is_asleep || self.feature_level < features::UPDATES_AT_ZERO {
+            return None;
+        }
+        // A job that was stopped has nothing to keep serving.
+        let mut older =
+            self.versions.iter().filter(|job| job.version < self.job.version).take_while(|job| !job.stopped);
+        let stable = older.find(|job| job.stable && job.group(&group.name).is_some())?;
+        let is_rolled = group_change(stable, &self.job, &group.name) == GroupChange::Destructive
+            || self.job.gates_update_from(stable, &group.name);
+        is_rolled.then(|| Arc::clone(stable))
+    }
+}
