@@ -30,3 +30,4 @@ mod stress;
 mod task_api;
 mod traffic;
 mod vault;
+mod zero;

@@ -1,0 +1,206 @@
+//! Zero changes nothing but the first request's time: two services differ only in their `min`, and their clients have to get
+//! the same, by every way to find them and after every operation.
+
+use anyhow::{Context, Result, ensure};
+use netns::app::{self, App};
+use netns::autoscaling::{state, wait_for_count};
+use netns::mesh::{self, TIMEOUT, api};
+use netns::{Cluster, Machine, Process, wait_for};
+use serde_json::Value;
+use std::time::Duration;
+
+/// Each name with its `min`.
+const TWINS: [(&str, u32); 2] = [("awake", 1), ("asleep", 0)];
+
+/// A client of the first node, which prints the status. Scripts get `$S`, the service, and `$PORT`, its kernel port.
+const WAYS: [(&str, Client, &str); 6] = [
+    ("the ingress", Client::Outside, "get $NODE:9999/$S"),
+    ("a kernel port", Client::Outside, "get $NODE:$PORT"),
+    ("the virtual address, from an allocation", Client::Alloc, "get $VIP"),
+    ("the virtual address's name", Client::Node, "get $(ask $S.cluster)"),
+    ("the instances' name", Client::Node, "get $(ask $S.service.consul):$(ask $S.service.consul SRV | cut -d' ' -f3)"),
+    ("a tag", Client::Node, "get $(ask blue.$S.service.consul):$(ask blue.$S.service.consul SRV | cut -d' ' -f3)"),
+];
+/// Paths that list a service's instances, and where their JSON has an address and its port.
+const CATALOGS: [(&str, &str, &str); 3] = [
+    ("health/service/NAME?passing", "/0/Service/Address", "/0/Service/Port"),
+    ("catalog/service/NAME", "/0/ServiceAddress", "/0/ServicePort"),
+    ("service/NAME", "/0/Address", "/0/Port"),
+];
+const HELPERS: &str = r#"
+get() { curl -s -o /dev/null -m 60 -w '%{http_code}' "http://$@" || true; }
+ask() { dig +short @127.0.0.1 -p 8600 "$@" | head -n 1; }
+"#;
+
+#[derive(Clone, Copy)]
+enum Client {
+    Outside,
+    Node,
+    Alloc,
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn clients_get_the_same_at_zero_as_with_one_instance() -> Result<()> {
+    let mut cluster = app::start_cluster("zero", 2)?;
+    App { node: Some("n1"), ..App::named("caller") }.submit(&cluster)?;
+    compare(&cluster, "the first version", "0", |name| run(&cluster, name, "", "v1"))?;
+    for (way, client, script) in WAYS {
+        compare(&cluster, way, "200", |name| call(&cluster, name, client, script))?;
+    }
+    for (path, address, port) in CATALOGS {
+        compare(&cluster, path, "200", |name| {
+            let found = api(&cluster, &format!("/v1/{}", path.replace("NAME", name)))?;
+            let (address, port) = found.pointer(address).zip(found.pointer(port)).context("no instance is listed")?;
+            call(&cluster, name, Client::Node, &format!("get {address}:{port}"))
+        })?;
+    }
+    updates_are_deployed(&cluster)?;
+    use_keeps_it_awake(&cluster)?;
+
+    let snapshot = cluster.lab.dir().join("zero.snap").display().to_string();
+    cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
+    let operations: [&[&str]; 3] = [
+        &["system", "gc"],
+        &["operator", "snapshot", "restore", &snapshot],
+        &["node", "drain", "-enable", "-yes", "n2"],
+    ];
+    for operation in operations {
+        wait_for_count(&cluster, "asleep", 0)?;
+        cluster.meshctl(operation)?;
+        App::named("awake").wait_until_routed(&cluster)?;
+        compare(&cluster, &operation.join(" "), "200", |name| call(&cluster, name, WAYS[0].1, WAYS[0].2))?;
+    }
+    a_replaced_mesh_proxy_serves_its_held_calls(&mut cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
+
+/// Observes both services, one of them at zero.
+fn compare(cluster: &Cluster, what: &str, expected: &str, observe: impl Fn(&str) -> Result<String>) -> Result<()> {
+    for (name, min) in TWINS {
+        if min == 0 && state(cluster, name).is_ok() {
+            wait_for_count(cluster, name, 0)?;
+        }
+        let seen = observe(name).with_context(|| format!("{what}, {name}"))?;
+        let status = || cluster.meshctl(&["job", "status", name]).unwrap_or_default();
+        ensure!(seen == expected, "{what}: `{name}` gave {seen:?} instead of {expected:?}\n{}", status());
+    }
+    Ok(())
+}
+
+fn kernel_port(name: &str) -> u16 {
+    if name == "awake" { 8001 } else { 8000 }
+}
+
+fn call(cluster: &Cluster, name: &str, client: Client, script: &str) -> Result<String> {
+    let machine: Machine = match client {
+        Client::Outside => cluster.client.clone(),
+        Client::Node => cluster.nodes[0].machine.clone(),
+        Client::Alloc => app::instance(cluster, "caller")?.network,
+    };
+    let vip = app::vip(cluster, name)?;
+    let node = &cluster.nodes[0].address;
+    machine.run(&[
+        "sh",
+        "-c",
+        &format!("{HELPERS} S={name} PORT={} NODE={node} VIP={vip}; {script}", kernel_port(name)),
+    ])
+}
+
+/// The exit code of `job run`, which does not wait for a version with canaries. The version `broken` never gets healthy.
+fn run(cluster: &Cluster, name: &str, update: &str, version: &str) -> Result<String> {
+    let min = TWINS.iter().find(|(twin, _)| *twin == name).map_or(0, |(_, min)| *min);
+    let group = format!(
+        "scaling {{\n min = {min}\n max = 1\n auto {{\n idle_timeout = \"3s\"\n requests_in_flight = 9\n }}\n}}\nupdate {{\n{update}\n}}"
+    );
+    let route = format!("urlprefix-/{name} strip=/{name}");
+    let port = format!("urlprefix-:{} proto=tcp", kernel_port(name));
+    // The status tells the versions apart.
+    let status = if version == "v2" { "202" } else { "200" };
+    let env = &[("LAB_STATUS", status)];
+    let file = App { tags: &["blue", &route, &port], group: &group, env, ..App::named(name) }.write(cluster)?;
+    if version == "broken" {
+        std::fs::write(&file, std::fs::read_to_string(&file)?.replace(r#"LAB_PORT  = "8080""#, r#"LAB_PORT = "1""#))?;
+    }
+    let detach = format!("-detach={}", update.contains("canary"));
+    let mut command = cluster.servers[0].machine.command(&[&cluster.binary(), "job", "run", &detach, &file]);
+    Ok(command.output()?.status.code().unwrap_or(-1).to_string())
+}
+
+fn updates_are_deployed(cluster: &Cluster) -> Result<()> {
+    let by_ingress = |name: &str| call(cluster, name, WAYS[0].1, WAYS[0].2);
+    let deployment = |name: &str| api(cluster, &format!("/v1/job/{name}/deployment"));
+    let wait_until = |name: &str, what: &str, is_reached: &dyn Fn(&Value) -> bool| {
+        wait_for(what, TIMEOUT, || Ok(is_reached(&deployment(name)?).then_some(())))
+    };
+
+    compare(cluster, "a canary", "old and new, then 202", |name| {
+        run(cluster, name, "canary = 1", "v2")?;
+        wait_until(name, "a healthy canary", &|found| {
+            found["TaskGroups"][name]["HealthyAllocs"] == 1 && found["TaskGroups"][name]["DesiredCanaries"] == 1
+        })?;
+        wait_for("the old version beside it", TIMEOUT, || Ok((by_ingress(name)? == "200").then_some(())))?;
+        cluster.meshctl(&["job", "promote", "-detach", name])?;
+        wait_until(name, "the deployment's end", &|found| found["Status"] == "successful")?;
+        wait_for(
+            "the old instance to stop",
+            TIMEOUT,
+            || Ok((app::instances(cluster, name)?.len() == 1).then_some(())),
+        )?;
+        Ok(format!("old and new, then {}", by_ingress(name)?))
+    })?;
+
+    compare(cluster, "a broken version", "1, then 202", |name| {
+        let update = "auto_revert = true\n healthy_deadline = \"6s\"\n progress_deadline = \"9s\"";
+        let code = run(cluster, name, update, "broken")?;
+        wait_until(name, "the revert", &|found| found["Status"] == "successful")?;
+        Ok(format!("{code}, then {}", by_ingress(name)?))
+    })?;
+    compare(cluster, "a plain update", "0", |name| run(cluster, name, "", "v1"))
+}
+
+/// Each of these lasts much longer than `idle_timeout`, and nothing stops meanwhile.
+fn use_keeps_it_awake(cluster: &Cluster) -> Result<()> {
+    let direct = "get $VIP >/dev/null; sleep 1; to=$(ask $S.service.consul):8080";
+    let uses = [
+        ("a silent request", Client::Outside, "get \"$NODE:9999/$S/work/8000\" -X POST".to_owned()),
+        (
+            "short calls of a node",
+            Client::Node,
+            format!("{direct}; for i in $(seq 8); do sleep 1; status=$(get $to); done; echo -n $status"),
+        ),
+        (
+            "an idle connection",
+            Client::Outside,
+            "get $NODE:$PORT; bash -c \"exec 3<>/dev/tcp/$NODE/$PORT; sleep 8\"".to_owned(),
+        ),
+    ];
+    for (what, client, script) in uses {
+        wait_for_count(cluster, "asleep", 0)?;
+        let status = call(cluster, "asleep", client, &script)?;
+        let state = state(cluster, "asleep")?;
+        ensure!(status == "200" && state["Count"] == 1, "{what} got {status}: {state}");
+    }
+    Ok(())
+}
+
+fn a_replaced_mesh_proxy_serves_its_held_calls(cluster: &mut Cluster) -> Result<()> {
+    mesh::set_mode(cluster, None, "strict")?;
+    compare(cluster, "a strict mesh", "200", |name| call(cluster, name, WAYS[2].1, WAYS[2].2))?;
+    wait_for_count(cluster, "asleep", 0)?;
+
+    // Nothing wakes the service until an agent runs again, and that replaces the proxy because its binary is another.
+    let caller = app::instance(cluster, "caller")?.network;
+    let target = app::vip(cluster, "asleep")?;
+    let upgraded = cluster.lab.dir().join("meshctl");
+    std::fs::copy(cluster.binary(), &upgraded)?;
+    cluster.nodes[0].agent.take().map(Process::stop).transpose()?;
+    let get = move || anyhow::Ok(netns::http::Connection::open(target, Duration::from_secs(50))?.get("/")?.status);
+    let held = caller.enter(get)?;
+    cluster.binary = Some(upgraded.display().to_string());
+    cluster.start_agent(0, None)?;
+    let status = held.join().ok().flatten().transpose()?;
+    ensure!(status == Some(200), "the held call got {status:?}");
+    Ok(())
+}
