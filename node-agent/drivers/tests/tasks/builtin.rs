@@ -218,7 +218,8 @@ async fn podman_fills_a_tmpfs_and_keeps_temporary_directories_writable() {
     let driver = BuiltIn::new(Plugin::Podman, restrictions, options(&bench));
     let script =
         "touch /etc/x /run/x /tmp/x /var/tmp/x && grep -c ^root: /etc/passwd; touch /x 2>/dev/null || echo read-only";
-    let pairs = with(with(shell(script), "tmpfs", texts(&["/etc"])), "readonly_rootfs", ConfigValue::Bool(true));
+    let tmpfs = ConfigValue::List(vec![map(&[("type", text("tmpfs")), ("target", text("/etc"))])]);
+    let pairs = with(with(shell(script), "mount", tmpfs), "readonly_rootfs", ConfigValue::Bool(true));
     let spec = bench.prepare(&driver, task(plugin(Plugin::Podman, &pairs))).expect("prepares");
     bench.start(&spec).await.wait().await.expect("waits");
     assert_eq!(bench.log("stdout", 0), "1\nread-only\n", "{}", bench.log("stderr", 0));
