@@ -11,7 +11,10 @@ use std::sync::{Arc, Weak};
 /// Those of this process.
 static GAUGES: Mutex<Vec<(SocketAddr, Weak<AtomicU32>)>> = Mutex::new(Vec::new());
 
-/// The instances that have any, with their number.
+/// The value of the gauge of an [`OpenConnection`].
+const CONNECTION: u32 = u32::MAX;
+
+/// The instances that have any, with their number. That is 0 if an instance only has an [`OpenConnection`].
 pub type OpenRequests = Vec<(SocketAddr, u32)>;
 
 /// Only one thread may change it, so it needs no atomic addition. The default is not listed.
@@ -42,11 +45,24 @@ impl Gauge {
     }
 }
 
+/// A client's TCP connection that a proxy relays. It keeps its instance in use, but need not carry a request.
+pub struct OpenConnection {
+    _listed: Gauge,
+}
+
+impl OpenConnection {
+    pub fn to(instance: SocketAddr) -> Self {
+        let gauge = Gauge::listed(instance);
+        gauge.set(CONNECTION);
+        Self { _listed: gauge }
+    }
+}
+
 pub fn list() -> OpenRequests {
     let mut sums = BTreeMap::new();
     for (instance, gauge) in GAUGES.lock().iter() {
         if let Some(open) = gauge.upgrade().map(|gauge| gauge.load(Relaxed)).filter(|open| *open > 0) {
-            *sums.entry(*instance).or_default() += open;
+            *sums.entry(*instance).or_default() += if open == CONNECTION { 0 } else { open };
         }
     }
     sums.into_iter().collect()

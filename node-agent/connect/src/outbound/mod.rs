@@ -33,6 +33,7 @@ use bpf_loader::Redirected;
 use dialer::{Attempt, Origin};
 use ingress::embed::Io;
 use ingress::log_failure;
+use ingress::open_requests::OpenConnection;
 use ingress::waiting::Waiter;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -114,7 +115,8 @@ pub async fn serve_layered(worker: &Worker, caller: &Caller, service: &str, clie
     let call = Call { worker, caller, service: service.into(), origin: Origin::default(), redirect: None };
     wait_if_sleeping(worker, caller, service).await;
     let candidates = upstream_candidates(worker, caller, service);
-    let Ok(Connected { upstream, counter, .. }) = call.dial(candidates).await else { return };
+    let Ok(Connected { upstream, counter, destination, .. }) = call.dial(candidates).await else { return };
+    let _in_use = OpenConnection::to(destination.instance.address);
     match worker.dialer.stream(upstream) {
         Upstream::Plain(server) => http::relay(client, server, Some(&counter)).await,
         Upstream::Tunnel(server) => http::relay(client, server, Some(&counter)).await,
@@ -346,6 +348,10 @@ impl Call<'_> {
         let Some(client) = client.accept(&self.caller.netns, self.redirect).await else {
             return self.abandon(upstream).await;
         };
+
+        // A connection from the node's own network may only be waiting in the ingress's pool.
+        let is_of_node = Arc::ptr_eq(&self.caller.netns, &self.worker.shared.host);
+        let _in_use = (!is_of_node).then(|| OpenConnection::to(destination.instance.address));
 
         // As without the mesh, a redirected connection is ended when its instance leaves the service. The `Local` arm
         // below is the exception.

@@ -173,6 +173,19 @@ impl Filters {
         Ok(cookies)
     }
 
+    /// Answers a request that would reach no instance if there were one, so that it wakes no service.
+    pub fn before_hold(&self, context: Context<'_>) -> Result<(), Reply> {
+        let Context { route, target, request, client, .. } = context;
+        let Some(filters) = &target.rules.filters else { return Ok(()) };
+        if filters.cors.is_some() && cors::is_preflight(request) {
+            return self.admit(context, filters);
+        }
+        // A held request is charged when it is forwarded.
+        let limits = rate_limit::Limits { route: filters.rate_limit, client: filters.client_rate_limit };
+        let checked = self.shared.limiter.check(&route.name, client, limits, self.shared.now());
+        checked.map_err(|wait| self.refuse(route, Event::RateLimited, rate_limit::too_many_requests(wait)))
+    }
+
     /// Applies the rate limits, and answers CORS preflight requests. The error is the reply that the client gets.
     fn admit(&self, context: Context<'_>, filters: &route_tags::Filters) -> Result<(), Reply> {
         let Context { route, request, client, is_retry, .. } = context;

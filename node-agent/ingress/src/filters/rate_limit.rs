@@ -52,20 +52,31 @@ struct Token<'a> {
 impl RateLimiter {
     /// Takes a token for each of the limits, or none. The error is the time until the missing one is available.
     pub fn take(&self, route: &str, client: IpAddr, limits: Limits, now: Duration) -> Result<(), Duration> {
-        // Reserve both tokens before taking either, so that a refused request uses up neither limit.
-        let mut client_token = None;
-        if let Some(limit) = limits.client {
-            let key = self.hasher.hash_one((route, limit, client_network(client)));
-            client_token = Some(Token::reserve(&self.clients, key, limit, now)?);
-        }
-        if let Some(limit) = limits.route {
-            let key = self.hasher.hash_one((route, limit));
-            Token::reserve(&self.routes, key, limit, now)?.take();
-        }
-        if let Some(token) = client_token {
-            token.take();
-        }
+        self.reserve(route, client, limits, now)?.into_iter().flatten().for_each(Token::take);
         Ok(())
+    }
+
+    /// Like [`Self::take`], but leaves the tokens.
+    pub fn check(&self, route: &str, client: IpAddr, limits: Limits, now: Duration) -> Result<(), Duration> {
+        self.reserve(route, client, limits, now).map(drop)
+    }
+
+    /// Both tokens are reserved before either is taken, so that a refused request uses up neither limit.
+    fn reserve(
+        &self,
+        route: &str,
+        client: IpAddr,
+        limits: Limits,
+        now: Duration,
+    ) -> Result<[Option<Token<'_>>; 2], Duration> {
+        let of_client = limits.client.map(|limit| {
+            let key = self.hasher.hash_one((route, limit, client_network(client)));
+            Token::reserve(&self.clients, key, limit, now)
+        });
+        let of_client = of_client.transpose()?;
+        let of_route =
+            limits.route.map(|limit| Token::reserve(&self.routes, self.hasher.hash_one((route, limit)), limit, now));
+        Ok([of_route.transpose()?, of_client])
     }
 
     /// Frees full buckets. Of the workers that call this at about the same time, only the first does the work.

@@ -192,12 +192,15 @@ impl<'a> Exchange<'a> {
             None => return Err(Box::new(LocalAnswer::ClientClosed)),
         };
         self.worker.filters.on_redirect(&sleeping.target.rules, self.is_secure, &mut reply);
+        self.worker.filters.on_reply(self.context(&route, &sleeping.target), &mut reply);
         Err(Box::new(LocalAnswer::Unwoken { reply, route }))
     }
 
     /// Only a client that the route admits may wake its service.
     async fn wake(&self, route: &RouteNode, sleeping: &Sleeping) -> Result<Routed, Reply> {
         let request = &self.messages.request;
+        self.check_access(&sleeping.target)?;
+        self.worker.filters.before_hold(self.context(route, &sleeping.target))?;
         self.authorize(route, &sleeping.target).await?;
         let awake =
             || Some(self.route_by_table()).filter(|routed| !matches!(routed, Ok(new) if new.sleeping.is_some()));
