@@ -47,7 +47,7 @@ pub use alloc::findings::Findings;
 pub use alloc::restart::{PendingRestart, RestartKind};
 pub use alloc::score::{NodeCounts, NodeScore, PlacementMetrics, SCORES_MAX, ScorePart, ScoreValue};
 pub use alloc::{
-    AllocDeployment, AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus,
+    AllocDeployment, AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus, SCALED_DOWN,
     STOPPED_AFTER_DISCONNECT, TaskEvent, TaskExit, TaskPhase, TaskState,
 };
 pub use attribution::{Actor, ActorKind};

@@ -35,6 +35,8 @@ pub(crate) struct Group {
     /// Each service with this group's share of its instances. Other groups may provide it, too.
     services: Vec<(Arc<str>, f64)>,
     ready: Vec<ReadyAlloc>,
+    /// The node that has the disk of a group at zero, if a drain has to move that.
+    disk_node: Option<NodeId>,
     constraints: Constraints,
     /// One for each schedule.
     time_zones: Vec<TimeZone>,
@@ -114,6 +116,9 @@ impl Group {
 
         let names: BTreeSet<_> =
             spec.services_with_port().map(|service| namespace::key(job.id.namespace(), &service.name)).collect();
+        let mut asleep =
+            catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == spec.name && alloc.is_asleep_with_data());
+        let disk_node = asleep.find(|alloc| catalog.has_disk_to_migrate(alloc)).map(|alloc| alloc.node_id);
         let zone = |name: &str| TimeZone::get(name).unwrap_or(TimeZone::UTC);
         Some(Self {
             job: Arc::clone(job),
@@ -121,6 +126,7 @@ impl Group {
             count,
             services: names.iter().map(|name| (Arc::from(&**name), share(catalog, name, &job.id, spec))).collect(),
             ready: ready.into_iter().map(|alloc| ReadyAlloc::of(alloc)).collect(),
+            disk_node,
             constraints,
             time_zones: auto.schedules.iter().map(|schedule| zone(&schedule.time_zone)).collect(),
             state: earlier.map_or_else(|| State::new(count, now), |earlier| earlier.state),
@@ -160,11 +166,15 @@ impl Group {
         self.state.has_direct_http |= is_seen_now;
         let mut sample = self.sample(auto, totals);
         sample.is_incomplete |= silent_node.is_some();
+        // Only a new allocation copies a disk.
+        let disk_node = self.disk_node.and_then(|id| catalog.nodes().get(id));
+        let moves_disk = disk_node.is_some_and(|node| node.drain.is_some() && node.status.is_reachable());
+        sample.is_woken |= moves_disk;
 
         let recommendation = self.state.scaler.recommend(auto, bounds, &sample, now.monotonic);
         let (count, limit) = self.constrain(catalog, spec, auto, &recommendation);
         let silent_node = silent_node.filter(|_| recommendation.reason == Reason::MissingData);
-        self.state.reason = recommendation.reason;
+        self.state.reason = if moves_disk && count == 1 { Reason::Drain } else { recommendation.reason };
         self.state.limit = limit.or_else(|| silent_node.cloned().map(Limit::SilentNode));
         self.state.record(recommendation.load as f32, self.count, now.wall);
         // A wake stands until the count has risen, in case the proposal fails.

@@ -17,6 +17,7 @@ pub enum Reason {
     /// The group has had traffic, and none of its targets asks for more than one instance.
     HasTraffic,
     Woken,
+    Drain,
     Idle(Duration),
     /// The count was set by a person, or before this leader was elected.
     Inherited,
@@ -56,6 +57,7 @@ impl Display for Reason {
             Self::Minimum => f.write_str("the minimum"),
             Self::Schedule => f.write_str("the minimum of a schedule"),
             Self::HasTraffic => f.write_str("the service is in use"),
+            Self::Drain => f.write_str("a drain moves the group's disk"),
             Self::Woken => f.write_str("a client waits for the service"),
             Self::Idle(timeout) if timeout.as_secs().is_multiple_of(60) => {
                 write!(f, "no traffic for {}m", timeout.as_secs() / 60)

@@ -186,6 +186,35 @@ fn bytes_keep_a_service_awake_and_only_a_waiting_client_wakes_it() {
 }
 
 #[test]
+fn a_drain_wakes_a_group_whose_disk_has_to_migrate() {
+    for (disk_migrate, expected) in [(true, &["0 to 1: a drain moves the group's disk"][..]), (false, &[])] {
+        let mut job = world::job("web", 1, 0, by_rate());
+        job.groups[0].disk_sticky = true;
+        job.groups[0].disk_migrate = disk_migrate;
+        let mut cluster = Cluster { catalog: world::catalog(1, [job]), ..Cluster::new(1, 0, by_rate()) };
+        assert_eq!(cluster.run(900, Some(idle())), ["1 to 0: no traffic for 5m"]);
+
+        let mut image = cluster.catalog.image();
+        let stopped = std::sync::Arc::make_mut(&mut image.allocs[0]);
+        stopped.desired = model::DesiredStatus::Stop;
+        stopped.desired_description = model::SCALED_DOWN.to_owned();
+        stopped.client = model::ClientStatus::Complete;
+        cluster.catalog = Catalog::from_image(image);
+        cluster.autoscaler = Autoscaler::default();
+        assert_eq!(cluster.run(5, Some(idle())), NONE);
+
+        cluster.apply(Command::SetNodeDrain {
+            node_id: world::node_id(0),
+            drain: Some(model::Drain { started_at: Timestamp(1), deadline: Timestamp::NEVER, ignore_system: false }),
+            eligibility: model::Eligibility::Ineligible,
+            meta: Default::default(),
+            evals: Vec::new(),
+        });
+        assert_eq!(cluster.run(900, Some(idle())), expected);
+    }
+}
+
+#[test]
 fn a_schedule_sets_a_minimum_in_its_time_zone() {
     let monday = 1;
     let schedule =

@@ -28,6 +28,8 @@ use std::time::Duration;
 
 /// The client description of allocations stopped by `stop_on_client_after`. Servers compare it, so it must not change.
 pub const STOPPED_AFTER_DISCONNECT: &str = "the node reached no server for stop_on_client_after";
+/// The desired description of allocations whose slot no longer exists. Servers compare it, too.
+pub const SCALED_DOWN: &str = "not needed after scaling down";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allocation {

@@ -1,5 +1,6 @@
 //! Allocations: their records, the plans that place and stop them, and the updates from their nodes.
 
+mod disks;
 mod lifecycle;
 mod plans;
 mod slots;

@@ -253,7 +253,10 @@ impl Catalog {
         holders: &SlotHolders,
     ) -> Option<Allocation> {
         let group = job.group(&planned.group).filter(|group| self.jobs.has_slot(&job.id, group, planned.slot))?;
-        let node = self.nodes.get(planned.node_id).filter(|node| node.is_schedulable())?;
+        let previous = planned.previous.and_then(|id| self.allocs.get(id));
+        let previous = previous.filter(|_| self.feature_level >= cluster_state::features::UPDATES_AT_ZERO);
+        let node = self.nodes.get(planned.node_id)?;
+        let node = (node.is_schedulable() || previous.is_some_and(|last| node.takes_back(last))).then_some(node)?;
         if self.allocs.by_id.contains_key(&planned.id)
             || !holders.admits(group, planned)
             || !self.fits(node, group, planned)

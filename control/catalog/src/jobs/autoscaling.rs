@@ -23,8 +23,9 @@ impl Jobs {
     pub(crate) fn ties_scaled_slot(&self, alloc: &Allocation) -> bool {
         let group = self.get(alloc.job_id()).filter(|job| !job.stopped).and_then(|job| job.group(&alloc.group));
         group.is_some_and(|group| {
-            let has_data = group.disk_sticky || group.disk_migrate || group.volumes.iter().any(|volume| volume.sticky);
-            has_data && group.scales_itself() && group.scaling.as_ref().is_some_and(|scaling| alloc.slot < scaling.max)
+            group.has_sticky_data()
+                && group.scales_itself()
+                && group.scaling.as_ref().is_some_and(|scaling| alloc.slot < scaling.max)
         })
     }
 

@@ -174,6 +174,21 @@ impl<'a> PlacementRequest<'a> {
         self.find_on(proposed, last.node_id, random).ok()
     }
 
+    /// Places a group that wakes on the ineligible node that has its data; see [`Node::takes_back`].
+    pub(crate) fn find_on_ineligible_node<'f>(
+        &self,
+        proposed: &ProposedState<'f>,
+        last: &Allocation,
+        random: &mut Random,
+    ) -> Option<Placement<'f>> {
+        let candidate = proposed.proposed_node(last.node_id)?;
+        let node = candidate.node();
+        if node.is_schedulable() || !node.takes_back(last) || self.rejection_with(None, &candidate, None).is_some() {
+            return None;
+        }
+        self.placement_on(proposed, last.node_id, random)
+    }
+
     /// Finds capacity and ports on this node only.
     pub(crate) fn find_on<'f>(
         &self,
@@ -267,7 +282,16 @@ impl<'a> PlacementRequest<'a> {
         candidate: &ProposedNode<'_>,
         properties: Option<&PropertySets<'_>>,
     ) -> Option<Rejection> {
-        let fixed = unschedulable_reason(candidate.node())
+        self.rejection_with(unschedulable_reason(candidate.node()), candidate, properties)
+    }
+
+    fn rejection_with(
+        &self,
+        unschedulable: Option<String>,
+        candidate: &ProposedNode<'_>,
+        properties: Option<&PropertySets<'_>>,
+    ) -> Option<Rejection> {
+        let fixed = unschedulable
             .into_iter()
             .chain(self.feasibility.filter_reasons(candidate.node(), &|job| candidate.of_any_job(job)));
         let distinct = self.violates_distinct_hosts(candidate).then(|| "distinct_hosts".to_owned());

@@ -293,7 +293,7 @@ impl<'a> Reconciler<'_, 'a> {
             }
             let change = self.change_of(&feasibility, alloc);
             let Some(slot) = slots.get_mut(alloc.slot as usize) else {
-                self.stop_when_possible(alloc, "not needed after scaling down");
+                self.stop_when_possible(alloc, model::SCALED_DOWN);
                 continue;
             };
             let place = match change {
@@ -535,7 +535,9 @@ impl<'a> Reconciler<'_, 'a> {
     ) -> bool {
         let mut random = self.random(group, u64::from(empty.slot));
         let id = random.alloc_id(self.plan_bits);
-        let found = request.find(&self.proposed, empty, &mut random);
+        let last = empty.last.filter(|_| self.feature_level >= features::UPDATES_AT_ZERO);
+        let returning = last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
+        let found = returning.map_or_else(|| request.find(&self.proposed, empty, &mut random), Ok);
         self.commit_placement(group, empty, job, membership, id, found)
     }
 

@@ -42,7 +42,10 @@ pub(super) async fn run(replica: Arc<Replica>, clock: Arc<WallClock>) {
 
 fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
     let steps = catalog.deployments().iter().filter_map(|deployment| deployment_step(catalog, deployment, time));
-    let drained = catalog.nodes().iter().filter_map(|node| end_of_drain(catalog, node));
+    let drained = catalog.nodes().iter().filter_map(|node| {
+        let end = end_of_drain(catalog, node)?;
+        (!waits_for_disks(catalog, node, time)).then_some(end)
+    });
     let jobs = candidate_jobs(catalog)
         .into_iter()
         .filter_map(|id| catalog.jobs().get(id))
@@ -109,6 +112,13 @@ fn end_of_drain(catalog: &Catalog, node: &Node) -> Option<Command> {
         meta: Default::default(),
         evals: Vec::new(),
     })
+}
+
+/// The machine may be switched off once its drain has ended, so other nodes have until the deadline to copy its disks.
+fn waits_for_disks(catalog: &Catalog, node: &Node, time: ClockReading) -> bool {
+    node.status.is_reachable()
+        && node.drain.is_some_and(|drain| !time.ahead.is_due(&drain, time.now))
+        && catalog.allocs().of_node(node.id).any(|alloc| catalog.has_disk_to_migrate(alloc))
 }
 
 /// Whether a change since the job's last evaluation requires a new one that nobody has requested.
@@ -324,6 +334,35 @@ mod tests {
         let ahead = ClockJump { by: Duration::from_nanos(1000), from: Timestamp::NEVER, until: Timestamp(1290) };
         let jumped = ClockReading { now: Timestamp(1300), ahead };
         assert_eq!([250, 350].map(|time| due_at(jumped, time)), [true, false]);
+    }
+
+    #[test]
+    fn a_drain_ends_when_its_disks_are_copied_or_at_its_deadline() {
+        let group = TaskGroup { disk_migrate: true, ..TaskGroup::named("g") };
+        let job = Arc::new(Job { groups: vec![group], ..Job::named("web") });
+        let drain = Drain { started_at: Timestamp(1), deadline: Timestamp(100), ignore_system: false };
+        let old = Allocation { client: model::ClientStatus::Complete, ..alloc(1, &job, &node(1)) };
+        let ends = |started_at, now| {
+            let new = Allocation {
+                slot: old.slot,
+                previous: Some(old.id),
+                created_at_index: Index(old.created_at_index.0 + 1),
+                task_states: [("app".into(), model::TaskState { started_at, ..Default::default() })]
+                    .into_iter()
+                    .collect(),
+                ..alloc(2, &job, &node(2))
+            };
+            let catalog = Catalog::from_image(CatalogImage {
+                nodes: vec![Arc::new(Node { drain: Some(drain), ..node(1) }), Arc::new(node(2))],
+                jobs: vec![Arc::new(job_record(vec![Arc::clone(&job)]))],
+                allocs: vec![Arc::new(old.clone()), Arc::new(new)],
+                ..CatalogImage::default()
+            });
+            commands(&catalog, at(Timestamp(now))).iter().any(|step| matches!(step, Command::SetNodeDrain { .. }))
+        };
+        assert!(!ends(Timestamp::NEVER, 50));
+        assert!(ends(Timestamp(40), 50));
+        assert!(ends(Timestamp::NEVER, 100));
     }
 
     #[test]
