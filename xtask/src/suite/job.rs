@@ -13,13 +13,14 @@ use std::time::{Duration, Instant};
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 22] = [
+const LONGEST: [&str; 23] = [
     "dataplane",
     "chaos",
     "cluster",
     "alb",
     "addresses",
     "autoscaling",
+    "zero",
     "traffic",
     "mesh",
     "federation",

@@ -21,11 +21,11 @@ const WAYS: [(&str, Client, &str); 6] = [
     ("the instances' name", Client::Node, "get $(ask $S.service.consul):$(ask $S.service.consul SRV | cut -d' ' -f3)"),
     ("a tag", Client::Node, "get $(ask blue.$S.service.consul):$(ask blue.$S.service.consul SRV | cut -d' ' -f3)"),
 ];
-/// Paths that list a service's instances, and where their JSON has an address and its port.
+/// The ports and paths that list a service's instances, and where their JSON has an address and its port.
 const CATALOGS: [(&str, &str, &str); 3] = [
-    ("health/service/NAME?passing", "/0/Service/Address", "/0/Service/Port"),
-    ("catalog/service/NAME", "/0/ServiceAddress", "/0/ServicePort"),
-    ("service/NAME", "/0/Address", "/0/Port"),
+    ("8500/v1/health/service/NAME?passing", "/0/Service/Address", "/0/Service/Port"),
+    ("8500/v1/catalog/service/NAME", "/0/ServiceAddress", "/0/ServicePort"),
+    ("4646/v1/service/NAME", "/0/Address", "/0/Port"),
 ];
 const HELPERS: &str = r#"
 get() { curl -s -o /dev/null -m 60 -w '%{http_code}' "http://$@" || true; }
@@ -39,25 +39,66 @@ enum Client {
     Alloc,
 }
 
-#[test]
-#[ignore = "needs lab"]
-fn clients_get_the_same_at_zero_as_with_one_instance() -> Result<()> {
-    let mut cluster = app::start_cluster("zero", 2)?;
+fn start(lab: &str) -> Result<Cluster> {
+    let cluster = app::start_cluster(lab, 2)?;
     App { node: Some("n1"), ..App::named("caller") }.submit(&cluster)?;
     compare(&cluster, "the first version", "0", |name| run(&cluster, name, "", "v1"))?;
+    Ok(cluster)
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn every_way_finds_a_service_at_zero() -> Result<()> {
+    let mut cluster = start("zeroway")?;
     for (way, client, script) in WAYS {
         compare(&cluster, way, "200", |name| call(&cluster, name, client, script))?;
     }
+    let token = format!("Authorization: Bearer {}", cluster.servers[0].management_token()?);
     for (path, address, port) in CATALOGS {
         compare(&cluster, path, "200", |name| {
-            let found = api(&cluster, &format!("/v1/{}", path.replace("NAME", name)))?;
-            let (address, port) = found.pointer(address).zip(found.pointer(port)).context("no instance is listed")?;
+            let url = format!("http://127.0.0.1:{}", path.replace("NAME", name));
+            let found: Value =
+                serde_json::from_str(&cluster.nodes[0].machine.run(&["curl", "-sS", "-m", "9", "-H", &token, &url])?)?;
+            let (address, port) =
+                found.pointer(address).zip(found.pointer(port)).with_context(|| format!("no instance in {found}"))?;
             call(&cluster, name, Client::Node, &format!("get {address}:{port}"))
         })?;
     }
-    updates_are_deployed(&cluster)?;
-    use_keeps_it_awake(&cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
 
+#[test]
+#[ignore = "slow: waits three minutes for deployments and idle timeouts; needs lab"]
+fn an_update_at_zero_is_deployed() -> Result<()> {
+    let mut cluster = start("zeroupd")?;
+    updates_are_deployed(&cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn only_use_keeps_a_service_awake() -> Result<()> {
+    let mut cluster = start("zerouse")?;
+    use_keeps_it_awake(&cluster)?;
+    compare(&cluster, "a preflight", "204 and no decision", |name| {
+        let before = state(&cluster, name)?["Count"].clone();
+        let headers = "-H 'Origin: https://site.test' -H 'Access-Control-Request-Method: GET'";
+        let status =
+            call(&cluster, name, Client::Outside, &format!("get $NODE:9999/$S -X OPTIONS {headers}; sleep 1"))?;
+        let is_unchanged = state(&cluster, name)?["Count"] == before;
+        Ok(format!("{status} and {} decision", if is_unchanged { "no" } else { "a" }))
+    })?;
+    a_replaced_mesh_proxy_serves_its_held_calls(&mut cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "slow: waits for an idle timeout before each operation; needs lab"]
+fn operations_change_nothing_at_zero() -> Result<()> {
+    let mut cluster = start("zeroops")?;
     let snapshot = cluster.lab.dir().join("zero.snap").display().to_string();
     cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
     let operations: [&[&str]; 3] = [
@@ -71,7 +112,6 @@ fn clients_get_the_same_at_zero_as_with_one_instance() -> Result<()> {
         App::named("awake").wait_until_routed(&cluster)?;
         compare(&cluster, &operation.join(" "), "200", |name| call(&cluster, name, WAYS[0].1, WAYS[0].2))?;
     }
-    a_replaced_mesh_proxy_serves_its_held_calls(&mut cluster)?;
     cluster.lab.passed();
     Ok(())
 }
@@ -114,7 +154,7 @@ fn run(cluster: &Cluster, name: &str, update: &str, version: &str) -> Result<Str
     let group = format!(
         "scaling {{\n min = {min}\n max = 1\n auto {{\n idle_timeout = \"3s\"\n requests_in_flight = 9\n }}\n}}\nupdate {{\n{update}\n}}"
     );
-    let route = format!("urlprefix-/{name} strip=/{name}");
+    let route = format!("urlprefix-/{name} strip=/{name} cors_origins=https://site.test");
     let port = format!("urlprefix-:{} proto=tcp", kernel_port(name));
     // The status tells the versions apart.
     let status = if version == "v2" { "202" } else { "200" };
@@ -188,6 +228,8 @@ fn use_keeps_it_awake(cluster: &Cluster) -> Result<()> {
 fn a_replaced_mesh_proxy_serves_its_held_calls(cluster: &mut Cluster) -> Result<()> {
     mesh::set_mode(cluster, None, "strict")?;
     compare(cluster, "a strict mesh", "200", |name| call(cluster, name, WAYS[2].1, WAYS[2].2))?;
+    call(cluster, "asleep", Client::Alloc, "get $VIP; bash -c \"exec 3<>/dev/tcp/${VIP%:*}/${VIP#*:}; sleep 8\"")?;
+    ensure!(state(cluster, "asleep")?["Count"] == 1, "a silent connection through the mesh was not use");
     wait_for_count(cluster, "asleep", 0)?;
 
     // Nothing wakes the service until an agent runs again, and that replaces the proxy because its binary is another.
