@@ -50,19 +50,21 @@ fn start(lab: &str) -> Result<Cluster> {
 #[ignore = "needs lab"]
 fn every_way_finds_a_service_at_zero() -> Result<()> {
     let mut cluster = start("zeroway")?;
-    for (way, client, script) in WAYS {
-        compare(&cluster, way, "200", |name| call(&cluster, name, client, script))?;
-    }
     let token = format!("Authorization: Bearer {}", cluster.servers[0].management_token()?);
     for (path, address, port) in CATALOGS {
         compare(&cluster, path, "200", |name| {
             let url = format!("http://127.0.0.1:{}", path.replace("NAME", name));
-            let found: Value =
-                serde_json::from_str(&cluster.nodes[0].machine.run(&["curl", "-sS", "-m", "9", "-H", &token, &url])?)?;
+            let machine =
+                if path.starts_with("4646") { &cluster.servers[0].machine } else { &cluster.nodes[0].machine };
+            let reply = machine.run(&["curl", "-sS", "-m", "9", "-H", &token, &url])?;
+            let found: Value = serde_json::from_str(&reply).with_context(|| format!("invalid JSON: {reply}"))?;
             let (address, port) =
                 found.pointer(address).zip(found.pointer(port)).with_context(|| format!("no instance in {found}"))?;
             call(&cluster, name, Client::Node, &format!("get {address}:{port}"))
         })?;
+    }
+    for (way, client, script) in WAYS {
+        compare(&cluster, way, "200", |name| call(&cluster, name, client, script))?;
     }
     cluster.lab.passed();
     Ok(())
