@@ -8,6 +8,7 @@ pub mod resources;
 pub mod restart;
 pub mod score;
 mod services;
+mod sleeping;
 
 use crate::alloc::findings::Findings;
 use crate::alloc::reload::Reload;
