@@ -13,7 +13,8 @@ use test_images::Layer;
 #[test]
 #[ignore = "needs root"]
 fn a_tag_that_has_not_moved_costs_no_pull() {
-    let (registry, node) = (Registry::start(), TestStore::new());
+    let registry = Registry::start();
+    let node = TestStore::new();
     let name = registry.publish("latest", &[&image(&["a"])]);
     for force in [false, false, true] {
         assert_eq!(node.fetch(Request { force, ..request(&name) }).unwrap().warning, None);
@@ -28,7 +29,8 @@ fn a_tag_that_has_not_moved_costs_no_pull() {
 #[test]
 #[ignore = "needs root"]
 fn a_local_image_is_used_at_once_while_the_registry_refuses() {
-    let (registry, node) = (Registry::start(), TestStore::new());
+    let registry = Registry::start();
+    let node = TestStore::new();
     let name = registry.publish("latest", &[&image(&["a"])]);
     node.fetch(request(&name)).unwrap();
     registry.intercept(|_| status(429, "retry-after: 1"));
@@ -39,7 +41,8 @@ fn a_local_image_is_used_at_once_while_the_registry_refuses() {
 #[test]
 #[ignore = "needs root"]
 fn a_tag_is_resolved_again_once_its_image_has_gone_unused() {
-    let (registry, node) = (Registry::start(), TestStore::new());
+    let registry = Registry::start();
+    let node = TestStore::new();
     let name = registry.publish("stable", &[&image(&["old"])]);
     let fetch = |delay| node.fetch(Request { remove_unused_after: Some(delay), ..request(&name) }).unwrap();
     let running = fetch(Duration::ZERO);
@@ -55,7 +58,8 @@ fn a_tag_is_resolved_again_once_its_image_has_gone_unused() {
 fn a_layer_arrives_through_connections_that_end_early() {
     let registry = Registry::start();
     let image = image(&[]).layer(Layer::default().file("noise", 0o644, noise(1, 1_000_000)));
-    let (name, layer) = (registry.publish("1", &[&image]), image.layers[0].digest.clone());
+    let name = registry.publish("1", &[&image]);
+    let layer = image.layers[0].digest.clone();
     registry.intercept(move |call| call.target.contains(&layer).then_some(Answer::Cut(100_000)));
     TestStore::new().fetch(request(&name)).unwrap();
     let offsets: Vec<usize> = registry.calls(&image.layers[0].digest).iter().map(|call| call.offset).collect();
@@ -112,7 +116,8 @@ fn a_rate_limit_without_a_time_is_outlasted() {
 #[test]
 #[ignore = "needs root"]
 fn the_challenge_of_another_host_is_answered_without_the_login() {
-    let (front, real) = (Registry::start(), Registry::start());
+    let front = Registry::start();
+    let real = Registry::start();
     let name = front.publish("1", &[&image(&["a"])]);
     real.publish("1", &[&image(&["a"])]);
     let host = real.host.clone();
@@ -132,7 +137,9 @@ fn the_challenge_of_another_host_is_answered_without_the_login() {
 #[test]
 #[ignore = "needs root"]
 fn the_path_of_a_mirror_may_leave_out_v2() {
-    let (registry, mirror, mut node) = (Registry::start(), Registry::start(), TestStore::new());
+    let registry = Registry::start();
+    let mirror = Registry::start();
+    let mut node = TestStore::new();
     mirror.publish("1", &[&image(&["a"])]);
     mirror.intercept(|call| status(404, "").filter(|_| !call.target.starts_with("/cache/v2/")));
     let mirrors = vec![format!("http://{}/cache", mirror.host)];

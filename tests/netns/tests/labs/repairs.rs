@@ -156,14 +156,16 @@ impl Lab {
             address = local.address.ip(),
             pins = cluster.lab.pin_root().display(),
         );
-        let (local_vip, remote_vip) = (app::vip(&cluster, "local")?, app::vip(&cluster, "remote")?);
+        let local_vip = app::vip(&cluster, "local")?;
+        let remote_vip = app::vip(&cluster, "remote")?;
         let lab = Self { cluster, variables, local, local_vip, remote_vip };
         wait_for("every path to work", mesh::TIMEOUT, || lab.check_traffic().map(Some))?;
         Ok(lab)
     }
 
     fn damage_running(&self, kind: &str, script: &str) -> Result<()> {
-        let (inventory, repairs) = (self.run(INVENTORY)?, self.repairs(kind)?);
+        let inventory = self.run(INVENTORY)?;
+        let repairs = self.repairs(kind)?;
         self.run(script)?;
         self.expect_repaired(&inventory, REPAIR_TIMEOUT)?;
         wait_for("the metric", REPAIR_TIMEOUT, || Ok((self.repairs(kind)? > repairs).then_some(())))
@@ -185,7 +187,8 @@ impl Lab {
     }
 
     fn freeze(&self, daemon: &str) -> Result<()> {
-        let (inventory, repairs) = (self.run(INVENTORY)?, self.repairs("daemon")?);
+        let inventory = self.run(INVENTORY)?;
+        let repairs = self.repairs("daemon")?;
         self.stop_daemon(daemon)?;
         wait_for("the metric", REPAIR_TIMEOUT, || Ok((self.repairs("daemon")? > repairs).then_some(())))?;
         self.expect_repaired(&inventory, REPAIR_TIMEOUT)?;
