@@ -85,7 +85,10 @@ impl Speaker {
         let segment = Segment::new(network.clone(), sources.name.clone(), own, held);
         let routes = Routes::new(network.clone());
         let substitutes = SubstituteSearch::new(sources.address);
-        let watch = network.watch().ok();
+        let watch = network.watch().inspect_err(|error| {
+            tracing::warn!(error = one_line(error), "failed to watch addresses and routes; polling them instead");
+        });
+        let watch = watch.ok();
         Self {
             sources,
             network,
