@@ -103,8 +103,12 @@ pub(super) fn join(
     Err(exec_failure(spec, &command.exec(), &command))
 }
 
-/// The filters come first: without `no_new_privs`, installing them takes a capability that is dropped here.
+/// The filters come first: without `no_new_privs`, installing them takes a capability that is dropped here. So may entering
+/// the working directory.
 fn confine(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot) -> Result<(), InitError> {
+    let work_dir = Path::new("/").join(spec.work_dir.as_deref().unwrap_or_default());
+    chdir(&work_dir)
+        .map_err(|errno| InitError::Reported(format!("failed to change to {}: {errno}", work_dir.display())))?;
     if spec.is_in_nodes_network() && !image.privileges.is_privileged {
         restrict_abstract_sockets()?;
     }
@@ -174,9 +178,6 @@ fn become_program(spec: &TaskSpec, root: &RootSpec, account: &Account) -> Result
     umask(Mode::from_bits_truncate(0o022));
     limit_resources();
     apply_limits(spec)?;
-    let work_dir = Path::new("/").join(spec.work_dir.as_deref().unwrap_or_default());
-    chdir(&work_dir)
-        .map_err(|errno| InitError::Reported(format!("failed to change to {}: {errno}", work_dir.display())))?;
 
     // Other users than root lose their capabilities when the program is executed, except for those that its file has.
     // Under `no_new_privs` these have to be permitted until then.
@@ -198,7 +199,10 @@ fn become_program(spec: &TaskSpec, root: &RootSpec, account: &Account) -> Result
     let path = spec.env.get("PATH").map_or(DEFAULT_PATH, String::as_str);
     let mut command = Command::new(find_program(spec, path)?);
     command.arg0(&spec.argv[0]).args(&spec.argv[1..]);
-    command.env_clear().env("PATH", path).env("HOME", &account.home).envs(&spec.env);
+    command.env_clear().env("PATH", path).envs(&spec.env);
+    if spec.env.get("HOME").is_none_or(String::is_empty) {
+        command.env("HOME", &account.home);
+    }
     Ok(command)
 }
 

@@ -43,7 +43,11 @@ struct Pending {
 enum Content {
     Tree(OwnedFd),
     /// A tree that gets the image's files if it is empty.
-    Volume(OwnedFd),
+    Volume {
+        tree: OwnedFd,
+        /// Locked meanwhile, because other containers may start with the same volume. They cannot reach this directory.
+        parent: File,
+    },
     Tmpfs {
         bytes: Option<u64>,
         mode: Option<u32>,
@@ -57,7 +61,7 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     make_dir(&scratch)?;
 
     // Open what comes from the node. Its mounts are still shared, so that a volume can stay connected to them.
-    let mut mounts = etc_files(root, &scratch)?;
+    let mut mounts = etc_files(root, &scratch, image.is_read_only)?;
     mounts.retain(|file| image.mounts.iter().all(|mount| mount.target != file.target));
     for (index, mount) in image.mounts.iter().enumerate() {
         mounts.push(open_mount(mount, spec, image, &scratch.join(format!("volume-{index}")))?);
@@ -87,6 +91,8 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     all_devices.iter().try_for_each(|(path, original)| copy_device(path, original))?;
     if is_privileged { mount_fs("sysfs", Path::new("/sys"), DATA, "") } else { mount_sys(top) }?;
     attach_cgroups(cgroups)?;
+    // One mount may cover the image's files that another is filled with.
+    let mounts: Vec<Pending> = mounts.into_iter().map(fill).collect::<Result<_, _>>()?;
     mounts.into_iter().try_for_each(attach)?;
     if let Some(work_dir) = &spec.work_dir {
         make_dir(&resolve(Path::new(work_dir))?)?;
@@ -130,8 +136,8 @@ fn mount_overlay(layers: &[PathBuf], scratch: &Path, flags: MsFlags) -> Result<P
     Ok(scratch.join("merged"))
 }
 
-/// The files that name the container and its resolver. As under an engine, it may change them.
-fn etc_files(root: &RootSpec, scratch: &Path) -> Result<Vec<Pending>, RootError> {
+/// The files that name the container and its resolver. As under an engine, it may change them unless its root is read-only.
+fn etc_files(root: &RootSpec, scratch: &Path, read_only: bool) -> Result<Vec<Pending>, RootError> {
     let resolv_conf = root.resolv_conf.clone().or_else(|| fs::read_to_string("/etc/resolv.conf").ok());
     let files = [
         ("hostname", Some(format!("{}\n", root.hostname))),
@@ -143,7 +149,7 @@ fn etc_files(root: &RootSpec, scratch: &Path) -> Result<Vec<Pending>, RootError>
         let path = scratch.join(name);
         at("write", &path, fs::write(&path, text.unwrap_or_default()))?;
         let content = Content::Tree(clone_path(&path, MOUNT_SAFE)?);
-        mounts.push(Pending { target: Path::new("/etc").join(name), content, read_only: false });
+        mounts.push(Pending { target: Path::new("/etc").join(name), content, read_only });
     }
     Ok(mounts)
 }
@@ -169,7 +175,11 @@ fn open_mount(mount: &ImageMount, spec: &TaskSpec, image: &ImageRoot, unnamed: &
             at("create", parent, DirBuilder::new().recursive(true).mode(0o700).create(parent))?;
             make_dir(path)?;
             let tree = clone_path(path, flags | MOUNT_NO_DEVICES)?;
-            if *copies_image { Content::Volume(tree) } else { Content::Tree(tree) }
+            if *copies_image {
+                Content::Volume { tree, parent: at("open", parent, File::open(parent))? }
+            } else {
+                Content::Tree(tree)
+            }
         }
         &MountSource::Tmpfs { bytes, mode, copies_image } => Content::Tmpfs { bytes, mode, copies_image },
     };
@@ -245,15 +255,28 @@ fn clone_tree(dir: impl AsFd, path: &Path, flags: u64, propagation: MsFlags) -> 
     Ok(tree)
 }
 
+/// Copies the image's files into a mount that wants them.
+fn fill(mount: Pending) -> Result<Pending, RootError> {
+    let content = match mount.content {
+        Content::Volume { tree, parent } => {
+            at("lock the volume for", &mount.target, parent.lock())?;
+            Content::Tree(fill_volume(tree, &resolve(&mount.target)?)?)
+        }
+        Content::Tmpfs { bytes, mode, copies_image: true } => {
+            Content::Tree(filled_tmpfs(&resolve(&mount.target)?, bytes, mode)?)
+        }
+        other => other,
+    };
+    Ok(Pending { content, ..mount })
+}
+
 fn attach(mount: Pending) -> Result<(), RootError> {
     let target = resolve(&mount.target)?;
     if target.parent().is_none() || target.starts_with("/proc") {
         return at("mount", &mount.target, Err(io::Error::other("in the image it is a link to / or into /proc")));
     }
     let tree = match mount.content {
-        Content::Tree(tree) => tree,
-        Content::Volume(tree) => fill_volume(tree, &target)?,
-        Content::Tmpfs { bytes, mode, copies_image: true } => filled_tmpfs(&target, bytes, mode)?,
+        Content::Tree(tree) | Content::Volume { tree, .. } => tree,
         Content::Tmpfs { bytes, mode, .. } => return attach_tmpfs(&target, bytes, mode, mount.read_only),
     };
     if mount.read_only {
@@ -302,7 +325,7 @@ fn filled_tmpfs(target: &Path, bytes: Option<u64>, mode: Option<u32>) -> Result<
     let size = bytes.filter(|bytes| *bytes != 0).map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     make_dir(filling)?;
     mount_fs("tmpfs", filling, SAFE, &format!("mode=1777{size}"))?;
-    if target.is_dir() && !target.starts_with("/dev") && !target.starts_with("/sys") {
+    if is_directory_of_image(target) {
         at("fill the tmpfs with the image's", target, copy_directory(target, filling))?;
     }
     if let Some(mode) = mode.filter(|mode| *mode != 0) {
@@ -313,7 +336,7 @@ fn filled_tmpfs(target: &Path, bytes: Option<u64>, mode: Option<u32>) -> Result<
 
 /// Copies what the image has at `target` into the volume, if that is empty. Returns the volume, detached again.
 fn fill_volume(tree: OwnedFd, target: &Path) -> Result<OwnedFd, RootError> {
-    if !target.is_dir() || target.starts_with("/dev") || target.starts_with("/sys") {
+    if !is_directory_of_image(target) {
         return Ok(tree);
     }
     let volume = Path::new(FILLING_DIR);
@@ -328,6 +351,11 @@ fn fill_volume(tree: OwnedFd, target: &Path) -> Result<OwnedFd, RootError> {
         return at("fill the volume with the image's", target, Err(error));
     }
     detach_filled()
+}
+
+/// The root does not count, because nothing may be mounted there.
+fn is_directory_of_image(path: &Path) -> bool {
+    path.is_dir() && path.parent().is_some() && !path.starts_with("/dev") && !path.starts_with("/sys")
 }
 
 fn detach_filled() -> Result<OwnedFd, RootError> {

@@ -295,6 +295,20 @@ async fn a_named_volume_is_filled_once_and_outlives_the_container() {
 
 #[tokio::test]
 #[ignore = "needs root, busybox"]
+async fn containers_that_start_together_find_their_shared_volume_filled() {
+    let mut benches = [Bench::new(), Bench::new()];
+    let data = (0..3000).fold(Layer::default(), |layer, number| layer.file(&format!("data/{number}"), 0o644, "x"));
+    let image = BUSYBOX.clone().layer(data);
+    benches.iter_mut().for_each(|bench| bench.image = Some(image.clone()));
+    let driver = driver(&benches[0], |options| options.volumes = true);
+    let volume = map(&[("type", text("volume")), ("source", text("db")), ("target", text("/data"))]);
+    let count = |bench| output(bench, &driver, with(shell("ls /data | wc -l"), "mount", volume.clone()));
+    let counts = tokio::join!(count(&benches[0]), count(&benches[1]));
+    assert_eq!([counts.0.trim(), counts.1.trim()], ["3000"; 2]);
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox"]
 async fn a_running_container_keeps_its_image_and_stops_by_its_signal() {
     let mut bench = Bench::new();
     bench.image = Some(programs::busybox(json!({ "StopSignal": "SIGRTMIN+3" })));

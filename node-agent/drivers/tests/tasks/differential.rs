@@ -36,7 +36,7 @@ grep -E '^(Cap(Prm|Eff|Bnd|Amb)|NoNewPrivs|Seccomp|SigBlk|SigIgn):' /proc/self/s
 /t/setuid-id -u
 linux32 uname -m
 ls /proc/self/fd | tr '\n' ' '
-for path in /x /volume/x /scratch/x /tmp/x /alloc/x /local/x /secrets/x /proc/sys/kernel/shmmax; do
+for path in /x /volume/x /scratch/x /tmp/x /alloc/x /local/x /secrets/x /etc/hosts /proc/sys/kernel/shmmax; do
   (echo 1 > $path) 2>/dev/null && echo "$path is writable"
 done
 cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null
@@ -75,6 +75,8 @@ echo "TERM=$TERM"; (exec 3</dev/tty) 2>/dev/null && echo it controls the session
 exec 4<&0; (cat <&4; touch /tmp/ended) & sleep 1; ls /tmp
 "#;
 
+const BELOW_MOUNT: &str = "stat -c '%n %a %u:%g' /covered/volume /covered/volume/*";
+
 const NAMES: &str = "echo $HOSTNAME; cat /etc/hostname; grep other /etc/hosts | awk '{ print $1, $2 }'; \
                      grep -v '^#' /etc/resolv.conf | sort; ulimit -Sn; ulimit -Hn";
 
@@ -84,10 +86,10 @@ fn image() -> Image {
     let config = json!({
         "Entrypoint": ["/bin/sh", "-c"],
         "Cmd": [PROCESS, "default", "two words"],
-        "Env": ["PATH=/bin", "FROM_IMAGE=a=b", "GREETING=replaced by the task", node_namespaces],
-        "WorkingDir": "/made/on/demand",
+        "Env": ["PATH=/bin", "HOME=", "FROM_IMAGE=a=b", "GREETING=replaced by the task", node_namespaces],
+        "workingdir": "/made/on/demand",
         "User": "web",
-        "Volumes": { "/volume": {} },
+        "Volumes": { "/volume": {}, "/covered/volume": {} },
     });
     let lower = Layer::default()
         .program("/usr/sbin/getcap")
@@ -102,6 +104,8 @@ fn image() -> Image {
         .file("t/becomes-file/file", 0o644, "x")
         .file("t/merged/lower", 0o644, "x")
         .owner(33, 34)
+        .dir("covered/volume", 0o770)
+        .file("covered/volume/seed", 0o644, "seed")
         .dir("volume", 0o750)
         .file("volume/seed", 0o600, "seed")
         .hard_link("volume/same", 0o600, "volume/seed")
@@ -186,11 +190,15 @@ fn cases() -> Vec<(&'static str, Option<&'static str>, Pairs<'static>)> {
     let on = || ConfigValue::Bool(true);
     let mut of_node = with(REACH, "pid_mode", text("host"));
     of_node.extend([("ipc_mode", text("host")), ("uts_mode", text("host"))]);
+    let mut closed_work_dir = with("id", "work_dir", text("/volume"));
+    closed_work_dir.push(("cap_drop", texts(&["all"])));
     vec![
         ("privileged", Some("root"), with(REACH, "privileged", on())),
         ("the node's namespaces", Some("root"), of_node),
         ("devices", Some("root"), with(DEVICES, "cap_add", texts(&["net_admin"]))),
         ("no new privileges", None, vec![("security_opt", texts(&["no-new-privileges"]))]),
+        ("a volume below a mount", None, with(BELOW_MOUNT, "volumes", texts(&["local:/covered"]))),
+        ("another user's work_dir", Some("root"), closed_work_dir),
         ("added groups", None, with("id", "group_add", texts(&["ssl", "4242"]))),
         ("no input", None, with(STREAMS, "interactive", ConfigValue::Bool(false))),
         ("interactive", None, with(STREAMS, "interactive", on())),
