@@ -67,6 +67,9 @@ impl RunConfig {
 pub(crate) fn parse_config(json: &[u8], layers: usize, is_listed_for_node: bool) -> Result<ImageConfiguration, Error> {
     let invalid = |error| Error::invalid("image configuration", error);
     let mut document: serde_json::Value = serde_json::from_slice(json).map_err(invalid)?;
+    if let Some(config) = document.get_mut("config").and_then(serde_json::Value::as_object_mut) {
+        correct_letter_case(config);
+    }
     // Docker takes one word in place of a list.
     for pointer in ["/config/Entrypoint", "/config/Cmd"] {
         if let Some(word) = document.pointer_mut(pointer).filter(|value| value.is_string()) {
@@ -88,6 +91,16 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, is_listed_for_node: bool)
         ));
     }
     Ok(config)
+}
+
+/// Docker reads keys in any letter case. An image whose `user` was ignored would run as root.
+fn correct_letter_case(config: &mut serde_json::Map<String, serde_json::Value>) {
+    for key in ["User", "Env", "Entrypoint", "Cmd", "Volumes", "WorkingDir", "StopSignal"] {
+        let written = config.keys().find(|written| *written != key && written.eq_ignore_ascii_case(key)).cloned();
+        if let Some(value) = written.and_then(|written| config.remove(&written)) {
+            config.entry(key).or_insert(value);
+        }
+    }
 }
 
 pub(crate) fn is_own_platform(os: &Os, arch: &Arch) -> bool {

@@ -227,7 +227,11 @@ impl Download<'_> {
         loop {
             let frame = timeout(IDLE_TIMEOUT, body.frame()).await;
             let frame = frame.map_err(|_| interrupted(format!("no data for {}s", IDLE_TIMEOUT.as_secs())))?;
-            let Some(frame) = frame else { return Ok(()) };
+            let Some(frame) = frame else {
+                // Without a length in the response, a connection that was cut looks like the end.
+                let missing = self.size - self.received;
+                return if missing == 0 { Ok(()) } else { Err(interrupted(format!("{missing} bytes are missing"))) };
+            };
             let mut chunk =
                 frame.map_err(|error| interrupted(usertext::one_line(&error)))?.into_data().unwrap_or_default();
             let skipped = known.min(chunk.len() as u64);

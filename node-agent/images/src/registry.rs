@@ -24,6 +24,8 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::time::{sleep, timeout};
 use url::{Position, Url};
 
+/// A pull-through cache may fetch a whole layer before it answers.
+const LAYER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 const REDIRECTS_MAX: usize = 10;
 /// How often a request is repeated if the network or the server is failing.
 const RETRIES_MAX: u32 = 3;
@@ -73,6 +75,7 @@ struct Message<'a> {
     form: Option<&'a str>,
     is_head: bool,
     range: Option<&'a str>,
+    is_for_layer: bool,
 }
 
 /// The URL of the registry that an image's name begins with.
@@ -121,9 +124,10 @@ impl<'a> Repository<'a> {
     /// Requests a blob from `offset` on. Also returns where the body begins, which is 0 if the server has no ranges.
     pub async fn get_from(&self, path: &str, offset: u64) -> Result<(Incoming, u64), Error> {
         let range = (offset > 0).then(|| format!("bytes={offset}-"));
-        let response = match self.ask(path, Message { range: range.as_deref(), ..Message::default() }).await {
+        let whole = Message { is_for_layer: true, ..Message::default() };
+        let response = match self.ask(path, Message { range: range.as_deref(), ..whole }).await {
             // Some servers refuse ranges instead of ignoring them.
-            Err(Error::Status { .. }) if range.is_some() => self.ask(path, Message::default()).await?,
+            Err(Error::Status { .. }) if range.is_some() => self.ask(path, whole).await?,
             answered => answered?,
         };
         let begins_at = if response.status() == StatusCode::PARTIAL_CONTENT { offset } else { 0 };
@@ -286,7 +290,8 @@ impl<'a> Repository<'a> {
         let body = Full::new(Bytes::from(message.form.unwrap_or_default().to_owned()));
         let request = request.body(body).map_err(|error| Error::invalid("request", error))?;
 
-        match http_client::send_with_tls(RESPONSE_TIMEOUT, &uri, tls, &self.proxies, request).await {
+        let limit = if message.is_for_layer { LAYER_RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
+        match http_client::send_with_tls(limit, &uri, tls, &self.proxies, request).await {
             Ok(response) => Ok(response),
             Err(http_client::Error::Tls(cause)) if cause.to_string().contains("certificate") => {
                 Err(Error::Certificate { host, cause: cause.to_string() })

@@ -25,6 +25,8 @@ pub enum Answer {
     Broken,
     /// Sends at most so many bytes of the requested range, and closes the connection.
     Cut(usize),
+    /// Sends so many bytes from the beginning, with no `content-length`, and closes the connection.
+    WithoutLength(usize),
     /// Sends half of the body, and waits for the client to leave.
     Stalled,
 }
@@ -123,6 +125,10 @@ impl Registry {
                 let status = if offset == 0 { 200 } else { 206 };
                 write!(stream, "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n", rest.len())?;
                 stream.write_all(&rest[..rest.len().min(bytes_max)])
+            }
+            Answer::WithoutLength(bytes) => {
+                stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+                stream.write_all(&stored.unwrap()[..bytes])
             }
             partial => {
                 let body = stored.unwrap();

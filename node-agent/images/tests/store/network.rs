@@ -68,7 +68,7 @@ fn a_layer_arrives_through_connections_that_end_early() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_timeout_and_a_refused_range_do_not_fail_a_pull() {
+fn a_timeout_a_missing_length_and_a_refused_range_do_not_fail_a_pull() {
     let registry = Registry::start();
     let image = image(&[]).layer(Layer::default().file("noise", 0o644, noise(1, 1_000_000)));
     let name = registry.publish("1", &[&image]);
@@ -77,6 +77,7 @@ fn a_timeout_and_a_refused_range_do_not_fail_a_pull() {
     registry.intercept(move |call| match call.target.contains(&layer).then(|| calls.fetch_add(1, SeqCst))? {
         0 => status(408, ""),
         1 => Some(Answer::Cut(100_000)),
+        2 => Some(Answer::WithoutLength(200_000)),
         _ => status(416, "").filter(|_| call.offset > 0),
     });
     TestStore::new().fetch(request(&name)).unwrap();
