@@ -67,6 +67,7 @@ impl Segment {
             let opened = Link::open(&uplink, self.own);
             self.link =
                 Some(opened.map_err(|error| Obstacle::Sockets { uplink: name.to_owned(), source: Arc::new(error) })?);
+            self.election.on_mac_changed(self.now().monotonic);
         }
         self.own_addresses = uplink.addresses;
         self.broadcast_addresses = Link::broadcast_addresses(name);

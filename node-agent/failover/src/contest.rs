@@ -135,7 +135,19 @@ impl Contest {
         self.role = Role::Holding(holding);
     }
 
-    fn announce_again(&mut self, now: Duration) {
+    /// Forgets what it has heard, and what it holds.
+    fn start_over(&mut self, now: Duration) {
+        *self = Self { view: self.view, ..Self::new(self.address, self.is_sticky, now) };
+    }
+
+    /// This node's agent has not run for [`AGENT_TIMEOUT`], so any other node of the election may have the address.
+    pub fn on_thawed(&mut self, now: Duration) {
+        if !self.is_retired() && self.claims.values().any(|(claim, _)| claim.fitness != Fitness::Unable) {
+            self.start_over(now);
+        }
+    }
+
+    pub fn announce_again(&mut self, now: Duration) {
         if let Role::Holding(holding) = &mut self.role
             && holding.step > 0
         {
@@ -220,8 +232,7 @@ impl Contest {
         }
         if context.fitness == Fitness::Unable {
             // What it has heard is outdated by the time it is able again.
-            *self = Self { view: self.view, ..Self::new(self.address, self.is_sticky, context.now.monotonic) };
-            return;
+            return self.start_over(context.now.monotonic);
         }
         let rivals = self.rivals(context);
         let holders = rivals.iter().filter(|rival| rival.claim.held.is_some());

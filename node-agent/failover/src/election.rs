@@ -88,6 +88,7 @@ pub struct Election {
     /// What the last tick would have broadcast.
     claims: Vec<Claim>,
     ticks: u64,
+    ticked_at: Option<Duration>,
     arp_budget: ArpBudget,
 }
 
@@ -101,6 +102,7 @@ impl Election {
             contests: BTreeMap::new(),
             claims: Vec::new(),
             ticks: 0,
+            ticked_at: None,
             arp_budget: ArpBudget::default(),
         }
     }
@@ -149,6 +151,11 @@ impl Election {
         }
     }
 
+    /// Clients have learned a MAC address that this node no longer has.
+    pub fn on_mac_changed(&mut self, now: Duration) {
+        self.contests.values_mut().for_each(|contest| contest.announce_again(now));
+    }
+
     pub fn on_probe_answer(&mut self, node: NodeAddress) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.unanswered = 0;
@@ -171,6 +178,9 @@ impl Election {
 
     pub fn tick(&mut self, now: Now) -> Output {
         self.ticks += 1;
+        if self.ticked_at.replace(now.monotonic).is_some_and(|at| now.monotonic - at >= AGENT_TIMEOUT) {
+            self.contests.values_mut().for_each(|contest| contest.on_thawed(now.monotonic));
+        }
         self.peers.retain(|_, peer| now.monotonic - peer.heard_at < 2 * AGENT_TIMEOUT);
         self.contests.retain(|_, contest| !contest.is_over(now.monotonic));
         let mut output = Output { probes: self.probe_silent_holders(now.monotonic), ..Output::default() };

@@ -183,6 +183,28 @@ fn a_holder_keeps_its_address_for_a_minute_without_its_agent() {
 }
 
 #[test]
+fn an_agent_that_was_frozen_does_not_take_the_ingress_back() {
+    let (mut segment, first) = Segment::settled(true);
+    segment.nodes[first].has_agent = false;
+    segment.run(AGENT_TIMEOUT + secs(10));
+    let successor = segment.announced.unwrap();
+    segment.nodes[first].has_agent = true;
+    segment.run(secs(20));
+    assert_ne!(successor, first);
+    assert_eq!(segment.holder(), successor);
+}
+
+#[test]
+fn a_holder_announces_its_new_mac_address() {
+    let (mut segment, holder) = Segment::settled(true);
+    segment.run(secs(20));
+    segment.announced = None;
+    segment.nodes[holder].election.on_mac_changed(segment.now);
+    segment.run(TICK);
+    assert_eq!(segment.holder(), holder);
+}
+
+#[test]
 fn a_node_expects_a_successor_until_it_has_listened_for_others() {
     let mut segment = Segment::new(1, &[(ADDRESS, false)].into());
     segment.run(TICK);
