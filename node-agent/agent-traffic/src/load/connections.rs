@@ -30,7 +30,8 @@ pub struct Listing {
     pub established: u32,
     /// Connections on which the client has spoken last, and that have had no answer since the listing before.
     pub unanswered: u32,
-    pub is_in_use: bool,
+    /// A client's connection has carried data since the listing before.
+    pub has_had_data: bool,
 }
 
 #[derive(Default)]
@@ -41,6 +42,8 @@ pub struct ConnectionWatch {
     /// By the namespace's inode. Empty for a while after a connection has ended, which spares a busy service the cost.
     subscriptions: BTreeMap<u64, ClosedSockets>,
     closed_at: Option<Instant>,
+    /// By the last listing. Every report repeats it, because the last one counts while the agent is away.
+    pub has_open_call: bool,
 }
 
 /// Containers in their engine's network each have a namespace, and other tasks share one.
@@ -83,17 +86,20 @@ impl ConnectionWatch {
 
         let established = sockets.iter().filter(|socket| socket.is_established).count() as u32;
         let mut listing = Listing { established, ..Listing::default() };
-        // A health check's connection is never in two listings.
-        for socket in sockets.iter().filter(|socket| earlier.contains(&socket.cookie)) {
+        self.has_open_call = false;
+        for socket in &sockets {
+            // A check's connection is never in two listings.
+            let is_lasting = earlier.contains(&socket.cookie);
+            if !is_lasting && may_be_check(socket) {
+                continue;
+            }
             let is_unanswered =
                 socket.is_established && socket.last_received <= socket.last_sent && socket.last_sent >= span;
-            listing.unanswered += u32::from(is_unanswered);
+            listing.unanswered += u32::from(is_lasting && is_unanswered);
             // The ingress and the mesh proxy keep idle connections in their pools. They report their open requests themselves.
             let may_be_pooled = || is_from_inside(socket) || directory.is_node(socket.client.ip());
-            listing.is_in_use = listing.is_in_use
-                || is_unanswered
-                || socket.idle() < span
-                || (socket.is_established && !may_be_pooled());
+            self.has_open_call = self.has_open_call || is_unanswered || (socket.is_established && !may_be_pooled());
+            listing.has_had_data |= socket.idle() < span;
         }
         Ok(listing)
     }
@@ -104,11 +110,7 @@ impl ConnectionWatch {
         if self.closed_at.is_some_and(|at| at.elapsed() < pause) {
             return Ok(true);
         }
-        let is_of_client = |socket: &AcceptedSocket| {
-            !is_from_inside(socket)
-                && !is_port_of_check(socket.client.port())
-                && socket.idle() < SILENCE_BEFORE_CLOSE_MAX
-        };
+        let is_of_client = |socket: &AcceptedSocket| !may_be_check(socket) && socket.idle() < SILENCE_BEFORE_CLOSE_MAX;
         let mut earlier = std::mem::take(&mut self.subscriptions);
         for Namespace { inode, path, ports } in namespaces {
             let closed = earlier.remove(inode).map_or_else(|| ClosedSockets::subscribe(path), Ok)?;
@@ -121,6 +123,10 @@ impl ConnectionWatch {
         }
         Ok(false)
     }
+}
+
+fn may_be_check(socket: &AcceptedSocket) -> bool {
+    is_from_inside(socket) || is_port_of_check(socket.client.port())
 }
 
 /// Such clients are script checks and the mesh proxy.

@@ -71,8 +71,9 @@ fn measure_connections(
         let listing = watch.list(namespaces, directory)?;
         load.connections = counts_connections.then_some(listing.established);
         load.unanswered = if counts_requests { listing.unanswered } else { 0 };
-        load.is_active = listing.is_in_use;
+        load.is_active = listing.has_had_data;
     }
+    load.is_active |= watch.has_open_call;
     if group.stops_when_idle() {
         load.is_active |= watch.has_closed_lately(namespaces, interval)?;
     }
