@@ -115,6 +115,15 @@ pub(super) fn wake_for_deployment(at: ApplyContext, stored: &mut JobRecord, eval
         stored.scaling_events.insert(0, event);
         prune_events(&mut stored.scaling_events, &group.name);
     }
+    // The update itself may raise the count. The stable version needs those slots, too, to serve until it is replaced.
+    for group in &newest.groups {
+        for older in stored.versions.iter_mut().skip(1) {
+            let behind = older.group(&group.name).filter(|older| older.scales_itself() && older.count < group.count);
+            if let Some(max) = behind.and_then(|older| Some(older.scaling.as_ref()?.max)) {
+                *older = Arc::new(with_count(older, &group.name, group.count.min(max)));
+            }
+        }
+    }
 }
 
 /// Older versions follow, so that a revert keeps the count, and versions differ only in what people changed.

@@ -153,7 +153,9 @@ impl Catalog {
 
         let id = JobId::new(&holder.namespace, &holder.name);
         if let Some(job) = self.job_with_lasting_claims(&id) {
-            let declared = declared_claims(job);
+            let mut declared = declared_claims(job);
+            let to_wake = self.job_to_wake(&id).filter(|older| older.version != job.version);
+            declared.extend(to_wake.into_iter().flat_map(|older| declared_claims(older)));
             claims.retain(|claim| !declared.contains(claim));
             // What tags with references resolve to is known only while instances show it.
             if !claims.is_empty() && has_dynamic_claims(job) && !self.shows_all_claims(job) {

@@ -2,8 +2,12 @@
 
 use crate::Catalog;
 use crate::watch::changes::diff_rows;
+use cluster_state::features;
 use model::interpolation::has_references;
-use model::{Autoscaling, Instance, Job, JobId, Service, ServiceScaling, Standby, Steering, namespace};
+use model::{
+    Autoscaling, DeploymentStatus, Instance, Job, JobId, Service, ServiceScaling, Standby, Steering, TaskGroup,
+    namespace,
+};
 use route_tags::claim::REFUSED_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +28,9 @@ impl ScaledServices {
         let mut jobs: BTreeSet<JobId> = catalog.jobs_with_changed_claims(seen).into_iter().collect();
         diff_rows(seen.jobs.table(), catalog.jobs.table(), |row| {
             jobs.extend(row.after.or(row.before).map(|record| record.newest().id.clone()));
+        });
+        diff_rows(seen.deployments.table(), catalog.deployments.table(), |row| {
+            jobs.extend(row.after.or(row.before).map(|deployment| deployment.job_id.clone()));
         });
         for id in jobs {
             let before = seen.scaled_services(&id);
@@ -60,14 +67,27 @@ impl Catalog {
         }
         let (in_namespace, name) = namespace::split(service);
         let jobs =
-            self.jobs.autoscaled().filter(|id| id.namespace() == in_namespace).filter_map(|id| self.jobs.get(id));
+            self.jobs.autoscaled().filter(|id| id.namespace() == in_namespace).filter_map(|id| self.job_to_wake(id));
         jobs.flat_map(|job| self.placeholders_of(job, datacenter, |declared| declared == name)).collect()
     }
 
     /// The placeholders of all services.
     pub fn all_placeholders(&self, datacenter: &str) -> Vec<Instance> {
-        let jobs = self.jobs.autoscaled().filter_map(|id| self.jobs.get(id));
+        let jobs = self.jobs.autoscaled().filter_map(|id| self.job_to_wake(id));
         jobs.flat_map(|job| self.placeholders_of(job, datacenter, |_| true)).collect()
+    }
+
+    /// The version that a client would wake: the newest, or the last stable one if the newest has failed its deployment.
+    pub(crate) fn job_to_wake(&self, id: &JobId) -> Option<&Arc<Job>> {
+        let newest = self.jobs.get(id)?;
+        let deployment = self.deployments.latest(id).filter(|latest| latest.job_version == newest.version);
+        let has_failed = deployment.is_some_and(|latest| latest.status == DeploymentStatus::Failed);
+        if !has_failed || self.feature_level() < features::UPDATES_AT_ZERO {
+            return Some(newest);
+        }
+        let mut versions = self.jobs.versions(id).iter().take_while(|job| !job.stopped);
+        let stable = versions.find(|job| job.stable).filter(|job| job.groups.iter().any(TaskGroup::scales_to_zero));
+        stable.or(Some(newest))
     }
 
     fn placeholders_of(&self, job: &Job, datacenter: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<Instance> {
@@ -92,7 +112,7 @@ impl Catalog {
     /// The job's services whose traffic the autoscaler needs, by their cluster-wide names.
     pub(crate) fn scaled_services(&self, id: &JobId) -> BTreeMap<String, ServiceScaling> {
         let mut services = BTreeMap::new();
-        let Some(job) = self.jobs.get(id).filter(|job| !job.stopped) else { return services };
+        let Some(job) = self.job_to_wake(id).filter(|job| !job.stopped) else { return services };
         for group in job.groups.iter().filter(|group| group.scales_by_calls()) {
             let to_zero = group.autoscaling().filter(|_| group.scales_to_zero());
             for service in group.services_with_port() {

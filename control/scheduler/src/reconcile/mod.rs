@@ -447,7 +447,8 @@ impl<'a> Reconciler<'_, 'a> {
         let empty = slots.filter(|(number, slot)| slot.is_empty() || lacks_old(number, slot)).map(|(number, _)| number);
         for slot in empty.collect::<Vec<u32>>() {
             let last = established.get(&slot).copied();
-            let of_added = to_wake.clone().or_else(|| self.job_for_added_slot(group, slot, update));
+            let has_slot = |job: &Arc<Job>| job.group(&group.name).is_some_and(|older| slot < older.count);
+            let of_added = to_wake.clone().filter(has_slot).or_else(|| self.job_for_added_slot(group, slot, update));
             if last.is_none() && of_added.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
                 // An empty slot without history could only run the version that is being tested or paused.
                 continue;
@@ -462,7 +463,7 @@ impl<'a> Reconciler<'_, 'a> {
                     let empty = EmptySlot { pinned_node: self.sticky_node_after(request, last), ..empty };
                     let placed = self.place(request, group, &empty, &job, self.membership(update, false));
                     slots_of.slots[slot as usize].busy = placed;
-                    if placed && precedes_new && group.scales_to_zero() {
+                    if placed && precedes_new && (to_wake.is_some() || group.scales_to_zero()) {
                         self.follow_up_at(self.now.plus(std::time::Duration::from_secs(1)));
                     }
                     if !placed {

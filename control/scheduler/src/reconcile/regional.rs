@@ -84,6 +84,9 @@ impl Reconciler<'_, '_> {
         }
         let is_proven = |job: &&Arc<Job>| job.stable && job.version <= self.job.version && !job.stopped;
         let stable = self.versions.iter().filter(is_proven).find(|job| job.group(&group.name).is_some());
+        // Its `max` may be lower than the count.
+        let has_slot = |job: &&Arc<Job>| job.group(&group.name).is_some_and(|older| slot < older.count);
+        let stable = stable.filter(|job| slot >= group.count || has_slot(job));
         stable.or(Some(&self.job).filter(|_| update.stage == Stage::Paused)).cloned()
     }
 }

@@ -1,4 +1,4 @@
-//! The update of a group that was scaled to zero. The catalog has given it one slot, and that is empty.
+//! The update of a group that was scaled to zero. The catalog has given it a slot, and that is empty.
 //!
 //! With an instance running, canaries and start-first updates would keep the stable version serving until the new one has
 //! proved itself. So the stable version starts first here, and the next plan goes on as at any other count.
@@ -14,7 +14,7 @@ impl Reconciler<'_, '_> {
     /// a deployment begins.
     pub(super) fn version_to_wake(&self, group: &TaskGroup, slots_of: &GroupSlots<'_>) -> Option<Arc<Job>> {
         let keeps_old_serving = group.update.is_some_and(|policy| policy.canary > 0) || self.moves_start_first(group);
-        let is_asleep = group.scales_to_zero() && matches!(&slots_of.slots[..], [only] if only.is_empty());
+        let is_asleep = !slots_of.slots.is_empty() && slots_of.slots.iter().all(|slot| slot.is_empty());
         if !keeps_old_serving || !is_asleep || self.feature_level < features::UPDATES_AT_ZERO {
             return None;
         }
@@ -22,6 +22,10 @@ impl Reconciler<'_, '_> {
         let mut older =
             self.versions.iter().filter(|job| job.version < self.job.version).take_while(|job| !job.stopped);
         let stable = older.find(|job| job.stable && job.group(&group.name).is_some())?;
+        // The update itself may be what ends the scaling to zero.
+        if !group.scales_to_zero() && !stable.group(&group.name).is_some_and(TaskGroup::scales_to_zero) {
+            return None;
+        }
         let is_rolled = group_change(stable, &self.job, &group.name) == GroupChange::Destructive
             || self.job.gates_update_from(stable, &group.name);
         is_rolled.then(|| Arc::clone(stable))

@@ -150,7 +150,7 @@ fn call(cluster: &Cluster, name: &str, client: Client, script: &str) -> Result<S
     ])
 }
 
-/// The exit code of `job run`, which does not wait for a version with canaries. The version `broken` never gets healthy.
+/// The exit code of `job run`, which does not wait for a version with canaries. A version `broken…` never gets healthy.
 fn run(cluster: &Cluster, name: &str, update: &str, version: &str) -> Result<String> {
     let min = TWINS.iter().find(|(twin, _)| *twin == name).map_or(0, |(_, min)| *min);
     let group = format!(
@@ -162,9 +162,16 @@ fn run(cluster: &Cluster, name: &str, update: &str, version: &str) -> Result<Str
     let status = if version == "v2" { "202" } else { "200" };
     let env = &[("LAB_STATUS", status)];
     let file = App { tags: &["blue", &route, &port], group: &group, env, ..App::named(name) }.write(cluster)?;
-    if version == "broken" {
-        std::fs::write(&file, std::fs::read_to_string(&file)?.replace(r#"LAB_PORT  = "8080""#, r#"LAB_PORT = "1""#))?;
+    let mut text = std::fs::read_to_string(&file)?;
+    if version.starts_with("broken") {
+        text = text.replace(r#"LAB_PORT  = "8080""#, r#"LAB_PORT = "1""#);
     }
+    match version {
+        "broken, with another route" => text = text.replace(&format!("urlprefix-/{name}"), "urlprefix-/other"),
+        "broken, never at zero" => text = text.replace("min = 0", "min = 1"),
+        _ => {}
+    }
+    std::fs::write(&file, text)?;
     let detach = format!("-detach={}", update.contains("canary"));
     let mut command = cluster.servers[0].machine.command(&[&cluster.binary(), "job", "run", &detach, &file]);
     Ok(command.output()?.status.code().unwrap_or(-1).to_string())
@@ -199,6 +206,18 @@ fn updates_are_deployed(cluster: &Cluster) -> Result<()> {
         wait_until(name, "the revert", &|found| found["Status"] == "successful")?;
         Ok(format!("{code}, then {}", by_ingress(name)?))
     })?;
+    for version in ["broken, with another route", "broken, never at zero"] {
+        compare(cluster, version, "202", |name| {
+            run(cluster, name, "canary = 1\n healthy_deadline = \"6s\"\n progress_deadline = \"9s\"", version)?;
+            wait_until(name, "the failure", &|found| found["Status"] == "failed")?;
+            if name == "asleep" && version.ends_with("route") {
+                wait_for_count(cluster, name, 0)?;
+            }
+            by_ingress(name)
+        })?;
+    }
+    // The twin that was asleep is not any more.
+    run(cluster, "asleep", "", "v2")?;
     compare(cluster, "a plain update", "0", |name| run(cluster, name, "", "v1"))
 }
 
@@ -211,6 +230,11 @@ fn use_keeps_it_awake(cluster: &Cluster) -> Result<()> {
             "short calls of a node",
             Client::Node,
             format!("{direct}; for i in $(seq 8); do sleep 1; status=$(get $to); done; echo -n $status"),
+        ),
+        (
+            "a node's silent request, late in the idle time",
+            Client::Node,
+            format!("{direct}; sleep 0.5; get $to/work/8000"),
         ),
         (
             "an idle connection",
