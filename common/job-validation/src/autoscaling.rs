@@ -22,7 +22,7 @@ pub fn scaling_schedule(
         };
         bits |= 1 << bit;
     }
-    if jiff::tz::TimeZone::get(time_zone).is_err() {
+    if jiff::tz::TimeZoneDatabase::bundled().get(time_zone).is_err() {
         return Err(ValidationError::new(format!(
             "unknown time zone `{time_zone}`: expected one such as Europe/Paris"
         )));

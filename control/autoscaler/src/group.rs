@@ -119,7 +119,7 @@ impl Group {
         let mut asleep =
             catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == spec.name && alloc.is_asleep_with_data());
         let disk_node = asleep.find(|alloc| catalog.has_disk_to_migrate(alloc)).map(|alloc| alloc.node_id);
-        let zone = |name: &str| TimeZone::get(name).unwrap_or(TimeZone::UTC);
+        let zone = |name: &str| jiff::tz::TimeZoneDatabase::bundled().get(name).unwrap_or(TimeZone::UTC);
         Some(Self {
             job: Arc::clone(job),
             position,

@@ -36,7 +36,11 @@ const SECOND: i128 = 1_000_000_000;
 fn in_zone(context: &mut Context<'_>, layout: &str, value: &Value, zone: &str) -> CallResult {
     context.budget.step(ZONE_STEPS + layout.len() * 8)?;
     let unknown = |_| EvalError(format!("unknown time zone {zone:?}: expected one like Europe/Berlin"));
-    let rules = if matches!(zone, "" | "Local") { TimeZone::UTC } else { TimeZone::get(zone).map_err(unknown)? };
+    let rules = if matches!(zone, "" | "Local") {
+        TimeZone::UTC
+    } else {
+        jiff::tz::TimeZoneDatabase::bundled().get(zone).map_err(unknown)?
+    };
     let instant = time::of(value)?;
     let info =
         rules.to_offset_info(jiff::Timestamp::from_second(instant.unix_timestamp()).map_err(|_| time::out_of_range())?);
