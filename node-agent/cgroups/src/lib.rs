@@ -7,6 +7,7 @@
 mod daemons;
 mod device_program;
 mod devices;
+mod freezer;
 mod limits;
 
 pub use daemons::{avoid_oom_killer, daemon_dirs, join_daemon, kill_daemon};
