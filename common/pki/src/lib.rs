@@ -23,6 +23,7 @@ pub mod external;
 mod handshake_signatures;
 mod join;
 mod jwt;
+mod one_time;
 mod rpc;
 
 pub use cluster::ca::{CertificateAuthority, KeyAndRequest, SignError, Subject, VALIDITY_DEFAULT};
@@ -44,6 +45,7 @@ pub use join::rejoin::{ExpiredIdentity, REJOIN_WINDOW, expired_identity};
 pub use join::secrets::{Enrollment, JoinKey, JoinKeyError, JoinSecrets};
 pub use join::token::{Token, TokenError};
 pub use jwt::{Signer, SignerError, UnverifiedToken};
+pub use one_time::OneTimeIdentity;
 pub use rpc::pool::ConnectionPool;
 pub use rpc::{
     CONNECTION_WINDOW_BYTES, InvalidServerName, RPC_MESSAGE_BYTES_MAX, SHARED_CALLS_MAX, STREAM_WINDOW_BYTES, channel,
