@@ -59,6 +59,11 @@ impl CloudError {
         if is_denied && !self.is_throttling() { Self::Denied { response: Box::new(self), permission } } else { self }
     }
 
+    /// Whether the same request may succeed a little later.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Unreachable { .. }) || self.is_throttling() || self.mentions("RequestTimeout")
+    }
+
     /// Whether this is an error response with this code or text.
     fn mentions(&self, text: &str) -> bool {
         matches!(self, Self::Status { reason, .. } if reason.contains(text))

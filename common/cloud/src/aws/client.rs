@@ -6,8 +6,9 @@ use crate::http::ApiRequest;
 use crate::{CloudError, Variables};
 use hyper::Uri;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use time::OffsetDateTime;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell};
 
 #[derive(Clone, Copy)]
 pub(crate) struct Service {
@@ -69,7 +70,14 @@ impl Service {
 pub struct AwsClient {
     pub(crate) variables: Arc<Variables>,
     region: Arc<OnceCell<String>>,
+    /// The latest credentials and when they were fetched, if this client reuses them.
+    recent: Option<Arc<Mutex<Option<Fetched>>>>,
 }
+
+type Fetched = (AwsCredentials, Instant);
+
+/// AWS renews a role's credentials five minutes before they expire.
+const REUSE_CREDENTIALS_FOR: Duration = Duration::from_secs(60);
 
 impl AwsClient {
     /// Without a region, it is taken from the environment, the profile or the metadata service.
@@ -78,11 +86,27 @@ impl AwsClient {
     }
 
     pub(crate) fn new(variables: Variables, region: Option<String>) -> Self {
-        Self { variables: Arc::new(variables), region: Arc::new(OnceCell::new_with(region)) }
+        Self { variables: Arc::new(variables), region: Arc::new(OnceCell::new_with(region)), recent: None }
     }
 
-    /// Credentials are fetched for each call, because calls are rare and a role's credentials expire.
+    /// For many calls in a row, which the metadata service would throttle.
+    pub fn reusing_credentials(self) -> Self {
+        Self { recent: Some(Arc::default()), ..self }
+    }
+
+    /// Credentials are usually fetched for each call, because calls are rare and a role's credentials expire.
     pub(crate) async fn credentials(&self, permission: &str) -> Result<AwsCredentials, CloudError> {
+        let Some(recent) = &self.recent else { return self.fetch_credentials(permission).await };
+        let mut recent = recent.lock().await;
+        if let Some((credentials, _)) = recent.as_ref().filter(|(_, at)| at.elapsed() < REUSE_CREDENTIALS_FOR) {
+            return Ok(credentials.clone());
+        }
+        let credentials = self.fetch_credentials(permission).await?;
+        *recent = Some((credentials.clone(), Instant::now()));
+        Ok(credentials)
+    }
+
+    async fn fetch_credentials(&self, permission: &str) -> Result<AwsCredentials, CloudError> {
         let region = self.region.get_or_try_init(|| default_region(&self.variables, "set `region` in the `aws` block"));
         default_credentials(&self.variables, region.await?.clone(), permission).await
     }

@@ -3,11 +3,12 @@
 use crate::aws::client::Service;
 use crate::aws::sigv4::AwsCredentials;
 use crate::http::{ApiRequest, escape, query, read_body};
-use crate::{AwsClient, CloudError, PAGES_MAX};
+use crate::{AwsClient, CloudError};
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
 use std::convert::Infallible;
 use std::fmt;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,6 +16,8 @@ use tokio::sync::mpsc;
 
 /// S3's limit for a single request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
+/// Each has up to a thousand objects.
+const PAGES_MAX: usize = 2000;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone)]
@@ -56,10 +59,18 @@ impl Bucket {
     }
 
     pub async fn get(&self, name: &str) -> Result<Bytes, CloudError> {
+        self.get_range(name, None).await
+    }
+
+    /// The range must not be empty, and may reach beyond the object's end.
+    pub async fn get_range(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, CloudError> {
         const PERMISSION: &str = "s3:GetObject";
         let credentials = self.client.credentials(PERMISSION).await?;
-        let request =
-            Service::S3.sign(&credentials, ApiRequest::get(self.object_url(&credentials, name)), &pki::sha256(b""))?;
+        let mut request = ApiRequest::get(self.object_url(&credentials, name));
+        if let Some(range) = range {
+            request = request.header("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
+        }
+        let request = Service::S3.sign(&credentials, request, &pki::sha256(b""))?;
         let body = request
             .send(String::new(), TRANSFER_TIMEOUT)
             .await
@@ -77,13 +88,37 @@ impl Bucket {
 
     /// The names that begin with `start`, without the bucket's prefix.
     pub async fn list(&self, start: &str) -> Result<Vec<String>, CloudError> {
+        Ok(self.list_with_sizes(start).await?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    pub async fn list_with_sizes(&self, start: &str) -> Result<Vec<(String, u64)>, CloudError> {
+        self.list_entries(start, None, ("Contents", "Key")).await
+    }
+
+    /// The distinct parts of names between `start` and the next slash.
+    pub async fn list_folders(&self, start: &str) -> Result<Vec<String>, CloudError> {
+        let folders = self.list_entries(start, Some("/"), ("CommonPrefixes", "Prefix")).await?;
+        let names = folders.iter().filter_map(|(name, _)| name.strip_prefix(start)?.strip_suffix('/'));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// The tags are those of an entry of the response, and of its name.
+    async fn list_entries(
+        &self,
+        start: &str,
+        delimiter: Option<&str>,
+        (entry_tag, name_tag): (&str, &str),
+    ) -> Result<Vec<(String, u64)>, CloudError> {
         const PERMISSION: &str = "s3:ListBucket";
-        let (credentials, prefix) = (self.client.credentials(PERMISSION).await?, format!("{}{start}", self.prefix));
-        let (mut names, mut next) = (Vec::new(), None::<String>);
+        let credentials = self.client.credentials(PERMISSION).await?;
+        let prefix = format!("{}{start}", self.prefix);
+        let mut entries = Vec::new();
+        let mut next = None::<String>;
         for _ in 0..PAGES_MAX {
             // Signatures need the fields in order.
             let token = next.as_deref().map(|token| ("continuation-token", token));
-            let fields = query(token.into_iter().chain([("list-type", "2"), ("prefix", prefix.as_str())]));
+            let fields = token.into_iter().chain(delimiter.map(|delimiter| ("delimiter", delimiter)));
+            let fields = query(fields.chain([("list-type", "2"), ("prefix", prefix.as_str())]));
             let request = ApiRequest::get(format!("{}/?{fields}", self.url(&credentials)));
             let text = Service::S3
                 .call(&credentials, request)
@@ -93,13 +128,15 @@ impl Bucket {
                 host: self.to_string(),
                 reason: format!("invalid XML in the list of objects: {error}"),
             })?;
-            let texts = |tag: &'static str| {
-                page.descendants().filter(move |node| node.tag_name().name() == tag).filter_map(|node| node.text())
-            };
-            names.extend(texts("Key").filter_map(|key| key.strip_prefix(&self.prefix)).map(str::to_owned));
-            next = texts("NextContinuationToken").next().map(str::to_owned);
+
+            for entry in page.descendants().filter(|node| node.tag_name().name() == entry_tag) {
+                let name = text_in(entry, name_tag).and_then(|name| name.strip_prefix(&self.prefix));
+                let size = text_in(entry, "Size").and_then(|size| size.parse().ok()).unwrap_or_default();
+                entries.extend(name.map(|name| (name.to_owned(), size)));
+            }
+            next = text_in(page.root(), "NextContinuationToken").map(str::to_owned);
             if next.is_none() {
-                return Ok(names);
+                return Ok(entries);
             }
         }
         Err(CloudError::Config(format!("{self} has too many objects to list; delete some")))
@@ -119,6 +156,10 @@ impl Bucket {
         let key = format!("{}{name}", self.prefix);
         format!("{}/{}", self.url(credentials), key.split('/').map(escape).collect::<Vec<_>>().join("/"))
     }
+}
+
+fn text_in<'a>(parent: roxmltree::Node<'a, '_>, tag: &str) -> Option<&'a str> {
+    parent.descendants().find(|node| node.tag_name().name() == tag)?.text()
 }
 
 impl fmt::Display for Bucket {
