@@ -34,7 +34,7 @@ const EBPF: [Package; 7] = [
 const BPF_LINKER: &str = "0.13.0";
 
 /// What the demo, the stress tests and the benchmarks run in their labs.
-const WORKLOADS: [&str; 18] = [
+const WORKLOADS: [&str; 19] = [
     "bird",
     "bpftool",
     "docker",
@@ -52,6 +52,7 @@ const WORKLOADS: [&str; 18] = [
     "python",
     "redis",
     "registry",
+    "restic",
     "vde",
 ];
 

@@ -72,6 +72,7 @@ const NEEDS: &[(&str, Need)] = &[
     ("qemu", package("qemu-system-x86", "qemu-system-x86_64", "the emulator of the qemu driver's tests")),
     ("redis", package("redis-server", "redis-server", "the cache of the chaos test")),
     ("registry", package("docker-registry", "docker-registry", "serves images to the built-in runtime")),
+    ("restic", package("restic", "restic", "reads the backups of volumes, and is their baseline")),
     ("rpm", package("rpm", "rpmbuild", "builds and reads an .rpm")),
     ("ssh", package("openssh-client", "ssh", "the test of an artifact's sshkey")),
     ("sysctl", package("procps", "sysctl", "settings and processes of lab machines")),

@@ -1,0 +1,162 @@
+use crate::*;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use tempfile::TempDir;
+
+const REPOSITORY: &str = "data/one";
+
+struct Setup {
+    dir: TempDir,
+    volume: PathBuf,
+    repositories: Repositories,
+}
+
+impl Setup {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("volume");
+        fs::create_dir(&volume).unwrap();
+        fs::create_dir(dir.path().join("store")).unwrap();
+        fs::write(dir.path().join("password"), "\u{feff}secret\r\n").unwrap();
+        let location = Location::Directory(dir.path().join("store"));
+        let repositories = Repositories::new(&location, &dir.path().join("password")).unwrap();
+        Self { dir, volume, repositories }
+    }
+
+    fn begin(&self) -> Backup {
+        Backup::begin(&self.repositories, REPOSITORY, &self.volume, Arc::default()).unwrap()
+    }
+
+    fn restore(&self, snapshot: &Snapshot) -> Result<PathBuf> {
+        let into = self.dir.path().join(&snapshot.id);
+        fs::create_dir(&into).unwrap();
+        self.repositories.restore(REPOSITORY, &snapshot.id, &into, &AtomicU64::default()).map(|()| into)
+    }
+
+    fn restic(&self, args: &[&str]) {
+        let mut restic = Command::new("restic");
+        restic.current_dir(self.dir.path()).args(["--no-cache", "-p", "password", "-r", "store/data/one"]).args(args);
+        let output = restic.output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+fn pass_and_commit(backup: &mut Backup, tag: &str) -> Snapshot {
+    backup.pass(&[], Duration::ZERO).unwrap();
+    backup.commit("n1", tag, "").unwrap()
+}
+
+/// GNU tar is the judge of equality: it records contents, links, modes, owners, times and extended attributes.
+fn archive(dir: &Path) -> String {
+    let options = ["--sort=name", "--xattrs", "--format=posix", "--pax-option=delete=atime,delete=ctime"];
+    let output = Command::new("tar").args(options).arg("-cC").arg(dir).arg(".").output().unwrap();
+    String::from_utf8_lossy(&output.stdout).replace('\0', "")
+}
+
+#[test]
+#[ignore = "needs restic"]
+fn meshctl_and_restic_restore_every_attribute() {
+    let setup = Setup::new();
+    let path = |name: &str| setup.volume.join(name);
+    fs::create_dir_all(path("base/empty")).unwrap();
+    fs::write(path("base/table"), "rows").unwrap();
+    fs::write(setup.volume.join(OsStr::from_bytes(b"odd \"\\\n\xff")), "").unwrap();
+    fs::hard_link(path("base/table"), path("second name")).unwrap();
+    symlink("/etc/shadow", path("link")).unwrap();
+    assert!(Command::new("mkfifo").arg(path("fifo")).status().unwrap().success());
+    rustix::fs::setxattr(path("base/table"), "user.checksum", b"\0\xff", rustix::fs::XattrFlags::empty()).unwrap();
+    fs::set_permissions(path("base/table"), PermissionsExt::from_mode(0o4750)).unwrap();
+    fs::set_permissions(&setup.volume, PermissionsExt::from_mode(0o1770)).unwrap();
+    let sparse = File::create(path("sparse")).unwrap();
+    sparse.write_all_at(b"middle", 1 << 20).unwrap();
+    sparse.set_len(2 << 20).unwrap();
+
+    // The second pass reads what the first one has missed, and only its result is listed.
+    let mut backup = setup.begin();
+    backup.pass(&[], Duration::ZERO).unwrap();
+    fs::write(path("base/table"), "ROWS").unwrap();
+    let snapshot = pass_and_commit(&mut backup, "paused");
+    assert_eq!(setup.repositories.list("data").unwrap(), std::slice::from_ref(&snapshot));
+
+    let restored = setup.restore(&snapshot).unwrap();
+    assert_eq!(archive(&restored), archive(&setup.volume));
+    assert!(restored.join("sparse").metadata().unwrap().blocks() <= 16);
+
+    setup.restic(&["check", "--read-data"]);
+    setup.restic(&["restore", "latest", "--target", "by-restic"]);
+    // restic leaves the times of symbolic links as they are.
+    let by_restic = setup.dir.path().join("by-restic/volume");
+    for root in [&by_restic, &setup.volume] {
+        assert!(Command::new("touch").args(["-hd", "@1"]).arg(root.join("link")).status().unwrap().success());
+    }
+    assert_eq!(archive(&by_restic), archive(&setup.volume));
+}
+
+#[test]
+fn files_that_trade_places_are_read_again() {
+    let setup = Setup::new();
+    let path = |name: &str| setup.volume.join(name);
+    fs::create_dir(path("a")).unwrap();
+    fs::create_dir(path("b")).unwrap();
+    // Files that are written within one tick of the kernel's clock have the same times.
+    let times = |name| path(name).metadata().map(|found| (found.ctime(), found.ctime_nsec())).unwrap();
+    loop {
+        fs::remove_file(path("a/file")).and(fs::remove_file(path("b/file"))).ok();
+        fs::write(path("a/file"), "a").unwrap();
+        fs::write(path("b/file"), "b").unwrap();
+        if times("a/file") == times("b/file") {
+            break;
+        }
+    }
+    std::thread::sleep(Duration::from_millis(2100));
+
+    let mut backup = setup.begin();
+    backup.pass(&[], Duration::ZERO).unwrap();
+    for (from, to) in [("a", "c"), ("b", "a"), ("c", "b")] {
+        fs::rename(path(from), path(to)).unwrap();
+    }
+    let restored = setup.restore(&pass_and_commit(&mut backup, "paused")).unwrap();
+    assert_eq!(fs::read_to_string(restored.join("a/file")).unwrap(), "b");
+}
+
+#[test]
+fn old_backups_go_but_never_the_newest_consistent_one() {
+    let setup = Setup::new();
+    let mut backup = setup.begin();
+    let mut made = Vec::new();
+    for (number, tag) in ["paused", "paused", "none", "none", "none"].into_iter().enumerate() {
+        fs::write(setup.volume.join("file"), number.to_string()).unwrap();
+        made.push(pass_and_commit(&mut backup, tag));
+    }
+    backup.remove_old(&Retention { last: 2, inferior_tag: "none".to_owned(), ..Retention::default() }).unwrap();
+    assert_eq!(setup.repositories.list("data").unwrap(), [1, 3, 4].map(|number| made[number].clone()));
+    assert_eq!(fs::read_to_string(setup.restore(&made[1]).unwrap().join("file")).unwrap(), "1");
+}
+
+#[test]
+fn a_store_that_fails_gives_an_error_and_no_backup() {
+    let setup = Setup::new();
+    fs::write(setup.volume.join("file"), "rows").unwrap();
+    let mut backup = setup.begin();
+    let snapshot = pass_and_commit(&mut backup, "none");
+
+    let packs = setup.dir.path().join("store/data/one/data");
+    fs::remove_dir_all(&packs).unwrap();
+    fs::write(&packs, "").unwrap();
+    fs::write(setup.volume.join("file"), "more rows").unwrap();
+    assert!(matches!(backup.pass(&[], Duration::ZERO), Err(BackupError::Store { operation: "write", .. })));
+    assert!(backup.commit("n1", "none", "").is_err());
+    assert!(matches!(setup.restore(&snapshot), Err(BackupError::Store { operation: "read", .. })));
+    assert_eq!(setup.repositories.list("data").unwrap(), [snapshot]);
+
+    fs::write(setup.dir.path().join("password"), "other").unwrap();
+    let location = Location::Directory(setup.dir.path().join("store"));
+    let listed = Repositories::new(&location, &setup.dir.path().join("password")).unwrap().list("data");
+    assert!(matches!(listed, Err(BackupError::WrongPassword(_))));
+}
