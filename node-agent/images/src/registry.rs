@@ -222,6 +222,15 @@ impl<'a> Repository<'a> {
                 self.base.replace(base.clone());
                 self.follow_redirects(url(&base)?, message).await
             }
+            // Without a port in its name, a registry without TLS listens on another one.
+            Err(error @ Error::Request { source: http_client::Error::Connect(_), .. })
+                if base.port().is_none() && base.scheme() == "https" && self.allows_plain_http(&base) =>
+            {
+                let _ = base.set_scheme("http");
+                let answered = self.follow_redirects(url(&base)?, message).await.map_err(|_| error)?;
+                self.base.replace(base);
+                Ok(answered)
+            }
             sent => sent,
         }
     }
