@@ -214,16 +214,45 @@ fn cases() -> Vec<(&'static str, Option<&'static str>, Pairs<'static>)> {
     ]
 }
 
+fn load_into_docker(image: &Image, name: &str) {
+    let archive = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&archive, image.archive(name)).expect("writes");
+    let host = format!("unix://{}", engines::docker_socket().display());
+    let loaded = Command::new("docker").args(["-H", &host, "load", "-i"]).arg(archive.path()).output().expect("runs");
+    assert!(loaded.status.success(), "{loaded:?}");
+}
+
+/// Each image takes the name of the one before it.
+#[tokio::test]
+#[ignore = "needs root, busybox, docker"]
+async fn odd_images_run_as_under_docker() {
+    const NAME: &str = "localhost/odd:1";
+    let show = ["sh", "-c", "id; pwd; echo $HOME $A; ls -ld /v 2>/dev/null | cut -c1-10"];
+    let options = engines::options(Plugin::Docker, &engines::docker_socket());
+    let docker = Docker::new(Plugin::Docker, options.clone());
+    for config in [
+        json!({ "Entrypoint": "id", "Cmd": null }),
+        json!({ "Entrypoint": [], "Cmd": show, "Env": null, "Volumes": null, "User": "" }),
+        json!({ "cmd": show, "USER": "web", "env": ["A=lower case"] }),
+        json!({ "Cmd": show, "Env": ["A=first", "A=second"], "User": "0:4711" }),
+        json!({ "Cmd": show, "WorkingDir": "/a/../b/", "Volumes": { "/v/": {} }, "Unknown": 1 }),
+    ] {
+        let image = programs::busybox(config.clone());
+        load_into_docker(&image, NAME);
+        let mut bench = Bench::new();
+        bench.image = Some(image);
+        let built_in = crate::builtin::permissive_driver(&bench, options.clone());
+        let seen = output(&bench, &built_in, IMAGE, None, &Vec::new()).await;
+        assert_eq!(seen, output(&Bench::new(), &docker, NAME, None, &Vec::new()).await, "{config}");
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs root, busybox, docker, getcap"]
 async fn a_process_sees_the_same_as_under_docker() {
     let image = image();
     let socket = engines::docker_socket();
-    let archive = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(&archive, image.archive(IN_DOCKER)).expect("writes");
-    let host = format!("unix://{}", socket.display());
-    let loaded = Command::new("docker").args(["-H", &host, "load", "-i"]).arg(archive.path()).output().expect("runs");
-    assert!(loaded.status.success(), "{loaded:?}");
+    load_into_docker(&image, IN_DOCKER);
     let mut options = engines::options(Plugin::Docker, &socket);
     allow(&mut options);
     let docker = Docker::new(Plugin::Docker, options.clone());
