@@ -22,3 +22,15 @@ parameters {
   uid  = 65534
   gid  = 65534
 }
+
+# Needs a `backup_store` in the configuration of the node.
+# backup {
+#   schedule   = "@daily"
+#   pause      = true # freeze the writers while the last changes are read
+#   keep_daily = 14
+# }
+
+# Lets a drain move the volume to another node.
+# move {
+#   on_drain = true
+# }

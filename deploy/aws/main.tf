@@ -31,6 +31,7 @@ locals {
     rpc       = 4647
     tunnel    = 6081
     wireguard = 6082
+    moves     = 6082
     health    = 9998
     ingress   = 9999
   }

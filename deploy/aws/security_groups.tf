@@ -24,6 +24,7 @@ resource "aws_vpc_security_group_ingress_rule" "cluster" {
     "RPC"               = { from = "nodes", to = "servers", protocol = "tcp", ports = [local.ports.rpc] }
     "Tunnel"            = { from = "nodes", to = "nodes", protocol = "udp", ports = [local.ports.tunnel, local.ports.wireguard] }
     "Liveness probes"   = { from = "nodes", to = "nodes", protocol = "tcp", ports = [local.ports.tunnel] }
+    "Moves of volumes"  = { from = "nodes", to = "nodes", protocol = "tcp", ports = [local.ports.moves] }
     "Dynamic TCP ports" = { from = "nodes", to = "nodes", protocol = "tcp", ports = [20000, 32000] }
     "Dynamic UDP ports" = { from = "nodes", to = "nodes", protocol = "udp", ports = [20000, 32000] }
   }

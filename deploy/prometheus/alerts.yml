@@ -98,6 +98,28 @@ groups:
         annotations:
           summary: "{{ $labels.disk }} of {{ $labels.instance }} is more than 90 % full."
 
+      - alert: MeshctlVolumeDiskFilling
+        expr: meshctl_volume_disk_free_bytes / meshctl_volume_disk_size_bytes < 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of volume {{ $labels.volume }} on {{ $labels.node }} is more than 90 % full."
+
+      - alert: MeshctlVolumeBackupFailed
+        expr: meshctl_volume_backup_failed == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backup of volume {{ $labels.volume }} on {{ $labels.node }} has failed; see `meshctl volume status`."
+
+      - alert: MeshctlVolumeBackupOverdue
+        expr: meshctl_volume_backup_overdue == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "The backup of volume {{ $labels.volume }} on {{ $labels.node }} is overdue; see `meshctl volume status`."
+
       - alert: MeshctlBpfMapFilling
         expr: meshctl_route_table_entries / meshctl_route_table_capacity > 0.9
         for: 5m

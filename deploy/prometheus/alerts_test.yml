@@ -202,6 +202,45 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: meshctl_volume_disk_free_bytes{node="n1",volume="db"}
+        values: 50x4 5x15
+      - series: meshctl_volume_disk_size_bytes{node="n1",volume="db"}
+        values: 100x20
+      - series: meshctl_volume_backup_failed{node="n1",volume="db"}
+        values: 0x4 1x15
+      - series: meshctl_volume_backup_overdue{node="n1",volume="db"}
+        values: 0x9 1x10
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MeshctlVolumeBackupFailed
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: MeshctlVolumeBackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1, volume: db}
+            exp_annotations:
+              summary: The backup of volume db on n1 has failed; see `meshctl volume status`.
+      - eval_time: 7m
+        alertname: MeshctlVolumeBackupOverdue
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: MeshctlVolumeBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: critical, node: n1, volume: db}
+            exp_annotations:
+              summary: The backup of volume db on n1 is overdue; see `meshctl volume status`.
+      - eval_time: 7m
+        alertname: MeshctlVolumeDiskFilling
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: MeshctlVolumeDiskFilling
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1, volume: db}
+            exp_annotations:
+              summary: The disk of volume db on n1 is more than 90 % full.
+
+  - interval: 1m
+    input_series:
       - series: meshctl_route_table_entries{instance="n1",table="backends"}
         values: 95x20
       - series: meshctl_route_table_capacity{instance="n1",table="backends"}

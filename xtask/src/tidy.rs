@@ -32,6 +32,7 @@ const PURE: &[&str] = &[
     "model",
     "cluster-state",
     "job-validation",
+    "cron-schedule",
     "config",
     "document",
     "abi",

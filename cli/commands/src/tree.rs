@@ -89,7 +89,7 @@ pub enum Command {
     /// Read and write variables, which are stored encrypted
     #[command(subcommand)]
     Var(var::Command),
-    /// Manage CSI volumes and dynamic host volumes
+    /// Manage, back up and move volumes
     #[command(subcommand)]
     Volume(volume::Command),
     /// Inspect CSI plugins

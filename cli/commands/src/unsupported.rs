@@ -35,7 +35,6 @@ pub const NOMAD: &[(&str, &str)] = &[
     ("sentinel", ENTERPRISE),
     ("setup", "tasks need no setup for the catalog, and the manual's page on Vault has its steps"),
     ("tls", "servers and nodes get certificates from the cluster's own CA; use any CA for the HTTP API"),
-    ("volume claim", "a `sticky` volume follows the last allocation of its slot; purge the job to release it"),
     ("volume snapshot", "CSI snapshots are not supported yet; use the storage system's own tools"),
 ];
 

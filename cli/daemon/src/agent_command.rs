@@ -112,9 +112,24 @@ pub fn agent(command: AgentCommand) -> Result<()> {
                  node; delete the directory to retire this machine.",
                 config.data_dir.display()
             );
+            if let Some(volumes) = list_volumes_in(&config.data_dir) {
+                println!(
+                    "\nThat directory also holds these volumes. Move them or back them up before you delete it:\n{volumes}"
+                );
+            }
             Ok(())
         }
     }
+}
+
+/// One line for each volume whose data would go with the directory.
+pub(crate) fn list_volumes_in(data_dir: &std::path::Path) -> Option<String> {
+    let real = |path: &std::path::Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let volumes =
+        agent::stored_volumes(data_dir).into_iter().filter(|volume| real(&volume.path).starts_with(real(data_dir)));
+    let lines: Vec<String> =
+        volumes.map(|volume| format!("  {}: {}", volume.description, volume.path.display())).collect();
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 #[cfg(test)]

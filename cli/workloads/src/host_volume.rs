@@ -1,12 +1,13 @@
 //! `meshctl volume` for dynamic host volumes.
 
+use super::volume_status;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use cli_base::client::{Endpoint, encode, with_query};
 use cli_base::lookup::Access;
-use cli_base::output::{Reply, human_bytes, key_values, or_empty, short_id, table};
+use cli_base::output::{Reply, columns, human_bytes, key_values, or_empty, print_json, row, short_id};
 use cluster_state::HostVolumeRequest;
-use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub};
+use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub, VolumeStatus};
 use serde::de::IgnoredAny;
 use std::time::{Duration, Instant};
 
@@ -57,7 +58,10 @@ pub fn put(endpoint: &Endpoint, verb: &str, mut request: HostVolumeRequest, opti
     let done = if verb == "create" { "Created" } else { "Registered" };
     println!("==> {done} host volume {} with ID {id}", request.spec.name);
     if !options.detach {
-        println!("{}", describe(&wait_until_ready(endpoint, &id)?));
+        println!(
+            "{}",
+            describe(&wait_until_ready(endpoint, &id)?, volume_status::fetch(endpoint, Some(&id), None).first())
+        );
     }
     Ok(())
 }
@@ -70,8 +74,38 @@ pub fn delete(endpoint: &Endpoint, id: &str, force: bool) -> Result<()> {
 }
 
 pub fn show(endpoint: &Endpoint, text: &str, json: bool) -> Result<()> {
+    let named = volume_status::fetch(endpoint, Some(text), None);
+    if !named.is_empty() && named.iter().all(|volume| volume.id.is_empty()) {
+        show_static(&named, json);
+        return Ok(());
+    }
     let HostVolumeStub { id, namespace, .. } = find(endpoint, text, Access::Read)?;
-    endpoint.with_namespace(&namespace).get::<Reply<HostVolume>>(&path_of(&id))?.print(json, |volume| describe(&volume))
+    let endpoint = endpoint.with_namespace(&namespace);
+    let status = named
+        .into_iter()
+        .find(|volume| volume.id == id)
+        .or_else(|| volume_status::fetch(&endpoint, Some(&id), None).pop());
+    let reply: Reply<HostVolume> = endpoint.get(&path_of(&id))?;
+    match &status {
+        Some(status) if json => {
+            let mut value = reply.json().clone();
+            value["Status"] = serde_json::json!(status);
+            print_json(&value);
+            Ok(())
+        }
+        _ => reply.print(json, |volume| describe(&volume, status.as_ref())),
+    }
+}
+
+fn show_static(volumes: &[VolumeStatus], json: bool) {
+    if json {
+        return print_json(&serde_json::json!(volumes));
+    }
+    let describe = |volume: &VolumeStatus| {
+        let own = fields!["Name" => volume.name, "Type" => "static", "State" => volume.state, "Host Path" => volume.host_path];
+        key_values(&[own.to_vec(), volume_status::fields(volume)].concat()) + &claim_section(Some(volume))
+    };
+    println!("{}", volumes.iter().map(describe).collect::<Vec<_>>().join("\n\n"));
 }
 
 pub fn list(endpoint: &Endpoint, options: &ListOptions, json: bool) -> Result<()> {
@@ -79,7 +113,10 @@ pub fn list(endpoint: &Endpoint, options: &ListOptions, json: bool) -> Result<()
     let filter = options.node.as_ref().map(|node| format!("NodeID matches {}", serde_json::json!(format!("^{node}"))));
     let path = with_query(&with_query("/v1/volumes", query), [("filter", filter.as_deref())]);
     endpoint.get::<Reply<Vec<HostVolumeStub>>>(&path)?.print(json, |volumes| {
-        if volumes.is_empty() { "No dynamic host volumes".to_owned() } else { volume_table(&volumes) }
+        let statuses = volume_status::fetch(endpoint, None, options.node.as_deref());
+        let dynamic =
+            if volumes.is_empty() { "No dynamic host volumes".to_owned() } else { volume_table(&volumes, &statuses) };
+        dynamic + &static_section(if options.node_pool.is_some() { &[] } else { &statuses })
     })
 }
 
@@ -88,12 +125,29 @@ pub fn matches(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HostVolumeStub>>
     endpoint.get(&format!("/v1/volumes?type=host&prefix={}", encode(prefix)))
 }
 
-pub fn volume_table(volumes: &[HostVolumeStub]) -> String {
-    let rows =
-        volumes.iter().map(|HostVolumeStub { id, name, namespace, plugin_id, node_id, node_pool, state, .. }| {
-            cells![short_id(id), name, namespace, plugin_id, short_id(node_id), node_pool, state]
-        });
-    table(["ID", "Name", "Namespace", "Plugin ID", "Node ID", "Node Pool", "State"], rows)
+/// With statuses, it has further columns.
+pub fn volume_table(volumes: &[HostVolumeStub], statuses: &[VolumeStatus]) -> String {
+    let mut rows = vec![row(["ID", "Name", "Namespace", "Plugin ID", "Node ID", "Node Pool", "State"])];
+    for HostVolumeStub { id, name, namespace, plugin_id, node_id, node_pool, state, .. } in volumes {
+        rows.push(cells![short_id(id), name, namespace, plugin_id, short_id(node_id), node_pool, state].to_vec());
+    }
+    if !statuses.is_empty() {
+        rows[0].extend(row(["Node", "Used", "Free"]));
+        for (row, volume) in rows[1..].iter_mut().zip(volumes) {
+            row.extend(volume_status::cells(statuses.iter().find(|status| status.id == volume.id)));
+        }
+    }
+    columns(&rows)
+}
+
+/// Empty if there are no static volumes.
+pub fn static_section(statuses: &[VolumeStatus]) -> String {
+    let volumes: Vec<VolumeStatus> = statuses.iter().filter(|volume| volume.id.is_empty()).cloned().collect();
+    if volumes.is_empty() {
+        String::new()
+    } else {
+        format!("\n\nStatic Host Volumes\n{}", volume_status::overview(&volumes))
+    }
 }
 
 /// A volume is changed only by its ID, of which at least the eight characters that tables show are required: a name
@@ -101,14 +155,17 @@ pub fn volume_table(volumes: &[HostVolumeStub]) -> String {
 fn find(endpoint: &Endpoint, text: &str, access: Access) -> Result<HostVolumeStub> {
     let mut volumes = matches(endpoint, text)?;
     if access == Access::Change {
-        volumes.retain(|volume| text.len() >= 8 && volume.id.starts_with(text));
+        volumes.retain(|volume| volume.name == text || (text.len() >= 8 && volume.id.starts_with(text)));
     } else if volumes.iter().any(|volume| volume.name == text) {
         volumes.retain(|volume| volume.name == text);
     }
     match volumes.len() {
-        0 => bail!("no host volume found with ID \"{text}\"; see `meshctl volume status -type host`"),
+        0 => bail!("no host volume found with name or ID \"{text}\"; see `meshctl volume status -type host`"),
         1 => Ok(volumes.remove(0)),
-        _ => bail!("\"{text}\" matches multiple host volumes:\n{}", volume_table(&volumes)),
+        _ => bail!(
+            "\"{text}\" matches multiple host volumes:\n{}",
+            volume_table(&volumes, &volume_status::fetch(endpoint, Some(text), None))
+        ),
     }
 }
 
@@ -130,9 +187,9 @@ fn wait_until_ready(endpoint: &Endpoint, id: &str) -> Result<HostVolume> {
     }
 }
 
-fn describe(volume: &HostVolume) -> String {
+fn describe(volume: &HostVolume, status: Option<&VolumeStatus>) -> String {
     let modes = volume.requested_capabilities.iter().flatten().map(|mode| or_empty(mode.access_mode.as_ref()));
-    let summary = key_values(&fields![
+    let own = fields![
         "ID" => or_empty(volume.id.as_ref()),
         "Name" => or_empty(volume.name.as_ref()),
         "Namespace" => or_empty(volume.namespace.as_ref()),
@@ -143,9 +200,16 @@ fn describe(volume: &HostVolume) -> String {
         "State" => or_empty(volume.state.as_ref()),
         "Host Path" => or_empty(volume.host_path.as_ref()),
         "Capabilities" => modes.collect::<Vec<_>>().join(", "),
-    ]);
+    ];
+    let summary = key_values(&[own.to_vec(), status.map(volume_status::fields).unwrap_or_default()].concat())
+        + &claim_section(status);
     let Some(allocs) = volume.allocations.as_ref().filter(|allocs| !allocs.is_empty()) else { return summary };
     format!("{summary}\n\nAllocations\n{}", super::alloc::status::alloc_table(allocs))
+}
+
+fn claim_section(status: Option<&VolumeStatus>) -> String {
+    let claims = status.map(|status| &status.claims).filter(|claims| !claims.is_empty());
+    or_empty(claims.map(|claims| format!("\n\nSticky Claims\n{}", volume_status::claim_table(claims))))
 }
 
 #[cfg(test)]

@@ -14,3 +14,5 @@ pub mod job;
 mod placement;
 pub mod scaling;
 pub mod volume;
+mod volume_data;
+mod volume_status;

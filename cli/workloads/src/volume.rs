@@ -1,6 +1,8 @@
 //! `meshctl volume` and `meshctl plugin`: CSI volumes with their plugins, and dynamic host volumes.
 
 use super::host_volume::{self, ListOptions, PutOptions};
+use super::volume_data::{self, BackupOptions, BackupsOptions, ClaimCommand, MoveOptions, RestoreOptions};
+use super::volume_status;
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use cli_base::client::{Endpoint, encode};
@@ -62,7 +64,7 @@ pub enum Command {
         /// Remove a host volume from the catalog even if its node is down; its data stay there
         #[arg(long)]
         force: bool,
-        /// The volume ID
+        /// The volume's ID, or a host volume's name
         id: String,
     },
     /// Detach a CSI volume from a node where no allocation uses it; the leader normally does this by itself
@@ -74,6 +76,17 @@ pub enum Command {
     },
     /// List the volumes, or show one
     Status(StatusOptions),
+    /// Back up a host volume now
+    Backup(BackupOptions),
+    /// List the backups of a host volume
+    Backups(BackupsOptions),
+    /// Restore a backup into a new or an existing host volume
+    Restore(RestoreOptions),
+    /// Move a dynamic host volume to another node, with the allocations that use it
+    Move(MoveOptions),
+    /// List and release the ties between instances and their sticky host volumes
+    #[command(subcommand)]
+    Claim(ClaimCommand),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -160,6 +173,11 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             endpoint.delete::<IgnoredAny>(&format!("{}/detach?node={}", path_of(&name), encode(&node)))?;
             println!("Volume \"{name}\" is detached from node {node}");
         }
+        Command::Backup(options) => volume_data::backup(endpoint, options)?,
+        Command::Backups(options) => volume_data::backups(endpoint, &options)?,
+        Command::Restore(options) => volume_data::restore(endpoint, options)?,
+        Command::Move(options) => volume_data::move_volume(endpoint, options)?,
+        Command::Claim(command) => volume_data::claim(endpoint, command)?,
         Command::Status(options) => match &options.id {
             Some(id) => show(endpoint, id, &options)?,
             None => list(endpoint, &options)?,
@@ -218,7 +236,8 @@ fn csi_endpoint(endpoint: &Endpoint, namespace: Option<String>, options: &PutOpt
 /// to list host volumes is no error then: the token or the server may only know the others.
 fn show(endpoint: &Endpoint, id: &str, options: &StatusOptions) -> Result<()> {
     let is_host = || {
-        host_volume::matches(endpoint, id).is_ok_and(|found| !found.is_empty())
+        (host_volume::matches(endpoint, id).is_ok_and(|found| !found.is_empty())
+            || !volume_status::fetch(endpoint, Some(id), None).is_empty())
             && !lookup::CSI_VOLUME.matches(endpoint, id).is_ok_and(|all| all.iter().any(|found| found.name == id))
     };
     if options.kind.map_or_else(is_host, |kind| kind == VolumeType::Host) {
@@ -236,8 +255,11 @@ fn list(endpoint: &Endpoint, StatusOptions { json, kind, hosts, .. }: &StatusOpt
     }
     endpoint.get::<Reply<Vec<CsiVolume>>>("/v1/volumes?type=csi")?.print(*json, |all| {
         let hosts = kind.is_none().then(|| host_volume::matches(endpoint, "").ok()).flatten();
-        let hosts = hosts.filter(|hosts| !hosts.is_empty()).map(|hosts| host_volume::volume_table(&hosts));
-        volume_table(&all) + &or_empty(hosts.map(|table| format!("\n\nDynamic Host Volumes\n{table}")))
+        let Some(hosts) = hosts else { return volume_table(&all) };
+        let statuses = volume_status::fetch(endpoint, None, None);
+        let dynamic = (!hosts.is_empty())
+            .then(|| format!("\n\nDynamic Host Volumes\n{}", host_volume::volume_table(&hosts, &statuses)));
+        volume_table(&all) + &or_empty(dynamic) + &host_volume::static_section(&statuses)
     })
 }
 

@@ -3,11 +3,11 @@
 
 use crate::scope::Grant;
 use Capability::{
-    AllocExec, AllocLifecycle, AllocNodeExec, CollectAllocation, CreateHostVolume, DeleteHostVolume, DeleteService,
-    DeregisterJob, DispatchJob, EvaluateJob, FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes, MountVolume,
-    ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadFs, ReadHostVolume, ReadJob, ReadLogs, ReadScaling,
-    ReadVolume, RegisterHostVolume, RegisterJob, RegisterPlugin, RevertJob, ScaleJob, SetAllocHealth, StableJob,
-    TagJobVersion, UnblockDeployment, WriteVolume,
+    AllocExec, AllocLifecycle, AllocNodeExec, BackUpHostVolume, CollectAllocation, CreateHostVolume, DeleteHostVolume,
+    DeleteService, DeregisterJob, DispatchJob, EvaluateJob, FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes,
+    MountVolume, ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadFs, ReadHostVolume, ReadJob, ReadLogs,
+    ReadScaling, ReadVolume, RegisterHostVolume, RegisterJob, RegisterPlugin, RevertJob, ScaleJob, SetAllocHealth,
+    StableJob, TagJobVersion, UnblockDeployment, WriteVolume,
 };
 use Verb::{Destroy, List, Read, Write};
 
@@ -68,6 +68,7 @@ Capability {
     CreateHostVolume = "host-volume-create",
     RegisterHostVolume = "host-volume-register",
     DeleteHostVolume = "host-volume-delete",
+    BackUpHostVolume = "host-volume-backup",
 });
 
 named!(/// The kinds of resources that rules apply to, other than namespaces.
@@ -128,6 +129,7 @@ pub(crate) const CAPABILITIES: &[(&str, &[Capability])] = &[
     ("fail-deployment", &[FailDeployment]),
     ("force-periodic-job", &[ForcePeriodicJob]),
     ("gc-allocation", &[CollectAllocation]),
+    ("host-volume-backup", &[ReadHostVolume, BackUpHostVolume]),
     ("host-volume-create", &[ReadHostVolume, CreateHostVolume]),
     ("host-volume-delete", &[DeleteHostVolume]),
     ("host-volume-read", &[ReadHostVolume]),

@@ -71,6 +71,7 @@ pub struct CatalogImage {
     pub lock_delays: Vec<LockDelay>,
     pub volumes: Vec<CsiVolume>,
     pub host_volumes: Vec<DynamicVolume>,
+    pub sticky_claims: Vec<crate::volume::sticky_claim::StickyClaim>,
     /// Services on external nodes.
     pub external_services: Vec<ExternalService>,
     pub external_nodes: Vec<ExternalNode>,

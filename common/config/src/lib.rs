@@ -21,7 +21,7 @@ pub use blocks::audit::{Audit, AuditFile, AuditFilter};
 pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{
-    AgentMode, ArtifactLimits, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime,
+    AgentMode, ArtifactLimits, BackupStore, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime,
     DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, NetworkRule, NodeConfig, NodeLimits,
     PressureLimits, Registry, TaskConfig,
 };

@@ -48,7 +48,7 @@ pub use alloc::restart::{PendingRestart, RestartKind};
 pub use alloc::score::{NodeCounts, NodeScore, PlacementMetrics, SCORES_MAX, ScorePart, ScoreValue};
 pub use alloc::{
     AllocDeployment, AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus, SCALED_DOWN,
-    STOPPED_AFTER_DISCONNECT, TaskEvent, TaskExit, TaskPhase, TaskState,
+    STOPPED_AFTER_DISCONNECT, TaskEvent, TaskExit, TaskPhase, TaskState, VOLUME_MOVING,
 };
 pub use attribution::{Actor, ActorKind};
 pub use by_name::ByName;
@@ -100,6 +100,7 @@ pub use node::dynamic_volume::OfferedVolume;
 pub use node::event::{NodeEvent, NodeEventKind};
 pub use node::inventory::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
 pub use node::pressure::{Pressure, PressureKind, ResourceUser};
+pub use node::volume_backup::{BackupPolicy, BackupRetention};
 pub use node::{
     AWAITING_REJOIN, Drain, DrainStatus, DriverStatus, Eligibility, LastDrain, Node, NodeResources, NodeStatus,
     NodeStatusChange,

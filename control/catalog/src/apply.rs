@@ -215,6 +215,17 @@ impl Catalog {
                 self.upsert_evals(at, evals);
             }
             Command::ChangeHostVolume(change) => self.change_host_volume(at, change)?,
+            Command::MoveVolume { id, step, evals } => {
+                self.move_volume(at, *id, step)?;
+                self.upsert_evals(at, evals);
+            }
+            Command::ReleaseStickyClaim { id, evals } => {
+                self.release_sticky_claim(at, *id)?;
+                self.upsert_evals(at, evals);
+            }
+            Command::RecordBackupProblem { node_id, message } => {
+                self.record_node_event(at, *node_id, NodeEventKind::BackupProblem, message)
+            }
 
             // Namespaces and access control.
             Command::ChangeNamespace(change) => self.change_namespace(at, change)?,

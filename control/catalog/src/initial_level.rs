@@ -54,6 +54,8 @@ pub(crate) struct LevelRules {
     pub stores_reloads: bool,
     /// From [`features::STALLED_TASKS`] on, findings include stalled ports and killed processes.
     pub stores_stalls: bool,
+    /// From [`features::VOLUME_DATA`] on, findings include a volume's full disk.
+    pub stores_full_volumes: bool,
 }
 
 impl LevelRules {
@@ -79,6 +81,7 @@ impl LevelRules {
             stores_findings: feature_level >= features::TASK_FINDINGS,
             stores_reloads: feature_level >= features::GATED_RELOADS,
             stores_stalls: feature_level >= features::STALLED_TASKS,
+            stores_full_volumes: feature_level >= features::VOLUME_DATA,
         }
     }
 }

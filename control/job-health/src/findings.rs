@@ -1,7 +1,7 @@
 //! What a node observes besides events and checks: scarce resources, throttling, denied connections, missing keys and
 //! listeners.
 //!
-//! Except for a stalled port, each of these alone is a warning, because the allocation may work well. If the allocation has the kind of failure
+//! Except for a stalled port and a full volume, each of these alone is a warning, because the allocation may work well. If the allocation has the kind of failure
 //! that it leads to, it becomes the root cause, and is listed first.
 
 use crate::cause::{Cause, CauseKind, Severity};
@@ -90,6 +90,12 @@ fn of_task(catalog: &Catalog, alloc: &Allocation, task: &Task, findings: &Findin
         let hint = "it is frozen or overloaded, which a TCP check cannot see; use an HTTP check with `check_restart`";
         let stalled = Cause { severity: Severity::Error, is_root: true, ..warning(CauseKind::Check, message, hint) };
         suspects.push((stalled, |failure| failure.kind == CauseKind::Check));
+    }
+    if !findings.full_volume.is_empty() {
+        let message = format!("the disk of volume `{}` on node `{}` is full", findings.full_volume, alloc.node_name);
+        let hint = "free space there, or use `meshctl volume move`; `meshctl volume status` shows each volume's use";
+        let full = Cause { severity: Severity::Error, is_root: true, ..warning(CauseKind::Node, message, hint) };
+        suspects.push((full, is_own_doing));
     }
     if !findings.missing_keys.is_empty() {
         let hint = "correct the key or add it; with `error_on_missing_key = true` the task does not start without it";

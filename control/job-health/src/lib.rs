@@ -23,6 +23,7 @@ mod slots;
 mod task;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 pub use alloc::{alloc_causes, why_unhealthy};
 pub use cause::{Cause, CauseKind, Causes, Origin, Severity};

@@ -1,9 +1,10 @@
 //! Why allocations of a job have no node, from its evaluations.
 
 use crate::cause::{Cause, CauseKind, Severity, counted};
+use crate::volumes::{awaited_volumes, unusable_state};
 use catalog::Catalog;
 use cluster_state::{EvalStatus, Evaluation, PlacementFailure};
-use model::{Allocation, DesiredStatus, Job, Node, NodeStatus, VolumeRequest};
+use model::{Allocation, DesiredStatus, Job, Node, VolumeRequest};
 use std::collections::BTreeSet;
 
 /// The evaluation that waits to place the rest of the job.
@@ -24,7 +25,12 @@ pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
         let volumes = job.group(group).into_iter().flat_map(|group| group.host_volumes());
         let volumes = volumes.flat_map(|volume| volume_names(catalog, job, group, volume));
         let stranded = volumes.filter_map(|name| stranded_volume(catalog, &name));
-        let reasons = stranded.chain(reasons(catalog, job, failure, shortage));
+        // The nodes that an instance is kept from are of no interest if it waits for its own volume.
+        let mut reasons = awaited_volumes(catalog, job, group);
+        if reasons.is_empty() {
+            reasons.extend(stranded.chain(self::reasons(catalog, job, failure, shortage)));
+        }
+        let reasons = reasons.into_iter();
         causes.extend(reasons.map(|cause| Cause { group: group.clone(), count, at, ..with_demand(cause, job, group) }));
     }
     causes
@@ -48,12 +54,7 @@ fn stranded_volume(catalog: &Catalog, volume: &str) -> Option<Cause> {
     let has_volume = |node: &&Node| node.inventory.volume_names().any(|name| name == volume);
     let holders: Vec<&Node> = catalog.nodes().iter().map(AsRef::as_ref).filter(has_volume).collect();
     let node = holders.first().filter(|_| !holders.iter().any(|node| node.is_schedulable()))?;
-    let state = match node.status {
-        NodeStatus::Ready if node.drain.is_some() => "draining".to_owned(),
-        NodeStatus::Ready if node.is_in_service() => node.pressure.exhaustion().unwrap_or_default(),
-        NodeStatus::Ready => "ineligible".to_owned(),
-        status => status.as_str().to_owned(),
-    };
+    let state = unusable_state(node);
     let others = match holders.len() - 1 {
         0 => String::new(),
         count => format!(", and on {} that cannot be used either", counted(count as u32, "other node")),

@@ -105,8 +105,8 @@ fn job_block<'b>(body: &'b Body, inputs: &Inputs, source: &mut Source<'_>) -> Op
 
 pub(crate) use connect::MESH_BLOCKS;
 pub(crate) use schemas::SCHEMAS;
-pub use volume::VolumeFile;
 pub(crate) use volume::read_volume;
+pub use volume::{VolumeFile, parse_size};
 
 /// Settings that groups inherit from their job unless they override them.
 struct Inherited {

@@ -26,7 +26,7 @@ mod source;
 mod syntax;
 mod variables;
 
-pub use job::VolumeFile;
+pub use job::{VolumeFile, parse_size};
 pub use known_keys::{Support, is_job, known_keys};
 pub use variables::{HostAccess, InputError, Inputs};
 

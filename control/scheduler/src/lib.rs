@@ -30,14 +30,14 @@ pub use deployment::watcher::{UNHEALTHY, roll_back, was_rolled_back, watch_deplo
 pub use feasibility::constraint::{referenced_jobs, satisfies};
 pub use feasibility::may_run;
 pub use gate::{Availability, Closed, Disruption, Gate, Limit};
-pub use placement::explain::{NodeExplanation, explain_nodes};
+pub use placement::explain::{NodeExplanation, explain_nodes, why_not_on};
 pub use rebalance::{GAIN_MIN, Move, rebalance};
 pub use reconcile::GroupChanges;
 pub use reconcile::dependencies::unmet_dependencies;
 pub use reconcile::job_diff::{GroupChange, group_change, keeps_task};
 pub use reconcile::regional::RegionalView;
 
-use cluster_state::{Deployment, Evaluation, Plan, QuotaBudget, RecoveryHold, SchedulerSettings};
+use cluster_state::{Deployment, Evaluation, Plan, QuotaBudget, RecoveryHold, SchedulerSettings, StickyClaim};
 use model::{AllocId, Allocation, Job, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,6 +70,8 @@ pub struct ClusterView<'a> {
     pub recovery_hold: Option<RecoveryHold>,
     /// The cluster's feature level. A plan must not rely on rules of a higher one.
     pub feature_level: u32,
+    /// The job's claims on sticky volumes, ordered by slot. `None` if the cluster's feature level has none.
+    pub sticky_claims: Option<Vec<&'a StickyClaim>>,
 }
 
 impl<'a> ClusterView<'a> {
@@ -95,6 +97,7 @@ impl<'a> ClusterView<'a> {
             regional: RegionalView::default(),
             recovery_hold: None,
             feature_level: cluster_state::FEATURE_LEVEL,
+            sticky_claims: None,
         }
     }
 }

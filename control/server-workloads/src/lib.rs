@@ -17,3 +17,4 @@ pub mod certificates;
 pub mod nodes;
 pub mod scheduling;
 pub mod traffic;
+pub mod volume_moves;

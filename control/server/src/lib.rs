@@ -52,4 +52,4 @@ pub use server_core::raft::ProposeError;
 pub use server_core::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
 pub use server_core::snapshot::{SnapshotSchedule, SnapshotStore};
 pub use server_core::{audit_log, auth, clock, raft, snapshot, state, stats, util};
-pub use server_workloads::{certificates, nodes, scheduling, traffic};
+pub use server_workloads::{certificates, nodes, scheduling, traffic, volume_moves};

@@ -174,6 +174,7 @@ impl ServerState {
             config: self.config.aws.clone(),
         };
         Leader {
+            tunnels: Arc::clone(self.tunnels()),
             replica: self.replica.clone(),
             clock: self.clock.clone(),
             timing: self.config.timing,

@@ -77,6 +77,7 @@ pub struct AllocContext {
     /// Whether containers' writable layers count towards the disk limit.
     pub container_disk_limits: bool,
     pub csi: Csi,
+    pub volume_holds: host_volumes::VolumeHolds,
     pub cni: Cni,
     pub service_mesh: Arc<dyn MeshMembership>,
     pub task_api: TaskApi,

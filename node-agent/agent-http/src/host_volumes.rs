@@ -1,8 +1,9 @@
-//! The servers' calls that create and delete dynamic host volumes. They run to their end even if the tunnel breaks.
+//! The servers' calls that work on host volumes. They run to their end even if the tunnel breaks.
 
 use super::params::{HttpResult, json};
 use crate::ApiState;
 use agent_allocs::host_volumes::HostVolumeError;
+use agent_volumes::VolumeError;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -21,21 +22,31 @@ pub(super) async fn delete(State(agent): State<ApiState>, Path(id): Path<String>
     json(&detached(async move { agent.host_volumes.delete(id, &volume.name).await }).await?)
 }
 
+pub(super) async fn call(State(agent): State<ApiState>, body: Bytes) -> HttpResult {
+    json(&detached(agent.volume_data.clone().call(read_body(&body)?)).await?)
+}
+
 fn parse(id: &str, body: &[u8]) -> Result<(HostVolumeId, NodeVolume), HttpError> {
     let id = id.parse().map_err(|_| HttpError::bad_request(format!("invalid volume ID `{id}`: expected a UUID")))?;
     Ok((id, read_body(body)?))
 }
 
-async fn detached<T: Send + 'static>(
-    operation: impl Future<Output = Result<T, HostVolumeError>> + Send + 'static,
+async fn detached<T: Send + 'static, E: Into<VolumeError> + Send + 'static>(
+    operation: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, HttpError> {
     let outcome = tokio::spawn(operation).await.map_err(|error| HttpError::internal(error.to_string()))?;
-    outcome.map_err(|error| {
-        let status = match error {
-            HostVolumeError::Busy(_) => StatusCode::CONFLICT,
-            HostVolumeError::Parameter { .. } | HostVolumeError::Forbidden { .. } => StatusCode::BAD_REQUEST,
-            HostVolumeError::Plugin { .. } | HostVolumeError::Io { .. } => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        HttpError::new(status, one_line(&error))
-    })
+    outcome.map_err(Into::into).map_err(|error| HttpError::new(status_of(&error), one_line(&error)))
+}
+
+fn status_of(error: &VolumeError) -> StatusCode {
+    use HostVolumeError::{Busy, Copy, Forbidden, Io, Parameter, Plugin};
+    match error {
+        VolumeError::Busy(_) | VolumeError::Volume(Busy(_)) => StatusCode::CONFLICT,
+        VolumeError::Refused(_) | VolumeError::Volume(Parameter { .. } | Forbidden { .. } | Copy { .. }) => {
+            StatusCode::BAD_REQUEST
+        }
+        VolumeError::Failed(_) | VolumeError::File(_) | VolumeError::Volume(Plugin { .. } | Io { .. }) => {
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+    }
 }

@@ -133,6 +133,12 @@ pub(super) fn tunnel_only() -> Vec<Route> {
         route(POST, "/v1/client/csi/{plugin}", client::control_volumes, "Calls a CSI controller plugin."),
         route(POST, "/v1/client/host-volume/{id}/put", host_volumes::put, "Creates or registers a host volume."),
         route(POST, "/v1/client/host-volume/{id}/delete", host_volumes::delete, "Deletes a host volume."),
+        route(
+            POST,
+            nomad_api::volume_calls::PATH,
+            host_volumes::call,
+            "Measures, backs up, restores or moves host volumes.",
+        ),
         route(GET, "/v1/client/allocation/{id}/snapshot", fs::snapshot, "The ephemeral disk as tar, for migration."),
         route(GET, "/v1/client/usage", client::usage, "Resource usage of the node and of all its allocations."),
         route(GET, "/v1/client/tap", datapath::tap::follow, "The same as `/v1/mesh/tap`."),

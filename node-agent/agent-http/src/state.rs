@@ -44,6 +44,7 @@ pub struct Subsystems {
     pub allocs: Allocs,
     pub csi: Csi,
     pub host_volumes: HostVolumes,
+    pub volume_data: Arc<agent_volumes::VolumeData>,
     pub data_dir: DataDir,
     pub ingress: Ingress,
     pub announcer: agent_addresses::Announcer,

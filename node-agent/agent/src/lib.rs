@@ -40,6 +40,7 @@ pub mod preflight;
 mod purge;
 mod runtime;
 
+pub use agent_allocs::host_volumes::{StoredVolume, stored_volumes};
 pub use agent_core::config::{
     AgentConfig, AgentMode, ConsulConfig, DnsServerConfig, JoinRequest, LifecycleConfig, NomadServerPorts,
     ScriptChecks, VaultConfig,

@@ -46,9 +46,14 @@ impl FirstError {
     pub fn check<T>(&self, result: RusticResult<T>) -> Result<T> {
         match self.0.lock().take() {
             Some(cause) => Err(cause),
-            None => result.map_err(|error| BackupError::Repository(error.display_log())),
+            None => result.map_err(|error| BackupError::Repository(without_backtrace(&error.display_log()))),
         }
     }
+}
+
+/// The library's errors have several lines, and may end with a backtrace.
+fn without_backtrace(text: &str) -> String {
+    text.split("Backtrace").next().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 impl Backend {

@@ -4,6 +4,7 @@ use crate::allocation::AllocationListStub;
 use crate::job::{Constraint, UnknownFields};
 use crate::reader::Reader;
 use crate::volume::{VolumeCapability, VolumeValidationError};
+use crate::volume_data::{VolumeBackupPolicy, VolumeMovePolicy};
 use cluster_state::{DynamicVolume, HostVolumeRequest, HostVolumeSpec};
 use model::{VolumeAccess, VolumeKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,10 @@ nomad_struct!(HostVolume {
     requested_capabilities: Vec<VolumeCapability>,
     parameters: BTreeMap<String, String>,
     host_path: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: VolumeBackupPolicy,
+    #[serde(rename = "Move", skip_serializing_if = "Option::is_none")]
+    moves: VolumeMovePolicy,
     /// This field and the following ones are only in responses.
     state: String,
     create_index: u64,
@@ -72,9 +77,13 @@ api_struct! {
         parameters: BTreeMap<String, String>,
         /// The access modes. The node only reports them back.
         access: Vec<String>,
-        /// This field and the next are filled in by the node.
+        backup: Option<VolumeBackupPolicy>,
+        /// The node only records it in backups.
+        moves: Option<VolumeMovePolicy>,
+        /// This field and the following ones are filled in by the node.
         path: String,
         capacity: u64,
+        generation: u64,
     }
 }
 
@@ -102,7 +111,12 @@ impl Reader {
             access: self.host_capabilities(volume.requested_capabilities.unwrap_or_default()),
             parameters: volume.parameters.unwrap_or_default(),
             path: volume.host_path.unwrap_or_default(),
+            backup: volume.backup.as_ref().map(VolumeBackupPolicy::to_model),
+            moves: volume.moves.as_ref().map(VolumeMovePolicy::to_model).unwrap_or_default(),
         };
+        if let Some(problem) = volume.backup.as_ref().and_then(VolumeBackupPolicy::schedule_problem) {
+            self.invalid("Volume", problem);
+        }
         if self.problems.is_empty() {
             self.rule("Volume", spec.validate());
         }
@@ -148,6 +162,8 @@ impl From<&HostVolumeRequest> for HostVolume {
             requested_capabilities: Some(spec.access.iter().copied().map(VolumeCapability::of).collect()),
             parameters: (!spec.parameters.is_empty()).then(|| spec.parameters.clone()),
             host_path: Some(spec.path.clone()),
+            backup: spec.backup.as_ref().map(Into::into),
+            moves: VolumeMovePolicy::of(spec.moves),
             ..Self::default()
         }
     }
@@ -198,7 +214,7 @@ impl From<&DynamicVolume> for HostVolumeStub {
 }
 
 impl From<&DynamicVolume> for NodeVolume {
-    fn from(DynamicVolume { namespace, spec, .. }: &DynamicVolume) -> Self {
+    fn from(DynamicVolume { namespace, spec, relocation, .. }: &DynamicVolume) -> Self {
         Self {
             namespace: namespace.clone(),
             name: spec.name.clone(),
@@ -209,6 +225,31 @@ impl From<&DynamicVolume> for NodeVolume {
             access: spec.access.iter().map(|mode| mode.as_str().to_owned()).collect(),
             path: spec.path.clone(),
             capacity: spec.capacity,
+            backup: spec.backup.as_ref().map(Into::into),
+            moves: VolumeMovePolicy::of(spec.moves),
+            generation: relocation.generation,
+        }
+    }
+}
+
+impl NodeVolume {
+    /// The specification of another volume like this one.
+    pub fn to_spec(&self) -> HostVolumeSpec {
+        let mut access: BTreeSet<_> =
+            self.access.iter().filter_map(|mode| VolumeKind::Host.parse_access(mode)).collect();
+        if access.is_empty() {
+            access.insert(VolumeAccess::default());
+        }
+        HostVolumeSpec {
+            name: self.name.clone(),
+            plugin: self.plugin.clone(),
+            capacity_min: self.capacity_min,
+            capacity_max: self.capacity_max,
+            access,
+            parameters: self.parameters.clone(),
+            backup: self.backup.as_ref().map(VolumeBackupPolicy::to_model),
+            moves: self.moves.as_ref().map(VolumeMovePolicy::to_model).unwrap_or_default(),
+            ..HostVolumeSpec::default()
         }
     }
 }

@@ -31,6 +31,8 @@ mod service;
 pub mod storage;
 mod time;
 mod volume;
+pub mod volume_calls;
+mod volume_data;
 
 pub use allocation::*;
 pub use cluster::*;
@@ -46,3 +48,4 @@ pub use reader::{JobProblem, ValidationErrors};
 pub use service::*;
 pub use time::{go_duration, rfc3339};
 pub use volume::*;
+pub use volume_data::*;

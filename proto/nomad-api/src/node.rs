@@ -411,6 +411,7 @@ impl From<&model::NodeEvent> for NodeEvent {
             NodeEventKind::PressureBegan => ("Resources", "Node is low on"),
             NodeEventKind::PressureEnded => ("Resources", "Node is no longer low on"),
             NodeEventKind::Repaired => ("Repair", event.message.as_str()),
+            NodeEventKind::BackupProblem => ("Storage", event.message.as_str()),
             NodeEventKind::Adopted => ("Cluster", event.message.as_str()),
             NodeEventKind::DaemonCrashed => ("Daemon", event.message.as_str()),
         };

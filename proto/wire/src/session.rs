@@ -46,6 +46,8 @@ pub enum AgentMessage {
     DaemonCrash(String),
     /// What the agent has repaired. Only for clusters of the level [`cluster_state::features::NODE_REPAIRS`] or higher.
     Repair(String),
+    /// Only for clusters of the level [`cluster_state::features::VOLUME_DATA`] or higher.
+    BackupProblem(String),
     Allocs(Vec<AllocUpdate>),
     /// All services and checks that are registered at the agent.
     Services(Registrations),
@@ -165,6 +167,7 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
                 },
             },
             PbAgent::Repair(message) => AgentMessage::Repair(message),
+            PbAgent::BackupProblem(message) => AgentMessage::BackupProblem(message),
             PbAgent::DaemonCrash(message) => AgentMessage::DaemonCrash(message),
             PbAgent::Allocs(report) => AgentMessage::Allocs(list(report.updates, "allocs.updates")?),
             PbAgent::Services(report) => AgentMessage::Services(Registrations {
@@ -197,6 +200,7 @@ fn to_agent_message(message: &AgentMessage) -> PbAgent {
             mesh: mesh.as_ref().map(ToPb::to_pb),
         }),
         AgentMessage::Repair(message) => PbAgent::Repair(message.clone()),
+        AgentMessage::BackupProblem(message) => PbAgent::BackupProblem(message.clone()),
         AgentMessage::DaemonCrash(message) => PbAgent::DaemonCrash(message.clone()),
         AgentMessage::Probes { answering, unreachable } => PbAgent::Probes(pb::ProbeReport {
             unreachable: unreachable.iter().map(|id| to_uuid(id.0)).collect(),

@@ -6,7 +6,7 @@ use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{short_id, timestamp};
 use cli_base::wording;
-use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest};
+use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest, VolumeStatus};
 use ordered::CollectMap;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
@@ -74,6 +74,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     }
     println!("{}: Node \"{}\" drain strategy set", timestamp(), short_id(&id));
     if options.detach {
+        print_volume_waits(endpoint, &id, &mut Vec::new());
         return Ok(());
     }
     println!("{}: Ctrl-C to stop monitoring: will not cancel the node drain", timestamp());
@@ -98,7 +99,9 @@ fn request(options: &Options) -> NodeDrainRequest {
 /// Prints the progress until nothing is left to move, or the drain was ended.
 fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
     let mut known = BTreeMap::new();
+    let mut volume_waits = Vec::new();
     loop {
+        print_volume_waits(endpoint, id, &mut volume_waits);
         // Read the drain before the allocations, so that these include everything that was moved before the drain
         // ended.
         let node: Node = endpoint.get(&format!("/v1/node/{}", encode(id)))?;
@@ -111,6 +114,21 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Says which volumes hold up the drain, unless that is in `shown`. Without the right to read volumes, it says nothing.
+fn print_volume_waits(endpoint: &Endpoint, node: &str, shown: &mut Vec<String>) {
+    let waits = volume_waits(endpoint, node);
+    for wait in waits.iter().filter(|wait| !shown.contains(wait)) {
+        println!("{}: {}", timestamp(), usertext::escape::single_line(wait));
+    }
+    *shown = waits;
+}
+
+pub(super) fn volume_waits(endpoint: &Endpoint, node: &str) -> Vec<String> {
+    let path = format!("/v1/volumes/status?node_id={}&ask_nodes=false", encode(node));
+    let volumes: Vec<VolumeStatus> = endpoint.with_namespace("*").get(&path).unwrap_or_default();
+    volumes.into_iter().map(|volume| volume.drain_wait).filter(|wait| !wait.is_empty()).collect()
 }
 
 fn report_outcome(node: &Node) -> Result<()> {

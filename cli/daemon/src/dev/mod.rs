@@ -248,6 +248,9 @@ async fn announce(cluster: &Cluster<'_>) {
 /// Removes tasks, namespaces, links and pins, then the files.
 async fn clean_up(data_dir: &DataDir, config: &AgentConfig) -> Result<()> {
     agent::purge(config).await?;
+    if let Some(volumes) = crate::agent_command::list_volumes_in(&config.data_dir) {
+        print_status(&format!("removing these volumes, because `meshctl dev` keeps no data:\n{volumes}"));
+    }
     data_dir.empty()
 }
 

@@ -5,7 +5,7 @@ use crate::discovery::{ExternalChange, ExternalOp, QueryChange};
 use crate::features;
 use crate::store::TxnOp;
 use crate::store::lock::{LockChange, SessionDetails};
-use crate::{AllowDenyList, CaChange, NamespaceChange};
+use crate::{AllowDenyList, CaChange, HostVolumeChange, NamespaceChange};
 use model::{ConnectionPolicy, NodeService, QueryDetails};
 
 impl Command {
@@ -48,6 +48,15 @@ impl Command {
             }
             Command::ChangeNodeServices { .. } => features::NODE_SERVICE_CHANGES,
             Command::RegisterNode(node) if !node.inventory.dynamic_volumes.is_empty() => features::DYNAMIC_HOST_VOLUMES,
+            Command::ChangeHostVolume(HostVolumeChange::Add(volume)) if volume.spec.has_data_policies() => {
+                features::VOLUME_DATA
+            }
+            Command::ChangeHostVolume(HostVolumeChange::Update { spec, .. }) if spec.has_data_policies() => {
+                features::VOLUME_DATA
+            }
+            Command::MoveVolume { .. } | Command::ReleaseStickyClaim { .. } | Command::RecordBackupProblem { .. } => {
+                features::VOLUME_DATA
+            }
             Command::ChangeHostVolume(_) => features::DYNAMIC_HOST_VOLUMES,
             Command::TagJobVersion { .. } => features::VERSION_TAGS,
             Command::SetTakeover { .. } => features::MULTIREGION_JOBS,

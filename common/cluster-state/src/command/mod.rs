@@ -249,6 +249,21 @@ pub enum Command {
         evals: Vec<Evaluation>,
     },
     ChangeHostVolume(HostVolumeChange),
+    /// Carries evaluations of the jobs that use the volume.
+    MoveVolume {
+        id: model::HostVolumeId,
+        step: crate::volume::relocation::MoveStep,
+        evals: Vec<Evaluation>,
+    },
+    ReleaseStickyClaim {
+        id: uuid::Uuid,
+        evals: Vec<Evaluation>,
+    },
+    /// Like [`Self::RecordDaemonCrash`].
+    RecordBackupProblem {
+        node_id: NodeId,
+        message: String,
+    },
     TagJobVersion {
         job_id: JobId,
         change: TagChange,

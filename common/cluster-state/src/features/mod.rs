@@ -131,3 +131,5 @@ pub const STALLED_TASKS: u32 = 13;
 pub const DRAIN_END_KEEPS_ELIGIBILITY: u32 = 13;
 /// A new version of a job wakes its groups that are scaled to zero, and those keep the allocations that tie them to their data.
 pub const UPDATES_AT_ZERO: u32 = 13;
+/// Host volumes are backed up and moved, claims tie instances to sticky ones, and findings include a volume's full disk.
+pub const VOLUME_DATA: u32 = 13;

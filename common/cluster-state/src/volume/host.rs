@@ -3,10 +3,12 @@
 //! The catalog's record says who may mount a volume, and the node's agent reports whether it has it. The catalog
 //! combines the two in the node's [`OfferedVolume`], so that placement only has to look at nodes.
 
+use crate::volume::relocation::{MovePolicy, MoveStage, Relocation};
+use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::validation::{self, invalid};
 use model::{
-    Allocation, Constraint, HostVolumeId, Index, NodeId, Operator, TaskGroup, Timestamp, ValidationError, VolumeAccess,
-    VolumeRequest,
+    Allocation, BackupPolicy, Constraint, HostVolumeId, Index, NodeId, Operator, TaskGroup, Timestamp, ValidationError,
+    VolumeAccess, VolumeRequest,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +36,8 @@ pub struct HostVolumeSpec {
     pub parameters: BTreeMap<String, String>,
     /// Empty until the node has created the volume.
     pub path: String,
+    pub backup: Option<BackupPolicy>,
+    pub moves: MovePolicy,
 }
 
 /// A request to create, register or update a volume.
@@ -54,6 +58,7 @@ pub struct DynamicVolume {
     pub spec: HostVolumeSpec,
     /// This field and the following ones are assigned by the catalog.
     pub state: HostVolumeState,
+    pub relocation: Relocation,
     pub created_at: Timestamp,
     pub modified_at: Timestamp,
     pub created_at_index: Index,
@@ -109,7 +114,16 @@ impl HostVolumeSpec {
         if self.bytes() > SPEC_BYTES_MAX {
             return invalid(format!("the volume specification exceeds the limit of {SPEC_BYTES_MAX} bytes"));
         }
-        Ok(())
+        if self.moves.on_drain && !["", MKDIR_PLUGIN].contains(&self.plugin.as_str()) {
+            return invalid("move: only volumes of the plugin `mkdir` can be moved");
+        }
+        self.moves.validate()?;
+        self.backup.as_ref().map_or(Ok(()), BackupPolicy::validate)
+    }
+
+    /// Whether older servers would drop a part of it.
+    pub fn has_data_policies(&self) -> bool {
+        self.backup.is_some() || self.moves != MovePolicy::default()
     }
 
     fn bytes(&self) -> usize {
@@ -128,11 +142,22 @@ impl DynamicVolume {
             node_id,
             spec,
             state: HostVolumeState::Pending,
+            relocation: Relocation::default(),
             created_at: Timestamp::NEVER,
             modified_at: Timestamp::NEVER,
             created_at_index: Index::default(),
             modified_at_index: Index::default(),
         }
+    }
+
+    /// Whether a move keeps new allocations from the volume.
+    pub fn is_withheld(&self) -> bool {
+        self.relocation.current.as_ref().is_some_and(|current| current.stage == MoveStage::Stopping)
+    }
+
+    /// The node that is getting a copy.
+    pub fn incoming_node(&self) -> Option<NodeId> {
+        self.relocation.current.as_ref().map(|current| current.to).filter(|to| *to != self.node_id)
     }
 
     /// The requests by which an allocation on the volume's node uses it.

@@ -2,3 +2,5 @@
 
 pub mod csi;
 pub mod host;
+pub mod relocation;
+pub mod sticky_claim;

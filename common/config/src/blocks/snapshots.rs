@@ -17,6 +17,7 @@ pub struct Snapshots {
     pub retain: usize,
 }
 
+/// Also that of volumes' backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotDestination {
     Directory(PathBuf),
@@ -28,13 +29,22 @@ pub enum SnapshotDestination {
 }
 
 impl SnapshotDestination {
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let Some(rest) = text.strip_prefix("s3://") else {
             return text.starts_with('/').then(|| Self::Directory(text.into()));
         };
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = prefix.split('/').filter(|part| !part.is_empty()).flat_map(|part| [part, "/"]).collect();
         is_bucket_name(bucket).then(|| Self::S3 { bucket: bucket.to_owned(), prefix })
+    }
+}
+
+impl std::fmt::Display for SnapshotDestination {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(f),
+            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+        }
     }
 }
 

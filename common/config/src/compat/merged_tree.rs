@@ -9,10 +9,11 @@ use document::syntax::{Grammar, print};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks that take a label.
-const LABELLED: [&str; 7] = [
+const LABELLED: [&str; 8] = [
     "audit.filter",
     "audit.sink",
     "plugin",
+    "client.backup_store",
     "client.host_volume",
     "client.host_network",
     "ingress.auth",

@@ -21,6 +21,8 @@ pub struct Findings {
     pub stalled_port: Option<u16>,
     /// How many processes the kernel has killed for lack of memory while the task went on.
     pub killed_processes: u32,
+    /// The name of a host volume that the task writes to, and whose disk is full; empty if there is none.
+    pub full_volume: String,
 }
 
 impl Findings {

@@ -9,6 +9,7 @@ pub mod restart;
 pub mod score;
 mod services;
 mod sleeping;
+mod volumes;
 
 use crate::alloc::findings::Findings;
 use crate::alloc::reload::Reload;
@@ -31,6 +32,8 @@ use std::time::Duration;
 pub const STOPPED_AFTER_DISCONNECT: &str = "the node reached no server for stop_on_client_after";
 /// The desired description of allocations whose slot no longer exists. Servers compare it, too.
 pub const SCALED_DOWN: &str = "not needed after scaling down";
+/// The stop reason of an allocation whose volume moves. It is compared, so it must never change.
+pub const VOLUME_MOVING: &str = "its volume moves to another node";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allocation {

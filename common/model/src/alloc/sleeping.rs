@@ -1,6 +1,6 @@
 //! What ties a group that is scaled to zero to the node of its last allocation.
 
-use crate::{Allocation, Node, NodeStatus, SCALED_DOWN};
+use crate::{Allocation, Node, NodeStatus, SCALED_DOWN, VOLUME_MOVING};
 
 impl Allocation {
     /// Whether this was the last allocation of a group that went to zero, and has left its data on its node.
@@ -13,9 +13,10 @@ impl Allocation {
 
 impl Node {
     /// Whether the successor of `last` may be placed here even if the node is ineligible. An instance that had not been
-    /// stopped as idle would still run here.
+    /// stopped as idle, or for a move of its volume that has failed, would still run here.
     pub fn takes_back(&self, last: &Allocation) -> bool {
         let is_working = self.status == NodeStatus::Ready && self.runs_tasks() && !self.pressure.blocks_placements;
-        last.node_id == self.id && last.is_asleep_with_data() && is_working && !self.is_drained()
+        let wakes = last.is_asleep_with_data() && !self.is_drained();
+        last.node_id == self.id && is_working && (wakes || last.desired_description == VOLUME_MOVING)
     }
 }

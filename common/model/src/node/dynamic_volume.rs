@@ -17,6 +17,8 @@ pub struct OfferedVolume {
     pub access: BTreeSet<VolumeAccess>,
     /// Lets a recovered cluster restore a record that its snapshot lacks. The catalog does not store it here.
     pub plugin: String,
+    /// Which copy of the volume this is. It is 0 until the volume moves, and higher after each move.
+    pub generation: u64,
 }
 
 /// The node attribute that has the version of a host volume plugin.

@@ -36,6 +36,8 @@ pub enum NodeEventKind {
     Adopted,
     /// The agent has put back what another program had changed, or has slowed down doing so.
     Repaired,
+    /// A backup of a volume has failed or is overdue.
+    BackupProblem,
 }
 
 impl NodeEvent {

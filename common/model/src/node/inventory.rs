@@ -197,6 +197,12 @@ impl Inventory {
         }
     }
 
+    /// The directory of a host volume, dynamic or not.
+    pub fn volume_path(&self, name: &str) -> Option<&str> {
+        let configured = self.volumes.get(name).map(|volume| volume.path.as_str());
+        configured.or_else(|| self.dynamic_volumes.get(name).map(|volume| volume.path.as_str()))
+    }
+
     /// The names of all host volumes, dynamic or not.
     pub fn volume_names(&self) -> impl Iterator<Item = &String> {
         self.volumes.keys().chain(self.dynamic_volumes.keys())

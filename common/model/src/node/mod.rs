@@ -8,6 +8,7 @@ pub mod inventory;
 mod mode;
 pub mod pressure;
 pub mod topology;
+pub mod volume_backup;
 
 pub use mode::{MODE_ATTRIBUTE, NodeMode};
 

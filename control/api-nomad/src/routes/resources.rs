@@ -7,10 +7,10 @@ use crate::{
     search, services, status, system, variables, volumes,
 };
 use acl::Capability::{
-    AllocLifecycle, CreateHostVolume, DeleteHostVolume, DeregisterJob, DispatchJob, EvaluateJob, FailDeployment,
-    ForcePeriodicJob, ListJobs, MountVolume, ParseJob, PauseDeployment, PlanJob, PromoteDeployment, ReadHostVolume,
-    ReadJob, ReadScaling, ReadVolume, RegisterHostVolume, RegisterJob, RevertJob, ScaleJob, SetAllocHealth, StableJob,
-    TagJobVersion, UnblockDeployment, WriteVolume,
+    AllocLifecycle, BackUpHostVolume, CreateHostVolume, DeleteHostVolume, DeregisterJob, DispatchJob, EvaluateJob,
+    FailDeployment, ForcePeriodicJob, ListJobs, MountVolume, ParseJob, PauseDeployment, PlanJob, PromoteDeployment,
+    ReadHostVolume, ReadJob, ReadScaling, ReadVolume, RegisterHostVolume, RegisterJob, RevertJob, ScaleJob,
+    SetAllocHealth, StableJob, TagJobVersion, UnblockDeployment, WriteVolume,
 };
 use acl::Kind;
 use acl::Verb::{Destroy, List, Read, Write};
@@ -173,6 +173,22 @@ pub static SECTIONS: &[Section] = sections! {
         DELETE "/v1/volume/host/{id}" => volumes::host::delete, Namespace(DeleteHostVolume),
             "Deletes a host volume; with `?force=true`, even if its node is down.";
         DELETE "/v1/volume/host/{id}/delete" => volumes::host::delete, Namespace(DeleteHostVolume), "The same.";
+        WRITE "/v1/volume/host/{id}/move" => volumes::moves::begin, Namespace(CreateHostVolume),
+            "Begins to move a host volume to `Node`; also needs `host-volume-delete`.";
+        DELETE "/v1/volume/host/{id}/move" => volumes::moves::cancel, Namespace(CreateHostVolume),
+            "Cancels its move; also needs `host-volume-delete`.";
+        GET "/v1/volumes/status" => volumes::status::list, Namespace(ReadHostVolume),
+            "Lists dynamic and static host volumes with their use, claims, backups and moves. Takes `?volume`, \
+             `?node_id` and `?ask_nodes=false`.";
+        GET "/v1/volumes/claims" => volumes::claims::list, Namespace(ReadHostVolume),
+            "Lists the claims on sticky host volumes.";
+        DELETE "/v1/volumes/claim/{id}" => volumes::claims::delete, Namespace(DeleteHostVolume), "Releases a claim.";
+        GET "/v1/volumes/backups" => volumes::backups::list, Namespace(BackUpHostVolume),
+            "Lists the backups of `?volume`. Takes `?node` and `?store`.";
+        WRITE "/v1/volumes/backups" => volumes::backups::create, Namespace(BackUpHostVolume),
+            "Begins a backup of `Volume`.";
+        WRITE "/v1/volumes/restore" => volumes::backups::restore, Namespace(BackUpHostVolume),
+            "Begins to [restore a backup](volumes.md#restores) of `Volume`.";
         GET "/v1/volume/csi/{id}" => volumes::read, Namespace(ReadVolume), "Reads a volume.";
         WRITE "/v1/volume/csi/{id}" => volumes::register, Namespace(WriteVolume), "Registers an existing volume.";
         DELETE "/v1/volume/csi/{id}" => volumes::deregister, Namespace(WriteVolume),

@@ -13,26 +13,25 @@ use api_core::request::body::RequestBody;
 use api_core::request::id_prefix::find;
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
 use api_core::response::{ApiResult, HttpError, blocking_query, json_response, run_detached};
-use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{Request, header};
 use catalog::Catalog;
-use cluster_state::{Command, DynamicVolume, HostVolumeChange, HostVolumeRequest, HostVolumeSpec, Table};
+use cluster_state::{Command, DynamicVolume, HostVolumeChange, HostVolumeRequest, HostVolumeSpec, MovePolicy, Table};
 use http_util::read_body;
 use model::node::dynamic_volume::{MKDIR_PLUGIN, plugin_attribute};
-use model::{HostVolumeId, Index, Node, NodeStatus};
+use model::node::volume_backup::store_attribute;
+use model::{BackupPolicy, Constraint, HostVolumeId, Index, Node, NodeId, NodeStatus, Operator};
 use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub, NodeVolume};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 use server::ServerState;
 use server::clock;
+use server::volume_moves::VolumeMoves;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A failed creation takes two calls of the plugin, of at most a minute each.
 const NODE_TIMEOUT: Duration = Duration::from_secs(130);
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {
@@ -88,6 +87,9 @@ async fn put(state: Arc<ServerState>, options: QueryOptions, body: RequestBody, 
     options.require(Permission::Namespace { namespace: &namespace, capability: operation.capability() })?;
     state.read_barrier().await?;
     let is_new = request.id.is_none();
+    let existing = request.id.and_then(|id| state.snapshot().volumes().host_volume(id).cloned());
+    let policy_before = existing.as_ref().and_then(|volume| volume.spec.backup.as_ref());
+    check_backup_policy(&options, &namespace, policy_before, request.spec.backup.as_ref())?;
     let volume = match request.id {
         None => new_volume(&state.snapshot(), namespace, request, operation)?,
         Some(id) => updated_volume(&state.snapshot(), id, &namespace, request, operation)?,
@@ -128,13 +130,19 @@ async fn provision(state: &ServerState, volume: &DynamicVolume) -> Result<Index,
     propose(state, HostVolumeChange::Update { id: volume.id, spec }).await
 }
 
-async fn remove(state: &ServerState, volume: &DynamicVolume) -> Result<Index, HttpError> {
+pub(super) async fn remove(state: &ServerState, volume: &DynamicVolume) -> Result<Index, HttpError> {
     propose(state, HostVolumeChange::BeginDelete { id: volume.id }).await?;
     call_node::<IgnoredAny>(state, volume, "delete").await?;
+    for copy in &volume.relocation.old_copies {
+        if let Err(error) = VolumeMoves::discard(state.tunnels(), volume.id, copy.node_id, copy.generation).await {
+            let node = copy.node_id;
+            tracing::warn!(volume = volume.spec.name, %node, error = error.text(), "leaving an old copy of a deleted volume");
+        }
+    }
     propose(state, HostVolumeChange::Remove { id: volume.id }).await
 }
 
-async fn propose(state: &ServerState, change: HostVolumeChange) -> Result<Index, HttpError> {
+pub(super) async fn propose(state: &ServerState, change: HostVolumeChange) -> Result<Index, HttpError> {
     Ok(state.propose(Command::ChangeHostVolume(change)).await?.index)
 }
 
@@ -143,24 +151,43 @@ async fn call_node<T: DeserializeOwned>(
     volume: &DynamicVolume,
     verb: &str,
 ) -> Result<T, HttpError> {
-    let failed = |error: &dyn std::fmt::Display| {
-        HttpError::internal(format!("request to node {} failed: {error}", volume.node_id.short()))
-    };
-    let body = serde_json::to_vec(&NodeVolume::from(volume)).map_err(|error| failed(&error))?;
-    let request = Request::post(format!("/v1/client/host-volume/{}/{verb}", volume.id)).header(header::HOST, "agent");
-    let request = request.body(Body::from(body)).map_err(|error| failed(&error))?;
-    let exchange = async {
-        let response = http_util::forward(state.tunnels().open_tunnel(volume.node_id).await?, request).await?;
-        let status = response.status();
-        let body =
-            axum::body::to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await.map_err(|error| failed(&error))?;
-        if status.is_success() {
-            serde_json::from_slice(&body).map_err(|error| failed(&error))
-        } else {
-            Err(HttpError::new(status, String::from_utf8_lossy(&body).into_owned()))
-        }
-    };
-    tokio::time::timeout(NODE_TIMEOUT, exchange).await.map_err(|error| failed(&error))?
+    let path = format!("/v1/client/host-volume/{}/{verb}", volume.id);
+    state.tunnels().call(volume.node_id, &path, &NodeVolume::from(volume), NODE_TIMEOUT).await
+}
+
+/// Checks the right to set, change or remove a `backup` block.
+pub(super) fn check_backup_policy(
+    options: &QueryOptions,
+    namespace: &str,
+    before: Option<&BackupPolicy>,
+    after: Option<&BackupPolicy>,
+) -> Result<(), HttpError> {
+    if before == after {
+        return Ok(());
+    }
+    options.require(Permission::Namespace { namespace, capability: Capability::BackUpHostVolume })?;
+    if after.is_some_and(BackupPolicy::has_commands) {
+        options.require(Permission::Namespace { namespace, capability: Capability::AllocExec })?;
+    }
+    Ok(())
+}
+
+/// A volume to be created for a backup in `store`.
+pub(super) fn volume_for_restore(
+    catalog: &Catalog,
+    namespace: &str,
+    node_id: Option<NodeId>,
+    mut spec: HostVolumeSpec,
+    store: &str,
+) -> Result<DynamicVolume, HttpError> {
+    // Only a node that has the store will do.
+    let own_constraints = spec.constraints.len();
+    let attribute = format!("${{attr.{}}}", store_attribute(store));
+    spec.constraints.push(Constraint { attribute, operator: Operator::IsSet, value: String::new() });
+    let request = HostVolumeRequest { node_id, spec, ..HostVolumeRequest::default() };
+    let mut volume = new_volume(catalog, namespace.to_owned(), request, Operation::Create)?;
+    volume.spec.constraints.truncate(own_constraints);
+    Ok(volume)
 }
 
 fn new_volume(
@@ -212,6 +239,9 @@ fn updated_volume(
     if !is_node_up(catalog, existing) {
         return Err(refuse("its node is down"));
     }
+    if let Some(reason) = catalog.nodes().get(existing.node_id).and_then(|node| missing_store(node, &spec)) {
+        return Err(refuse(&reason));
+    }
     Ok(DynamicVolume { spec, ..DynamicVolume::clone(existing) })
 }
 
@@ -244,10 +274,18 @@ fn unsuitable(catalog: &Catalog, node: &Node, spec: &HostVolumeSpec) -> Option<S
         Some(format!("host volume plugin {plugin:?} is missing"))
     } else if catalog.volumes().has_host_volume_named(node, &spec.name) {
         Some("a host volume of this name exists; set `id` to update it".to_owned())
+    } else if let Some(reason) = missing_store(node, spec) {
+        Some(reason)
     } else {
         let unmet = spec.constraints.iter().find(|constraint| !scheduler::satisfies(node, constraint))?;
         Some(format!("constraint {} {} {} is not met", unmet.attribute, unmet.operator.as_str(), unmet.value))
     }
+}
+
+fn missing_store(node: &Node, spec: &HostVolumeSpec) -> Option<String> {
+    let store = &spec.backup.as_ref()?.store;
+    let is_missing = !node.attributes.contains_key(&store_attribute(store));
+    is_missing.then(|| format!("backup store {store:?} is missing; add `backup_store` to the node's configuration"))
 }
 
 fn is_node_up(catalog: &Catalog, volume: &DynamicVolume) -> bool {
@@ -255,7 +293,7 @@ fn is_node_up(catalog: &Catalog, volume: &DynamicVolume) -> bool {
 }
 
 /// With `namespace=*`, finds the volume in any namespace where the caller has the capability.
-fn find_volume<'a>(
+pub(super) fn find_volume<'a>(
     catalog: &'a Catalog,
     options: &QueryOptions,
     id: &str,
@@ -290,6 +328,9 @@ impl Operation {
             }
             Operation::Register if spec.path.is_empty() => {
                 Err(HttpError::bad_request("cannot register volume: host path is required"))
+            }
+            Operation::Register if spec.moves != MovePolicy::default() => {
+                Err(HttpError::bad_request("a registered directory cannot be moved; remove the `move` block"))
             }
             Operation::Register => {
                 let max = if spec.capacity_max == 0 { u64::MAX } else { spec.capacity_max };

@@ -1,7 +1,11 @@
 //! CSI volumes.
 
+pub(crate) mod backups;
+pub(crate) mod claims;
 pub(crate) mod host;
+pub(crate) mod moves;
 pub(crate) mod plugins;
+pub(crate) mod status;
 
 use crate::errors::{invalid, prefixed, rejected};
 use crate::volumes::plugins::Plugin;

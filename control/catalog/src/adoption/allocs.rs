@@ -63,6 +63,9 @@ impl Catalog {
             adopted.desired = DesiredStatus::Stop;
             adopted.desired_description = "it was stopped after the restored snapshot was taken".to_owned();
         }
+        if adopted.desired == DesiredStatus::Run {
+            self.claim_sticky_volumes(at, &adopted);
+        }
         self.put_alloc(at, adopted);
 
         // Its state passes the same checks as any report.

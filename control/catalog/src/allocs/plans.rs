@@ -7,7 +7,7 @@ use crate::deployments::deployment_membership;
 use crate::{ApplyContext, Catalog};
 use cluster_state::scheduling::capacity;
 use cluster_state::scheduling::claims::{self, VolumeClaimant};
-use cluster_state::{Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
+use cluster_state::{ClaimedNode, Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
 use model::alloc::resources;
 use model::alloc::restart::restart_count;
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Index, Job, JobId, Node, TaskGroup};
@@ -233,6 +233,7 @@ impl Catalog {
             holders.add(&alloc);
             placed.push(alloc.id);
             self.claim_resources(&alloc);
+            self.claim_sticky_volumes(at, &alloc);
             self.allocs.by_id.insert(alloc.id, alloc);
         }
 
@@ -259,6 +260,7 @@ impl Catalog {
         let node = (node.is_schedulable() || previous.is_some_and(|last| node.takes_back(last))).then_some(node)?;
         if self.allocs.by_id.contains_key(&planned.id)
             || !holders.admits(group, planned)
+            || !ClaimedNode::of(self.volumes.binding_claims(job, group, planned.slot)).admits(node.id)
             || !self.fits(node, group, planned)
         {
             return None;

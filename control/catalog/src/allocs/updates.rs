@@ -107,6 +107,7 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
     if let Some(findings) = &mut findings {
         findings.listeners.truncate(Findings::LISTENERS_MAX);
         findings.missing_keys = truncated(&findings.missing_keys);
+        findings.full_volume = if rules.stores_full_volumes { truncated(&findings.full_volume) } else { String::new() };
         if !rules.stores_stalls {
             (findings.stalled_port, findings.killed_processes) = (None, 0);
         }

@@ -155,6 +155,7 @@ impl Catalog {
         let routed_external_nodes = self.routes_external_nodes();
         let routed_servers = self.feature_level >= features::ROUTED_SERVERS;
         let had_route_owners = self.feature_level >= features::ROUTE_OWNERS;
+        let had_sticky_claims = self.feature_level >= features::VOLUME_DATA;
         self.feature_level = level;
         // The rest of this command already follows the rules of the new level.
         let at = ApplyContext { feature_level: level, ..at };
@@ -170,6 +171,9 @@ impl Catalog {
         self.indexes.touch(Table::Cluster, at);
         if !had_route_owners && level >= features::ROUTE_OWNERS {
             self.adopt_route_owners(at);
+        }
+        if !had_sticky_claims {
+            self.adopt_sticky_claims(at);
         }
         // Nodes without free addresses get a further block now. Otherwise only a placement would
         // trigger that, and nothing more is placed on them.

@@ -211,6 +211,9 @@ impl Catalog {
         mark_stopped(&mut stored, at.index);
         self.put_job(at, stored);
         self.cancel_deployments(at, id, None, "the job was stopped");
+        if purge {
+            self.release_claims_of_job(at, id);
+        }
         self.upsert_eval(at, eval);
         self.purge_if_done(at, id);
         self.remove_orphaned_evals(at);
@@ -289,6 +292,8 @@ impl Catalog {
         }
         self.remove_deployments(at, id);
         if let Some(parent) = self.jobs.remove(id) {
+            // A stopped job that is collected may be run again and needs its data then, but a launch never comes back.
+            self.release_claims_of_job(at, id);
             self.removals.record_removal_from_job(at, &self.jobs, &parent);
         }
         self.removals.record_job_removal(at, id);

@@ -58,6 +58,7 @@ impl Catalog {
         for id in &dead {
             self.purge_job(at, id);
         }
+        self.release_claims_of_namespace(at, name);
         if self.namespaces.configured.remove(name).is_some_and(|removed| !removed.hosts.allowed.is_empty()) {
             self.review_route_owners(at);
         }

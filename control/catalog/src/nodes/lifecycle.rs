@@ -48,6 +48,7 @@ impl Catalog {
             _ => at.time,
         };
         self.put_node(at, node);
+        self.follow_moved_volumes(at, requested.id);
         self.grow_address_blocks(at, [requested.id].into());
         Ok(())
     }

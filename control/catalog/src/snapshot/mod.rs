@@ -68,6 +68,7 @@ impl Catalog {
 
             volumes: unshared(volumes.csi_volumes()),
             host_volumes: unshared(volumes.host_volumes()),
+            sticky_claims: unshared(volumes.sticky_claims()),
 
             namespaces: unshared(namespaces.table().values()),
             quotas: unshared(namespaces.quotas()),

@@ -99,6 +99,10 @@ impl Catalog {
         restored.services.keep_vips(&self.services);
         restored.keep_imports(self);
         restored.keep_host_volumes(at, self);
+        if image.feature_level < features::VOLUME_DATA {
+            restored.adopt_sticky_claims(at);
+        }
+        restored.keep_sticky_claims(at, self);
         restored.keep_node_services(at, self);
         restored.invalidate_restored_sessions(at);
         if is_earlier_state && at.feature_level >= features::RESTORE_KEEPS_ALLOCS {

@@ -5,7 +5,7 @@ use super::fixtures::*;
 use super::volumes::job_with;
 use crate::Catalog;
 use cluster_state::HostVolumeState::{self, Deleting, Pending, Ready, Unavailable};
-use cluster_state::{Command, DynamicVolume, HostVolumeChange, HostVolumeSpec, Namespace, NamespaceChange};
+use cluster_state::{Command, DynamicVolume, HostVolumeChange, HostVolumeSpec, MoveStep, Namespace, NamespaceChange};
 use model::{ClientStatus, Epoch, HostVolume, HostVolumeId, Node, NodeStatus, OfferedVolume, VolumeAccess, VolumeKind};
 
 fn id(number: u128) -> HostVolumeId {
@@ -14,7 +14,13 @@ fn id(number: u128) -> HostVolumeId {
 
 fn spec(name: &str, access: &[VolumeAccess]) -> HostVolumeSpec {
     let (name, path) = (name.to_owned(), format!("/srv/{name}"));
-    HostVolumeSpec { name, path, access: access.iter().copied().collect(), ..HostVolumeSpec::default() }
+    HostVolumeSpec {
+        name,
+        path,
+        plugin: "mkdir".to_owned(),
+        access: access.iter().copied().collect(),
+        ..HostVolumeSpec::default()
+    }
 }
 
 fn add(number: u128, namespace: &str, spec: HostVolumeSpec) -> Command {
@@ -40,13 +46,23 @@ impl Log {
 
     /// Registers the node. It claims that anybody may write to its volumes, which is not for it to say.
     fn offer(&mut self, volumes: &[(u128, &str)]) {
-        let epoch = Epoch(self.state.nodes().get(node_id(1)).map_or(1, |node| node.epoch.0 + 1));
-        let mut node = Node { epoch, ..node(1, "n1") };
+        self.offer_on(1, volumes, 0);
+    }
+
+    fn offer_on(&mut self, number: u128, volumes: &[(u128, &str)], generation: u64) {
+        let epoch = Epoch(self.state.nodes().get(node_id(number)).map_or(1, |node| node.epoch.0 + 1));
+        let mut node = Node { epoch, ..node(number, &format!("n{number}")) };
         node.inventory.volumes.insert("certs".to_owned(), HostVolume::default());
         for (number, name) in volumes {
             let (namespace, access) = ("default".to_owned(), [VolumeAccess::Writer].into());
-            let offer =
-                OfferedVolume { namespace, access, id: id(*number), path: "/srv".to_owned(), plugin: String::new() };
+            let offer = OfferedVolume {
+                namespace,
+                access,
+                id: id(*number),
+                path: "/srv".to_owned(),
+                plugin: String::new(),
+                generation,
+            };
             node.inventory.dynamic_volumes.insert((*name).to_owned(), offer);
         }
         self.must(Command::RegisterNode(Box::new(node)));
@@ -146,4 +162,106 @@ fn a_recovered_cluster_believes_a_node_about_its_volumes_only_when_it_joins() {
     assert!(heir.mounts(1, VolumeAccess::Writer, false));
     heir.offer(&[(2, "db"), (3, "files"), (4, "later")]);
     assert_eq!(heir.host_volume_state(4), None);
+}
+
+impl Log {
+    /// The sticky job `db` runs on the first of two nodes.
+    fn with_sticky_job() -> Self {
+        let mut log = Log::with_host_volume("default", &[VolumeAccess::Writer]);
+        log.offer_on(2, &[], 0);
+        let mut job = job_with("db", VolumeAccess::Writer, false);
+        job.groups[0].volumes[0].kind = VolumeKind::Host;
+        job.groups[0].volumes[0].sticky = true;
+        log.register(job);
+        assert!(log.place_on("db", 0, alloc_id(1), 1));
+        log
+    }
+
+    fn claimed_nodes(&self) -> Vec<String> {
+        self.state.volumes().sticky_claims().map(|claim| claim.node_name.clone()).collect()
+    }
+
+    /// Returns the generation.
+    fn begin_move(&mut self) -> u64 {
+        self.must(step(MoveStep::Begin { to: node_id(2), rate: 0, is_for_drain: false }));
+        self.state.volumes().host_volume(id(1)).unwrap().relocation.current.as_ref().unwrap().generation
+    }
+}
+
+fn step(step: MoveStep) -> Command {
+    Command::MoveVolume { id: id(1), step, evals: Vec::new() }
+}
+
+#[test]
+fn a_claim_outlasts_its_allocation_and_a_stop_but_not_a_purge() {
+    let mut log = Log::with_sticky_job();
+    log.deregister("db", false);
+    log.end(alloc_id(1), ClientStatus::Complete);
+    assert_eq!(log.claimed_nodes(), ["n1"]);
+    assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
+    log.deregister("db", true);
+    assert!(log.claimed_nodes().is_empty());
+}
+
+#[test]
+fn allocations_of_an_earlier_release_get_claims_when_the_level_rises() {
+    let mut log = Log::with_sticky_job();
+    let mut image = log.state.image();
+    image.sticky_claims.clear();
+    image.feature_level = 12;
+    log.state = Catalog::from_image(image);
+    log.must(Command::SetFeatureLevel { level: cluster_state::features::VOLUME_DATA });
+    assert_eq!(log.claimed_nodes(), ["n1"]);
+}
+
+#[test]
+fn no_node_mounts_a_volume_between_the_stop_of_its_users_and_the_handover() {
+    let mut log = Log::with_sticky_job();
+    let generation = log.begin_move();
+    log.must(step(MoveStep::StopUsers { generation }));
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().desired, model::DesiredStatus::Stop);
+    log.end(alloc_id(1), ClientStatus::Complete);
+    assert!(!log.place_on("db", 0, alloc_id(2), 1));
+
+    log.must(step(MoveStep::Switch { generation, to: node_id(2) }));
+    log.refused(step(MoveStep::Cancel { generation, reason: "too late".to_owned() }));
+    // The old node's description is not up to date yet.
+    log.offer(&[(1, "db")]);
+    assert!(!log.place_on("db", 0, alloc_id(2), 1) && !log.place_on("db", 0, alloc_id(2), 2));
+    assert_eq!(log.claimed_nodes(), ["n2"]);
+
+    log.offer_on(2, &[(1, "db")], generation);
+    log.must(step(MoveStep::Complete { generation, path: "/srv/new".to_owned() }));
+    assert!(!log.place_on("db", 0, alloc_id(2), 1) && log.place_on("db", 0, alloc_id(2), 2));
+}
+
+#[test]
+fn an_abandoned_move_gives_the_volume_back() {
+    let mut log = Log::with_sticky_job();
+    let generation = log.begin_move();
+    log.must(step(MoveStep::StopUsers { generation }));
+    log.end(alloc_id(1), ClientStatus::Complete);
+    log.refused(step(MoveStep::Abandon { generation }));
+    log.must(step(MoveStep::Cancel { generation, reason: "disk full".to_owned() }));
+    assert!(!log.place_on("db", 0, alloc_id(2), 1), "the old node has not confirmed");
+    log.must(step(MoveStep::Abandon { generation }));
+    assert!(log.place_on("db", 0, alloc_id(2), 1));
+    assert!(log.begin_move() > generation);
+}
+
+#[test]
+fn a_snapshot_from_before_a_move_does_not_take_the_volume_back() {
+    let mut log = Log::with_sticky_job();
+    let mut heir = super::heir();
+    heir.must(super::restore(&log));
+    let image = Box::new(log.state.image());
+    let generation = log.begin_move();
+    log.must(step(MoveStep::Switch { generation, to: node_id(2) }));
+    log.must(Command::RestoreCatalog { image, evals: Vec::new() });
+    heir.offer_on(2, &[(1, "db")], generation);
+    heir.offer(&[(1, "db")]);
+    for log in [log, heir] {
+        assert_eq!(log.state.volumes().host_volume(id(1)).unwrap().node_id, node_id(2));
+        assert_eq!(log.claimed_nodes(), ["n2"]);
+    }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostVolumes {
     by_id: OrdMap<HostVolumeId, Arc<DynamicVolume>>,
-    /// Keyed by node and volume name.
+    /// Keyed by node and volume name. A volume that moves also reserves its name on the new node.
     by_node: OrdMap<(NodeId, String), HostVolumeId>,
 }
 
@@ -37,18 +37,28 @@ impl HostVolumes {
     }
 
     fn insert(&mut self, volume: DynamicVolume) {
-        self.by_node.insert((volume.node_id, volume.spec.name.clone()), volume.id);
+        if let Some(before) = self.by_id.get(&volume.id).cloned() {
+            self.remove(&before);
+        }
+        for node in volume.incoming_node().into_iter().chain([volume.node_id]) {
+            self.by_node.insert((node, volume.spec.name.clone()), volume.id);
+        }
         self.by_id.insert(volume.id, Arc::new(volume));
     }
 
-    fn remove(&mut self, volume: &DynamicVolume) {
-        self.by_node.remove(&(volume.node_id, volume.spec.name.clone()));
+    pub(super) fn remove(&mut self, volume: &DynamicVolume) {
+        for node in volume.incoming_node().into_iter().chain([volume.node_id]) {
+            let key = (node, volume.spec.name.clone());
+            if self.by_node.get(&key) == Some(&volume.id) {
+                self.by_node.remove(&key);
+            }
+        }
         self.by_id.remove(&volume.id);
     }
 
     fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<DynamicVolume>> {
         let ids = self.by_node.range((node, String::new())..).take_while(move |((other, _), _)| *other == node);
-        ids.filter_map(|(_, id)| self.by_id.get(id))
+        ids.filter_map(|(_, id)| self.by_id.get(id)).filter(move |volume| volume.node_id == node)
     }
 }
 
@@ -60,6 +70,15 @@ impl Volumes {
     /// All dynamic host volumes, ordered by id.
     pub fn host_volumes(&self) -> impl Iterator<Item = &Arc<DynamicVolume>> {
         self.host.by_id.values()
+    }
+
+    pub fn host_volumes_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<DynamicVolume>> {
+        self.host.on_node(node)
+    }
+
+    pub fn host_volume_named(&self, node: NodeId, name: &str) -> Option<&Arc<DynamicVolume>> {
+        let id = self.host.by_node.get(&(node, name.to_owned()))?;
+        self.host_volume(*id).filter(|volume| volume.node_id == node)
     }
 
     /// Whether the node has a host volume of this name, dynamic or from its configuration.
@@ -79,6 +98,7 @@ impl Volumes {
         for (name, offer) in &mut node.inventory.dynamic_volumes {
             let record = self.host_volume(offer.id).filter(|volume| {
                 (volume.node_id, &volume.spec.name, volume.state) == (node.id, name, HostVolumeState::Ready)
+                    && !volume.is_withheld()
             });
             (offer.namespace, offer.access) =
                 record.map(|volume| (volume.namespace.clone(), volume.spec.access.clone())).unwrap_or_default();
@@ -111,7 +131,8 @@ impl Volumes {
             if let Some(deleted) = deleted {
                 self.host.remove(&deleted);
             }
-            let volume = DynamicVolume::new(offer.id, offer.namespace.clone(), node.id, spec);
+            let mut volume = DynamicVolume::new(offer.id, offer.namespace.clone(), node.id, spec);
+            volume.relocation.generation = offer.generation;
             self.put_host_volume(
                 at,
                 indexes,
@@ -143,14 +164,19 @@ impl Volumes {
     }
 
     /// Stores the volume, and returns the id of its node.
-    fn put_host_volume(&mut self, at: ApplyContext, indexes: &mut ModifyIndexes, volume: DynamicVolume) -> NodeId {
+    pub(super) fn put_host_volume(
+        &mut self,
+        at: ApplyContext,
+        indexes: &mut ModifyIndexes,
+        volume: DynamicVolume,
+    ) -> NodeId {
         let node_id = volume.node_id;
         self.host.insert(DynamicVolume { modified_at: at.time, modified_at_index: at.index, ..volume });
         indexes.touch(Table::Volumes, at);
         node_id
     }
 
-    fn existing_host_volume(&self, id: HostVolumeId) -> Result<DynamicVolume, Refusal> {
+    pub(super) fn existing_host_volume(&self, id: HostVolumeId) -> Result<DynamicVolume, Refusal> {
         let unknown = || invalid(&id.to_string(), "host volume not found; see `meshctl volume status -type host`");
         self.host_volume(id).map(|volume| DynamicVolume::clone(volume)).ok_or_else(unknown)
     }
@@ -167,6 +193,9 @@ impl Catalog {
         spec.validate().or_else(|reason| refuse(reason.as_str()))?;
         if volume.state == HostVolumeState::Deleting {
             return refuse("the host volume is being deleted; repeat `meshctl volume delete` if that has failed");
+        }
+        if volume.relocation.current.is_some() {
+            return refuse("the host volume is being moved; wait, or use `meshctl volume move -cancel`");
         }
         if (&spec.name, &spec.plugin) != (&volume.spec.name, &volume.spec.plugin) {
             return refuse("the name and plugin of a host volume cannot be changed; create another volume");
@@ -188,6 +217,7 @@ impl Catalog {
         let node_id = match change {
             HostVolumeChange::Add(volume) => {
                 self.volumes.check_new_host_volume(&self.namespaces, &self.nodes, volume)?;
+                self.inherit_sticky_claims(volume);
                 let created_at = at.time;
                 let created_at_index = at.index;
                 let state = HostVolumeState::Pending;
@@ -208,6 +238,10 @@ impl Catalog {
             }
             HostVolumeChange::BeginDelete { id } => {
                 let existing = self.unclaimed_host_volume(*id)?;
+                if existing.incoming_node().is_some() {
+                    let reason = "cannot delete a volume that is being moved; use `meshctl volume move -cancel` first";
+                    return Err(invalid(&existing.spec.name, reason));
+                }
                 self.volumes.put_host_volume(
                     at,
                     &mut self.indexes,
@@ -229,11 +263,13 @@ impl Catalog {
     /// volumes stay, and those of the snapshot are added where their names are free.
     pub(crate) fn keep_host_volumes(&mut self, at: ApplyContext, before: &Catalog) {
         let of_snapshot = std::mem::replace(&mut self.volumes.host, before.volumes.host.clone());
-        for volume in of_snapshot.records() {
+        for mut volume in of_snapshot.records() {
             let is_taken = self.volumes.host.by_node.contains_key(&(volume.node_id, volume.spec.name.clone()));
             if !is_taken && self.volumes.host_volume(volume.id).is_none() {
                 let created_at_index = volume.created_at_index.min(at.index);
                 let state = HostVolumeState::Unavailable;
+                // The volume was deleted since, so its move is over, too.
+                volume.relocation.current = None;
                 self.volumes.put_host_volume(
                     at,
                     &mut self.indexes,
@@ -248,7 +284,7 @@ impl Catalog {
         }
     }
 
-    fn refresh_offers(&mut self, at: ApplyContext, id: NodeId) {
+    pub(super) fn refresh_offers(&mut self, at: ApplyContext, id: NodeId) {
         let Some(before) = self.nodes.get(id).cloned() else { return };
         let mut node = Node::clone(&before);
         self.volumes.sync_host_volumes(at, &mut self.indexes, &mut node);
@@ -262,7 +298,11 @@ impl Catalog {
         let claimant = self.host_volume_claims(&volume).next().map(|alloc| alloc.id.short());
         match claimant {
             Some(alloc) => {
-                let reason = format!("cannot delete a volume in use by allocation {alloc}; stop its job first");
+                let remedy = match self.nodes.get(volume.node_id).filter(|node| !node.status.is_reachable()) {
+                    Some(node) => format!("if its node is gone for good, run `meshctl node bar {}` first", node.name),
+                    None => "stop its job first".to_owned(),
+                };
+                let reason = format!("cannot delete a volume in use by allocation {alloc}; {remedy}");
                 Err(invalid(&volume.spec.name, &reason))
             }
             None => Ok(volume),
@@ -271,7 +311,10 @@ impl Catalog {
 }
 
 fn state_of(volume: &DynamicVolume, node: &Node) -> HostVolumeState {
-    let is_this = |offer: &OfferedVolume| offer.id == volume.id && !volume.spec.path.is_empty();
+    // An agent that was rolled back to 0.3.0 reports no generation. Each copy has a path of its own.
+    let is_this_copy =
+        |offer: &OfferedVolume| offer.generation == volume.relocation.generation || offer.path == volume.spec.path;
+    let is_this = |offer: &OfferedVolume| offer.id == volume.id && !volume.spec.path.is_empty() && is_this_copy(offer);
     let is_offered = node.inventory.dynamic_volumes.get(&volume.spec.name).is_some_and(is_this);
     match volume.state {
         HostVolumeState::Deleting => HostVolumeState::Deleting,

@@ -2,6 +2,8 @@
 
 mod csi_volumes;
 mod host_volumes;
+mod moves;
+mod sticky_claims;
 
 use crate::Change;
 use crate::watch::changes::diff_rows;
@@ -20,6 +22,7 @@ pub struct Volumes {
     /// The allocations that use each CSI volume, including volumes that are not registered. Derived from allocations.
     claims: OrdMap<String, Arc<Claims>>,
     host: HostVolumes,
+    sticky: sticky_claims::StickyClaims,
 }
 
 impl Volumes {
@@ -30,10 +33,15 @@ impl Volumes {
 
     /// Moves this subject's records out of the image. Claims are added as the allocations are loaded.
     pub(crate) fn take_from(image: &mut CatalogImage) -> Self {
-        Self {
+        let mut volumes = Self {
             csi: take(&mut image.volumes).into_iter().map(|volume| (volume.id.clone(), Arc::new(volume))).collect(),
             claims: OrdMap::new(),
             host: HostVolumes::from_records(take(&mut image.host_volumes)),
+            sticky: OrdMap::new(),
+        };
+        for claim in take(&mut image.sticky_claims) {
+            volumes.insert_sticky_claim(claim);
         }
+        volumes
     }
 }

@@ -4,10 +4,10 @@ use super::Reader;
 use crate::eval::Scope;
 use crate::section::{BlockSchema, Section};
 use crate::source::Source;
-use cluster_state::{CsiVolume, HostVolumeRequest, HostVolumeSpec, VolumeSpec};
+use cluster_state::{CsiVolume, HostVolumeRequest, HostVolumeSpec, MovePolicy, VolumeSpec};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Body};
-use model::{Topology, VolumeAccess};
+use model::{BackupPolicy, BackupRetention, Topology, VolumeAccess};
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
@@ -54,7 +54,36 @@ const HOST_VOLUME: BlockSchema = BlockSchema {
         "capacity_max",
         "parameters",
     ],
-    blocks: &["capability", "constraint", "parameters"],
+    blocks: &["capability", "constraint", "parameters", "backup", "move"],
+    unsupported: &[],
+    default_only: &[],
+};
+const BACKUP: BlockSchema = BlockSchema {
+    name: "backup",
+    keys: &[
+        "store",
+        "schedule",
+        "time_zone",
+        "keep_last",
+        "keep_hourly",
+        "keep_daily",
+        "keep_weekly",
+        "keep_monthly",
+        "pause",
+        "pause_timeout",
+        "before",
+        "after",
+        "task",
+        "command_timeout",
+    ],
+    blocks: &[],
+    unsupported: &[],
+    default_only: &[],
+};
+const MOVE: BlockSchema = BlockSchema {
+    name: "move",
+    keys: &["on_drain", "rate", "keep_old_copy"],
+    blocks: &[],
     unsupported: &[],
     default_only: &[],
 };
@@ -144,6 +173,8 @@ impl Reader<'_, '_, '_> {
             capacity: self.bytes(section.get("capacity")),
             access: section.all("capability").map(|block| self.capability(block, &VolumeAccess::HOST)).collect(),
             parameters: self.strings_by_name(section, "parameters"),
+            backup: section.one("backup", self.source).map(|block| self.backup_policy(block)),
+            moves: section.one("move", self.source).map(|block| self.move_policy(block)).unwrap_or_default(),
         };
         if spec.access.is_empty() {
             spec.access.insert(VolumeAccess::default());
@@ -154,6 +185,39 @@ impl Reader<'_, '_, '_> {
             self.source.file_problem(&format!("the volume: {reason}"), hint);
         }
         HostVolumeRequest { id, namespace: Some(namespace).filter(|name| !name.is_empty()), node_id, spec }
+    }
+
+    fn backup_policy(&mut self, block: &Block) -> BackupPolicy {
+        let section = self.section(&block.body, &BACKUP);
+        let default = BackupPolicy::default();
+        let mut count = |key| self.number(section.get(key), 0, u32::MAX.into(), 0);
+        BackupPolicy {
+            keep: BackupRetention {
+                last: count("keep_last"),
+                hourly: count("keep_hourly"),
+                daily: count("keep_daily"),
+                weekly: count("keep_weekly"),
+                monthly: count("keep_monthly"),
+            },
+            store: self.text(section.get("store")).unwrap_or(default.store),
+            schedule: self.text(section.get("schedule")).unwrap_or_default(),
+            time_zone: self.text(section.get("time_zone")).unwrap_or(default.time_zone),
+            pause: self.flag(section.get("pause"), false),
+            pause_timeout: self.duration(section.get("pause_timeout"), default.pause_timeout),
+            before: self.texts(section.get("before")),
+            after: self.texts(section.get("after")),
+            task: self.text(section.get("task")).unwrap_or_default(),
+            command_timeout: self.duration(section.get("command_timeout"), default.command_timeout),
+        }
+    }
+
+    fn move_policy(&mut self, block: &Block) -> MovePolicy {
+        let section = self.section(&block.body, &MOVE);
+        MovePolicy {
+            on_drain: self.flag(section.get("on_drain"), false),
+            rate: self.bytes(section.get("rate")),
+            keep_old_copy: self.duration(section.get("keep_old_copy"), MovePolicy::default().keep_old_copy),
+        }
     }
 
     fn full_id<T: FromStr>(&mut self, at: Option<&Expression>) -> Option<T> {
@@ -187,14 +251,15 @@ impl Reader<'_, '_, '_> {
     /// Reads a size: `10GiB`, `1.5 G` or a plain number of bytes.
     fn bytes(&mut self, at: Option<&Expression>) -> u64 {
         let Some((at, text)) = at.and_then(|at| Some((at, self.text(Some(at))?))) else { return 0 };
-        bytes(&text).unwrap_or_else(|| {
+        parse_size(&text).unwrap_or_else(|| {
             self.source.problem(at, format!("invalid size `{text}`; expected a value such as \"10GiB\""));
             0
         })
     }
 }
 
-fn bytes(text: &str) -> Option<u64> {
+/// Parses a size such as `10GiB` or `1.5 G`.
+pub fn parse_size(text: &str) -> Option<u64> {
     let upper = text.trim().to_ascii_uppercase();
     let (number, unit) = upper.split_at(upper.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(upper.len()));
     let unit = unit.strip_suffix('B').unwrap_or(unit);
@@ -216,10 +281,10 @@ mod tests {
         for (text, expected) in
             [("10GiB", Some(10 << 30)), ("500 mb", Some(500_000_000)), ("7", Some(7)), ("9TiBs", None), ("", None)]
         {
-            assert_eq!(bytes(text), expected, "{text}");
+            assert_eq!(parse_size(text), expected, "{text}");
         }
-        assert_eq!(["80G", "1.5 KiB", "2Mi"].map(bytes), [Some(80_000_000_000), Some(1536), Some(2 << 20)]);
-        assert_eq!(["-1", "1e3", "1.2.3", "5iB", "99999PiB"].map(bytes), [None; 5]);
+        assert_eq!(["80G", "1.5 KiB", "2Mi"].map(parse_size), [Some(80_000_000_000), Some(1536), Some(2 << 20)]);
+        assert_eq!(["-1", "1e3", "1.2.3", "5iB", "99999PiB"].map(parse_size), [None; 5]);
     }
 
     #[test]

@@ -52,6 +52,24 @@ pub fn explain_nodes(view: &ClusterView<'_>, job: &Job, group: &TaskGroup, seed:
     explanations
 }
 
+/// Why the node would not take over a slot of the group; empty if it would. The allocation that has the slot now does not
+/// count.
+pub fn why_not_on(view: &ClusterView<'_>, job: &Job, group: &TaskGroup, slot: u32, node: NodeId) -> Vec<String> {
+    let stays = |alloc: &&Allocation| {
+        alloc.is_live() && alloc.desired == DesiredStatus::Run && !(alloc.group == group.name && alloc.slot == slot)
+    };
+    let kept: Vec<&Allocation> = view.allocs.iter().copied().filter(stays).collect();
+    let proposed = ProposedState::new(view.state, job, &kept);
+    let mut request = PlacementRequest::new(&proposed, job, group, view.settings.algorithm, 0);
+    request.select_slot(slot);
+    let Some(candidate) = proposed.proposed_node(node) else { return vec!["it runs no tasks".to_owned()] };
+    match request.rejection(&candidate, None) {
+        Some(Rejection::Filtered(reasons)) => reasons,
+        Some(Rejection::Exhausted(misfits)) => misfits.iter().map(|misfit| format!("{misfit} exhausted")).collect(),
+        None => Vec::new(),
+    }
+}
+
 fn explain_node(
     request: &PlacementRequest<'_>,
     candidate: &ProposedNode<'_>,

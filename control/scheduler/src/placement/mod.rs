@@ -114,7 +114,7 @@ impl<'a> PlacementRequest<'a> {
         random: &mut Random,
     ) -> PlacementResult<'a> {
         self.select_slot(empty.slot);
-        if let Some(node) = empty.pinned_node.or_else(|| self.sticky_volume_node(proposed, empty)) {
+        if let Some(node) = empty.pinned_node {
             return self.find_on(proposed, node, random);
         }
         if let Some(placement) = self.try_sticky_node(proposed, empty, random) {
@@ -133,7 +133,7 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    fn select_slot(&mut self, slot: u32) {
+    pub(crate) fn select_slot(&mut self, slot: u32) {
         if self.feasibility.inventory.select_slot(slot) {
             (self.ranking, self.failure) = (None, None);
         }
@@ -154,12 +154,6 @@ impl<'a> PlacementRequest<'a> {
         let may_return = |node: &Node| node.status == NodeStatus::Suspect && node.eligibility == Eligibility::Eligible;
         let waits = proposed.node(leaving.node_id).is_some_and(may_return);
         (waits || self.would_fit_without(proposed, leaving)).then_some(leaving.node_id)
-    }
-
-    /// The node that has the slot's sticky volume, if it still exists.
-    fn sticky_volume_node(&self, proposed: &ProposedState<'_>, empty: &EmptySlot<'_>) -> Option<NodeId> {
-        let last = empty.last.filter(|_| self.group.volumes.iter().any(|volume| volume.sticky))?;
-        proposed.node(last.node_id).map(|node| node.id)
     }
 
     /// Tries the node that has the slot's sticky disk, even if the slot failed there. On any other

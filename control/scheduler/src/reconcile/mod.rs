@@ -19,6 +19,7 @@ pub(crate) mod regional;
 mod restarts;
 mod sleeping;
 pub(crate) mod slots;
+mod sticky_volumes;
 mod system;
 
 use crate::cluster::proposed::ProposedState;
@@ -31,7 +32,10 @@ use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
-use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, features};
+use cluster_state::{
+    ClaimedNode, Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, StickyClaim,
+    features,
+};
 use disconnect::{Connectivity, connectivity, forbids_successor};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
@@ -90,6 +94,7 @@ struct Reconciler<'p, 'a> {
     clock_jump: ClockJump,
     drains_without_capacity: bool,
     feature_level: u32,
+    sticky_claims: Option<&'a [&'a StickyClaim]>,
     seed: u64,
     /// What the ids assigned by this plan have in common; see [`AllocId`].
     plan_bits: u64,
@@ -193,6 +198,7 @@ pub(crate) fn reconcile<'a>(
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
         feature_level: view.feature_level,
+        sticky_claims: view.sticky_claims.as_deref(),
         seed,
         plan_bits,
     };
@@ -536,9 +542,17 @@ impl<'a> Reconciler<'_, 'a> {
     ) -> bool {
         let mut random = self.random(group, u64::from(empty.slot));
         let id = random.alloc_id(self.plan_bits);
-        let last = empty.last.filter(|_| self.feature_level >= features::UPDATES_AT_ZERO);
+        let claimed = self.node_with_data(job, &group.name, empty);
+        let last =
+            empty.last.filter(|last| self.feature_level >= features::UPDATES_AT_ZERO && claimed.admits(last.node_id));
+        request.select_slot(empty.slot);
         let returning = last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
-        let found = returning.map_or_else(|| request.find(&self.proposed, empty, &mut random), Ok);
+        let found = match (returning, claimed) {
+            (Some(placement), _) => Ok(placement),
+            (None, ClaimedNode::Any) => request.find(&self.proposed, empty, &mut random),
+            (None, ClaimedNode::Only(node)) => request.find_on(&self.proposed, node, &mut random),
+            (None, ClaimedNode::None) => Err(Box::default()),
+        };
         self.commit_placement(group, empty, job, membership, id, found)
     }
 

@@ -6,6 +6,7 @@ use crate::cluster::proposed::ProposedState;
 use crate::placement::PlacementRequest;
 use crate::placement::preemption;
 use crate::reconcile::slots::EmptySlot;
+use cluster_state::ClaimedNode;
 use model::{AllocId, DesiredStatus, Job, NodeId, TaskGroup};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,12 +33,18 @@ impl<'a> Reconciler<'_, 'a> {
         if !may_preempt || self.is_over_quota(group) {
             return;
         }
+        let only = match self.node_with_data(job, &group.name, empty) {
+            ClaimedNode::Any => only,
+            ClaimedNode::Only(node) => Some(node),
+            ClaimedNode::None => return,
+        };
         let mut expected = match self.expected.take().filter(|expected| expected.request.group.name == group.name) {
             Some(expected) => expected,
             None => self.state_after_stops(group),
         };
         let AfterStops { proposed, request } = &mut expected;
         let request = self.request_of(request, job);
+        request.select_slot(empty.slot);
         let mut random = self.random(group, u64::from(empty.slot));
         let found = match only {
             Some(node) => request.find_on(proposed, node, &mut random),

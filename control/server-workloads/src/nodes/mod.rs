@@ -2,6 +2,7 @@
 //! volumes. Only the leader holds sessions.
 
 pub mod adoption;
+mod calls;
 pub mod coordinates;
 pub mod routing;
 pub mod routing_lag;

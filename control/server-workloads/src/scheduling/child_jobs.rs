@@ -1,8 +1,8 @@
 //! Child jobs: of periodic jobs at their launch times, and of parameterized jobs when they are dispatched.
 
-use super::cron::{CronSchedule, counts_from};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger};
+use cron_schedule::{CronSchedule, counts_from};
 use futures::future::BoxFuture;
 use model::{Job, JobId, Parameterized, PayloadRule, Timestamp, validation};
 use ordered::CollectMap;

@@ -17,7 +17,6 @@
 //! earlier ones. Whatever no longer fits is left out, and the worker plans it again.
 
 pub mod child_jobs;
-mod cron;
 mod eager_plan;
 mod job_kinds;
 mod plan_chunks;
@@ -28,7 +27,7 @@ mod restore_preview;
 mod view;
 mod worker;
 
-pub use cron::{CronSchedule, ScheduleError, next_launch};
+pub use cron_schedule::{CronSchedule, ScheduleError, next_launch};
 pub use job_kinds::{JobKinds, UnknownScheduler};
 pub use restore_preview::{RestoreChange, RestorePreview, preview_restore};
 pub use view::{explain, state_of};

@@ -9,6 +9,7 @@ use ordered::CollectMap;
 use server_core::clock::{ClockReading, WallClock};
 use server_core::raft::Replica;
 use server_core::state::evals::{self, new_eval};
+use server_workloads::volume_moves::has_volumes_to_move;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -114,11 +115,13 @@ fn end_of_drain(catalog: &Catalog, node: &Node) -> Option<Command> {
     })
 }
 
-/// The machine may be switched off once its drain has ended, so other nodes have until the deadline to copy its disks.
+/// The machine may be switched off once its drain has ended, so other nodes have until the deadline to copy its disks
+/// and volumes.
 fn waits_for_disks(catalog: &Catalog, node: &Node, time: ClockReading) -> bool {
     node.status.is_reachable()
         && node.drain.is_some_and(|drain| !time.ahead.is_due(&drain, time.now))
-        && catalog.allocs().of_node(node.id).any(|alloc| catalog.has_disk_to_migrate(alloc))
+        && (catalog.allocs().of_node(node.id).any(|alloc| catalog.has_disk_to_migrate(alloc))
+            || has_volumes_to_move(catalog, node))
 }
 
 /// Whether a change since the job's last evaluation requires a new one that nobody has requested.

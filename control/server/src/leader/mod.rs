@@ -36,9 +36,11 @@ use server_workloads::autoscaling::Autoscaling;
 use server_workloads::certificates::CertificateManager;
 use server_workloads::nodes::routing::{self, RoutingFeed};
 use server_workloads::nodes::sessions::Sessions;
+use server_workloads::nodes::tunnels::Tunnels;
 use server_workloads::nodes::volumes::VolumeManager;
 use server_workloads::scheduling::{self, Scheduler};
 use server_workloads::traffic::Traffic;
+use server_workloads::volume_moves::VolumeMoves;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -64,6 +66,7 @@ pub(crate) struct Leader {
     pub routing: Arc<RoutingFeed>,
     pub scheduler: Arc<Scheduler>,
     pub volumes: Arc<VolumeManager>,
+    pub tunnels: Arc<Tunnels>,
     pub ca_rotation: Arc<CaRotator>,
     pub secrets: Arc<Publisher>,
     pub acl_replication: Arc<crate::cluster::acl_replication::AclReplication>,
@@ -126,6 +129,7 @@ impl Duties {
         duties.spawn("canary analysis", |leader| canary_analysis::run(leader.replica.clone(), leader.traffic.clone()));
         duties.spawn("autoscaling", |leader| leader.autoscaling.clone().run(leader.callers.clone()));
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
+        duties.spawn("volume moves", |leader| VolumeMoves::new(leader.replica.clone(), leader.tunnels.clone()).run());
         duties.spawn("failure detection", |leader| {
             failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)
         });

@@ -16,7 +16,7 @@ mod paths;
 mod volumes;
 
 pub use error::CsiError;
-pub use paths::release_all;
+pub use paths::{mounted_below, release_all};
 
 use super::EventMessage;
 use agent_core::cluster::client::ServerClient;

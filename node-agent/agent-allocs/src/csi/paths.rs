@@ -148,7 +148,7 @@ pub fn is_mount(path: &Path) -> io::Result<bool> {
 }
 
 /// Mount points below a directory, in the order in which they were mounted.
-fn mounted_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn mounted_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let list = fs::read_to_string("/proc/self/mountinfo")?;
     let mounted = list.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
     Ok(mounted.filter(|path| path.starts_with(dir)).collect())

@@ -7,11 +7,18 @@
 //!            host_volume_plugins/<plugin>   executables
 //! ```
 
+mod copies;
+mod holds;
 mod mkdir;
 mod plugin;
 mod registration;
+mod stored;
 #[cfg(test)]
 mod tests;
+
+pub use copies::Successor;
+pub use holds::VolumeHolds;
+pub use stored::{StoredVolume, stored_volumes};
 
 use agent_core::config::AgentConfig;
 use agent_core::node::data_dir::write_private;
@@ -36,6 +43,9 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 use usertext::one_line;
 
+const STATE_DIR: &str = "host_volume_state";
+const VOLUMES_DIR: &str = "host_volumes";
+
 /// How long the agent's start waits for volumes, which tasks need after a reboot.
 const RESTORE_WAIT: Duration = Duration::from_secs(5);
 /// How often new plugins are looked for, and unavailable volumes tried again.
@@ -43,7 +53,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostVolumeError {
-    #[error("another operation on host volume {0:?} is in progress on the node; retry when it has finished")]
+    #[error(
+        "a backup, restore, move or other operation on host volume {0:?} is in progress; retry when it has finished"
+    )]
     Busy(String),
     #[error("invalid parameter `{name}` of the mkdir plugin: {reason}")]
     Parameter { name: String, reason: String },
@@ -51,6 +63,8 @@ pub enum HostVolumeError {
     Forbidden { path: PathBuf, reason: String },
     #[error("host volume plugin {plugin} failed to {operation} the volume: {message}")]
     Plugin { plugin: String, operation: &'static str, message: String },
+    #[error("cannot take a copy of host volume {name:?}: {reason}")]
+    Copy { name: String, reason: &'static str },
     #[error("failed to {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
@@ -69,6 +83,9 @@ struct Shared {
     plugins: Plugins,
     description: Arc<NodeDescription>,
     state: Mutex<State>,
+    holds: VolumeHolds,
+    /// Held while the role of a copy is read or changed.
+    renames: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -81,14 +98,20 @@ struct State {
 }
 
 /// The exclusive right to work on the volume of one name.
-struct NameLock<'a> {
-    state: &'a Mutex<State>,
+pub struct NameLock {
+    volumes: HostVolumes,
     name: String,
 }
 
-impl Drop for NameLock<'_> {
+impl NameLock {
+    pub fn holds(&self) -> &VolumeHolds {
+        self.volumes.holds()
+    }
+}
+
+impl Drop for NameLock {
     fn drop(&mut self) {
-        self.state.lock().busy.remove(&self.name);
+        self.volumes.0.state.lock().busy.remove(&self.name);
     }
 }
 
@@ -111,7 +134,8 @@ impl HostVolumes {
     fn open(config: &AgentConfig, description: Arc<NodeDescription>) -> Self {
         let options = &config.tasks.dynamic_volumes;
         let dir = |chosen: &Option<PathBuf>, name: &str| chosen.clone().unwrap_or_else(|| config.data_dir.join(name));
-        let (state_dir, volumes_dir) = (dir(&None, "host_volume_state"), dir(&options.volumes_dir, "host_volumes"));
+        let state_dir = config.data_dir.join(STATE_DIR);
+        let volumes_dir = dir(&options.volumes_dir, VOLUMES_DIR);
         Self(Arc::new(Shared {
             data_dir: config.data_dir.clone(),
             register_dirs: options.register_dirs.clone(),
@@ -120,6 +144,8 @@ impl HostVolumes {
             state_dir,
             volumes_dir,
             description,
+            holds: VolumeHolds::default(),
+            renames: Mutex::default(),
         }))
     }
 
@@ -163,10 +189,31 @@ impl HostVolumes {
         Ok(())
     }
 
+    pub fn holds(&self) -> &VolumeHolds {
+        &self.0.holds
+    }
+
+    pub fn state_dir(&self) -> &Path {
+        &self.0.state_dir
+    }
+
+    pub fn record(&self, id: HostVolumeId) -> Option<NodeVolume> {
+        self.0.state.lock().records.get(&id).cloned()
+    }
+
     /// Creates, registers or updates a volume. Returns it with its path and capacity.
-    pub async fn put(&self, id: HostVolumeId, mut volume: NodeVolume) -> Result<NodeVolume> {
-        let _lock = self.lock(&volume.name)?;
-        let is_new = !self.0.state.lock().records.contains_key(&id);
+    pub async fn put(&self, id: HostVolumeId, volume: NodeVolume) -> Result<NodeVolume> {
+        self.put_locked(&self.lock(&volume.name)?, id, volume).await
+    }
+
+    pub async fn put_locked(&self, _lock: &NameLock, id: HostVolumeId, mut volume: NodeVolume) -> Result<NodeVolume> {
+        let known = self.record(id);
+        let is_new = known.is_none();
+        // Servers that were restored from an old snapshot may not know of a move. An update must not undo that.
+        volume.generation = known.map_or(volume.generation, |known| known.generation);
+        if self.successor_of(id)?.is_some() {
+            return Err(HostVolumeError::Copy { name: volume.name, reason: "the volume has moved to another node" });
+        }
         let stored = match self.provision(id, &mut volume).await {
             Ok(dir) => self.store(id, &volume, dir).await,
             Err(error) => Err(error),
@@ -240,6 +287,10 @@ impl HostVolumes {
             written.map_err(io_error("write", file))
         };
         blocking(self.record_file(id), write).await?;
+        self.offer(id, volume, dir)
+    }
+
+    fn offer(&self, id: HostVolumeId, volume: &NodeVolume, dir: PathBuf) -> Result<()> {
         // The servers keep names unique, so another volume of this name was deleted by force. Its data stay.
         let records = self.0.state.lock().records.clone();
         for (other, replaced) in records.iter().filter(|(other, known)| **other != id && known.name == volume.name) {
@@ -256,20 +307,24 @@ impl HostVolumes {
     fn forget(&self, id: HostVolumeId) -> Result<()> {
         let file = self.record_file(id);
         ignore_missing(fs::remove_file(&file)).map_err(io_error("remove", &file))?;
+        self.withdraw(id);
+        Ok(())
+    }
+
+    fn withdraw(&self, id: HostVolumeId) {
         self.publish(|state| {
             state.records.remove(&id);
             state.available.remove(&id);
         });
-        Ok(())
     }
 
     fn record_file(&self, id: HostVolumeId) -> PathBuf {
         self.0.state_dir.join(format!("{id}.json"))
     }
 
-    fn lock(&self, name: &str) -> Result<NameLock<'_>> {
+    pub fn lock(&self, name: &str) -> Result<NameLock> {
         if self.0.state.lock().busy.insert(name.to_owned()) {
-            Ok(NameLock { state: &self.0.state, name: name.to_owned() })
+            Ok(NameLock { volumes: self.clone(), name: name.to_owned() })
         } else {
             Err(HostVolumeError::Busy(name.to_owned()))
         }
@@ -280,9 +335,12 @@ impl HostVolumes {
         let mut state = self.0.state.lock();
         change(&mut state);
         let offer = |(id, dir): (&HostVolumeId, &PathBuf)| {
-            let NodeVolume { name, namespace, plugin, access, .. } = state.records.get(id)?.clone();
+            let NodeVolume { name, namespace, plugin, access, generation, .. } = state.records.get(id)?.clone();
             let access = access.iter().filter_map(|mode| VolumeKind::Host.parse_access(mode)).collect();
-            Some((name, OfferedVolume { id: *id, path: dir.display().to_string(), namespace, access, plugin }))
+            Some((
+                name,
+                OfferedVolume { id: *id, path: dir.display().to_string(), namespace, access, plugin, generation },
+            ))
         };
         self.0.description.set_dynamic_volumes(state.available.iter().filter_map(offer).collect_map());
     }
@@ -292,11 +350,7 @@ impl HostVolumes {
 fn read_records(dir: &Path) -> BTreeMap<HostVolumeId, NodeVolume> {
     let read = |entry: fs::DirEntry| {
         let id = entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()?;
-        let record = fs::read(entry.path()).and_then(|json| Ok(serde_json::from_slice::<NodeVolume>(&json)?));
-        let record = record.and_then(|volume| {
-            let is_complete = !volume.name.is_empty() && volume.path.starts_with('/');
-            if is_complete { Ok(volume) } else { Err(io::Error::other("the name or the path is missing")) }
-        });
+        let record = read_record(&entry.path());
         let log = |error: &io::Error| {
             let file = entry.path();
             tracing::warn!(file = %file.display(), %error, "failed to read a host volume; create it again with its ID");
@@ -304,6 +358,12 @@ fn read_records(dir: &Path) -> BTreeMap<HostVolumeId, NodeVolume> {
         Some((id, record.inspect_err(log).ok()?))
     };
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect_map()
+}
+
+fn read_record(file: &Path) -> io::Result<NodeVolume> {
+    let volume: NodeVolume = serde_json::from_slice(&fs::read(file)?)?;
+    let is_complete = !volume.name.is_empty() && volume.path.starts_with('/');
+    if is_complete { Ok(volume) } else { Err(io::Error::other("the name or the path is missing")) }
 }
 
 /// Runs file operations off the runtime's threads: the path may be on a slow disk or a file server.

@@ -143,3 +143,26 @@ async fn a_plugin_creates_restores_and_deletes_volumes() {
     let (create, delete) = (r#"create prod {"a":"b"}"#, r#"delete prod {"a":"b"}"#);
     assert_eq!(calls.lines().collect::<Vec<_>>(), [create, "create prod null", "delete prod null", create, delete]);
 }
+
+#[tokio::test]
+async fn each_step_of_a_handover_holds_after_a_restart() {
+    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let original = start(&old).await.put(id(1), volume("data", "mkdir", &[])).await.unwrap();
+    let copy = start(&new).await.begin_copy(id(1), NodeVolume { generation: 7, ..original.clone() }).unwrap();
+    start(&new).await.activate_copy(id(1), 7).unwrap_err();
+    start(&new).await.complete_copy(id(1), 7).unwrap();
+    assert!(offered(&start(&new).await).is_empty());
+    assert_eq!(start(&old).await.successor_of(id(1)).unwrap(), None);
+
+    let successor = Successor { node: NodeId::from_random(2), generation: 7 };
+    start(&old).await.release(id(1), successor).unwrap();
+    assert!(offered(&start(&old).await).is_empty());
+    assert_eq!(start(&old).await.successor_of(id(1)).unwrap(), Some(successor));
+
+    start(&new).await.activate_copy(id(1), 7).unwrap();
+    // A leader that is behind must not remove the volume.
+    start(&new).await.discard_copy(id(1), 7).unwrap();
+    start(&old).await.discard_copy(id(1), 0).unwrap();
+    assert_eq!(offered(&start(&new).await), ["data"]);
+    assert!(copy.exists() && !Path::new(&original.path).exists());
+}

@@ -108,6 +108,7 @@ impl Harness {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         let context = AllocContext {
+            volume_holds: Default::default(),
             node: watch::Sender::new(Arc::new(agent_core::fixtures::node())).subscribe(),
             launcher: Launcher::new("/nowhere/meshctl"),
             drivers: vec![Box::new(HangingDriver)],

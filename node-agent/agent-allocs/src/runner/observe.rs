@@ -1,5 +1,6 @@
 //! Collects a running task's [`Findings`](model::Findings): where the allocation listens and whether it accepts
-//! connections there, whether the task is throttled or loses processes, and what the egress policy has denied.
+//! connections there, whether the task is throttled or loses processes, what the egress policy has denied, and
+//! whether a volume's disk is full.
 //!
 //! Most of that shows soon after a start, so the pause between two looks begins short and doubles.
 
@@ -15,9 +16,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use usertext::one_line;
+use volume_files::DiskSpace;
 
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// A task may have been seen between binding one address family and the other.
 const PAUSE_AFTER_CHANGE: Duration = Duration::from_secs(2);
@@ -57,6 +60,7 @@ impl Runner {
         let netns = self.network.netns.clone();
         let published = published_ports(self.machine.alloc(), self.context.node().address);
         let data_path = Arc::clone(&self.context.data_path);
+        let volumes = self.written_volumes(task);
         let name = task.to_owned();
         let outbox = self.outbox.clone();
         let work = self.spawn(async move {
@@ -85,6 +89,7 @@ impl Runner {
                     is_throttled: meter.is_throttled,
                     denied_egress: denied_egress(&*data_path, egress).await,
                     stalled_port,
+                    full_volume: first_full(volumes.clone()).await.unwrap_or_default(),
                     killed_processes: u32::try_from(killed_processes).unwrap_or(u32::MAX),
                 };
                 let has_new_listeners = reported.as_ref().is_some_and(|last| last.listeners != observation.listeners);
@@ -110,11 +115,22 @@ impl Runner {
             .send_replace(ports.map(|port| if has_own_network { port.to } else { port.host_port }).collect());
     }
 
-    /// A task that is denied a connection often exits before its observer looks.
+    /// A task that is denied a connection, or cannot write, often exits before its observer looks.
     pub(super) async fn observe_failed_task(&mut self, task: &str) {
+        if let Some(volume) = first_full(self.written_volumes(task)).await {
+            self.apply(Event::VolumeFull { task: task.to_owned(), volume }).await;
+        }
         if let Some(to) = denied_egress(&*self.context.data_path, self.egress_source()).await {
             self.apply(Event::EgressDenied { task: task.to_owned(), to }).await;
         }
+    }
+
+    /// The names and directories of the host volumes that the task writes to.
+    fn written_volumes(&self, task: &str) -> Vec<(String, PathBuf)> {
+        let alloc = self.machine.alloc();
+        let node = self.context.node();
+        let names = task_of(alloc, task).into_iter().flat_map(|task| alloc.host_volumes_written_by(task));
+        names.filter_map(|name| Some((name.clone(), PathBuf::from(node.inventory.volume_path(&name)?)))).collect()
     }
 
     /// The allocation's address, if it has an egress policy.
@@ -157,6 +173,16 @@ async fn accept_queues(netns: Option<PathBuf>, ports: BTreeSet<u16>) -> BTreeMap
         tracing::debug!(error = one_line(error), "failed to count the waiting connections")
     };
     queues.ok().and_then(|queues| queues.inspect_err(log).ok()).unwrap_or_default()
+}
+
+/// The first of the volumes whose disk is full. A file server that does not answer is not waited for.
+async fn first_full(volumes: Vec<(String, PathBuf)>) -> Option<String> {
+    if volumes.is_empty() {
+        return None;
+    }
+    let is_full = |(_, path): &(String, PathBuf)| DiskSpace::of(path).is_ok_and(|disk| disk.is_full());
+    let found = tokio::task::spawn_blocking(move || volumes.into_iter().find(is_full));
+    timeout(DISK_TIMEOUT, found).await.ok()?.ok()?.map(|(name, _)| name)
 }
 
 async fn denied_egress(data_path: &dyn DataPath, source: Option<IpAddr>) -> Option<SocketAddr> {

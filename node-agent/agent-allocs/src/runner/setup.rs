@@ -13,7 +13,7 @@ use crate::{AllocContext, EventMessage, disk_migration, exclusion};
 use agent_core::datapath::{AllocNetwork, NetError};
 use agent_core::mesh;
 use futures::future::BoxFuture;
-use model::Allocation;
+use model::{Allocation, TaskEvent};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +54,7 @@ struct Setup {
     address: Option<std::net::IpAddr>,
     /// No setup has finished before, so the disk may still have to be taken over from the previous allocation.
     is_first: bool,
+    has_tasks: bool,
     volume_timeout: Duration,
     network_timeout: Duration,
 }
@@ -70,11 +71,12 @@ impl Runner {
             alloc: self.machine.alloc().clone(),
             address: self.machine.report().address,
             is_first: !self.machine.was_set_up(),
+            has_tasks: !self.handles.is_empty() || !self.unresponsive.is_empty(),
             volume_timeout: VOLUME_TIMEOUT,
             network_timeout: NETWORK_TIMEOUT,
         };
         // A failed setup would kill adopted tasks that are doing their work, so for them it is retried forever.
-        if !self.handles.is_empty() || !self.unresponsive.is_empty() {
+        if setup.has_tasks {
             setup.volume_timeout = Duration::MAX;
             setup.network_timeout = Duration::MAX;
         }
@@ -135,6 +137,10 @@ impl Setup {
         // The directory comes before anything slow, because a successor of this allocation looks there for the disk.
         self.create_directory().map_err(SetupError::Directory)?;
 
+        // Tasks that are running already are the volume's users, for whose end a hold waits.
+        if !self.has_tasks {
+            self.context.volume_holds.admit(&self.alloc, |message| write_history((TaskEvent::BLOCKED, message))).await;
+        }
         self.context.csi.mount(&self.alloc, self.volume_timeout, &write_history).await?;
         if self.is_first {
             let migrated = disk_migration::migrate(&self.context, &self.alloc, write_history).await;

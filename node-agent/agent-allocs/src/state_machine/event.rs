@@ -59,6 +59,8 @@ pub enum Event {
     Observed { task: String, observation: Observation },
     /// The egress policy denied a connection shortly before the task failed.
     EgressDenied { task: String, to: SocketAddr },
+    /// The task has failed while the disk of this volume is full.
+    VolumeFull { task: String, volume: String },
 }
 
 /// The part of [`model::Findings`] that the runner measures.
@@ -69,6 +71,7 @@ pub struct Observation {
     pub denied_egress: Option<SocketAddr>,
     pub stalled_port: Option<u16>,
     pub killed_processes: u32,
+    pub full_volume: String,
 }
 
 impl Event {
@@ -100,6 +103,7 @@ impl Event {
             Self::Notice { .. } => "notice",
             Self::Observed { .. } => "observed",
             Self::EgressDenied { .. } => "egress denied",
+            Self::VolumeFull { .. } => "volume full",
         }
     }
 

@@ -22,6 +22,7 @@ impl AllocStateMachine {
         run.state.change_findings(|findings| {
             findings.stalled_port = observation.stalled_port;
             findings.killed_processes = observation.killed_processes.max(known);
+            findings.full_volume = observation.full_volume;
             findings.listeners = observation.listeners;
             findings.is_throttled = observation.is_throttled;
             findings.denied_egress = observation.denied_egress;
@@ -31,6 +32,12 @@ impl AllocStateMachine {
     pub(super) fn on_egress_denied(&mut self, task: &str, to: SocketAddr) {
         if let Some(run) = self.tasks.get_mut(task) {
             run.state.change_findings(|findings| findings.denied_egress = Some(to));
+        }
+    }
+
+    pub(super) fn on_volume_full(&mut self, task: &str, volume: String) {
+        if let Some(run) = self.tasks.get_mut(task) {
+            run.state.change_findings(|findings| findings.full_volume = volume);
         }
     }
 

@@ -231,6 +231,7 @@ impl AllocStateMachine {
             Event::Reloaded { task } => self.on_reloaded(&task),
             Event::Observed { task, observation } => self.on_observed(now, &task, observation),
             Event::EgressDenied { task, to } => self.on_egress_denied(&task, to),
+            Event::VolumeFull { task, volume } => self.on_volume_full(&task, volume),
             Event::Notice { task, kind: model::TaskEvent::MISSING_KEYS, message } => {
                 self.on_missing_keys(now, &task, message);
             }

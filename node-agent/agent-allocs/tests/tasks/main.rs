@@ -94,6 +94,7 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
     config.data_dir = data.root().to_owned();
     let own = fingerprint::node(&config, node, Default::default(), &Default::default());
     AllocContext {
+        volume_holds: Default::default(),
         node: watch::Sender::new(Arc::new(own)).subscribe(),
         data_dir: data.clone(),
         launcher: Launcher::new(env!("CARGO_BIN_EXE_test-supervisor")),

@@ -13,6 +13,7 @@ use model::job::DEFAULT_DISK_MB;
 use model::node::CNI_ATTRIBUTE_PREFIX;
 use model::node::dynamic_volume::plugin_attribute;
 use model::node::topology::TOPOLOGY_KEYS;
+use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, store_attribute};
 use model::{CsiPlugin, Inventory, Node, NodeId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -74,6 +75,7 @@ impl NodeDescription {
         machine.host_resources.log_missing();
         let mut node = fingerprint::node(config, id, found, &machine.host_resources);
         node.attributes.extend(attributes);
+        set_volume_attributes(&mut node, config);
         let disk_mb = for_allocations_mb(&config.data_dir, &store)?;
         if disk_mb < DEFAULT_DISK_MB && config.mode.runs_tasks() {
             let data_dir = config.data_dir.display();
@@ -97,6 +99,11 @@ impl NodeDescription {
 
     pub fn node(&self) -> Arc<Node> {
         Arc::clone(&self.node.borrow())
+    }
+
+    /// As it is after the latest reload.
+    pub fn node_config(&self) -> config::NodeConfig {
+        self.state.lock().config.node.clone()
     }
 
     pub fn meta(&self) -> Meta {
@@ -153,6 +160,7 @@ impl NodeDescription {
         self.publish(|node| {
             (node.meta, node.class, node.resources) = (meta, config.node.class.clone(), resources);
             replace_inventory(&mut node.inventory, inventory);
+            set_volume_attributes(node, config);
         });
         needing_restart
     }
@@ -275,6 +283,16 @@ impl NodeDescription {
             *node = Arc::new(next);
             is_changed
         });
+    }
+}
+
+/// Tells the servers that the node can back up and move volumes, and which stores it has.
+fn set_volume_attributes(node: &mut Node, config: &AgentConfig) {
+    node.attributes.retain(|key, _| !key.starts_with(&store_attribute("")));
+    if config.mode.runs_tasks() {
+        node.attributes.insert(VOLUME_DATA_ATTRIBUTE.to_owned(), "1".to_owned());
+        let stores = config.node.backup_stores.iter();
+        node.attributes.extend(stores.map(|(name, store)| (store_attribute(name), store.destination.to_string())));
     }
 }
 

@@ -46,6 +46,7 @@ pub struct Damage {
 pub enum Incident {
     DaemonCrash(String),
     Repair(String),
+    BackupProblem(String),
 }
 
 /// Shared by all parts of the agent that repair something. The default one sends no events.
@@ -171,7 +172,8 @@ impl Repairs {
         state.uplink_problem.clone().or_else(|| damage.map(contested))
     }
 
-    fn send(&self, incident: Incident) {
+    /// Makes an event of the node, unless too many wait for a session.
+    pub fn send(&self, incident: Incident) {
         if let Some(incidents) = &self.incidents {
             let _ = incidents.try_send(incident);
         }

@@ -87,6 +87,7 @@ async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
     families.extend(dns.iter().flat_map(|stats| stats.metric_families()));
     families.extend(log_shipper::metric_families(&agent.allocs.log_sink_stats()));
     families.extend(repair_families(&agent.repairs));
+    families.extend(agent_volumes::metric_families(&agent.config().name, &agent.volume_data.conditions()));
     families.extend(telemetry::collect(agent).await);
     Ok(families)
 }

@@ -9,7 +9,7 @@ use nomad_api::routes::{RouteReport, RouteService, TableFill};
 use std::collections::BTreeSet;
 
 /// All families under their headings, with every label that they can have.
-fn sections() -> [(&'static str, Vec<Family>); 12] {
+fn sections() -> [(&'static str, Vec<Family>); 13] {
     let service = RouteService { backends: vec![datapath::tests::backend("a1", "")], ..RouteService::default() };
     let report = RouteReport {
         services: vec![service],
@@ -36,6 +36,15 @@ fn sections() -> [(&'static str, Vec<Family>); 12] {
         ("Log sinks", log_shipper::metric_families(&[("loki".to_owned(), Default::default())].into())),
         ("Traffic of services", agent_traffic::TrafficTotals::example().metric_families()),
         ("Repairs", super::repair_families(&Default::default())),
+        ("Host volumes", {
+            let backups = nomad_api::VolumeBackupState { last: Some(Default::default()), ..Default::default() };
+            let condition =
+                nomad_api::VolumeCondition { used_bytes: Some(1), free_bytes: Some(1), backups, ..Default::default() };
+            agent_volumes::metric_families(
+                "n1",
+                &[agent_volumes::VolumeMetrics { namespace: String::new(), condition }],
+            )
+        }),
         ("Tasks", of_tasks),
         ("Node", of_node),
     ]

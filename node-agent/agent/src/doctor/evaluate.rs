@@ -60,6 +60,7 @@ pub fn evaluate(facts: &Facts) -> Vec<Finding> {
     });
     findings.push(files(facts));
     findings.extend(facts.disk.as_ref().map(disk));
+    findings.extend(facts.volumes.iter().filter_map(|(volume, disk)| volume_disk(volume, disk)));
     findings.extend(facts.ports.iter().map(|found| port(found, facts.is_running)));
     findings.extend(facts.networks_missing.iter().map(|name| network_missing(name)));
     findings.extend(facts.host_resources_missing.iter().map(|missing| host_resource_missing(missing)));
@@ -255,6 +256,16 @@ fn disk(disk: &Disk) -> Finding {
     }
 }
 
+/// Only a disk that is full, or nearly so, is mentioned: a node may have many volumes.
+fn volume_disk(volume: &str, disk: &volume_files::DiskSpace) -> Option<Finding> {
+    let free_mb = disk.free_bytes >> 20;
+    let is_low = free_mb < DISK_FREE_MB_MIN && disk.free_bytes < disk.total_bytes / 10;
+    let state = if disk.is_full() { "is full" } else { "is nearly full" };
+    let found = format!("the disk of {volume} {state}: {free_mb} MB are free");
+    (is_low || disk.is_full())
+        .then(|| Finding::warning("volumes", found, "free space on that disk, or use `meshctl volume move`"))
+}
+
 fn port(port: &Port, is_running: bool) -> Finding {
     let number = port.address.port();
     let (check, listener) = (format!("port {number}"), format!("{} for {}", port.address, port.purpose));
@@ -349,6 +360,7 @@ mod tests {
             ],
             networks_missing: Vec::new(),
             host_resources_missing: Vec::new(),
+            volumes: Vec::new(),
             drivers: BTreeMap::from([("exec".to_owned(), status)]),
             servers: vec![("10.0.0.1:4647".to_owned(), Ok(Duration::from_millis(1)))],
             is_running: false,
@@ -396,6 +408,11 @@ mod tests {
         let unmounted =
             |facts: &mut Facts| facts.host_resources_missing = vec!["host_volume data: not found".to_owned()];
         check(unmounted, &[("host resources", Level::Warning, "mount the disk")]);
+        let full = volume_files::DiskSpace { total_bytes: 1 << 30, ..Default::default() };
+        check(
+            |facts: &mut Facts| facts.volumes = vec![("db".to_owned(), full)],
+            &[("volumes", Level::Warning, "volume move")],
+        );
     }
 
     #[test]

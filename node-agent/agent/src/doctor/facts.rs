@@ -16,6 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
+use volume_files::DiskSpace;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -38,6 +39,8 @@ pub struct Facts {
     pub cpus: usize,
     pub files_max: u64,
     pub disk: Option<Disk>,
+    /// The host volumes, each with a description and its disk.
+    pub volumes: Vec<(String, DiskSpace)>,
     pub ports: Vec<Port>,
     /// Host networks of the configuration that no address matches.
     pub networks_missing: Vec<String>,
@@ -96,6 +99,7 @@ pub struct Port {
 pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
     let uplink_name = config.uplink.clone().or_else(default_interface);
     let drivers = driver_set::from_config(config);
+    let host_resources = HostResources::detect(config, &DirProber::default());
     Facts {
         is_root: nix::unistd::geteuid().is_root(),
         bpf_problem: bpf_loader::check_permission().err(),
@@ -110,9 +114,10 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         files_max: getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard),
         disk: disk(&config.data_dir),
+        volumes: volume_disks(config, &host_resources),
         ports: ports(config),
         networks_missing: host_networks::missing(config).into_iter().map(str::to_owned).collect(),
-        host_resources_missing: HostResources::detect(config, &DirProber::default()).missing,
+        host_resources_missing: host_resources.missing,
         drivers: drivers.iter().map(|driver| (driver.name().to_owned(), driver.fingerprint())).collect_map(),
         servers: probe_servers(&config.servers),
         is_running,
@@ -174,6 +179,13 @@ fn disk(data_dir: &Path) -> Option<Disk> {
         // Some file systems have no fixed number of inodes.
         inodes_free_percent: (found.files_available() * 100).checked_div(found.files()).unwrap_or(100),
     })
+}
+
+fn volume_disks(config: &AgentConfig, found: &HostResources) -> Vec<(String, DiskSpace)> {
+    let configured = found.volumes.iter().filter(|(_, volume)| !volume.read_only);
+    let configured = configured.map(|(name, volume)| (format!("host volume {name:?}"), PathBuf::from(&volume.path)));
+    let stored = crate::stored_volumes(&config.data_dir).into_iter().map(|volume| (volume.description, volume.path));
+    configured.chain(stored).filter_map(|(description, path)| Some((description, DiskSpace::of(&path).ok()?))).collect()
 }
 
 fn ports(config: &AgentConfig) -> Vec<Port> {

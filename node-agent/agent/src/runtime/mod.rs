@@ -56,6 +56,9 @@ pub enum Ended {
 
 /// Runs a helper daemon if the process was started as one. Call this in `main`, before any thread exists.
 pub fn hidden_main(args: impl IntoIterator<Item = OsString> + Clone) -> Option<ExitCode> {
+    if args.clone().into_iter().nth(1).is_some_and(|command| command == volume_backup::worker::COMMAND) {
+        return Some(volume_backup::worker::main());
+    }
     [resolver::DAEMON, ingress::DAEMON, service_mesh::DAEMON].iter().find_map(|daemon| daemon.hidden_main(args.clone()))
 }
 

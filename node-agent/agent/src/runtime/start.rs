@@ -35,6 +35,7 @@ use agent_http::{ApiState, Reloader, Subsystems};
 use agent_net::{HostOnly, NetConfig, NetStack};
 use agent_registry::Registry;
 use agent_traffic::{Collector, LiveTotals, TrafficTotals};
+use agent_volumes::VolumeData;
 use daemon::DaemonDir;
 use drivers::Launcher;
 use futures::future::LocalBoxFuture;
@@ -98,12 +99,21 @@ impl Agent {
         let dns_token = tokens.watch_dns_token();
         let data_path = start_data_path(&config, &local, claim.clone(), &cluster, dns_token, &mut work).await?;
         let host_volumes = HostVolumes::start(&config, Arc::clone(&description), &mut work).await;
+        VolumeData::hold_interrupted(&host_volumes);
         let csi = Csi::new(local.data_dir.root(), Some(cluster.client.clone()));
         let service_mesh = start_service_mesh(&config, &local, &description, &cluster, &data_path, &mut work);
         let (node, sources) = (description.watch(), cluster.sources(&config, vault.clone()));
-        let (context, task_connections) =
+        let (mut context, task_connections) =
             alloc_context(&config, &local, node, &data_path, sources, csi.clone(), service_mesh.clone())?;
+        context.volume_holds = host_volumes.holds().clone();
         let allocs = Allocs::start(context, local.store.clone()).await?;
+        let volume_sources = agent_volumes::Sources {
+            host_volumes: host_volumes.clone(),
+            allocs: allocs.clone(),
+            description: Arc::clone(&description),
+            events: local.repairs.clone(),
+        };
+        let volume_data = VolumeData::start(&config, volume_sources, &mut work);
         let registry = start_registry(&config, &local).await?;
         let ingress = start_ingress(&config, &local, &cluster, &data_path, allocs.reports(), &mut work);
         let announcer = start_announcer(&config, &local, &cluster, &data_path, &ingress, &mut work);
@@ -137,6 +147,7 @@ impl Agent {
             allocs: allocs.clone(),
             csi,
             host_volumes,
+            volume_data,
             service_mesh,
             data_dir: local.data_dir,
             registry: registry.clone(),
@@ -665,6 +676,7 @@ fn alloc_context(
         disk_limits: config.tasks.disk_limits,
         container_disk_limits: config.tasks.container_disk_limits,
         csi,
+        volume_holds: Default::default(),
         cni: Cni::new(local.data_dir.root(), config.tasks.cni.clone()),
         service_mesh: Arc::new(service_mesh),
         task_api,

@@ -173,6 +173,15 @@ impl ToPb<Pb> for Command {
             }
             Command::ChangePool(change) => Pb::ChangePool(change.to_pb()),
             Command::ChangeHostVolume(change) => Pb::ChangeHostVolume(change.to_pb()),
+            Command::MoveVolume { id, step, evals } => {
+                Pb::MoveVolume(pb::MoveVolume { id: to_uuid(id.0), evals: all(evals), ..step.to_pb() })
+            }
+            Command::ReleaseStickyClaim { id, evals } => {
+                Pb::ReleaseStickyClaim(pb::ReleaseStickyClaim { id: to_uuid(*id), evals: all(evals) })
+            }
+            Command::RecordBackupProblem { node_id, message } => {
+                Pb::RecordBackupProblem(pb::RecordRepair { node_id: to_uuid(node_id.0), message: message.clone() })
+            }
             Command::TagJobVersion { job_id, change } => {
                 Pb::TagJobVersion(pb::TagJobVersion { job_id: job_id.to_text(), change: Some(change.to_pb()) })
             }
@@ -388,6 +397,17 @@ impl ToModel<Command> for Pb {
             }
             Pb::ChangePool(change) => Command::ChangePool(change.to_model()?),
             Pb::ChangeHostVolume(change) => Command::ChangeHostVolume(change.to_model()?),
+            Pb::MoveVolume(mut command) => Command::MoveVolume {
+                id: uuid(&command.id, "id")?,
+                evals: list(std::mem::take(&mut command.evals), "evals")?,
+                step: command.to_model()?,
+            },
+            Pb::ReleaseStickyClaim(command) => {
+                Command::ReleaseStickyClaim { id: uuid(&command.id, "id")?, evals: list(command.evals, "evals")? }
+            }
+            Pb::RecordBackupProblem(command) => {
+                Command::RecordBackupProblem { node_id: uuid(&command.node_id, "node_id")?, message: command.message }
+            }
             Pb::TagJobVersion(command) => Command::TagJobVersion {
                 job_id: JobId::from_text(command.job_id),
                 change: required(command.change, "change")?,

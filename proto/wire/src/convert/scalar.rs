@@ -34,6 +34,12 @@ macro_rules! from_uuid {
         })+
     };
 }
+impl FromUuid for Uuid {
+    fn from_uuid(id: Uuid) -> Self {
+        id
+    }
+}
+
 from_uuid!(
     AccessorId,
     BindingRuleId,

@@ -278,6 +278,7 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     denied_egress: failed.then(|| "192.0.2.1:443".parse().unwrap()),
                     missing_keys: "no key".to_owned(),
                     stalled_port: failed.then_some(80),
+                    full_volume: if failed { "data" } else { "" }.to_owned(),
                     killed_processes: restarts,
                 })
             }),
@@ -574,7 +575,7 @@ fn node() -> impl Strategy<Value = Node> {
             pressure: pressure(numbers[4]),
             events: vec![model::NodeEvent {
                 resource: model::PressureKind::ALL.get(numbers[4] as usize % 6).copied(),
-                kind: model::NodeEventKind::DrainSet,
+                kind: if eligible { model::NodeEventKind::DrainSet } else { model::NodeEventKind::BackupProblem },
                 message: "x".repeat(numbers[4] as usize % 3),
                 at: Timestamp(numbers[0]),
                 index: Index(numbers[1]),
@@ -853,6 +854,7 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         prop::sample::select(crate::convert::cluster::consul_acl::tests::changes()).prop_map(Command::ChangeAcl),
         prop::sample::select(crate::convert::cluster::sso::tests::changes()).prop_map(Command::ChangeAcl),
+        (any::<u128>(), vec(eval(), 0..2)).prop_map(|(number, evals)| volume_data_command(number, evals)),
         any::<u128>().prop_map(|number| {
             let volume = fixed_host_volume(number);
             Command::ChangeHostVolume(match number % 4 {
@@ -1456,6 +1458,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             lock_sessions: (0..numbers.0 % 3).map(lock_session).collect(),
             lock_delays: (0..numbers.2 % 2).map(held_back).collect(),
             volumes: (0..numbers.2 % 3).map(volume).collect(),
+            sticky_claims: (0..numbers.2 % 3).map(|number| sticky_claim(u128::from(number))).collect(),
             host_volumes: (0..numbers.2 % 3).map(|number| fixed_host_volume(u128::from(number))).collect(),
             external_services: (0..(numbers.0 % 3) as u16).map(external).collect(),
             external_nodes: (0..(numbers.0 % 3) as u16).map(external_node).collect(),
@@ -2157,6 +2160,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         lock_delays: Vec::new(),
         volumes: Vec::new(),
         host_volumes: Vec::new(),
+        sticky_claims: Vec::new(),
         external_services: Vec::new(),
         external_nodes: Vec::new(),
         external_checks: Vec::new(),
@@ -2453,6 +2457,12 @@ pub(super) fn fixed_host_volume(number: u128) -> cluster_state::DynamicVolume {
         access: [model::VolumeAccess::Reader, model::VolumeAccess::SingleWriter].into(),
         parameters: [("mode".to_owned(), "0750".to_owned())].into(),
         path: "/srv/data".to_owned(),
+        backup: (number % 3 == 1).then(backup_policy),
+        moves: cluster_state::MovePolicy {
+            on_drain: true,
+            rate: 8,
+            keep_old_copy: Duration::from_secs(number as u64 % 2),
+        },
     };
     let (id, node_id) = (model::HostVolumeId::from_random(number), model::NodeId::from_random(1));
     cluster_state::DynamicVolume {
@@ -2461,8 +2471,70 @@ pub(super) fn fixed_host_volume(number: u128) -> cluster_state::DynamicVolume {
         modified_at: Timestamp(5),
         created_at_index: Index(6),
         modified_at_index: Index(7),
+        relocation: if number.is_multiple_of(5) { Default::default() } else { relocation(number) },
         ..cluster_state::DynamicVolume::new(id, "prod".to_owned(), node_id, spec)
     }
+}
+
+fn backup_policy() -> model::BackupPolicy {
+    model::BackupPolicy {
+        store: "remote".to_owned(),
+        schedule: "@daily".to_owned(),
+        time_zone: "Europe/Paris".to_owned(),
+        keep: model::BackupRetention { last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5 },
+        pause: true,
+        pause_timeout: Duration::from_secs(6),
+        before: vec!["lock".to_owned()],
+        after: vec!["unlock".to_owned(), "now".to_owned()],
+        task: "db".to_owned(),
+        command_timeout: Duration::from_secs(7),
+    }
+}
+
+fn relocation(number: u128) -> cluster_state::Relocation {
+    use cluster_state::{MoveFailure, MoveStage, OldCopy, Relocation, VolumeMove};
+    let to = model::NodeId::from_random(2);
+    let stage = [MoveStage::Copying, MoveStage::Stopping, MoveStage::Activating][number as usize % 3];
+    let cancel_reason = (number % 7 == 1).then(|| "canceled".to_owned());
+    Relocation {
+        generation: 8,
+        current: Some(VolumeMove { generation: 9, to, stage, rate: 10, is_for_drain: true, cancel_reason }),
+        failure: Some(MoveFailure { to, at: Timestamp(11), reason: "disk full".to_owned() }),
+        old_copies: vec![OldCopy { node_id: to, generation: 3, path: "/srv/old".to_owned(), remove_at: Timestamp(12) }],
+    }
+}
+
+fn sticky_claim(number: u128) -> cluster_state::StickyClaim {
+    cluster_state::StickyClaim {
+        id: id(number),
+        job_id: JobId::new("prod", "db"),
+        group: "main".to_owned(),
+        slot: 2,
+        volume: "data".to_owned(),
+        volume_id: (number > 0).then(|| model::HostVolumeId::from_random(number)),
+        node_id: model::NodeId::from_random(1),
+        node_name: "n1".to_owned(),
+        alloc_id: AllocId::from_random(3),
+        created_at_index: Index(4),
+    }
+}
+
+fn volume_data_command(number: u128, evals: Vec<Evaluation>) -> Command {
+    use cluster_state::MoveStep;
+    let generation = number as u64;
+    let to = model::NodeId::from_random(2);
+    let step = match number % 9 {
+        0 => MoveStep::Begin { to, rate: 1, is_for_drain: true },
+        1 => MoveStep::StopUsers { generation },
+        2 => MoveStep::Cancel { generation, reason: "canceled".to_owned() },
+        3 => MoveStep::Abandon { generation },
+        4 => MoveStep::Switch { generation, to },
+        5 => MoveStep::Complete { generation, path: "/srv/new".to_owned() },
+        6 => MoveStep::ForgetCopy { generation },
+        7 => return Command::ReleaseStickyClaim { id: id(number), evals },
+        _ => return Command::RecordBackupProblem { node_id: to, message: "overdue".to_owned() },
+    };
+    Command::MoveVolume { id: model::HostVolumeId::from_random(number), step, evals }
 }
 
 fn pressure(number: u64) -> model::Pressure {

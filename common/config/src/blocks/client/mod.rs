@@ -5,12 +5,14 @@
 //! default and its line in the group's parser. [`Client`] itself has the keys that the binary resolves first, together
 //! with other blocks, flags or the machine.
 
+mod backups;
 mod containers;
 mod data_path;
 mod mode;
 mod node;
 mod tasks;
 
+pub use backups::BackupStore;
 pub use containers::{ContainerConfig, ContainerRuntime, Registry};
 pub use data_path::{DataPathConfig, NetworkRule};
 pub use mode::AgentMode;

@@ -1,7 +1,8 @@
 //! The keys of `client {}` that say what the node offers to the scheduler.
 
+use super::backups::{BackupStore, backup_policy, backup_stores};
 use document::{Reader, Section};
-use model::{HostVolume, NodePorts};
+use model::{BackupPolicy, HostVolume, NodePorts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -17,6 +18,9 @@ pub struct NodeConfig {
     pub ports: NodePorts,
     /// Directories of the node that tasks may mount, by their names in job files.
     pub host_volumes: BTreeMap<String, HostVolume>,
+    /// The `backup` blocks of those volumes.
+    pub volume_backups: BTreeMap<String, BackupPolicy>,
+    pub backup_stores: BTreeMap<String, BackupStore>,
 }
 
 impl Default for NodeConfig {
@@ -29,6 +33,8 @@ impl Default for NodeConfig {
             reserved_cores: BTreeSet::new(),
             ports: NodePorts::default(),
             host_volumes: BTreeMap::new(),
+            volume_backups: BTreeMap::new(),
+            backup_stores: BTreeMap::new(),
         }
     }
 }
@@ -62,10 +68,11 @@ pub(super) fn node(client: &mut Section, reader: &mut Reader<'_>) -> NodeConfig 
             memory_mb: reader.number(client, "memory_total_mb", 1, u64::MAX),
             ..default.limits
         },
-        host_volumes: host_volumes(client, reader),
+        backup_stores: backup_stores(client, reader),
         ports: NodePorts { dynamic: dynamic_ports(client, reader, default.ports.dynamic), ..default.ports },
         ..default
     };
+    add_host_volumes(&mut node, client, reader);
     if let Some(section) = reader.section(client, "reserved") {
         reserve(&mut node, section, reader);
     }
@@ -114,19 +121,27 @@ fn parse_number_ranges(text: &str) -> Option<BTreeSet<u16>> {
     Some(all)
 }
 
-fn host_volumes(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, HostVolume> {
-    let mut volumes = BTreeMap::new();
+fn add_host_volumes(node: &mut NodeConfig, section: &mut Section, reader: &mut Reader<'_>) {
     for (name, mut section) in reader.labelled(section, "host_volume") {
         let at = section.at;
         let path = reader.path(&mut section, "path");
         let read_only = reader.flag(&mut section, "read_only").unwrap_or(false);
+        if let Some(policy) = backup_policy(&mut section, reader) {
+            if !node.backup_stores.contains_key(&policy.store) {
+                let text = format!(
+                    "host_volume \"{name}\" is backed up to the store \"{}\", which does not exist",
+                    policy.store
+                );
+                reader.problem(at, text, Some("add a `backup_store` block".to_owned()));
+            }
+            node.volume_backups.insert(name.clone(), policy);
+        }
         reader.finish(section, &[]);
         match path {
             Some(path) => {
-                volumes.insert(name, HostVolume { path: path.to_string_lossy().into_owned(), read_only });
+                node.host_volumes.insert(name, HostVolume { path: path.to_string_lossy().into_owned(), read_only });
             }
             None => reader.problem(at, format!("host_volume \"{name}\" requires `path`"), None),
         }
     }
-    volumes
 }

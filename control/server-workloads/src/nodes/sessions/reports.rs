@@ -229,6 +229,9 @@ impl Session {
             AgentMessage::Repair(message) => {
                 inbox.add_event(Command::RecordRepair { node_id: self.node_id, message: event_text(message) });
             }
+            AgentMessage::BackupProblem(message) => {
+                inbox.add_event(Command::RecordBackupProblem { node_id: self.node_id, message: event_text(message) });
+            }
             AgentMessage::Hello(_) => return Err(SessionEnd::SecondHello),
             AgentMessage::Allocs(updates) => {
                 let catalog = context.replica.snapshot();

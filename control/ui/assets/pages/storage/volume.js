@@ -6,7 +6,7 @@ import { Act, Ago, AllocationLink, Facts, JobLink, NodeLink, Status, go, placeOf
 import { PageHeader, Section } from "../../components/page.js";
 import { Loaded } from "../../components/states.js";
 import { Table } from "../../components/table.js";
-import { Schedulable, capacity } from "./volumes.js";
+import { Schedulable, capacity, free, useHostStatus, used } from "./volumes.js";
 
 /** @import { Loading } from "../../api.js" */
 /** @import { CsiStub, HostStub } from "./volumes.js" */
@@ -65,6 +65,7 @@ export function CsiVolume({ name }) {
 export function HostVolume({ name }) {
   const { id, state, remove } = useVolume("host", name);
   const { data } = /** @type {Loading<Host>} */ (state);
+  const statusOf = useHostStatus({ namespace: placeOf(name).namespace, volume: id });
   return html`
     <${PageHeader} title=${data?.Name ?? short(id)} parents=${[["Volumes", LIST]]}
       badge=${data && html`<${Status} of=${data.State} />`}>
@@ -72,9 +73,11 @@ export function HostVolume({ name }) {
         <${Act} isDanger question="Delete ${data.Name} and all its data?" act=${() => remove()}>Delete<//>`}
     <//>
     <${Loaded} state=${state} what="this volume">${(/** @type {Host} */ volume) => details(volume, [
-      ["Node", html`<${NodeLink} id=${volume.NodeID} />`],
+      ["Node", html`<${NodeLink} id=${volume.NodeID} name=${statusOf(volume)?.NodeName} />`],
       ["Node pool", volume.NodePool],
       ["Path", volume.HostPath && html`<code>${volume.HostPath}</code>`],
+      ["Used", used(statusOf(volume))],
+      ["Free", free(statusOf(volume))],
       ["Capacity", capacity(volume.CapacityBytes)],
       ["Created", html`<${Ago} time=${volume.CreateTime} />`],
     ])}<//>`;

@@ -8,6 +8,7 @@ import { FilteredTable } from "../../components/filtered-table.js";
 import { Badge, PageHeader, Section } from "../../components/page.js";
 import { Empty, Loaded } from "../../components/states.js";
 
+/** @import { Loading } from "../../api.js" */
 /** @import { Column } from "../../components/table.js" */
 
 /** @typedef {{ ID: string, Name: string, Namespace: string, PluginID: string }} Volume */
@@ -16,6 +17,10 @@ import { Empty, Loaded } from "../../components/states.js";
  *   NodesHealthy: number, NodesExpected: number }} CsiStub
  */
 /** @typedef {Volume & { State: string, NodeID: string, NodePool: string, CapacityBytes: number }} HostStub */
+/**
+ * @typedef {{ ID: string, NodeName: string,
+ *   Condition: { UsedBytes: number | null, FreeBytes: number | null, IsFull: boolean } | null }} HostStatus
+ */
 
 /** @param {{ volume: CsiStub }} props */
 export const Schedulable = ({ volume }) =>
@@ -43,17 +48,55 @@ const CSI_COLUMNS = [
   { title: "Capacity", numeric: true, value: ({ Capacity }) => Capacity, cell: ({ Capacity }) => capacity(Capacity) },
 ];
 
-/** @type {Column<HostStub>[]} */
-const HOST_COLUMNS = [
+/** @type {(statusOf: (volume: Volume) => HostStatus | undefined) => Column<HostStub>[]} */
+const hostColumns = (statusOf) => [
   { title: "Volume", value: (volume) => volume.Name, cell: (volume) => link("host", volume, volume.Name) },
   { title: "Status", value: (volume) => volume.State, cell: (volume) => html`<${Status} of=${volume.State} />` },
   ...SHARED,
-  { title: "Node", value: (volume) => volume.NodeID, cell: (volume) => html`<${NodeLink} id=${volume.NodeID} />` },
   {
-    title: "Capacity", numeric: true, value: (volume) => volume.CapacityBytes,
+    title: "Node", value: (volume) => statusOf(volume)?.NodeName ?? volume.NodeID,
+    cell: (volume) => html`<${NodeLink} id=${volume.NodeID} name=${statusOf(volume)?.NodeName} />`,
+  },
+  {
+    title: "Used", numeric: true, value: (volume) => statusOf(volume)?.Condition?.UsedBytes ?? 0,
+    cell: (volume) => used(statusOf(volume)),
+  },
+  {
+    title: "Free", numeric: true, value: (volume) => statusOf(volume)?.Condition?.FreeBytes ?? 0,
+    cell: (volume) => free(statusOf(volume)),
+  },
+  {
+    title: "Capacity", numeric: true, secondary: true, value: (volume) => volume.CapacityBytes,
     cell: (volume) => capacity(volume.CapacityBytes),
   },
 ];
+
+/** Each request makes the server ask the volumes' nodes. */
+const STATUS_INTERVAL_MS = 10_000;
+
+/**
+ * Follows what the nodes say about their host volumes, and returns a function that finds one's.
+ * @param {{ namespace: string, volume?: string }} query
+ * @returns {(volume: Volume) => HostStatus | undefined}
+ */
+export function useHostStatus(query) {
+  const { data } = /** @type {Loading<HostStatus[]>} */ (usePolled(at("/v1/volumes/status", query), STATUS_INTERVAL_MS));
+  const byId = new Map(data?.map((status) => [status.ID, status]));
+  return (volume) => byId.get(volume.ID);
+}
+
+/** @param {HostStatus | undefined} status */
+export function used(status) {
+  const size = status?.Condition?.UsedBytes;
+  return typeof size === "number" ? bytes(size) : "";
+}
+
+/** @param {HostStatus | undefined} status */
+export function free(status) {
+  if (status?.Condition?.IsFull) return html`<${Badge} tone="bad">full<//>`;
+  const size = status?.Condition?.FreeBytes;
+  return typeof size === "number" ? bytes(size) : "";
+}
 
 /** Plugins report 0 if they do not know. @param {number} size */
 export const capacity = (size) => size > 0 ? bytes(size) : "";
@@ -64,10 +107,16 @@ export const Volumes = () => html`
     <${Empty} icon="volume" title="No CSI volumes" command="meshctl volume create volume.hcl">
       A CSI volume follows its allocation from node to node. It needs a running CSI plugin.
     <//>`} />
-  <${List} type="host" title="Host volumes" columns=${HOST_COLUMNS} empty=${html`
-    <${Empty} icon="volume" title="No host volumes" command="meshctl volume create host-volume.hcl">
-      A host volume is a directory of one node. Those in a node's own configuration are not listed here.
-    <//>`} />`;
+  <${HostVolumes} />`;
+
+function HostVolumes() {
+  const statusOf = useHostStatus({ namespace: currentNamespace() });
+  return html`
+    <${List} type="host" title="Host volumes" columns=${hostColumns(statusOf)} empty=${html`
+      <${Empty} icon="volume" title="No host volumes" command="meshctl volume create host-volume.hcl">
+        A host volume is a directory of one node. Those in a node's own configuration are not listed here.
+      <//>`} />`;
+}
 
 /**
  * Each kind needs its own permission, so each loads by itself.

@@ -406,7 +406,10 @@ impl Session {
                     Incident::Repair(repair) if feature_level >= features::NODE_REPAIRS => {
                         outbound.send(AgentMessage::Repair(repair)).await
                     }
-                    Incident::Repair(_) => Ok(()),
+                    Incident::BackupProblem(problem) if feature_level >= features::VOLUME_DATA => {
+                        outbound.send(AgentMessage::BackupProblem(problem)).await
+                    }
+                    Incident::Repair(_) | Incident::BackupProblem(_) => Ok(()),
                 },
                 report = probe_report(&mut outbound.probes) => outbound.send(probe_message(report)).await,
                 updates = outbound.reports.next_updates(may_report) => {

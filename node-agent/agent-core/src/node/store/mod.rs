@@ -63,7 +63,8 @@ type Row = (Vec<u8>, Vec<u8>);
 pub enum StoreError {
     #[error(
         "state file {path} is corrupt ({problem}); to rejoin, run `meshctl agent purge` with the same configuration, \
-         which stops and removes all tasks, then move the data directory away and start with a fresh token"
+         which stops and removes all tasks, then move the data directory away, and start with a fresh token; keep that \
+         directory, because it holds the volumes that `purge` lists"
     )]
     Damaged { path: PathBuf, problem: String },
     #[error("state file {path} is in use by another agent; stop that agent or choose another data_dir")]

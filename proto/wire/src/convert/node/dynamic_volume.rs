@@ -1,9 +1,11 @@
 //! Conversions of dynamic host volumes.
 
-use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, present, required, to_uuid, uuid};
+use crate::convert::{
+    Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, present, required, to_uuid, uuid,
+};
 use crate::pb;
 use crate::pb::host_volume_change::Change;
-use cluster_state::{DynamicVolume, HostVolumeChange, HostVolumeSpec, HostVolumeState};
+use cluster_state::{DynamicVolume, HostVolumeChange, HostVolumeSpec, HostVolumeState, MovePolicy, Relocation};
 use model::{Index, OfferedVolume, Timestamp, VolumeAccess};
 use std::collections::BTreeSet;
 
@@ -20,6 +22,8 @@ impl ToPb<pb::HostVolumeSpec> for HostVolumeSpec {
             access: to_modes(&self.access),
             parameters: self.parameters.clone(),
             path: self.path.clone(),
+            backup: self.backup.as_ref().map(ToPb::to_pb),
+            moves: (self.moves != MovePolicy::default()).then(|| self.moves.to_pb()),
         }
     }
 }
@@ -37,6 +41,8 @@ impl ToModel<HostVolumeSpec> for pb::HostVolumeSpec {
             access: modes(self.access)?,
             parameters: self.parameters,
             path: self.path,
+            backup: optional(self.backup, "backup")?,
+            moves: optional(self.moves, "moves")?.unwrap_or_default(),
         })
     }
 }
@@ -49,6 +55,7 @@ impl ToPb<pb::DynamicVolume> for DynamicVolume {
             node_id: to_uuid(self.node_id.0),
             spec: Some(self.spec.to_pb()),
             state: self.state.to_pb().into(),
+            relocation: (self.relocation != Relocation::default()).then(|| self.relocation.to_pb()),
             created_at: self.created_at.0,
             modified_at: self.modified_at.0,
             created_at_index: self.created_at_index.0,
@@ -65,6 +72,7 @@ impl ToModel<DynamicVolume> for pb::DynamicVolume {
             node_id: uuid(&self.node_id, "node_id")?,
             spec: required(self.spec, "spec")?,
             state: enumeration::<pb::HostVolumeState, _>(self.state, "state")?,
+            relocation: optional(self.relocation, "relocation")?.unwrap_or_default(),
             created_at: Timestamp(self.created_at),
             modified_at: Timestamp(self.modified_at),
             created_at_index: Index(self.created_at_index),
@@ -81,6 +89,7 @@ impl ToPb<pb::OfferedVolume> for OfferedVolume {
             namespace: self.namespace.clone(),
             access: to_modes(&self.access),
             plugin: self.plugin.clone(),
+            generation: self.generation,
         }
     }
 }
@@ -94,6 +103,7 @@ impl ToModel<OfferedVolume> for pb::OfferedVolume {
             namespace: self.namespace,
             access: modes(self.access)?,
             plugin: self.plugin,
+            generation: self.generation,
         })
     }
 }

@@ -42,5 +42,6 @@ enum_pairs!(
     PressureEnded,
     DaemonCrashed,
     Adopted,
-    Repaired
+    Repaired,
+    BackupProblem
 );

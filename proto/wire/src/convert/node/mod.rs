@@ -6,6 +6,7 @@ mod event;
 pub(crate) mod inventory;
 mod left;
 pub(crate) mod pressure;
+mod volume_data;
 
 use super::scalar::{ip, time, to_ip};
 use super::{

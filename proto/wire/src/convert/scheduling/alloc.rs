@@ -312,6 +312,7 @@ impl ToPb<pb::Findings> for Findings {
             missing_keys: self.missing_keys.clone(),
             stalled_port: self.stalled_port.unwrap_or(0).into(),
             killed_processes: self.killed_processes,
+            full_volume: self.full_volume.clone(),
         }
     }
 }
@@ -326,6 +327,7 @@ impl ToModel<Findings> for pb::Findings {
             missing_keys: self.missing_keys,
             stalled_port: u16::try_from(self.stalled_port).ok().filter(|port| *port != 0),
             killed_processes: self.killed_processes,
+            full_volume: self.full_volume,
         })
     }
 }

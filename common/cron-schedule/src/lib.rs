@@ -1,4 +1,4 @@
-//! Schedules of periodic jobs: cron expressions in a time zone.
+//! Schedules of periodic jobs and of backups: cron expressions in a time zone.
 //!
 //! When clocks go forward an hour is skipped, and launches within it happen at the end of the gap.
 //! When clocks go back an hour is repeated, and launches at a fixed time within it happen once. If
@@ -7,9 +7,9 @@
 
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp as Instant, Zoned};
-use model::{Job, Periodic, Timestamp};
+use model::{BackupPolicy, Job, Periodic, Timestamp};
 use std::collections::BTreeSet;
 
 /// Maximum number of missed launches examined to find the newest. A job that missed more catches up
@@ -38,6 +38,15 @@ pub enum ScheduleError {
     TimeZone(String),
 }
 
+/// Why a volume's `backup` block has no valid schedule.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BackupScheduleError {
+    #[error("backup.schedule: \"{0}\" is not a cron expression that ever matches; expected e.g. \"0 3 * * *\"")]
+    Cron(String),
+    #[error("backup.time_zone: \"{0}\" is not a known time zone; expected e.g. \"Europe/Berlin\" or \"UTC\"")]
+    TimeZone(String),
+}
+
 pub struct CronSchedule {
     crons: Vec<Cron>,
     zone: TimeZone,
@@ -58,14 +67,27 @@ impl CronSchedule {
 
     /// Parses the schedule.
     pub fn parse(periodic: &Periodic) -> Result<Self, ScheduleError> {
-        let zone =
-            TimeZone::get(&periodic.time_zone).map_err(|_| ScheduleError::TimeZone(periodic.time_zone.clone()))?;
+        let zone = TimeZoneDatabase::bundled()
+            .get(&periodic.time_zone)
+            .map_err(|_| ScheduleError::TimeZone(periodic.time_zone.clone()))?;
         if periodic.crons.is_empty() {
             return Err(ScheduleError::Empty);
         }
         let distinct: BTreeSet<&str> = periodic.crons.iter().map(String::as_str).collect();
         let crons: Result<Vec<Cron>, ScheduleError> = distinct.into_iter().map(parse_cron).collect();
         Ok(Self { crons: crons?, zone })
+    }
+
+    /// `None` if backups are made only on request.
+    pub fn of_backups(policy: &BackupPolicy) -> Result<Option<Self>, BackupScheduleError> {
+        let zone = TimeZoneDatabase::bundled().get(&policy.time_zone);
+        let zone = zone.map_err(|_| BackupScheduleError::TimeZone(policy.time_zone.clone()))?;
+        if policy.schedule.is_empty() {
+            return Ok(None);
+        }
+        let schedule = parse_cron(&policy.schedule).ok().map(|cron| Self { crons: vec![cron], zone });
+        let schedule = schedule.filter(|schedule| schedule.next(Timestamp::from_secs(1)).is_some());
+        schedule.map(Some).ok_or_else(|| BackupScheduleError::Cron(policy.schedule.clone()))
     }
 
     /// The first launch time after `after`; `None` if there is none.
@@ -102,7 +124,7 @@ pub fn next_launch(job: &Job, now: Timestamp) -> Option<Timestamp> {
 
 /// The time from which a job's schedule counts. A last launch in the future was recorded while a
 /// clock was ahead, and is ignored.
-pub(crate) fn counts_from(job: &Job, launched_for: Timestamp, now: Timestamp) -> Timestamp {
+pub fn counts_from(job: &Job, launched_for: Timestamp, now: Timestamp) -> Timestamp {
     launched_for.unless_future(now).max(job.submitted_at)
 }
 

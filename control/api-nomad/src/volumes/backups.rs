@@ -1,0 +1,352 @@
+//! Makes, lists and restores backups of host volumes. Only nodes can reach the stores, so they do the work.
+//!
+//! A request names a volume, never a path or a repository. The node derives the repository from the volume's namespace and
+//! name, so a namespace cannot reach the backups of another.
+
+use super::host;
+use super::status::{Volume, at_most_one, call, check_node, find_node, matching, node_name};
+use acl::{Capability, Kind, Permission, Verb};
+use api_core::request::AppState;
+use api_core::request::body::RequestBody;
+use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
+use api_core::response::{ApiResult, HttpError, json_response, run_detached};
+use axum::extract::State;
+use catalog::Catalog;
+use cluster_state::{Command, EvalTrigger, HostVolumeChange, HostVolumeSpec};
+use http_util::read_body;
+use model::node::volume_backup::{DEFAULT_STORE, store_attribute};
+use model::{AllocId, NodeId, validation};
+use nomad_api::volume_calls::{ListedBackup, RestoreStarted, VolumeCall};
+use nomad_api::{
+    NodeVolume, VolumeBackup, VolumeBackupRequest, VolumeOperation, VolumeOperationStarted, VolumeRestoreRequest,
+};
+use server::ServerState;
+use server::state::evals;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+const START_TIMEOUT: Duration = Duration::from_secs(130);
+const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+const CHOOSE_NODE: &str = "choose one with -node";
+
+/// The backups of the volumes that have one name.
+struct Listing {
+    name: String,
+    backups: Vec<ListedBackup>,
+    /// The volumes that still exist, by the `source_id` of their backups.
+    existing: BTreeSet<String>,
+}
+
+pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
+    let request: VolumeBackupRequest = read_body(&body)?;
+    let catalog = current(&state, &options).await?;
+    let found = matching(&catalog, &options, &request.volume, &request.node)?;
+    let volume = at_most_one(&catalog, &found, CHOOSE_NODE)?.ok_or_else(|| {
+        HttpError::not_found(format!("no host volume {:?} found; see `meshctl volume status`", request.volume))
+    })?;
+    require_data_access(&options, volume)?;
+    let operation = call(&state, volume.node_id(), &VolumeCall::Backup(volume.to_ref()), START_TIMEOUT).await?;
+    Ok(started(&state, &options, volume.name(), volume.node_id(), operation))
+}
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    let catalog = current(&state, &options).await?;
+    let parameter = |name| options.get(name).unwrap_or_default();
+    let listing =
+        listing(&state, &catalog, &options, parameter("volume"), parameter("node"), parameter("store")).await?;
+    let backups: Vec<VolumeBackup> = listing.backups.into_iter().map(|listed| listed.backup).collect();
+    Ok(json_response(&state, &options, catalog.index(), &backups))
+}
+
+pub(crate) async fn restore(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
+    run_detached(start_restore(state, options, read_body(&body)?)).await
+}
+
+async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: VolumeRestoreRequest) -> ApiResult {
+    let catalog = current(&state, &options).await?;
+    let listing = listing(&state, &catalog, &options, &request.volume, &request.from_node, &request.store).await?;
+
+    // Listing has taken a while.
+    let catalog = state.snapshot();
+    let to = if request.to.is_empty() { &listing.name } else { &request.to };
+    let mut found = matching(&catalog, &options, to, &request.node)?;
+    let chosen = if !request.backup.is_empty() {
+        listing.find(&request.backup)?
+    } else if !request.from_node.is_empty() || request.volume != listing.name {
+        listing.newest(None)?
+    } else if request.to.is_empty() {
+        listing.newest(only(found.iter().map(|volume| source_id(*volume))).as_deref())?
+    } else {
+        listing.newest(only(listing.existing.iter()).map(String::as_str))?
+    };
+    if request.to.is_empty() && request.node.is_empty() && found.len() > 1 {
+        found.retain(|volume| source_id(*volume) == chosen.backup.source_id);
+        if found.is_empty() {
+            return Err(HttpError::bad_request(format!("several volumes are named {to:?}; {CHOOSE_NODE}")));
+        }
+    }
+    match at_most_one(&catalog, &found, CHOOSE_NODE)? {
+        Some(volume) => restore_existing(&state, &options, volume, chosen, request.force).await,
+        None => restore_new(&state, &options, to, &request.node, chosen).await,
+    }
+}
+
+async fn restore_existing(
+    state: &ServerState,
+    options: &QueryOptions,
+    volume: Volume<'_>,
+    chosen: &ListedBackup,
+    overwrite: bool,
+) -> ApiResult {
+    require_data_access(options, volume)?;
+    if overwrite {
+        options.require(Permission::Namespace {
+            namespace: options.namespace(),
+            capability: Capability::DeleteHostVolume,
+        })?;
+    }
+    check_node(&state.snapshot(), volume.node_id()).map_err(|error| {
+        HttpError::bad_request(format!(
+            "cannot restore into volume {:?}: {}; choose another node with -node",
+            volume.name(),
+            error.text()
+        ))
+    })?;
+    if volume.record().is_some_and(|volume| volume.relocation.current.is_some()) {
+        return Err(HttpError::bad_request(format!(
+            "volume {:?} is being moved; wait, or cancel the move",
+            volume.name()
+        )));
+    }
+
+    let request = VolumeCall::Restore { volume: volume.to_ref(), backup: chosen.backup.clone(), overwrite };
+    let RestoreStarted { operation, users, .. } = call(state, volume.node_id(), &request, START_TIMEOUT).await?;
+
+    // Their successors wait on the node until the restore has ended.
+    let catalog = state.snapshot();
+    let users = users.iter().filter_map(|id| catalog.allocs().get(id.parse::<AllocId>().ok()?));
+    let users: Vec<_> = users.filter(|alloc| overwrite && alloc.node_id == volume.node_id()).collect();
+    if !users.is_empty() {
+        let jobs: BTreeSet<_> = users.iter().map(|alloc| alloc.job_id()).collect();
+        let jobs = jobs.into_iter().filter_map(|id| catalog.jobs().get(id));
+        let evals = jobs.map(|job| evals::for_job(job, EvalTrigger::AllocStop)).collect();
+        state.propose(Command::StopAllocs { alloc_ids: users.iter().map(|alloc| alloc.id).collect(), evals }).await?;
+    }
+    Ok(started(state, options, volume.name(), volume.node_id(), operation))
+}
+
+async fn restore_new(
+    state: &ServerState,
+    options: &QueryOptions,
+    name: &str,
+    node: &str,
+    chosen: &ListedBackup,
+) -> ApiResult {
+    let catalog = state.snapshot();
+    let namespace = options.namespace();
+    options.require(Permission::Namespace { namespace, capability: Capability::CreateHostVolume })?;
+
+    // The new volume is like the one that was backed up. Only a record of that has its node pool and constraints.
+    let original = chosen.backup.source_id.parse().ok().and_then(|id| catalog.volumes().host_volume(id));
+    let original = original.filter(|volume| volume.namespace == namespace).map(|volume| volume.spec.clone());
+    let mut spec = original.unwrap_or_else(|| chosen.volume.clone().unwrap_or_default().to_spec());
+    spec.name = name.to_owned();
+    if spec.plugin.is_empty() {
+        spec.parameters.clear();
+    }
+    let node = if node.is_empty() { None } else { Some(find_node(&catalog, node)?.id) };
+    if node.is_some() {
+        spec = HostVolumeSpec { node_pool: String::new(), constraints: Vec::new(), ..spec };
+    }
+    host::check_backup_policy(options, namespace, None, spec.backup.as_ref())?;
+    let volume = host::volume_for_restore(&catalog, namespace, node, spec, &chosen.backup.store)?;
+
+    host::propose(state, HostVolumeChange::Add(Box::new(volume.clone()))).await?;
+    let request = VolumeCall::RestoreNew {
+        id: volume.id.to_string(),
+        volume: Box::new(NodeVolume::from(&volume)),
+        backup: chosen.backup.clone(),
+    };
+    let RestoreStarted { operation, created, .. } = match call(state, volume.node_id, &request, START_TIMEOUT).await {
+        Ok(started) => started,
+        Err(error) => {
+            // If the node cannot be asked, the record stays.
+            let _ = host::remove(state, &volume).await;
+            return Err(error);
+        }
+    };
+    let NodeVolume { path, capacity, .. } = created.unwrap_or_default();
+    let spec = Box::new(HostVolumeSpec { path, capacity, ..volume.spec.clone() });
+    host::propose(state, HostVolumeChange::Update { id: volume.id, spec }).await?;
+    Ok(started(state, options, name, volume.node_id, operation))
+}
+
+/// With `node`, or with an ID as `text`, it has only the backups of that one volume.
+async fn listing(
+    state: &ServerState,
+    catalog: &Catalog,
+    options: &QueryOptions,
+    text: &str,
+    node: &str,
+    store: &str,
+) -> Result<Listing, HttpError> {
+    let volumes = matching(catalog, options, text, "")?;
+    let name = volumes.first().map_or(text, |volume| volume.name());
+    validation::storage_name(name)
+        .map_err(|reason| HttpError::bad_request(format!("invalid volume name: {reason}")))?;
+    let of_policy =
+        volumes.iter().find_map(|volume| volume.record()?.spec.backup.as_ref()).map(|policy| policy.store.as_str());
+    let store = Some(store).filter(|store| !store.is_empty()).or(of_policy);
+
+    // A store may be a directory that only one node has, so the volume's own node is asked if it can be.
+    let on_node = |volume: &&Volume<'_>| node.is_empty() || node_name(catalog, volume.node_id()) == node;
+    let own_nodes = volumes.iter().filter(on_node).map(|volume| volume.node_id());
+    let has_store = |id: &NodeId| {
+        check_node(catalog, *id).is_ok_and(|node| match store {
+            Some(store) => node.attributes.contains_key(&store_attribute(store)),
+            None => node.attributes.keys().any(|key| key.starts_with(&store_attribute(""))),
+        })
+    };
+    let reader = own_nodes.chain(catalog.nodes().iter().map(|node| node.id)).find(has_store).ok_or_else(|| {
+        let store = store.unwrap_or(DEFAULT_STORE);
+        HttpError::bad_request(format!(
+            "no ready node has the backup store {store:?}; add `backup_store` to the nodes' configuration"
+        ))
+    })?;
+
+    let has_static = volumes.iter().any(|volume| volume.record().is_none());
+    let may_be_static = (has_static || volumes.is_empty()) && options.may(static_permission(name));
+    let may_be_dynamic = !has_static || volumes.iter().any(|volume| volume.record().is_some());
+    if !may_be_dynamic {
+        options.require(static_permission(name))?;
+    }
+    let mut backups: Vec<ListedBackup> = Vec::new();
+    for namespace in [may_be_dynamic.then(|| options.namespace()), may_be_static.then_some("")].into_iter().flatten() {
+        let store = store.unwrap_or_default().to_owned();
+        let request = VolumeCall::ListBackups { store, namespace: namespace.to_owned(), name: name.to_owned() };
+        backups.extend(call::<Vec<ListedBackup>>(state, reader, &request, LIST_TIMEOUT).await?);
+    }
+
+    backups.retain(|listed| name == text || listed.backup.source_id.starts_with(text));
+    let sources: BTreeSet<String> = volumes.iter().filter(on_node).map(|volume| source_id(*volume)).collect();
+    if !node.is_empty() {
+        // A volume that is there now may have moved, and one that is gone is known only by its backups.
+        let is_meant = |backup: &VolumeBackup| {
+            if sources.is_empty() { backup.node_name == node } else { sources.contains(&backup.source_id) }
+        };
+        backups.retain(|listed| is_meant(&listed.backup));
+    }
+    backups.sort_by_key(|listed| listed.backup.time);
+    Ok(Listing { name: name.to_owned(), backups, existing: sources })
+}
+
+impl Listing {
+    fn find(&self, id_prefix: &str) -> Result<&ListedBackup, HttpError> {
+        let mut matching = self.backups.iter().filter(|listed| listed.backup.id.starts_with(id_prefix));
+        let first = matching.next().ok_or_else(|| self.not_found())?;
+        if matching.next().is_some() { Err(self.ambiguous()) } else { Ok(first) }
+    }
+
+    /// Volumes of one name may hold different data, such as the shards of a database. So time decides only among the
+    /// backups of one volume. `meant` is the `source_id` of the existing volume that the request is about, if any.
+    fn newest(&self, meant: Option<&str>) -> Result<&ListedBackup, HttpError> {
+        if let Some(own) = self.backups.iter().rfind(|listed| Some(listed.backup.source_id.as_str()) == meant) {
+            return Ok(own);
+        }
+        let newest = self.backups.last().ok_or_else(|| self.not_found())?;
+        let source = &newest.backup.source_id;
+        let is_of_sibling = meant.is_some() && self.existing.contains(source);
+        if is_of_sibling || self.backups.iter().any(|listed| listed.backup.source_id != *source) {
+            return Err(self.ambiguous());
+        }
+        Ok(newest)
+    }
+
+    fn not_found(&self) -> HttpError {
+        let name = &self.name;
+        HttpError::not_found(format!("no such backup of {name:?}; see `meshctl volume backups {name}`"))
+    }
+
+    fn ambiguous(&self) -> HttpError {
+        HttpError::bad_request(format!(
+            "it is not clear which backup is meant; choose one from `meshctl volume backups {}` with -backup or -from-node",
+            self.name
+        ))
+    }
+}
+
+fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    items.next().filter(|_| items.next().is_none())
+}
+
+/// Checks the capability that all of these routes need, in one namespace.
+async fn current(state: &ServerState, options: &QueryOptions) -> Result<Catalog, HttpError> {
+    if options.namespace() == ALL_NAMESPACES {
+        return Err(HttpError::bad_request("backups belong to one namespace; name it"));
+    }
+    options
+        .require(Permission::Namespace { namespace: options.namespace(), capability: Capability::BackUpHostVolume })?;
+    state.read_barrier().await?;
+    let catalog = state.snapshot();
+    options.check_namespace(&catalog)?;
+    Ok(catalog)
+}
+
+/// Whoever may mount a static volume for writing has its data anyway.
+fn static_permission(name: &str) -> Permission<'_> {
+    Permission::Resource { kind: Kind::HostVolume, name, verb: Verb::Write }
+}
+
+fn require_data_access(options: &QueryOptions, volume: Volume<'_>) -> Result<(), HttpError> {
+    match volume {
+        Volume::Dynamic(_) => Ok(()),
+        Volume::Static { name, .. } => options.require(static_permission(name)),
+    }
+}
+
+fn source_id(volume: Volume<'_>) -> String {
+    volume.record().map_or_else(|| volume.node_id().to_string(), |volume| volume.id.to_string())
+}
+
+fn started(
+    state: &ServerState,
+    options: &QueryOptions,
+    name: &str,
+    node: NodeId,
+    operation: VolumeOperation,
+) -> axum::response::Response {
+    let catalog = state.snapshot();
+    let started = VolumeOperationStarted {
+        name: name.to_owned(),
+        node_id: node.to_string(),
+        node_name: node_name(&catalog, node),
+        operation,
+    };
+    json_response(state, options, catalog.index(), &started)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The position of the chosen backup, among backups of these sources.
+    fn newest(sources: &[&str], existing: &[&str], meant: Option<&str>) -> Option<u64> {
+        let listed = |(time, source): (u64, &&str)| ListedBackup {
+            backup: VolumeBackup { time, source_id: (*source).to_owned(), ..VolumeBackup::default() },
+            volume: None,
+        };
+        let backups = (0..).zip(sources).map(listed).collect();
+        let existing = existing.iter().map(|source| (*source).to_owned()).collect();
+        Listing { name: "db".to_owned(), backups, existing }.newest(meant).ok().map(|chosen| chosen.backup.time)
+    }
+
+    #[test]
+    fn the_newest_backup_is_never_that_of_another_volume_of_the_name() {
+        assert_eq!(newest(&["a", "a", "deleted"], &["a"], Some("a")), Some(1));
+        assert_eq!(newest(&["lost", "a"], &["a"], None), None);
+        assert_eq!(newest(&["a"], &["a", "b"], Some("b")), None);
+        assert_eq!(newest(&["lost", "lost"], &["recreated"], Some("recreated")), Some(1));
+        assert_eq!(newest(&["down"], &["down"], None), Some(0));
+    }
+}

@@ -1,0 +1,50 @@
+//! The claims that tie instances to their sticky host volumes.
+
+use acl::{Capability, Permission};
+use api_core::request::AppState;
+use api_core::request::id_prefix::find;
+use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
+use api_core::response::{ApiResult, blocking_query, json_response};
+use axum::extract::{Path, State};
+use cluster_state::{Command, EvalTrigger, StickyClaim, Table};
+use nomad_api::VolumeClaim;
+use serde_json::json;
+use server::state::evals;
+use std::sync::Arc;
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    blocking_query(&state, &options, &[Table::Volumes], |catalog| {
+        let scope = options.namespace_scope(catalog, Capability::ReadHostVolume)?;
+        let has =
+            |parameter, value: &str| options.get(parameter).is_none_or(|wanted| wanted.is_empty() || wanted == value);
+        let is_listed = |claim: &VolumeClaim| {
+            scope.contains(&claim.namespace)
+                && options.matches_prefix(&claim.id)
+                && has("claim_id", &claim.id)
+                && has("job_id", &claim.job_id)
+                && has("task_group", &claim.task_group_name)
+                && has("volume_name", &claim.volume_name)
+        };
+        let claims = catalog.volumes().sticky_claims().map(|claim| VolumeClaim::from(&**claim));
+        Ok(claims.filter(is_listed).collect::<Vec<_>>())
+    })
+    .await
+}
+
+pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    state.read_barrier().await?;
+    let catalog = state.snapshot();
+    let claims = || {
+        catalog.volumes().sticky_claims().filter(|claim| {
+            let namespace = claim.job_id.namespace();
+            [ALL_NAMESPACES, namespace].contains(&options.namespace())
+                && options.may(Permission::Namespace { namespace, capability: Capability::DeleteHostVolume })
+        })
+    };
+    let claim: &Arc<StickyClaim> =
+        find(&id, "claim", |id| claims().find(|claim| claim.id == id), claims(), |claim| claim.id)?;
+    let evals = catalog.jobs().get(&claim.job_id).map(|job| evals::for_job(job, EvalTrigger::NodeUpdate));
+    let index =
+        state.propose(Command::ReleaseStickyClaim { id: claim.id, evals: evals.into_iter().collect() }).await?.index;
+    Ok(json_response(&state, &options, index, &json!({ "Index": index.0 })))
+}

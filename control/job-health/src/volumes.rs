@@ -1,0 +1,68 @@
+//! Why an instance waits for its own host volume.
+
+use crate::cause::{Cause, CauseKind, Severity};
+use catalog::Catalog;
+use cluster_state::{ClaimedNode, MoveStage, StickyClaim};
+use model::{DesiredStatus, Job, Node, NodeStatus, TaskGroup};
+use std::collections::BTreeSet;
+
+const SLOTS_MAX: usize = 8;
+
+/// The causes for the first few slots of the group that have no allocation.
+pub(crate) fn awaited_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<Cause> {
+    let Some(group) = job.group(group).filter(|group| group.host_volumes().next().is_some()) else { return Vec::new() };
+    let placed = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == group.name && alloc.is_live());
+    let placed: BTreeSet<u32> = placed.filter(|one| one.desired == DesiredStatus::Run).map(|one| one.slot).collect();
+    let empty = (0..catalog.jobs().slots(job, group)).filter(|slot| !placed.contains(slot)).take(SLOTS_MAX);
+    empty.filter_map(|slot| moving(catalog, job, group, slot).or_else(|| claimed(catalog, job, group, slot))).collect()
+}
+
+/// Why a node that is not schedulable is not.
+pub(crate) fn unusable_state(node: &Node) -> String {
+    match node.status {
+        NodeStatus::Ready if node.drain.is_some() => "draining".to_owned(),
+        NodeStatus::Ready if node.is_in_service() => node.pressure.exhaustion().unwrap_or_default(),
+        NodeStatus::Ready => "ineligible".to_owned(),
+        status => status.as_str().to_owned(),
+    }
+}
+
+fn moving(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option<Cause> {
+    let names: Vec<String> = group.host_volumes().map(|request| request.source_of(slot)).collect();
+    let volume = catalog.volumes().host_volumes().find(|volume| {
+        let is_unusable = volume.relocation.current.as_ref().is_some_and(|current| current.stage != MoveStage::Copying);
+        is_unusable && volume.namespace == job.id.namespace() && names.contains(&volume.spec.name)
+    })?;
+    let name = &volume.spec.name;
+    let cause = Cause::new(CauseKind::Node, Severity::Waiting, format!("volume `{name}` is moving to another node"));
+    Some(cause.with_hint(format!("see `meshctl volume status {name}`")))
+}
+
+fn claimed(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option<Cause> {
+    let claims = catalog.volumes().binding_claims(job, group, slot);
+    let cause = |message: String| Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message) };
+    if ClaimedNode::of(claims.iter().copied()) == ClaimedNode::None {
+        let places: Vec<_> =
+            claims.iter().map(|claim| format!("`{}` on `{}`", claim.volume, claim.node_name)).collect();
+        let message = format!("its sticky volumes are on different nodes: {}", places.join(", "));
+        return Some(cause(message).with_hint("bring them together with `meshctl volume move`"));
+    }
+    claims.into_iter().find_map(|claim| {
+        let StickyClaim { volume, node_name, id, .. } = claim;
+        let message = format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim)?);
+        let hint = format!(
+            "see `meshctl node status {node_name}`; to start on another volume of this name, run `meshctl volume claim \
+             delete {:.8}`",
+            id.to_string()
+        );
+        Some(cause(message).with_hint(hint))
+    })
+}
+
+fn obstacle(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {
+    let Some(node) = catalog.nodes().get(claim.node_id) else { return Some("which has left the cluster".to_owned()) };
+    if !node.is_schedulable() {
+        return Some(format!("which is {}", unusable_state(node)));
+    }
+    node.inventory.volume_path(&claim.volume).is_none().then(|| "which no longer has it".to_owned())
+}

@@ -1,0 +1,38 @@
+//! Keeps an instance on the node that has its sticky volumes.
+
+use super::Reconciler;
+use crate::reconcile::slots::EmptySlot;
+use cluster_state::ClaimedNode;
+use cluster_state::volume::sticky_claim::binding_claims;
+use model::{Allocation, Job, TaskGroup};
+
+impl Reconciler<'_, '_> {
+    /// Where the slot has to be placed for its data, when it is to run `job`.
+    pub(super) fn node_with_data(&self, job: &Job, group: &str, empty: &EmptySlot<'_>) -> ClaimedNode {
+        let Some(group) = job.group(group).filter(|group| has_sticky_volume(group) && !job.kind.is_system()) else {
+            return ClaimedNode::Any;
+        };
+        let follow = |last: Option<&Allocation>| {
+            let node = last.and_then(|last| self.proposed.node(last.node_id));
+            node.map_or(ClaimedNode::Any, |node| ClaimedNode::Only(node.id))
+        };
+        let Some(claims) = self.sticky_claims else { return follow(empty.last) };
+
+        let of_slot = &claims[claims.partition_point(|claim| claim.slot < empty.slot)..];
+        let of_slot = &of_slot[..of_slot.partition_point(|claim| claim.slot == empty.slot)];
+        match ClaimedNode::of(binding_claims(of_slot, job, group, empty.slot)) {
+            // A volume that has only now become sticky has no claim yet, but it has the data of the last allocation.
+            ClaimedNode::Any => follow(empty.last.filter(|last| used_without_claim(last, group))),
+            claimed => claimed,
+        }
+    }
+}
+
+fn has_sticky_volume(group: &TaskGroup) -> bool {
+    group.volumes.iter().any(|volume| volume.sticky)
+}
+
+fn used_without_claim(last: &Allocation, group: &TaskGroup) -> bool {
+    let mut unclaimed = last.task_group().into_iter().flat_map(TaskGroup::host_volumes).filter(|old| !old.sticky);
+    unclaimed.any(|old| group.host_volumes().any(|new| new.sticky && new.source == old.source))
+}

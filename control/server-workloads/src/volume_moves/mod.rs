@@ -1,0 +1,184 @@
+//! The leader's duty for moves of host volumes: begins those that drains need, takes each to its end, and has old copies
+//! removed. `docs/design/volumes.md` has the protocol.
+
+mod drains;
+mod mover;
+mod targets;
+
+pub use drains::{has_volumes_to_move, why_drain_waits};
+pub use targets::{check_target, choose_target};
+
+use crate::nodes::tunnels::Tunnels;
+use catalog::Catalog;
+use cluster_state::{Command, DynamicVolume, HostVolumeState, MoveStep, features};
+use http_util::HttpError;
+use model::node::volume_backup::VOLUME_DATA_ATTRIBUTE;
+use model::{HostVolumeId, NodeId, NodeStatus, Timestamp};
+use mover::Mover;
+use nomad_api::volume_calls::{self, MoveCall, MoveReport, MoveState, VolumeCall};
+use server_core::clock;
+use server_core::raft::Replica;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+const TICK: Duration = Duration::from_millis(500);
+/// The pause between two attempts at anything but a move in progress.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A copy may have millions of files.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub struct VolumeMoves {
+    replica: Arc<Replica>,
+    tunnels: Arc<Tunnels>,
+    /// Held while a move stops allocations.
+    stopping: Mutex<()>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Work {
+    Move,
+    BeginForDrain,
+    /// The volume's node does not offer it. It may have given it up in a move that the catalog has forgotten.
+    Locate,
+    Discard {
+        node: NodeId,
+        generation: u64,
+    },
+}
+
+impl VolumeMoves {
+    pub fn new(replica: Arc<Replica>, tunnels: Arc<Tunnels>) -> Self {
+        Self { replica, tunnels, stopping: Mutex::new(()) }
+    }
+
+    pub async fn run(self) {
+        let moves = Arc::new(self);
+        let mut tasks = JoinSet::new();
+        // `None` while the work runs.
+        let mut not_before: HashMap<(HostVolumeId, Work), Option<Instant>> = HashMap::new();
+        loop {
+            while let Some(ended) = tasks.try_join_next() {
+                // After a panic, the whole duty is started again.
+                let Ok((id, work)) = ended else { return };
+                not_before.insert(
+                    (id, work),
+                    Some(Instant::now() + if work == Work::Move { Duration::ZERO } else { RETRY_INTERVAL }),
+                );
+            }
+            not_before.retain(|_, time| time.is_none_or(|time| time > Instant::now()));
+
+            let catalog = moves.replica.snapshot();
+            let now = clock::now();
+            for volume in catalog.volumes().host_volumes().filter(|_| catalog.feature_level() >= features::VOLUME_DATA)
+            {
+                for work in due_work(&catalog, volume, now) {
+                    not_before.entry((volume.id, work)).or_insert_with(|| {
+                        tasks.spawn(Arc::clone(&moves).perform(Arc::clone(volume), work));
+                        None
+                    });
+                }
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Has a node remove a copy that is not the volume.
+    pub async fn discard(tunnels: &Tunnels, id: HostVolumeId, node: NodeId, generation: u64) -> Result<(), HttpError> {
+        let call = VolumeCall::Move { id: id.to_string(), generation, call: MoveCall::Discard };
+        tunnels.call::<MoveReport>(node, volume_calls::PATH, &call, DISCARD_TIMEOUT).await.map(drop)
+    }
+
+    async fn perform(self: Arc<Self>, volume: Arc<DynamicVolume>, work: Work) -> (HostVolumeId, Work) {
+        let result = match work {
+            Work::Move => {
+                Mover::new(&self, volume.id).run().await;
+                Ok(())
+            }
+            Work::BeginForDrain => self.begin_for_drain(&volume).await,
+            Work::Locate => self.locate(&volume).await,
+            Work::Discard { node, generation } => match Self::discard(&self.tunnels, volume.id, node, generation).await
+            {
+                Ok(()) => self.propose(&volume, MoveStep::ForgetCopy { generation }).await,
+                failed => failed,
+            },
+        };
+        if let Err(error) = result {
+            tracing::info!(
+                volume = volume.spec.name,
+                ?work,
+                error = error.text(),
+                "failed to tend a host volume; will retry"
+            );
+        }
+        (volume.id, work)
+    }
+
+    async fn begin_for_drain(&self, volume: &DynamicVolume) -> Result<(), HttpError> {
+        // The turn keeps two volumes of one node from both finding that none is moving.
+        let _turn = self.stopping.lock().await;
+        let catalog = self.replica.snapshot();
+        if !drains::is_due(&catalog, volume, clock::now()) {
+            return Ok(());
+        }
+        let to = choose_target(&catalog, volume).map_err(HttpError::bad_request)?;
+        self.propose(volume, MoveStep::Begin { to, rate: volume.spec.moves.rate, is_for_drain: true }).await
+    }
+
+    async fn locate(&self, volume: &DynamicVolume) -> Result<(), HttpError> {
+        match self.call(volume.node_id, volume.id, 0, MoveCall::Status).await?.state {
+            MoveState::Released { to, generation } if generation > volume.relocation.generation => {
+                self.propose(volume, MoveStep::Switch { generation, to: mover::parse_node(&to)? }).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn call(
+        &self,
+        node: NodeId,
+        id: HostVolumeId,
+        generation: u64,
+        call: MoveCall,
+    ) -> Result<MoveReport, HttpError> {
+        let call = VolumeCall::Move { id: id.to_string(), generation, call };
+        self.tunnels.call(node, volume_calls::PATH, &call, CALL_TIMEOUT).await
+    }
+
+    async fn propose(&self, volume: &DynamicVolume, step: MoveStep) -> Result<(), HttpError> {
+        let evals = match step {
+            MoveStep::StopUsers { .. } | MoveStep::Abandon { .. } | MoveStep::Complete { .. } => {
+                targets::evals_of_users(&self.replica.snapshot(), volume)
+            }
+            _ => Vec::new(),
+        };
+        let proposed = self.replica.propose(Command::MoveVolume { id: volume.id, step, evals }).await;
+        proposed.map(drop).map_err(|error| HttpError::internal(error.to_string()))
+    }
+}
+
+fn due_work(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) -> Vec<Work> {
+    let can_be_asked = |id| {
+        let node = catalog.nodes().get(id);
+        node.is_some_and(|node| node.status == NodeStatus::Ready && node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE))
+    };
+    let mut work = Vec::new();
+    if volume.relocation.current.is_some() {
+        work.push(Work::Move);
+    } else if volume.state == HostVolumeState::Unavailable && can_be_asked(volume.node_id) {
+        work.push(Work::Locate);
+    } else if drains::is_due(catalog, volume, now) {
+        work.push(Work::BeginForDrain);
+    }
+
+    // While the volume itself cannot be used, an old copy may be all that is left of it.
+    for copy in volume.relocation.old_copies.iter().filter(|_| volume.state == HostVolumeState::Ready) {
+        if copy.remove_at != Timestamp::NEVER && copy.remove_at <= now && can_be_asked(copy.node_id) {
+            work.push(Work::Discard { node: copy.node_id, generation: copy.generation });
+        }
+    }
+    work
+}

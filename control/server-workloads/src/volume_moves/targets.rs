@@ -1,0 +1,164 @@
+//! Decides whether a volume can move to a node, which node to choose, and when its users may be stopped.
+
+use catalog::Catalog;
+use cluster_state::{DynamicVolume, EvalTrigger, Evaluation};
+use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, store_attribute};
+use model::{Allocation, DesiredStatus, Job, JobId, Node, NodeId, OfferedVolume, TaskGroup, Timestamp, VOLUME_MOVING};
+use scheduler::{ClusterState, ClusterView, Disruption, Gate};
+use server_core::state::evals;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Why the volume cannot move to this node.
+pub fn check_target(catalog: &Catalog, volume: &DynamicVolume, to: NodeId) -> Result<(), String> {
+    catalog.check_move(volume, to).map_err(|refusal| refusal.to_string())?;
+    check_nodes(catalog, volume, to)
+}
+
+/// Of the nodes that suit the volume and its users, the one with the fewest volumes. A node to which the latest move has
+/// failed comes last.
+pub fn choose_target(catalog: &Catalog, volume: &DynamicVolume) -> Result<NodeId, String> {
+    let spec = &volume.spec;
+    let is_candidate = |node: &&Arc<Node>| {
+        node.id != volume.node_id
+            && node.is_schedulable()
+            && node.pool == spec.node_pool
+            && spec.constraints.iter().all(|constraint| scheduler::satisfies(node, constraint))
+    };
+    let mut candidates: Vec<&Arc<Node>> = catalog.nodes().iter().filter(is_candidate).collect();
+    let failed_to = volume.relocation.failure.as_ref().map(|failure| failure.to);
+    candidates.sort_by_key(|node| (Some(node.id) == failed_to, node.inventory.dynamic_volumes.len(), node.id));
+
+    let mut first_reason = None;
+    for node in candidates {
+        match check_target(catalog, volume, node.id) {
+            Ok(()) => return Ok(node.id),
+            Err(reason) => drop(first_reason.get_or_insert(reason)),
+        }
+    }
+    Err(first_reason
+        .unwrap_or_else(|| "no other eligible node meets the volume's node pool and constraints".to_owned()))
+}
+
+/// The conditions that can change while the volume is copied.
+pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId) -> Result<(), String> {
+    let node = |id: NodeId| catalog.nodes().get(id).ok_or_else(|| format!("node {} has left the cluster", id.short()));
+    let target = node(to)?;
+    for node in [node(volume.node_id)?, target] {
+        if !node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE) {
+            return Err(format!("the agent of node {:?} cannot move volumes; upgrade it", node.name));
+        }
+    }
+    if !target.is_schedulable() {
+        return Err(format!("node {:?} takes no allocations; see `meshctl node status {}`", target.name, target.name));
+    }
+    if let Some(policy) = &volume.spec.backup
+        && !target.attributes.contains_key(&store_attribute(&policy.store))
+    {
+        return Err(format!(
+            "node {:?} has no backup store {:?}; add it to its configuration",
+            target.name, policy.store
+        ));
+    }
+
+    // Try the users one after the other, on the new node as it would be.
+    let mut with_volume = Node::clone(target);
+    with_volume.inventory.dynamic_volumes.insert(volume.spec.name.clone(), offer_of(volume));
+    let of_target = catalog.allocs().of_node(to).filter(|alloc| alloc.is_live());
+    let mut state = ClusterState::of(catalog.index(), [&Arc::new(with_volume)], of_target)
+        .with_volumes(catalog.volumes().csi_volumes());
+    for alloc in running_users(catalog, volume) {
+        let Some(group) = alloc.task_group() else { continue };
+        check_user(catalog, &state, volume, alloc, group, target)?;
+        state.change_alloc(None, Some(&Arc::new(Allocation { node_id: to, ..Allocation::clone(alloc) })));
+    }
+    Ok(())
+}
+
+fn check_user(
+    catalog: &Catalog,
+    state: &ClusterState,
+    volume: &DynamicVolume,
+    alloc: &Allocation,
+    group: &TaskGroup,
+    target: &Node,
+) -> Result<(), String> {
+    let job = alloc.job_id().name();
+    let name = &volume.spec.name;
+    if !alloc.job.kind.is_system() && !is_tied(catalog, alloc, name) {
+        return Err(format!(
+            "job {job:?} would start on another node's volume of the same name; set `sticky = true` in its `volume` block"
+        ));
+    }
+    let claims = catalog.volumes().binding_claims(&alloc.job, group, alloc.slot);
+    if let Some(other) = claims.iter().find(|claim| claim.volume != *name) {
+        return Err(format!("job {job:?} also has its data in volume {:?}; stop the job, and move both", other.volume));
+    }
+    let allocs = catalog.allocs().of_job(alloc.job_id()).map(AsRef::as_ref).collect();
+    let view = ClusterView::new(state, catalog.jobs().versions(alloc.job_id()), allocs, None);
+    let reasons = scheduler::why_not_on(&view, &alloc.job, group, alloc.slot, target.id);
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "job {job:?} could not run on node {:?} ({}); choose another node, or stop the job",
+        target.name,
+        reasons.join("; ")
+    ))
+}
+
+/// Whether the allocation's successor can only use this very volume.
+pub fn is_tied(catalog: &Catalog, alloc: &Allocation, name: &str) -> bool {
+    let mut requests = alloc.task_group().into_iter().flat_map(TaskGroup::host_volumes);
+    let Some(request) = requests.find(|request| request.source_of(alloc.slot) == name) else { return false };
+    let has_another = |node: &Arc<Node>| {
+        node.id != alloc.node_id && node.inventory.check_mount(name, alloc.job_id().namespace(), request).is_ok()
+    };
+    request.sticky || !catalog.nodes().iter().any(has_another)
+}
+
+/// Whether the limits of the users' jobs allow stopping them now. At a drain's deadline, the scheduler stops them in any
+/// case.
+pub(super) fn may_stop_users(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) -> bool {
+    running_users(catalog, volume).all(|alloc| {
+        let Some(job) = catalog.jobs().get(alloc.job_id()) else { return true };
+        let allocs: Vec<&Allocation> = catalog.allocs().of_job(&job.id).map(AsRef::as_ref).collect();
+        let node = |id| catalog.nodes().get(id).map(AsRef::as_ref);
+        let gate = Gate::new(job, &allocs, &|group| catalog.jobs().slots(job, group), &node, now);
+        gate.check(alloc, Disruption::Move).is_ok()
+    })
+}
+
+/// Batch work would begin again if it were stopped, so a drain lets it end first.
+pub(super) fn has_batch_users(catalog: &Catalog, volume: &DynamicVolume) -> bool {
+    running_users(catalog, volume).any(|alloc| alloc.job.kind.is_batch())
+}
+
+/// Evaluations of the jobs that use the volume, or were stopped for its move.
+pub(super) fn evals_of_users(catalog: &Catalog, volume: &DynamicVolume) -> Vec<Evaluation> {
+    let nodes = volume.relocation.old_copies.iter().map(|copy| copy.node_id).chain([volume.node_id]);
+    let allocs = nodes.collect::<BTreeSet<NodeId>>().into_iter().flat_map(|node| catalog.allocs().of_node(node));
+    let users = allocs.filter(|alloc| {
+        (alloc.is_live() || alloc.desired_description == VOLUME_MOVING)
+            && alloc.job_id().namespace() == volume.namespace
+            && alloc.host_volume_names().any(|name| name == volume.spec.name)
+    });
+    let ids: BTreeSet<&JobId> = users.map(|alloc| alloc.job_id()).collect();
+    let jobs = ids.into_iter().filter_map(|id| catalog.jobs().get(id));
+    jobs.map(|job: &Arc<Job>| evals::for_job(job, EvalTrigger::NodeUpdate)).collect()
+}
+
+fn running_users<'a>(catalog: &'a Catalog, volume: &'a DynamicVolume) -> impl Iterator<Item = &'a Arc<Allocation>> {
+    catalog.host_volume_claims(volume).filter(|alloc| alloc.desired == DesiredStatus::Run)
+}
+
+fn offer_of(volume: &DynamicVolume) -> OfferedVolume {
+    OfferedVolume {
+        id: volume.id,
+        path: volume.spec.path.clone(),
+        namespace: volume.namespace.clone(),
+        access: volume.spec.access.clone(),
+        plugin: String::new(),
+        generation: 0,
+    }
+}

@@ -1,0 +1,176 @@
+//! The agent's work on the data of host volumes: measures their use, backs them up, restores them, and moves them.
+//!
+//! `agent-allocs` knows which volumes the node has, and lets only one operation at a time work on each. The files are read
+//! and written by `volume-files` and `volume-backup`.
+//!
+//! ```text
+//! <data_dir>/host_volume_state/backups/KEY.json     the schedule's progress and the latest result
+//!                              writers/KEY.json     tasks that a backup has paused or prepared
+//!                              restores/KEY.json    how far a restore has got
+//! ```
+//!
+//! KEY is the ID of a dynamic volume, or `static-` and the name of another.
+
+mod backup;
+mod local;
+mod metric_families;
+mod moves;
+mod operations;
+mod records;
+mod restore;
+mod schedule;
+mod stores;
+mod usage;
+mod writers;
+
+pub use metric_families::{VolumeMetrics, metric_families};
+pub use moves::PORT;
+
+use agent_allocs::Allocs;
+use agent_allocs::host_volumes::{HostVolumeError, HostVolumes, VolumeHolds};
+use agent_core::config::AgentConfig;
+use agent_core::node::description::NodeDescription;
+use agent_core::node::repairs::Repairs;
+use futures::future::BoxFuture;
+use model::HostVolumeId;
+use nomad_api::VolumeCondition;
+use nomad_api::volume_calls::VolumeCall;
+use records::Records;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::task::JoinSet;
+use tracing::Instrument;
+use volume_files::FileError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    /// The request cannot succeed as it is. The text says what to change.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    Failed(String),
+    /// The request may succeed when another has ended.
+    #[error("{0}")]
+    Busy(String),
+    #[error(transparent)]
+    Volume(#[from] HostVolumeError),
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+type Result<T> = std::result::Result<T, VolumeError>;
+
+/// The other parts of the agent that this one needs.
+pub struct Sources {
+    pub host_volumes: HostVolumes,
+    pub allocs: Allocs,
+    pub description: Arc<NodeDescription>,
+    pub events: Repairs,
+}
+
+pub struct VolumeData {
+    host_volumes: HostVolumes,
+    holds: VolumeHolds,
+    allocs: Allocs,
+    description: Arc<NodeDescription>,
+    events: Repairs,
+    records: Records,
+    /// The binary that has the backup worker.
+    program: PathBuf,
+    allows_commands: bool,
+    operations: operations::Operations,
+    usage: usage::Usage,
+    schedule: schedule::Schedule,
+    transfers: moves::Transfers,
+}
+
+impl VolumeData {
+    /// Holds the volumes whose restore was interrupted. Call it before any allocation can start.
+    pub fn hold_interrupted(host_volumes: &HostVolumes) {
+        restore::hold_interrupted(&Records::new(host_volumes.state_dir()), host_volumes.holds());
+    }
+
+    pub fn start(config: &AgentConfig, sources: Sources, work: &mut JoinSet<()>) -> Arc<Self> {
+        let Sources { host_volumes, allocs, description, events } = sources;
+        let records = Records::new(host_volumes.state_dir());
+        let data = Arc::new(Self {
+            holds: host_volumes.holds().clone(),
+            schedule: schedule::Schedule::load(&records),
+            records,
+            host_volumes,
+            allocs,
+            description,
+            events,
+            program: config.supervisor.clone(),
+            allows_commands: !config.tasks.disable_remote_exec,
+            operations: operations::Operations::default(),
+            usage: usage::Usage::default(),
+            transfers: moves::Transfers::default(),
+        });
+        if config.mode.runs_tasks() {
+            work.spawn(Arc::clone(&data).measure_usage().in_current_span());
+            work.spawn(Arc::clone(&data).run_schedule().in_current_span());
+            work.spawn(Arc::clone(&data).tend_restores().in_current_span());
+        }
+        data
+    }
+
+    /// Answers a server's call.
+    pub fn call(self: Arc<Self>, call: VolumeCall) -> BoxFuture<'static, Result<Value>> {
+        Box::pin(async move {
+            Ok(match call {
+                VolumeCall::Conditions => {
+                    json!(self.conditions().into_iter().map(|one| one.condition).collect::<Vec<_>>())
+                }
+                VolumeCall::Backup(volume) => json!(self.start_backup(self.find(&volume)?)?.0),
+                VolumeCall::ListBackups { store, namespace, name } => {
+                    json!(self.list_backups(&store, &namespace, &name).await?)
+                }
+                VolumeCall::Restore { volume, backup, overwrite } => {
+                    json!(self.start_restore(self.find(&volume)?, backup, overwrite).await?)
+                }
+                VolumeCall::RestoreNew { id, volume, backup } => {
+                    json!(self.restore_new(parse_id(&id)?, *volume, backup).await?)
+                }
+                VolumeCall::Move { id, generation, call } => {
+                    let id = parse_id(&id)?;
+                    json!(blocking(move || self.on_move_call(id, generation, call)).await?)
+                }
+            })
+        })
+    }
+
+    /// Reads only what is in memory.
+    pub fn conditions(&self) -> Vec<VolumeMetrics> {
+        let mut all = Vec::new();
+        for volume in self.local_volumes() {
+            let measured = self.usage.of(&volume.path);
+            let condition = VolumeCondition {
+                used_bytes: measured.used_bytes,
+                measured_at: measured.measured_at.0,
+                free_bytes: measured.disk.map(|disk| disk.free_bytes),
+                total_bytes: measured.disk.map_or(0, |disk| disk.total_bytes),
+                is_full: measured.disk.is_some_and(|disk| disk.is_full()),
+                backups: self.schedule.state_of(&volume),
+                operations: self.operations.of(&volume.key()),
+                hold: self.holds.reason(&volume.name).unwrap_or_default(),
+                moved_bytes: volume.id.map_or(0, |id| self.transfers.sent_bytes(id)),
+                name: volume.name,
+            };
+            all.push(VolumeMetrics { namespace: volume.namespace, condition });
+        }
+        all
+    }
+}
+
+fn parse_id(text: &str) -> Result<HostVolumeId> {
+    text.parse().map_err(|_| VolumeError::Refused(format!("invalid volume ID `{text}`: expected a UUID")))
+}
+
+/// Runs file operations off the runtime's threads: a volume may be on a slow disk or a file server.
+async fn blocking<T: Send + 'static>(operation: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let span = tracing::Span::current();
+    let result = tokio::task::spawn_blocking(move || span.in_scope(operation)).await;
+    result.map_err(|error| VolumeError::Failed(error.to_string()))?
+}

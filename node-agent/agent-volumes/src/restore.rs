@@ -1,0 +1,365 @@
+//! Restores a backup into a volume, so that jobs see either what it had before or the whole backup.
+//!
+//! The backup is first written to a folder inside the volume, because the volume may be a file system of its own. Then the
+//! old files are removed, and the new ones moved up. A record says which of these steps has begun, and the volume is held
+//! from allocations for as long as there is a record.
+
+use crate::local::LocalVolume;
+use crate::operations::Operation;
+use crate::records::{Record, Records};
+use crate::{Result, VolumeData, VolumeError, blocking};
+use agent_allocs::csi::mounted_below;
+use agent_allocs::host_volumes::{NameLock, VolumeHolds};
+use agent_core::util::clock::{every, now};
+use model::{AllocId, HostVolumeId};
+use nomad_api::volume_calls::{RestoreStarted, VolumeRef};
+use nomad_api::{NodeVolume, VolumeBackup};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, DirEntry, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tracing::Instrument;
+use usertext::one_line;
+use volume_backup::worker::Request;
+use volume_files::{Attributes, FileError, Walk, failed_to};
+
+const RESTORING: &str = "a backup is being restored into it";
+const UNRESTORED: &str = "its restore has failed; repeat `meshctl volume restore`, or delete the volume";
+const TICK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The servers stop the users. If they never do, the volume must not stay held.
+const USERS_TIMEOUT: Duration = Duration::from_secs(600);
+/// A new file system has this folder, and no data.
+const LOST_AND_FOUND: &str = "lost+found";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    name: String,
+    /// The volume was created for the restore. Until one succeeds, it has nothing that a job should see.
+    is_new: bool,
+    /// The folder in the volume that has the backup's files.
+    folder: String,
+    step: Step,
+}
+
+/// The later steps have the attributes that the volume's own directory is to get.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Step {
+    Filling,
+    RemovingOld(Attributes),
+    MovingUp(Attributes),
+}
+
+impl Record for Progress {
+    const FOLDER: &str = "restores";
+}
+
+pub(crate) fn hold_interrupted(records: &Records, holds: &VolumeHolds) {
+    for progress in records.all::<Progress>().into_values() {
+        holds.hold(&progress.name, UNRESTORED);
+    }
+}
+
+impl VolumeData {
+    pub(crate) async fn restore_new(
+        self: &Arc<Self>,
+        id: HostVolumeId,
+        volume: NodeVolume,
+        backup: VolumeBackup,
+    ) -> Result<RestoreStarted> {
+        // A job may be waiting for this name, so the hold comes before the volume.
+        let lock = self.host_volumes.lock(&volume.name)?;
+        self.records.save(&id.to_string(), &Progress::new(&volume.name, true))?;
+        self.holds.hold(&volume.name, RESTORING);
+        let created = self.host_volumes.put_locked(&lock, id, volume).await?;
+        let volume = self.find(&VolumeRef { name: created.name.clone(), id: id.to_string() })?;
+        Ok(RestoreStarted { created: Some(created), ..self.spawn_restore(lock, volume, backup, true, &[]) })
+    }
+
+    pub(crate) async fn start_restore(
+        self: &Arc<Self>,
+        volume: LocalVolume,
+        backup: VolumeBackup,
+        overwrite: bool,
+    ) -> Result<RestoreStarted> {
+        let lock = self.host_volumes.lock(&volume.name)?;
+        self.store(&backup.store)?;
+        let refuse =
+            |reason: &str| VolumeError::Refused(format!("cannot restore into volume {:?}: {reason}", volume.name));
+        if volume.is_read_only {
+            return Err(refuse("the node's configuration makes it read-only"));
+        }
+        let path = volume.path.clone();
+        if let Some(inner) = blocking(move || Ok(mount_point_inside(&path)?)).await? {
+            let inner = inner.display();
+            return Err(refuse(&format!("another file system is mounted at {inner}; unmount it, or restore with -to")));
+        }
+        let is_new = self.settle(&volume).await?;
+
+        self.holds.hold(&volume.name, RESTORING);
+        let users = self.holds.users(&self.allocs, &volume.name).await;
+        let path = volume.path.clone();
+        let checked = match blocking(move || Ok(has_data(&path)?)).await {
+            Ok(_) if overwrite || is_new => Ok(()),
+            Ok(_) if !users.is_empty() => Err(refuse(&format!(
+                "allocation {} uses it; restore to another name with -to, or use -force to stop it and replace the data",
+                users[0].short()
+            ))),
+            Ok(true) => Err(refuse("it has data; restore to another name with -to, or use -force to replace the data")),
+            Ok(false) => Ok(()),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = checked {
+            self.end_hold(&volume);
+            return Err(error);
+        }
+        Ok(self.spawn_restore(lock, volume, backup, is_new, &users))
+    }
+
+    /// Completes or undoes the restores that were interrupted, and forgets those of volumes that were deleted.
+    pub(crate) async fn tend_restores(self: Arc<Self>) {
+        let mut ticks = every(TICK);
+        let mut logged = String::new();
+        loop {
+            ticks.tick().await;
+            for (key, progress) in self.records.all::<Progress>() {
+                // A restore that runs has the lock.
+                let Ok(_lock) = self.host_volumes.lock(&progress.name) else { continue };
+                let volume = self.local_volumes().into_iter().find(|volume| volume.name == progress.name);
+                let is_deleted = key.parse().is_ok_and(|id| self.host_volumes.record(id).is_none());
+                let result = match &volume {
+                    _ if is_deleted => self.records.remove::<Progress>(&key),
+                    Some(volume) if volume.key() == key => self.settle(volume).await.map(drop),
+                    _ => continue,
+                };
+                self.end_hold_of(&progress.name);
+                if let Err(error) = result
+                    && one_line(&error) != logged
+                {
+                    logged = one_line(&error);
+                    tracing::warn!(volume = progress.name, error = logged, "failed to complete a restore; will retry");
+                }
+            }
+        }
+    }
+
+    fn spawn_restore(
+        self: &Arc<Self>,
+        lock: NameLock,
+        volume: LocalVolume,
+        backup: VolumeBackup,
+        is_new: bool,
+        users: &[AllocId],
+    ) -> RestoreStarted {
+        let operation = self.operations.begin(&volume.key(), "restore", Some(backup.clone()));
+        let started = RestoreStarted {
+            operation: operation.state(),
+            users: users.iter().map(AllocId::to_string).collect(),
+            created: None,
+        };
+        let data = Arc::clone(self);
+        let run = async move {
+            let filled = data.fill(&volume, &backup, is_new, &operation).await;
+            let settled = data.settle(&volume).await;
+            let result = filled.and(settled.map(drop));
+            match &result {
+                Ok(()) => tracing::info!(volume = volume.name, backup = backup.id, "restored a host volume"),
+                Err(error) => {
+                    tracing::warn!(volume = volume.name, error = one_line(error), "failed to restore a backup")
+                }
+            }
+            data.end_hold(&volume);
+            data.usage.forget(&volume.path);
+            drop(lock);
+            operation.end(&result);
+        };
+        tokio::spawn(run.in_current_span());
+        started
+    }
+
+    /// Writes the backup to a folder in the volume, and records that it is to replace the rest.
+    async fn fill(
+        &self,
+        volume: &LocalVolume,
+        backup: &VolumeBackup,
+        is_new: bool,
+        operation: &Operation,
+    ) -> Result<()> {
+        let mut worker = self.open_store(&backup.store, Some(operation.clone())).await?;
+        let began = Instant::now();
+        while let Some(user) = self.holds.users(&self.allocs, &volume.name).await.first() {
+            if began.elapsed() > USERS_TIMEOUT {
+                return Err(VolumeError::Failed(format!(
+                    "allocation {} still uses the volume; stop its job",
+                    user.short()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        let mut progress = Progress::new(&volume.name, is_new);
+        self.records.save(&volume.key(), &progress)?;
+        let into = volume.path.join(&progress.folder);
+        let folder = into.clone();
+        blocking(move || {
+            Ok(fs::DirBuilder::new().mode(0o700).create(&folder).map_err(failed_to("create", &folder))?)
+        })
+        .await?;
+        worker
+            .request(&Request::Restore {
+                repository: backup.repository.clone(),
+                id: backup.id.clone(),
+                into: into.clone(),
+            })
+            .await?;
+
+        let root = blocking(move || Ok(Walk::new(&into)?.next().transpose()?)).await?;
+        progress.step = root.map_or(Step::Filling, |root| Step::RemovingOld(root.attributes));
+        self.records.save(&volume.key(), &progress)
+    }
+
+    /// Finishes what the volume's record says has begun. Returns whether the volume is still waiting for its first restore.
+    async fn settle(&self, volume: &LocalVolume) -> Result<bool> {
+        let records = self.records.clone();
+        let volume = volume.clone();
+        blocking(move || settle(&records, &volume.key(), &volume.path)).await
+    }
+
+    fn end_hold(&self, volume: &LocalVolume) {
+        self.end_hold_of(&volume.name);
+    }
+
+    fn end_hold_of(&self, name: &str) {
+        if self.records.all::<Progress>().values().any(|progress| progress.name == name) {
+            self.holds.hold(name, UNRESTORED);
+        } else {
+            self.holds.release(name);
+        }
+    }
+}
+
+impl Progress {
+    fn new(name: &str, is_new: bool) -> Self {
+        Self { name: name.to_owned(), is_new, folder: format!(".restore-{}", now().0), step: Step::Filling }
+    }
+}
+
+/// Each step can be repeated after a crash at any point of it.
+fn settle(records: &Records, key: &str, volume: &Path) -> Result<bool> {
+    let Some(mut progress) = records.all::<Progress>().remove(key) else { return Ok(false) };
+    let folder = volume.join(&progress.folder);
+    loop {
+        match progress.step.clone() {
+            Step::Filling => {
+                remove(&folder)?;
+                if !progress.is_new {
+                    records.remove::<Progress>(key)?;
+                }
+                return Ok(progress.is_new);
+            }
+            Step::RemovingOld(attributes) => {
+                // Without the folder this is not the directory that was filled, for example because its disk is not mounted.
+                folder.symlink_metadata().map_err(failed_to("find", &folder))?;
+                for entry in entries(volume)?.iter().filter(|entry| entry.path() != folder) {
+                    remove(&entry.path())?;
+                }
+                flush(volume)?;
+                progress.step = Step::MovingUp(attributes);
+                records.save(key, &progress)?;
+            }
+            Step::MovingUp(attributes) => {
+                if folder.symlink_metadata().is_ok() {
+                    for entry in entries(&folder)? {
+                        fs::rename(entry.path(), volume.join(entry.file_name()))
+                            .map_err(failed_to("move", &entry.path()))?;
+                    }
+                    fs::remove_dir(&folder).map_err(failed_to("remove", &folder))?;
+                }
+                attributes.apply_to(volume)?;
+                flush(volume)?;
+                records.remove::<Progress>(key)?;
+                return Ok(false);
+            }
+        }
+    }
+}
+
+fn has_data(volume: &Path) -> std::result::Result<bool, FileError> {
+    let is_empty_dir = |entry: &DirEntry| fs::read_dir(entry.path()).is_ok_and(|mut entries| entries.next().is_none());
+    let mut entries = fs::read_dir(volume).map_err(failed_to("list", volume))?;
+    Ok(entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND && is_empty_dir(&entry))))
+}
+
+/// The old files there could be removed, but the new ones could not be moved in.
+fn mount_point_inside(volume: &Path) -> std::result::Result<Option<PathBuf>, FileError> {
+    let volume = volume.canonicalize().map_err(failed_to("find", volume))?;
+    let points = mounted_below(&volume).map_err(failed_to("list the mounts in", &volume))?;
+    Ok(points.into_iter().find(|point| *point != volume))
+}
+
+fn entries(dir: &Path) -> std::result::Result<Vec<DirEntry>, FileError> {
+    fs::read_dir(dir).and_then(Iterator::collect).map_err(failed_to("list", dir))
+}
+
+/// Does not follow links.
+fn remove(path: &Path) -> std::result::Result<(), FileError> {
+    let removed = match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        _ => fs::remove_file(path),
+    };
+    removed.map_err(failed_to("remove", path))
+}
+
+fn flush(dir: &Path) -> std::result::Result<(), FileError> {
+    File::open(dir).and_then(|opened| opened.sync_all()).map_err(failed_to("flush", dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The files of the volume after a crash at this step with these files, and whether it is still held.
+    fn after_crash(step: fn(Attributes) -> Step, is_new: bool, files: &[&str]) -> (Vec<String>, bool) {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("volume");
+        for file in files.iter().map(|file| volume.join(file)) {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
+        }
+        let attributes = Walk::new(&volume).unwrap().next().unwrap().unwrap().attributes;
+        let records = Records::new(dir.path());
+        records
+            .save("key", &Progress { name: "db".to_owned(), is_new, folder: "tmp".to_owned(), step: step(attributes) })
+            .unwrap();
+
+        settle(&records, "key", &volume).unwrap();
+        let holds = VolumeHolds::default();
+        hold_interrupted(&records, &holds);
+        let paths = Walk::new(&volume).unwrap().skip(1).map(|entry| entry.unwrap().path.display().to_string());
+        (paths.collect(), holds.reason("db").is_some())
+    }
+
+    #[test]
+    fn a_crash_leaves_the_old_files_or_all_new_ones() {
+        let new = (vec!["a".to_owned(), "b".to_owned()], false);
+        assert_eq!(after_crash(|_| Step::Filling, false, &["old", "tmp/a"]), (vec!["old".to_owned()], false));
+        assert_eq!(after_crash(Step::RemovingOld, false, &["old/x", "a", "tmp/a", "tmp/b"]), new);
+        assert_eq!(after_crash(Step::MovingUp, false, &["a", "tmp/b"]), new);
+        assert_eq!(after_crash(Step::MovingUp, true, &["a", "b"]), new);
+    }
+
+    #[test]
+    fn only_a_mount_below_the_volume_stands_in_the_way() {
+        assert!(mount_point_inside(Path::new("/")).unwrap().is_some());
+        assert_eq!(mount_point_inside(tempfile::tempdir().unwrap().path()).unwrap(), None);
+    }
+
+    #[test]
+    fn a_new_volume_stays_held_until_a_restore_succeeds() {
+        assert_eq!(after_crash(|_| Step::Filling, true, &["tmp/a"]), (Vec::new(), true));
+    }
+}

@@ -1,0 +1,187 @@
+//! The tasks that write to a volume: who they are, whether any has started since, and commands inside them.
+
+use crate::records::Record;
+use crate::{Result, VolumeData, VolumeError};
+use agent_allocs::AllocSnapshot;
+use agent_core::util::task_exec::{self, ExecResult};
+use cgroups::Cgroup;
+use drivers::TaskHandle;
+use model::{AllocId, Allocation, BackupPolicy, Task, TaskDriver, TaskPhase, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use usertext::one_line;
+
+/// A task's start takes a moment to appear in its allocation's report.
+const REPORT_DELAY: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Writer {
+    alloc: AllocId,
+    task: String,
+    started_at: Timestamp,
+    is_running: bool,
+    is_isolated: bool,
+}
+
+/// The writers of a volume at one moment, including those that have ended. Those of one allocation are in the job's order.
+#[derive(Clone, Debug)]
+pub(crate) struct Writers(Vec<Writer>);
+
+/// What has to be undone if the agent ends during a backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Undo {
+    pub frozen: Vec<Cgroup>,
+    /// The allocations and tasks in which `after` has to run.
+    pub prepared: Vec<(String, String)>,
+    pub after: Vec<String>,
+    pub timeout: Duration,
+}
+
+impl Record for Undo {
+    const FOLDER: &str = "writers";
+}
+
+impl Writers {
+    pub fn running(&self) -> impl Iterator<Item = &Writer> {
+        self.0.iter().filter(|writer| writer.is_running)
+    }
+
+    pub fn any_runs(&self) -> bool {
+        self.running().next().is_some()
+    }
+
+    fn has_start_since(&self, earlier: &Self) -> bool {
+        let runs = |writers: &Self| -> BTreeSet<_> {
+            writers.0.iter().map(|writer| (writer.alloc, writer.task.clone(), writer.started_at)).collect()
+        };
+        !runs(self).is_subset(&runs(earlier))
+    }
+}
+
+impl VolumeData {
+    pub(crate) async fn writers(&self, volume: &str) -> Writers {
+        let mut writers = Vec::new();
+        for AllocSnapshot { alloc, report } in self.allocs.list().await {
+            let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
+            for task in tasks.filter(|task| writes_to(&alloc, task, volume)) {
+                let Some(state) =
+                    report.task_states.get(&task.name).filter(|state| state.started_at != Timestamp::NEVER)
+                else {
+                    continue;
+                };
+                writers.push(Writer {
+                    alloc: alloc.id,
+                    task: task.name.clone(),
+                    started_at: state.started_at,
+                    is_running: state.phase == TaskPhase::Running,
+                    is_isolated: !matches!(task.driver, TaskDriver::RawExec(_)),
+                });
+            }
+        }
+        Writers(writers)
+    }
+
+    pub(crate) async fn has_writer_started_since(&self, volume: &str, earlier: &Writers) -> bool {
+        tokio::time::sleep(REPORT_DELAY).await;
+        self.writers(volume).await.has_start_since(earlier)
+    }
+
+    pub(crate) async fn cgroups_of(&self, writers: &Writers) -> Result<Vec<Cgroup>> {
+        let mut cgroups = Vec::new();
+        for Writer { alloc, task, .. } in writers.running() {
+            let failed = |reason: String| {
+                VolumeError::Failed(format!("failed to pause task {task:?} of {}: {reason}", alloc.short()))
+            };
+            let handle = self.handle(*alloc, task).await?;
+            let cgroup = handle.status().await.map_err(|error| failed(one_line(&error)))?.cgroup;
+            if cgroup.is_empty() {
+                return Err(failed("it runs without a cgroup; use `before` and `after` instead of `pause`".to_owned()));
+            }
+            cgroups.push(cgroup);
+        }
+        Ok(cgroups)
+    }
+
+    /// One task of each allocation that writes. `is_trusted` says that the policy is from the node's own configuration.
+    pub(crate) fn command_tasks(
+        &self,
+        writers: &Writers,
+        policy: &BackupPolicy,
+        is_trusted: bool,
+    ) -> Result<Vec<(String, String)>> {
+        let refuse = |reason: String| Err(VolumeError::Refused(format!("cannot run the backup's commands: {reason}")));
+        let mut tasks = Vec::new();
+        for alloc in writers.running().map(|writer| writer.alloc).collect::<BTreeSet<_>>() {
+            let is_meant =
+                |writer: &&Writer| writer.alloc == alloc && (policy.task.is_empty() || writer.task == policy.task);
+            let Some(writer) = writers.running().find(is_meant) else {
+                return refuse(format!(
+                    "allocation {} has no running task {:?} that writes to the volume",
+                    alloc.short(),
+                    policy.task
+                ));
+            };
+            if !is_trusted && !self.allows_commands {
+                return refuse("the node has `disable_remote_exec`; use `pause`".to_owned());
+            }
+            if !is_trusted && !writer.is_isolated {
+                return refuse(format!("task {:?} runs without isolation; use `pause`", writer.task));
+            }
+            tasks.push((alloc.to_string(), writer.task.clone()));
+        }
+        Ok(tasks)
+    }
+
+    /// `which` names the command in errors.
+    pub(crate) async fn run_command(
+        &self,
+        which: &str,
+        argv: &[String],
+        (alloc, task): &(String, String),
+        limit: Duration,
+    ) -> Result<()> {
+        if argv.is_empty() {
+            return Ok(());
+        }
+        let failed = |reason: String| {
+            VolumeError::Failed(format!("the command `{which}` failed in task {task:?} of {alloc:.8}: {reason}"))
+        };
+        let handle = self.handle(alloc.parse().map_err(|_| failed("invalid allocation ID".to_owned()))?, task).await?;
+        match tokio::time::timeout(limit, task_exec::run(&handle, argv)).await {
+            Ok(Ok(ExecResult { code: 0, .. })) => Ok(()),
+            Ok(Ok(ExecResult { code, output })) => Err(failed(format!("exit code {code}: {output}"))),
+            Ok(Err(error)) => Err(failed(one_line(&error))),
+            Err(_) => Err(failed(format!("timed out after {limit:?}; raise `command_timeout`"))),
+        }
+    }
+
+    /// Resumes the writers and runs `after` in them. All steps are tried; the first error is returned.
+    pub(crate) async fn undo(&self, key: &str, undo: &Undo) -> Result<()> {
+        let mut result = Ok(());
+        for cgroup in &undo.frozen {
+            let thawed = cgroup
+                .thaw()
+                .map_err(|error| VolumeError::Failed(format!("failed to resume a task: {}", one_line(&error))));
+            result = result.and(thawed);
+        }
+        for task in &undo.prepared {
+            result = result.and(self.run_command("after", &undo.after, task, undo.timeout).await);
+        }
+        result.and(self.records.remove::<Undo>(key))
+    }
+
+    async fn handle(&self, alloc: AllocId, task: &str) -> Result<TaskHandle> {
+        let handle = self.allocs.task(alloc, Some(task.to_owned())).await;
+        handle.map_err(|error| VolumeError::Failed(format!("a writer of the volume has just ended: {}", error.text())))
+    }
+}
+
+/// A task without isolation needs no mount to reach the volume.
+fn writes_to(alloc: &Allocation, task: &Task, volume: &str) -> bool {
+    let mut requests = alloc.task_group().into_iter().flat_map(|group| group.host_volumes());
+    match task.driver {
+        TaskDriver::RawExec(_) => requests.any(|request| request.writes() && request.source_of(alloc.slot) == volume),
+        _ => alloc.host_volumes_written_by(task).any(|name| name == volume),
+    }
+}
