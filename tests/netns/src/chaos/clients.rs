@@ -1,6 +1,7 @@
 //! Clients that use the services all the time: one watches for outages, and one records the writes that the database
 //! has acknowledged.
 
+use super::recovery::RECOVERY_TIMEOUT;
 use crate::background::Background;
 use crate::http::Connection;
 use crate::mesh::REQUEST_TIMEOUT;
@@ -13,7 +14,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,7 +23,12 @@ const INGRESS_PORT: u16 = 9999;
 pub(super) struct Clients {
     outages: Arc<Outages>,
     prober: Background<u64>,
-    writer: Background<Vec<u64>>,
+    writer: Background<Vec<AcknowledgedWrite>>,
+}
+
+pub(super) struct AcknowledgedWrite {
+    number: u64,
+    pub at: SystemTime,
 }
 
 #[derive(Default)]
@@ -64,17 +70,24 @@ impl Clients {
     }
 
     /// Fails if the database lacks a write that it has acknowledged.
-    pub fn finish(self, cluster: &Cluster) -> Result<String> {
+    pub fn finish(self, cluster: &Cluster) -> Result<(String, Vec<AcknowledgedWrite>)> {
         let probes = self.prober.finish()?;
         let acknowledged = self.writer.finish()?;
-        let caller = &Caller::all(cluster)?[0];
-        let rows = wait_for("the writes", REQUEST_TIMEOUT, || caller.sql("select number from writes").map(Some))?;
-        let stored: BTreeSet<u64> = rows.lines().filter_map(|row| row.parse().ok()).collect();
-        let lost: Vec<&u64> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
-        ensure!(lost.is_empty(), "acknowledged writes are lost: {lost:?}");
+        expect_stored(cluster, &acknowledged)?;
         ensure!(probes > 0 && !acknowledged.is_empty(), "the clients never reached the services");
-        Ok(format!("{probes} probes needed an answer; all {} acknowledged writes are there", acknowledged.len()))
+        let summary =
+            format!("{probes} probes needed an answer; all {} acknowledged writes are there", acknowledged.len());
+        Ok((summary, acknowledged))
     }
+}
+
+pub(super) fn expect_stored(cluster: &Cluster, writes: &[AcknowledgedWrite]) -> Result<()> {
+    let caller = &Caller::all(cluster)?[0];
+    let rows = wait_for("the writes", RECOVERY_TIMEOUT, || caller.sql("select number from writes").map(Some))?;
+    let stored: BTreeSet<u64> = rows.lines().filter_map(|row| row.parse().ok()).collect();
+    let lost: Vec<u64> = writes.iter().map(|write| write.number).filter(|number| !stored.contains(number)).collect();
+    ensure!(lost.is_empty(), "acknowledged writes are lost: {lost:?}");
+    Ok(())
 }
 
 /// Every node reaches every service, and all instances of `web` have the key's current value.
@@ -118,11 +131,11 @@ fn probe(callers: &[Caller], outages: &Outages, stop: &AtomicBool) -> u64 {
     probes
 }
 
-fn write(callers: &[Caller], stop: &AtomicBool) -> Vec<u64> {
+fn write(callers: &[Caller], stop: &AtomicBool) -> Vec<AcknowledgedWrite> {
     let mut acknowledged = Vec::new();
     for (number, caller) in (0..).zip(callers.iter().cycle()).take_while(|_| !stop.load(Ordering::Relaxed)) {
         if caller.sql(&format!("insert into writes values ({number})")).is_ok() {
-            acknowledged.push(number);
+            acknowledged.push(AcknowledgedWrite { number, at: SystemTime::now() });
         }
         sleep(WRITE_INTERVAL);
     }

@@ -2,7 +2,7 @@
 //! in strict mesh mode that runs PostgreSQL, Redis in a container, nginx, a batch job and a service that scales to zero.
 //!
 //! ```text
-//! set-up ─> round ─> round ─> … ─> the servers stay away ─> every acknowledged write is read
+//! set-up ─> round ─> round ─> … ─> the servers stay away ─> every acknowledged write is read, also from a backup
 //!             └ begin some operations ─> end them ─> everything has to come back by itself
 //! ```
 //!
@@ -14,6 +14,7 @@ mod lost_servers;
 mod operation;
 mod recovery;
 mod schedule;
+mod volume;
 mod workload;
 
 use crate::{Cluster, ClusterOptions, Machine};
@@ -92,6 +93,7 @@ impl Chaos {
         let _registry = workload::start_registry(&self.cluster)?;
         self.set_up().context("failed to set up the cluster")?;
         let clients = Clients::start(&self.cluster)?;
+        self.cluster.meshctl(&["volume", "backup", workload::VOLUME_NAME])?;
         let mut schedule = Schedule::default();
         let mut growth = Growth::default();
         let ends_at = Instant::now() + duration;
@@ -107,8 +109,9 @@ impl Chaos {
             self.stay_away_until_certificates_expire()?;
         }
         self.collect_violations(&clients);
-        let summary = clients.finish(&self.cluster)?;
-        println!("{summary}\n{}\n{growth}", schedule.coverage());
+        let (summary, writes) = clients.finish(&self.cluster)?;
+        let restored = self.check_newest_backup(&writes)?;
+        println!("{summary}\n{restored}\n{}\n{growth}", schedule.coverage());
         ensure!(self.violations == 0, "{} violations", self.violations);
         Ok(())
     }
@@ -172,6 +175,9 @@ impl Chaos {
     fn collect_violations(&mut self, clients: &Clients) {
         for what in workload::take_double_starts(&self.cluster) {
             self.violation(1, &format!("{what} started while its predecessor still ran"));
+        }
+        if let Some(nodes) = volume::double_holders(&self.cluster) {
+            self.violation(1, &format!("the database's volume is on {}", nodes.join(" and ")));
         }
         for service in clients.take_outages() {
             self.violation(2, &format!("no node reached `{service}`, although nothing had failed"));

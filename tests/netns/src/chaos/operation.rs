@@ -22,6 +22,9 @@ pub(super) enum Operation {
     RotateCa,
     Restore,
     CollectGarbage,
+    /// The database's volume. It does not wait for the end.
+    MoveVolume,
+    BackUpVolume,
     KillServer,
     KillAllServers,
     /// They are replaced with new ones, from the last snapshot.
@@ -44,7 +47,9 @@ pub(super) enum Operation {
 use Operation::*;
 
 impl Operation {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 23] = [
+        MoveVolume,
+        BackUpVolume,
         BrokenUpdate,
         CollectGarbage,
         LoseAllServers,
@@ -85,7 +90,19 @@ impl Operation {
     }
 
     pub fn is_command(self) -> bool {
-        matches!(self, Rollout | BrokenUpdate | ChangeKey | Drain | ForcedDrain | RotateCa | Restore | CollectGarbage)
+        matches!(
+            self,
+            Rollout
+                | BrokenUpdate
+                | ChangeKey
+                | Drain
+                | ForcedDrain
+                | RotateCa
+                | Restore
+                | CollectGarbage
+                | MoveVolume
+                | BackUpVolume
+        )
     }
 
     pub fn describe(self, target: usize) -> String {
@@ -94,6 +111,8 @@ impl Operation {
             Rollout => format!("{self:?} of {}", workload::SERVICES[target]),
             BrokenUpdate => format!("{self:?} of web, with {}", workload::FAULTS[target].0),
             ChangeKey | RotateCa | Restore | CollectGarbage | KillAllServers | LoseAllServers => format!("{self:?}"),
+            BackUpVolume => format!("{self:?}"),
+            MoveVolume => format!("{self:?} to n{number}"),
             KillServer | FreezeServer => format!("{self:?} s{number}"),
             Partition | FillDisk => format!("{self:?} of n{number} and s{number}"),
             Drain | ForcedDrain | KillAgent | KillMeshProxy | KillDaemons | KillTask | FreezeAgent | FreezeDaemons
@@ -111,6 +130,8 @@ impl Chaos {
             Rollout => workload::submit(&self.cluster, workload::SERVICES[target], self.revision),
             BrokenUpdate => workload::submit_broken(&self.cluster, target),
             CollectGarbage => self.command(&["system", "gc"]),
+            MoveVolume => self.command(&["volume", "move", "-detach", "-to", &node, workload::VOLUME_NAME]),
+            BackUpVolume => self.command(&["volume", "backup", "-detach", workload::VOLUME_NAME]),
             ChangeKey => workload::set_key(&self.cluster, self.revision),
             Drain => self.command(&["node", "drain", "-enable", "-no-deadline", "-detach", "-yes", &node]),
             ForcedDrain => self.command(&["node", "drain", "-enable", "-force", "-detach", "-yes", &node]),
@@ -149,7 +170,7 @@ impl Chaos {
             // The round ends it, because it has to know the other operations.
             LoseAllServers => Ok(()),
             Rollout | BrokenUpdate | ChangeKey | RotateCa | Restore | CollectGarbage => Ok(()),
-            KillMeshProxy | KillDaemons | KillTask => Ok(()),
+            MoveVolume | BackUpVolume | KillMeshProxy | KillDaemons | KillTask => Ok(()),
         }
     }
 

@@ -29,6 +29,7 @@ impl Chaos {
             sleep(POLL_INTERVAL);
             self.check_processes()?;
             self.check_cluster()?;
+            self.check_volume()?;
             for job in workload::JOBS {
                 self.check_job(job)?;
             }

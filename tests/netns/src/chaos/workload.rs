@@ -28,6 +28,7 @@ pub(super) const FAULTS: [(&str, &str, &str); 3] = [
 const REGISTRY: &str = "10.77.0.1:5000";
 
 const KEY: &str = "chaos/greeting";
+pub(super) const VOLUME_NAME: &str = "data";
 const VOLUME: &str = r#"
 type      = "host"
 name      = "data"
@@ -37,16 +38,32 @@ capability {
   attachment_mode = "file-system"
 }
 parameters { mode = "0777" }
+backup {
+  pause     = true
+  keep_last = 3
+}
+move {
+  on_drain      = true
+  rate          = "10MB" # slow enough to overlap with other operations
+  keep_old_copy = "10s"
+}
 "#;
 
-/// Writes the configuration that gives every node the registry and the same directory for evidence, and returns its path.
+/// Writes the configuration that gives every node the registry, and the same directories for evidence and backups, and returns its path.
 pub(super) fn agent_settings(cluster: &Cluster) -> Result<String> {
     let directory = evidence_dir(cluster);
     fs::create_dir_all(&directory)?;
     fs::set_permissions(&directory, Permissions::from_mode(0o777))?;
+    let backups = cluster.lab.dir().join("backups");
+    fs::create_dir_all(&backups)?;
+    let password = write(cluster, "backup-password", "chaos")?;
     let settings = format!(
         r#"client {{
           host_volume "evidence" {{ path = {directory:?} }}
+          backup_store "default" {{
+            destination   = {backups:?}
+            password_file = {password:?}
+          }}
           containers {{
             runtime = "built-in"
             registry "{REGISTRY}" {{ insecure = true }}

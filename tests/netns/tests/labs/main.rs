@@ -30,4 +30,5 @@ mod stress;
 mod task_api;
 mod traffic;
 mod vault;
+mod volumes;
 mod zero;

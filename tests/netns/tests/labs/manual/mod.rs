@@ -1,5 +1,6 @@
-//! Runs the commands of the quick start, the cluster guide and the recovery page as they are written.
+//! Runs the commands of the quick start, the cluster guide and the pages that build on it as they are written.
 
+mod database;
 mod guarantees;
 mod page;
 mod recovery;

@@ -1,0 +1,42 @@
+//! Runs the page "Run a database" on the cluster guide's cluster. Docker Hub has a stand-in.
+
+use super::{Guided, page};
+use anyhow::Result;
+use netns::Lab;
+use test_images::programs;
+use test_images::registry::Storage;
+
+const MIRROR: &str = "10.0.0.1:5000";
+
+#[test]
+#[ignore = "needs lab, busybox, postgresql, registry"]
+fn the_database_page_works_as_written() -> Result<()> {
+    let mut lab = Lab::new("database")?;
+    {
+        let mut cluster = Guided::by_cluster_guide(&lab)?;
+        let storage = Storage::new(&lab.dir().join("registry"));
+        storage.publish("library/postgres", "17", &[&programs::postgres()]);
+        let command = storage.command(MIRROR, "");
+        let _registry = lab.spawn(&cluster.host("s1")?.machine, "registry", &command.each_ref().map(String::as_str))?;
+
+        let directory = tempfile::tempdir()?;
+        let share = directory.path();
+        let settings = format!(
+            r#"client {{
+              containers {{
+                runtime = "built-in"
+                registry "docker.io" {{ mirrors = ["http://{MIRROR}"] }}
+              }}
+            }}"#
+        );
+        for node in ["n1", "n2"] {
+            cluster.host(node)?.run(&format!(
+                "mount -t tmpfs mnt /mnt; mkdir /mnt/backups; mount --bind {share:?} /mnt/backups
+                 echo '{settings}' >> /etc/meshctl/agent.hcl"
+            ))?;
+        }
+        cluster.follow_all(&page::read("docs/jobs/database.md")?)?;
+    }
+    lab.passed();
+    Ok(())
+}

@@ -1,0 +1,210 @@
+//! The data of host volumes on real nodes: claims, the commands of backups, failures, permissions and drains. The page
+//! "Run a database" and the chaos test cover paused backups and moves under faults.
+
+use anyhow::{Context, Result, ensure};
+use netns::mesh::{TIMEOUT, api};
+use netns::{Cluster, ClusterOptions, wait_for};
+use serde_json::Value;
+use std::fs;
+use std::path::PathBuf;
+
+const JOB: &str = r#"job "db" {
+  group "db" {
+    update { min_healthy_time = "1s" }
+    disconnect {
+      lost_after = "24h"
+      replace    = false
+    }
+    volume "data" {
+      type   = "host"
+      source = "data"
+      sticky = true
+    }
+    task "app" {
+      driver      = "exec"
+      kill_signal = "SIGKILL"
+      volume_mount {
+        volume      = "data"
+        destination = "/data"
+      }
+      config {
+        command = "/bin/sh"
+        args    = ["-c", "echo start >>/data/log; exec sleep 600"]
+      }
+    }
+  }
+}"#;
+
+const COMMANDS: &str = r#"backup {
+  before = ["/bin/sh", "-c", "touch /data/locked"]
+  after  = ["/bin/rm", "/data/locked"]
+}"#;
+
+#[test]
+#[ignore = "needs lab"]
+fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
+    let mut cluster = start()?;
+    let data = create(&cluster, "data", "n1", COMMANDS)?;
+    cluster.meshctl(&["job", "run", &write(&cluster, "db.nomad.hcl", JOB)?])?;
+    create(&cluster, "data", "n2", "")?;
+    commands_run_around_a_backup(&cluster)?;
+    a_static_volume_is_restored_only_when_it_is_empty(&cluster)?;
+    a_failed_backup_is_an_event(&cluster)?;
+    backups_need_their_capability_in_their_namespace(&cluster)?;
+
+    // The only node that takes work has an empty volume of the same name.
+    cluster.meshctl(&["job", "scale", "-detach", "db", "0"])?;
+    wait_for("the allocation to be collected", TIMEOUT, || {
+        cluster.meshctl(&["system", "gc"])?;
+        Ok((api(&cluster, "/v1/job/db/allocations")?[0].is_null()).then_some(()))
+    })?;
+    cluster.meshctl(&["node", "eligibility", "-disable", "n1"])?;
+    cluster.meshctl(&["job", "scale", "-detach", "db", "1"])?;
+    shows(&cluster, &["job", "status", "db"], "volume `data` is on node `n1`")?;
+    cluster.meshctl(&["node", "eligibility", "-enable", "n1"])?;
+    wait_for("the second start", TIMEOUT, || {
+        Ok((fs::read_to_string(data.join("log"))? == "start\nstart\n").then_some(()))
+    })?;
+
+    ensure!(fs::write(data.join("filler"), vec![1; 200 << 20]).is_err(), "the disk is not full");
+    shows(&cluster, &["volume", "status"], "(full)")?;
+    shows(&cluster, &["job", "status", "db"], "is full")?;
+    fs::remove_file(data.join("filler"))?;
+
+    cluster.meshctl(&["node", "drain", "-enable", "-detach", "-yes", "n1"])?;
+    shows(&cluster, &["operator", "api", "/v1/volumes/status"], "so the drain waits")?;
+    a_lost_node_is_replaced_as_the_manual_says(&cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
+
+fn a_lost_node_is_replaced_as_the_manual_says(cluster: &Cluster) -> Result<()> {
+    let empty = api(cluster, &format!("/v1/volumes/status?volume=data&node_id={}", node_id(cluster, "n2")?))?;
+    cluster.meshctl(&["volume", "delete", "-type", "host", empty[0]["ID"].as_str().unwrap_or_default()])?;
+    cluster.disconnect(&cluster.nodes[0].machine)?;
+    let delete = ["volume", "delete", "-type", "host", "-force", "data"];
+    wait_for("the advice", TIMEOUT, || refused(cluster, &delete, "meshctl node bar n1").map(Some))?;
+
+    cluster.meshctl(&["node", "bar", "n1"])?;
+    wait_for("the deletion", TIMEOUT, || cluster.meshctl(&delete).map(Some))?;
+    cluster.meshctl(&["volume", "restore", "data"])?;
+    let claims = api(cluster, "/v1/volumes/claims")?;
+    cluster.meshctl(&["volume", "claim", "delete", "-y", claims[0]["ID"].as_str().unwrap_or_default()])?;
+    let log = path_of(cluster, "data", "n2")?.join("log");
+    wait_for("a start on the restored data", TIMEOUT, || {
+        Ok((fs::read_to_string(&log)? == "start\nstart\n").then_some(()))
+    })
+}
+
+fn start() -> Result<Cluster> {
+    let mut cluster = Cluster::create("volumes", ClusterOptions { servers: 1, nodes: 2 })?;
+    let [backups, files, volumes] = ["backups", "files", "volumes"].map(|name| cluster.lab.dir().join(name));
+    [&backups, &files].into_iter().try_for_each(fs::create_dir)?;
+    cluster.lab.small_disk(&volumes, 100)?;
+    let password = write(&cluster, "password", "secret")?;
+    let settings = format!(
+        r#"client {{
+          host_volumes_dir = {volumes:?}
+          host_volume "files" {{ path = {files:?} }}
+          backup_store "default" {{
+            destination   = {backups:?}
+            password_file = {password:?}
+          }}
+        }}"#
+    );
+    cluster.agent_flags = vec!["--config".to_owned(), write(&cluster, "stores.hcl", &settings)?];
+    cluster.start_servers()?;
+    cluster.start_agents()?;
+    Ok(cluster)
+}
+
+fn commands_run_around_a_backup(cluster: &Cluster) -> Result<()> {
+    let output = cluster.meshctl(&["volume", "backup", "-node", "n1", "data"])?;
+    ensure!(output.contains("consistent: yes (commands run)"), "{output}");
+    cluster.meshctl(&["volume", "restore", "-from-node", "n1", "-node", "n2", "-to", "copy", "data"])?;
+    ensure!(path_of(cluster, "copy", "n2")?.join("locked").exists(), "`before` ran too late");
+    ensure!(!path_of(cluster, "data", "n1")?.join("locked").exists(), "`after` did not run");
+    Ok(())
+}
+
+fn a_static_volume_is_restored_only_when_it_is_empty(cluster: &Cluster) -> Result<()> {
+    let file = cluster.lab.dir().join("files/note");
+    fs::write(&file, "first")?;
+    cluster.meshctl(&["volume", "backup", "-node", "n1", "files"])?;
+    fs::write(&file, "second")?;
+    let restore = ["volume", "restore", "-node", "n1", "files"];
+    refused(cluster, &restore, "-force")?;
+    ensure!(fs::read_to_string(&file)? == "second");
+    fs::remove_file(&file)?;
+    cluster.meshctl(&restore)?;
+    ensure!(fs::read_to_string(&file)? == "first");
+    Ok(())
+}
+
+fn a_failed_backup_is_an_event(cluster: &Cluster) -> Result<()> {
+    write(cluster, "password", "another")?;
+    refused(cluster, &["volume", "backup", "-node", "n1", "data"], "password")?;
+    write(cluster, "password", "secret")?;
+    shows(cluster, &["node", "status", "n1"], "backup")?;
+    let metrics = cluster.nodes[0].machine.sh("curl -s http://127.0.0.1:4646/v1/metrics?format=prometheus")?;
+    let failed = r#"meshctl_volume_backup_failed{node="n1",namespace="default",volume="data"} 1"#;
+    ensure!(metrics.contains(failed), "{metrics}");
+    Ok(())
+}
+
+fn backups_need_their_capability_in_their_namespace(cluster: &Cluster) -> Result<()> {
+    cluster.meshctl(&["namespace", "apply", "other"])?;
+    let rules = r#"namespace "default" { policy = "write" }
+                   namespace "other" { capabilities = ["host-volume-write", "host-volume-backup"] }"#;
+    cluster.meshctl(&["acl", "policy", "apply", "tenant", &write(cluster, "policy.hcl", rules)?])?;
+    let token: Value =
+        serde_json::from_str(&cluster.meshctl(&["acl", "token", "create", "-json", "-policy", "tenant"])?)?;
+    let token = format!("-token={}", token["SecretID"].as_str().context("the token has no secret")?);
+    refused(cluster, &["volume", "backups", &token, "data"], "403")?;
+    refused(cluster, &["volume", "backup", &token, "-node", "n1", "data"], "403")?;
+    for name in ["data", "files", "../default/data"] {
+        let restore = ["volume", "restore", &token, "-namespace=other", "-to", "stolen", name];
+        ensure!(cluster.meshctl(&restore).is_err(), "another namespace has restored {name}");
+    }
+    Ok(())
+}
+
+/// Returns the volume's directory.
+fn create(cluster: &Cluster, name: &str, node: &str, more: &str) -> Result<PathBuf> {
+    let id = node_id(cluster, node)?;
+    let text =
+        format!("type = \"host\"\nname = {name:?}\nnode_id = {id:?}\nparameters {{ mode = \"0777\" }}\n{more}\n");
+    cluster.meshctl(&["volume", "create", &write(cluster, "volume.hcl", &text)?])?;
+    path_of(cluster, name, node)
+}
+
+fn path_of(cluster: &Cluster, name: &str, node: &str) -> Result<PathBuf> {
+    let found = api(cluster, &format!("/v1/volumes/status?volume={name}&node_id={}", node_id(cluster, node)?))?;
+    found[0]["HostPath"].as_str().map(PathBuf::from).with_context(|| format!("{node} has no volume {name}"))
+}
+
+fn node_id(cluster: &Cluster, name: &str) -> Result<String> {
+    let nodes = api(cluster, "/v1/nodes")?;
+    let node = nodes.as_array().into_iter().flatten().find(|node| node["Name"] == name);
+    node.and_then(|node| node["ID"].as_str()).map(str::to_owned).with_context(|| format!("no node {name}"))
+}
+
+fn shows(cluster: &Cluster, command: &[&str], text: &str) -> Result<()> {
+    wait_for(&format!("`{text}` in {command:?}"), TIMEOUT, || {
+        let output = cluster.meshctl(command)?;
+        ensure!(output.contains(text), "{output}");
+        Ok(Some(()))
+    })
+}
+
+fn refused(cluster: &Cluster, command: &[&str], reason: &str) -> Result<()> {
+    let error = cluster.meshctl(command).err().with_context(|| format!("{command:?} has succeeded"))?;
+    ensure!(format!("{error:#}").contains(reason), error);
+    Ok(())
+}
+
+fn write(cluster: &Cluster, name: &str, text: &str) -> Result<String> {
+    let file = cluster.lab.dir().join(name);
+    fs::write(&file, text)?;
+    Ok(file.display().to_string())
+}
