@@ -13,6 +13,7 @@ mod haproxy;
 mod jobs;
 mod lab;
 mod mesh;
+mod volumes;
 mod web;
 
 use crate::build::arch::Arch;
@@ -66,6 +67,8 @@ pub enum Benchmark {
     Traffic,
     /// How soon the pages of the web interface appear, with 10,000 allocations.
     Ui,
+    /// Backups and restores of a host volume beside restic, and the move of a database.
+    Volumes,
 }
 
 impl Benchmark {
@@ -120,6 +123,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
             setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "shows the web interface")])
                 .and_then(|()| programs("release", &["server"]))
         }
+        Benchmark::Volumes => with_optimised_binary().and_then(|()| volumes::run(parts)),
         Benchmark::Traffic => programs("release", &["traffic"]),
         Benchmark::Routes => programs("release", &["route-tags"]),
         // The second program adds broker, workers, Raft and HTTP.
