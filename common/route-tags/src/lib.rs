@@ -18,6 +18,7 @@ mod explain;
 mod filters;
 mod glob;
 pub mod header;
+pub mod locality;
 pub mod log_format;
 mod overrides;
 mod path;

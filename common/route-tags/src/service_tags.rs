@@ -2,6 +2,7 @@
 //! unparsed, because agent and proxy may have different versions.
 
 use crate::claim::refused_tag;
+use crate::locality::PreferredBy;
 use crate::overrides::Overrides;
 use crate::route::{Route, TagProblem};
 use crate::tag::{Excerpt, Tag};
@@ -28,6 +29,9 @@ pub struct ServiceTags {
     /// Set while the service is scaled to zero: how long a request waits for an instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wake_timeout: Option<std::time::Duration>,
+    /// The instances with `mesh.node = "prefer"`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub preferred: BTreeMap<SocketAddr, PreferredBy>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -88,7 +92,18 @@ impl ServiceTags {
             sticky_salts,
             overrides,
             wake_timeout,
+            preferred: BTreeMap::new(),
         })
+    }
+
+    /// The same routes, for the ingress of one node.
+    pub fn on_node(mut self, node: NodeId, service: Option<&RoutedService>) -> Self {
+        for instance in service.into_iter().flat_map(|service| &service.instances).filter(|one| one.is_active()) {
+            if let Some(preferred_by) = PreferredBy::of(instance, node) {
+                self.preferred.insert(SocketAddr::new(instance.address, instance.port), preferred_by);
+            }
+        }
+        self
     }
 
     /// The value of the sticky cookie for an instance, which is the same on all nodes. Without the salt, clients could

@@ -52,7 +52,7 @@ impl RouteSummary {
             service: target.service.to_string(),
             address: target.address,
             protocol: target.rules.upstream.as_str().to_owned(),
-            share: target.share,
+            share: target.local_share,
             options: target.rules.options.clone(),
         });
         let redirects = route.redirects().map(|(service, to, rules)| RedirectSummary {

@@ -1,9 +1,10 @@
-//! Computes each instance's share of new flows from its weight, its slow start and its zone.
+//! Computes each instance's share of new flows from its weight, its slow start, its zone and its node.
 //!
 //! Without zones and slow starts the shares are just the weights, so that all nodes have identical
-//! rings. With zones, only nodes in the same zone do.
+//! rings. With zones, only nodes in the same zone do, and with a preference for the own node, none.
 
 use model::Steering;
+use route_tags::locality::{PreferredBy, local_shares};
 use std::time::Duration;
 
 /// An instance that receives new flows.
@@ -14,13 +15,26 @@ pub struct Candidate {
     pub age: Option<Duration>,
     /// Whether it is in this node's zone.
     pub near: bool,
+    pub preferred_by: Option<PreferredBy>,
 }
 
 /// Number of steps in which a new instance's share grows.
 const STEPS: u128 = 10;
 
-/// Weights for the ring, one per candidate. A candidate with a non-zero weight always gets a share.
+/// Weights for the ring, one per candidate.
 pub fn shares(candidates: &[Candidate], steering: &Steering) -> Vec<u16> {
+    let fair = fair_shares(candidates, steering);
+
+    // Nodes of other zones have other fair shares, so each zone's nodes trade only among themselves.
+    let preferred = candidates.iter().map(|one| one.preferred_by.filter(|_| one.near || steering.zone_spill.is_none()));
+    let instances: Vec<_> = fair.iter().map(|share| *share as f64).zip(preferred).collect();
+    match local_shares(&instances) {
+        Some(local) => scaled(&local.iter().map(|share| (share * f64::from(u32::MAX)) as u128).collect::<Vec<_>>()),
+        None => scaled(&fair),
+    }
+}
+
+fn fair_shares(candidates: &[Candidate], steering: &Steering) -> Vec<u128> {
     let ramped: Vec<u128> = candidates.iter().map(|candidate| candidate.ramped_weight(steering.slow_start)).collect();
     let total = |near: bool| -> u128 {
         candidates.iter().zip(&ramped).filter(|(candidate, _)| candidate.near == near).map(|(_, weight)| weight).sum()
@@ -33,7 +47,7 @@ pub fn shares(candidates: &[Candidate], steering: &Steering) -> Vec<u16> {
         Some(spill) if candidate.near => weight * far * (100 - spill.min(100)),
         Some(spill) => weight * near * spill.min(100),
     };
-    scaled(&candidates.iter().zip(&ramped).map(share).collect::<Vec<_>>())
+    candidates.iter().zip(&ramped).map(share).collect()
 }
 
 /// Minimum number of slots of a full share for a smaller share to be distinguishable.
@@ -102,7 +116,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn candidate(weight: u16, near: bool) -> Candidate {
-        Candidate { weight, age: None, near }
+        Candidate { weight, age: None, near, preferred_by: None }
     }
 
     fn zoned(spill: u8) -> Steering {
@@ -132,7 +146,66 @@ mod tests {
         assert_eq!(at(10), (vec![1, 1], None));
     }
 
+    /// An instance's node, weight and age in seconds. Odd and even nodes are two zones.
+    type Placement = (u64, u16, Option<u64>);
+
+    fn seen_from(node: u64, placements: &[Placement]) -> Vec<Candidate> {
+        let candidates = placements.iter().map(|&(on, weight, age)| Candidate {
+            weight,
+            age: age.map(Duration::from_secs),
+            near: on % 2 == node % 2,
+            preferred_by: Some(if on == node { PreferredBy::ThisNode } else { PreferredBy::OtherNode(on) }),
+        });
+        candidates.collect()
+    }
+
+    /// Each member's part of the slots of a real ring.
+    fn ring_shares(weights: &[u16]) -> Vec<f64> {
+        let members: Vec<_> = (0..).zip(weights).map(|(key, &weight)| crate::maglev::Member { key, weight }).collect();
+        let size = abi::slab_size(abi::slab_class_for(weights.iter().filter(|weight| **weight > 0).count() as u32));
+        let mut shares = vec![0.0; weights.len()];
+        for member in crate::maglev::ring(&members, size) {
+            shares[member as usize] += 1.0 / f64::from(size);
+        }
+        shares
+    }
+
     proptest! {
+        #[test]
+        fn preferring_nodes_overload_no_instance_and_keep_all_that_they_can(
+            placements in prop::collection::vec((0..12_u64, 1..6_u16, prop::option::weighted(0.2, 0..10_u64)), 1..30),
+            zone_spill in prop::option::of(0..50_u8),
+        ) {
+            let steering = Steering { zone_spill, slow_start: Duration::from_secs(10), ..Steering::default() };
+            let nodes: std::collections::BTreeSet<u64> = placements.iter().map(|placement| placement.0).collect();
+            let mut received = vec![0.0; placements.len()];
+            let mut due = vec![0.0; placements.len()];
+            for &node in &nodes {
+                let candidates = seen_from(node, &placements);
+                let fair = fair_shares(&candidates, &steering);
+                let fair: Vec<f64> = fair.iter().map(|share| *share as f64 / fair.iter().sum::<u128>() as f64).collect();
+                let sent = ring_shares(&shares(&candidates, &steering));
+                for index in 0..placements.len() {
+                    received[index] += sent[index];
+                    due[index] += fair[index];
+                }
+
+                // To keep more, the node would have to give its instances more than they are due.
+                let own = |shares: &[f64]| -> f64 {
+                    placements.iter().zip(shares).filter(|(placement, _)| placement.0 == node).map(|(_, share)| share).sum()
+                };
+                let trading = nodes.iter().filter(|other| zone_spill.is_none() || *other % 2 == node % 2).count();
+                let most = (own(&fair) * trading as f64).min(1.0);
+                prop_assert!(own(&sent) > most - 0.02, "node {node} keeps {} of {most}", own(&sent));
+            }
+            for (received, due) in received.iter().zip(&due) {
+                prop_assert!(*received <= 1.1 * due, "{received} of {due}");
+            }
+
+            let without_instances = seen_from(12, &placements);
+            prop_assert_eq!(shares(&without_instances, &steering), scaled(&fair_shares(&without_instances, &steering)));
+        }
+
         #[test]
         fn shares_follow_weights_and_the_spill_is_kept(
             inputs in prop::collection::vec((1..200_u16, any::<bool>()), 1..12),

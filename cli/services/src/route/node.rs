@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use usertext::escape::single_line;
 
+const SERVING_STATES: [&str; 2] = ["active", "slow-start"];
+
 /// Keeps what belongs to the service that the user means by `text`.
 pub fn retain_service(report: &mut RouteReport, text: &str, endpoint: &Endpoint) -> Result<()> {
     let (namespace, readings) = (endpoint.namespace(), ServiceName::readings(text));
@@ -29,19 +31,24 @@ pub fn retain_service(report: &mut RouteReport, text: &str, endpoint: &Endpoint)
 }
 
 pub fn render(report: &RouteReport) -> String {
-    around(report, report.services.iter().map(render_service))
+    let services = report.services.iter().map(|service| match describe_local_share(service, &report.node) {
+        Some(share) => format!("{}\n{share}", render_service(service)),
+        None => render_service(service),
+    });
+    around(report, services)
 }
 
 /// What the node knows beyond the cluster's routes: its own addresses and problems.
 pub fn render_additions(report: &RouteReport, cluster: &ClusterRoutes) -> String {
     let known: HashSet<&String> = cluster.services.iter().flat_map(|service| &service.problems).collect();
     let mut additions = Vec::new();
-    for RouteService { name, frontends, problems, remote, .. } in &report.services {
+    for service @ RouteService { name, frontends, problems, remote, .. } in &report.services {
         let to_networks = remote.as_ref().filter(|shares| !shares.networks.is_empty());
         additions.extend(to_networks.map(|shares| format!("{name}: {}", regions::describe(shares))));
         let own = frontends.iter().filter(|frontend| frontend.source == FrontendSource::Edge).map(render_frontend);
         let own = own.collect::<Vec<_>>().join("  ");
         additions.extend((!own.is_empty()).then(|| format!("{name}: {own}")));
+        additions.extend(describe_local_share(service, &report.node).map(|share| format!("{name}: {share}")));
         let unknown = problems.iter().filter(|problem| !known.contains(problem));
         additions.extend(unknown.map(|problem| format!("problem: {name}: {problem}")));
     }
@@ -63,7 +70,7 @@ pub fn render_list(report: &RouteReport) -> String {
     let heading = ["Service", "VIP", "Frontends", "Active", "Instances", "New Flows", "Resets", "Packets", "Problems"];
     let mut rows = vec![row(heading)];
     for service in &report.services {
-        let active = service.backends.iter().filter(|backend| backend.ring_share > 0.0).count();
+        let active = service.backends.iter().filter(|backend| is_serving(backend)).count();
         let sum = |value: fn(&RouteBackend) -> u64| service.backends.iter().map(value).sum::<u64>();
         rows.push(vec![
             service.name.clone(),
@@ -80,11 +87,26 @@ pub fn render_list(report: &RouteReport) -> String {
     columns(&rows)
 }
 
-/// The share that the backend's weight alone would give it. Zones and slow starts cause differences.
+/// Whether the backend gets new connections, if only through other nodes.
+fn is_serving(backend: &RouteBackend) -> bool {
+    backend.ring_share > 0.0 || (backend.weight > 0 && SERVING_STATES.contains(&backend.state.as_str()))
+}
+
+/// `None` unless the service has instances both on this node and elsewhere.
+fn describe_local_share(service: &RouteService, node: &str) -> Option<String> {
+    // Every instance has a backend for TCP.
+    let serving = service.backends.iter().filter(|backend| backend.proto == "tcp" && is_serving(backend));
+    let (local, remote): (Vec<_>, Vec<_>) = serving.partition(|backend| backend.node == node);
+    let sum = |backends: &[&RouteBackend]| backends.iter().map(|backend| backend.ring_share).sum::<f64>();
+    let percent = 100.0 * sum(&local) / (sum(&local) + sum(&remote));
+    (percent > 0.0 && !remote.is_empty()).then(|| format!("{percent:.0}% of new connections stay on this node"))
+}
+
+/// The share that the backend's weight alone would give it. Preferences and slow starts cause differences.
 fn share_by_weight(service: &RouteService, backend: &RouteBackend) -> f64 {
-    let active = |other: &&RouteBackend| other.proto == backend.proto && other.ring_share > 0.0;
+    let active = |other: &&RouteBackend| other.proto == backend.proto && is_serving(other);
     let total: f64 = service.backends.iter().filter(active).map(|other| f64::from(other.weight)).sum();
-    if backend.ring_share > 0.0 && total > 0.0 { f64::from(backend.weight) / total } else { 0.0 }
+    if is_serving(backend) && total > 0.0 { f64::from(backend.weight) / total } else { 0.0 }
 }
 
 fn render_service(service: &RouteService) -> String {
@@ -165,7 +187,7 @@ fn render_frontend(frontend: &RouteFrontend) -> String {
 /// Why one of the service's HTTP routes has no instance.
 fn why_none(service: &RouteService) -> String {
     let backends = service.backends.iter().filter(|backend| backend.proto == "tcp");
-    let is_out = |backend: &&RouteBackend| !["active", "slow-start"].contains(&backend.state.as_str());
+    let is_out = |backend: &&RouteBackend| !SERVING_STATES.contains(&backend.state.as_str());
     let out: Vec<(&str, &str)> = backends.clone().filter(is_out).map(|one| (&*one.state, &*one.reason)).collect();
     if out.is_empty() && backends.count() > 0 {
         "none has a valid tag for this route and an address that the ingress can reach".to_owned()

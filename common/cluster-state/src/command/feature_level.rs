@@ -6,15 +6,13 @@ use crate::features;
 use crate::store::TxnOp;
 use crate::store::lock::{LockChange, SessionDetails};
 use crate::{AllowDenyList, CaChange, HostVolumeChange, NamespaceChange};
+use model::service::steering::prefers_node;
 use model::{ConnectionPolicy, NodeService, QueryDetails};
 
 impl Command {
     /// Whether the command has a field of [`crate::features::VERBATIM_REGISTRATIONS`].
     fn has_verbatim_fields(&self) -> bool {
-        let any_of = |services: &[NodeService]| services.iter().any(|service| service.verbatim.is_some());
         match self {
-            Command::SetNodeServices { services, .. } => any_of(services),
-            Command::ChangeNodeServices { changes, .. } => any_of(&changes.services),
             Command::ChangeExternal(change) => change.has_verbatim_fields(),
             Command::Transaction(ops) => ops.iter().any(|op| match op {
                 TxnOp::External(op) => {
@@ -24,13 +22,23 @@ impl Command {
             }),
             Command::ChangeLock(LockChange::Create(session)) => session.details != SessionDetails::default(),
             Command::ChangeQuery(QueryChange::Set(query)) => query.details != QueryDetails::default(),
-            _ => false,
+            _ => self.node_services().iter().any(|service| service.verbatim.is_some()),
+        }
+    }
+
+    /// The services that the command registers at a node.
+    fn node_services(&self) -> &[NodeService] {
+        match self {
+            Command::SetNodeServices { services, .. } => services,
+            Command::ChangeNodeServices { changes, .. } => &changes.services,
+            _ => &[],
         }
     }
 
     /// The lowest feature level that a cluster must have for this command, so that every server understands it.
     pub fn feature_level(&self) -> u32 {
         match self {
+            _ if self.node_services().iter().any(|service| prefers_node(&service.meta)) => features::NODE_PREFERENCE,
             _ if self.has_verbatim_fields() => features::VERBATIM_REGISTRATIONS,
             Command::Bootstrap { .. }
             | Command::UpsertServer(_)

@@ -3,6 +3,7 @@
 use crate::features;
 use model::interpolation::has_references;
 use model::service::region_policy::RegionPolicy;
+use model::service::steering::prefers_node;
 use model::{ConnectionPolicy, Job, Service, ServiceProvider, TaskGroup};
 use std::net::IpAddr;
 
@@ -11,7 +12,9 @@ use std::net::IpAddr;
 pub fn job_level(job: &Job) -> u32 {
     let has_policy = |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
     let repeats_dispatches = job.periodic.is_some() && (job.parameterized.is_some() || job.parent.is_some());
-    if job.groups.iter().any(|group| group.update.is_some_and(|policy| policy.limit_explicit.is_some())) {
+    if services(job).any(|one| prefers_node(&one.meta) || prefers_node(&one.canary_meta)) {
+        features::NODE_PREFERENCE
+    } else if job.groups.iter().any(|group| group.update.is_some_and(|policy| policy.limit_explicit.is_some())) {
         features::DISRUPTION_GATE
     } else if job.groups.iter().flat_map(|group| &group.tasks).any(|task| task.pre_stop.is_some()) {
         features::PRE_STOP

@@ -133,3 +133,5 @@ pub const DRAIN_END_KEEPS_ELIGIBILITY: u32 = 13;
 pub const UPDATES_AT_ZERO: u32 = 13;
 /// Host volumes are backed up and moved, claims tie instances to sticky ones, and findings include a volume's full disk.
 pub const VOLUME_DATA: u32 = 13;
+/// A service's meta may have `mesh.node`. Older servers would drop all of its `mesh.` settings.
+pub const NODE_PREFERENCE: u32 = 13;

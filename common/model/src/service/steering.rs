@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `mesh.zone` | `prefer` | new connections stay in the zone where they come in, if an instance there takes them |
 //! | `mesh.zone_spill` | 0 to 100 | percentage of them that goes to other zones anyway |
+//! | `mesh.node` | `prefer` | they stay on the node where they come in, up to the fair share of its instances |
 //! | `mesh.slow_start` | a duration | time in which a new instance's share of connections grows to its weight |
 //! | `mesh.families` | `ipv4`, `ipv6` | the only address family that the instances listen on and names resolve to |
 //! | `mesh.mode` | `via-entry`, `direct` | replies go through the node where the connection came in, or straight back |
@@ -87,6 +88,7 @@ impl Families {
 pub(crate) const PREFIX: &str = "mesh.";
 const ZONE: &str = "zone";
 const ZONE_SPILL: &str = "zone_spill";
+const NODE: &str = "node";
 const SLOW_START: &str = "slow_start";
 const FAMILIES: &str = "families";
 const MODE: &str = "mode";
@@ -114,7 +116,9 @@ impl Steering {
             let invalid = |what: &str| validation::invalid(format!("invalid {PREFIX}{key} `{value}`: {what}"));
             match (key, value) {
                 (ZONE, "prefer") => prefers = true,
-                (ZONE, _) => return invalid("expected \"prefer\""),
+                // See `prefers_node`.
+                (NODE, "prefer") => {}
+                (ZONE | NODE, _) => return invalid("expected \"prefer\""),
                 (ZONE_SPILL, _) => match value.parse() {
                     Ok(percent @ 0..=100) => spill = Some(percent),
                     _ => return invalid("expected a percentage from 0 to 100"),
@@ -157,13 +161,18 @@ impl Steering {
                 }
                 _ => {
                     let keys =
-                        [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS, EGRESS];
-                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).chain([FAILOVER, REGIONS]);
+                        [ZONE, ZONE_SPILL, NODE, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS];
+                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).chain([EGRESS, FAILOVER, REGIONS]);
                     let keys = keys.map(|key| format!("{PREFIX}{key}"));
                     let keys = keys.collect::<Vec<_>>().join(", ");
                     return validation::invalid(format!("unknown key {PREFIX}{key}: expected one of {keys}"));
                 }
             }
+        }
+        if prefers_node(meta) && !steering.affinity.is_zero() {
+            return validation::invalid(format!(
+                "{PREFIX}{NODE} conflicts with {PREFIX}{AFFINITY}, for which all nodes must choose alike; remove one"
+            ));
         }
         // An allow list with ranges of only one family also excludes the other family.
         let families = match (steering.families, Families::of(&steering.allow)) {
@@ -202,6 +211,11 @@ impl Steering {
             protocol: self.protocol.or(other.protocol),
         }
     }
+}
+
+/// Whether a service's meta asks that nodes keep new connections for their own instances.
+pub fn prefers_node(meta: &BTreeMap<String, String>) -> bool {
+    meta.keys().any(|key| key.strip_prefix(PREFIX) == Some(NODE))
 }
 
 /// Whether a service's meta asks that intentions apply to all of its connections.
@@ -321,6 +335,7 @@ mod tests {
             ("mesh.allow", "10.0.0.0/33"),
             ("mesh.allow", "2001:db8::/129"),
             ("mesh.allow", "office"),
+            ("mesh.node", "only"),
             ("mesh.sockets", "no"),
             ("mesh.intentions", "allow"),
             ("mesh.failover", "eu,,us"),
@@ -333,6 +348,7 @@ mod tests {
             let error = parse(&[(key, value)]).expect_err(value);
             assert!(error.as_str().contains(key), "{error}");
         }
+        assert!(parse(&[("mesh.node", "prefer"), ("mesh.affinity", "1m")]).is_err());
         assert!(parse(&[("mesh.zone", "prefer"), ("mesh.zone_spill", "101")]).is_err());
         assert!(parse(&[("mesh.allow", "10.0.0.0/8"), ("mesh.families", "ipv6")]).is_err());
         assert!(parse(&[("mesh.allow", "2001:db8::/32"), ("mesh.families", "ipv4")]).is_err());

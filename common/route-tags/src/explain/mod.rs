@@ -179,6 +179,9 @@ fn choose<'a>(route: &'a RouteNode, request: &RouteRequest<'_>, draw: u32) -> Op
     let target = &route.targets[route.pick(draw)?];
     let reason = match route.targets.iter().filter(|target| target.share > 0.0).count() {
         1 => "it is the only instance that gets requests".to_owned(),
+        _ if target.local_share != target.share => {
+            format!("with mesh.node = \"prefer\", it gets {:.1} % of this node's requests", target.local_share * 100.0)
+        }
         count => format!("drawn by weight from {count} instances; it gets {:.1} % of requests", target.share * 100.0),
     };
     Some((target, reason))

@@ -277,6 +277,7 @@ impl Table {
                 overrides: tags.overrides.get(&route.name()).cloned().unwrap_or_default(),
                 problem: None,
                 wake_timeout: tags.wake_timeout,
+                preferred: tags.preferred.clone(),
             });
             if let Err(problem) = &route.rules {
                 member.problem.get_or_insert_with(|| problem.clone());

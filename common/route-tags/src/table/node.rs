@@ -7,6 +7,7 @@
 use super::{RouteMatch, RouteRequest};
 use crate::conditions::Condition;
 use crate::filters::Sticky;
+use crate::locality::{PreferredBy, local_shares};
 use crate::redirect::Redirect;
 use crate::route::{HostHeader, Rules, TagProblem};
 use crate::service_tags::Instance;
@@ -62,6 +63,8 @@ pub struct Target {
     pub rules: Arc<Rules>,
     /// Share of the route's requests, 0 to 1.
     pub share: f64,
+    /// Share of the requests that arrive at this node. Where it is 0, retries and sticky cookies still lead here.
+    pub local_share: f64,
     /// The value of the sticky cookie that leads here; 0 unless the instance has a tag with `sticky=`.
     pub sticky_id: u64,
 }
@@ -93,6 +96,7 @@ pub(super) struct Member {
     pub problem: Option<TagProblem>,
     /// See [`crate::ServiceTags::wake_timeout`].
     pub wake_timeout: Option<Duration>,
+    pub preferred: BTreeMap<SocketAddr, PreferredBy>,
 }
 
 /// A tag with its service.
@@ -123,6 +127,7 @@ impl RouteNode {
             overrides: Vec::new(),
             problem: None,
             wake_timeout: None,
+            preferred: BTreeMap::new(),
         };
         Self::of(&member, &[], &[(&member, member.tags[0].as_ref())])
     }
@@ -286,6 +291,7 @@ fn sleeping((member, tag): &MemberTag<'_>) -> Option<Box<Sleeping>> {
         address: (std::net::Ipv4Addr::UNSPECIFIED, 0).into(),
         rules: Arc::clone(rules),
         share: 0.0,
+        local_share: 0.0,
         sticky_id: 0,
     };
     Some(Box::new(Sleeping { target, timeout }))
@@ -304,12 +310,16 @@ fn targets(tags: &[MemberTag<'_>]) -> (Vec<Target>, Vec<u32>) {
     }
     let fixed = |rules: &Rules| Some(rules.weight? / pool_sizes.get(&rules.weight_pool).unwrap_or(&1.0));
     let shares = shares(&instances.iter().map(|(_, rules, one)| (fixed(rules), one.weight)).collect::<Vec<_>>());
+    let preferred = instances.iter().map(|(member, _, one)| member.preferred.get(&one.address).copied());
+    let local = local_shares(&shares.iter().copied().zip(preferred).collect::<Vec<_>>());
+    let local = local.as_ref().unwrap_or(&shares);
     let targets = instances.iter().enumerate().map(|(index, (member, rules, instance))| Target {
         service: Arc::clone(&member.service),
         sticky_id: member.sticky_ids.get(&instance.address).copied().unwrap_or_default(),
         address: instance.address,
         rules: Arc::clone(rules),
         share: shares.get(index).copied().unwrap_or_default(),
+        local_share: local.get(index).copied().unwrap_or_default(),
     });
-    (targets.collect(), bounds(&shares))
+    (targets.collect(), bounds(local))
 }

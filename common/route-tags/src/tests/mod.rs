@@ -399,6 +399,26 @@ fn loopback_instances_are_served_only_by_their_own_loopback_only_node() {
 }
 
 #[test]
+fn a_node_picks_its_own_instance_and_keeps_the_other_for_retries() {
+    let on_node = |number: u16| model::Instance {
+        node_id: model::NodeId::from_random(number.into()),
+        port: number,
+        meta: [("mesh.node".to_owned(), "prefer".to_owned())].into(),
+        ..(*shop().instances[0]).clone()
+    };
+    let service = RoutedService::new("shop", [10, 43, 0, 1], vec![on_node(1), on_node(2)]);
+    let picks = |node| {
+        let tags = ServiceTags::of("shop", Some(&service), &Overrides::default(), None).unwrap();
+        let sent = serde_json::to_string(&tags.on_node(model::NodeId::from_random(node), Some(&service))).unwrap();
+        let table = Table::of(Matcher::Prefix, [serde_json::from_str::<ServiceTags>(&sent).unwrap()]);
+        let route = table.routes().next().unwrap();
+        assert!(route.targets.iter().all(|target| target.share == 0.5));
+        [0, u32::MAX].map(|number| route.targets[route.pick(number).unwrap()].address.port())
+    };
+    assert_eq!([1, 2, 3].map(picks), [[1, 1], [2, 2], [1, 2]]);
+}
+
+#[test]
 fn the_service_allowlist_applies_to_all_routes() {
     let mut service = shop();
     let allow = |service: &mut RoutedService, range: &str| {

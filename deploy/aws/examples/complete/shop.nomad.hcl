@@ -29,6 +29,9 @@ job "shop" {
       # The ALB keeps its connections, so the port is declared as HTTP. drain_timeout exceeds the ALB's idle timeout.
       tags = ["urlprefix-:80 proto=tcp app_protocol=http drain_timeout=65s"]
 
+      # The ALB spreads requests over the nodes, so each node keeps them for its own instances.
+      meta = { "mesh.node" = "prefer" }
+
       check {
         type     = "http"
         path     = "/health"
@@ -78,6 +81,7 @@ job "shop" {
 
       # The ingress sends all HTTP requests here.
       tags = ["urlprefix-/"]
+      meta = { "mesh.node" = "prefer" }
 
       check {
         type     = "http"

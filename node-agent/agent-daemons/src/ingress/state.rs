@@ -123,7 +123,8 @@ impl IngressState {
 
     fn routes_of(&self, name: &str) -> Option<ServiceTags> {
         let service = self.routing.services.get(name).map(|service| &**service);
-        ServiceTags::of(name, service, &self.overrides.parsed, self.own.is_loopback_only.then_some(self.own.id))
+        let loopback_node = self.own.is_loopback_only.then_some(self.own.id);
+        Some(ServiceTags::of(name, service, &self.overrides.parsed, loopback_node)?.on_node(self.own.id, service))
     }
 
     /// `None` if there is no such service.

@@ -9,9 +9,9 @@ use crate::shares::{self, Candidate};
 use crate::tags::Proto;
 use abi::{Policy, VipKey, VipValue};
 use model::{EVERY_PORT, RoutedService, Steering};
+use route_tags::locality::PreferredBy;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 impl Compiler<'_> {
     pub(super) fn add_frontend(
@@ -98,9 +98,9 @@ impl Compiler<'_> {
                 *existing = placed;
             }
         }
-        let mut candidates: Vec<Candidate> =
-            by_id.values().map(|placed| self.candidate(placed, steering.slow_start)).collect();
-        if !steering.slow_start.is_zero() {
+        let mut candidates: Vec<Candidate> = by_id.values().map(|placed| self.candidate(placed, steering)).collect();
+        // Where nodes prefer their own instances, few slots are no sign of a slow start.
+        if !steering.slow_start.is_zero() && candidates.iter().all(|candidate| candidate.preferred_by.is_none()) {
             let slots = self.assigner.slots_of(frontend_key, by_id.keys());
             let ages = shares::ages_by_slots(&candidates, &slots, steering.slow_start);
             for ((candidate, placed), age) in candidates.iter_mut().zip(by_id.values()).zip(ages) {
@@ -123,9 +123,12 @@ impl Compiler<'_> {
         members
     }
 
-    fn candidate(&mut self, placed: &Placed<'_>, slow_start: Duration) -> Candidate {
-        let age = (!slow_start.is_zero()).then(|| self.assigner.track_active_time(placed.key)).flatten();
-        Candidate { weight: placed.instance.weight, age, near: self.peers.is_near(placed.instance.node_id) }
+    fn candidate(&mut self, placed: &Placed<'_>, steering: &Steering) -> Candidate {
+        let instance = placed.instance;
+        let age = (!steering.slow_start.is_zero()).then(|| self.assigner.track_active_time(placed.key)).flatten();
+        // With affinity, a client must reach the same instance through every node.
+        let preferred_by = PreferredBy::of(instance, self.snapshot.node_id).filter(|_| steering.affinity.is_zero());
+        Candidate { weight: instance.weight, age, near: self.peers.is_near(instance.node_id), preferred_by }
     }
 }
 

@@ -285,7 +285,7 @@ impl RouteEntry {
         };
         let instances = route.targets.iter().map(|target| {
             let dst = format!("{}://{}/", target.rules.upstream.as_str(), target.address);
-            entry(&target.service, dst, &target.rules.options, target.share)
+            entry(&target.service, dst, &target.rules.options, target.local_share)
         });
         let redirects =
             route.redirects().map(|(service, to, rules)| entry(service, to.url.clone(), &rules.options, 1.0));

@@ -41,7 +41,14 @@ mod tests {
 
     fn target(sticky_id: u64, share: f64, sticky: Option<Sticky>) -> Target {
         let rules = Rules { filters: Some(Arc::new(Filters { sticky, ..Filters::default() })), ..Rules::default() };
-        Target { service: "web".into(), address: ([10, 0, 0, 1], 80).into(), rules: Arc::new(rules), share, sticky_id }
+        Target {
+            service: "web".into(),
+            address: ([10, 0, 0, 1], 80).into(),
+            rules: Arc::new(rules),
+            share,
+            local_share: 0.0,
+            sticky_id,
+        }
     }
 
     #[test]

@@ -307,7 +307,7 @@ impl<'a> Exchange<'a> {
             RouteMatch::Redirect { status, location, route, rules } => {
                 let reply = Reply::redirect(status, &location, method);
                 let address = (Ipv4Addr::UNSPECIFIED, 0).into();
-                let target = Target { service: "".into(), address, rules, share: 0.0, sticky_id: 0 };
+                let target = Target { service: "".into(), address, rules, share: 0.0, local_share: 0.0, sticky_id: 0 };
                 Err(Box::new(LocalAnswer::Redirect { reply, route, target }))
             }
         }

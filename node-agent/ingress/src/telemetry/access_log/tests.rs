@@ -18,8 +18,14 @@ fn line(format: &str, peer: &str, request: Option<&[u8]>) -> String {
         head
     });
     let rules = Arc::new(Rules { strip: "/api".to_owned(), upstream: Upstream::Https, ..Rules::default() });
-    let target =
-        Target { service: "web".into(), address: ([10, 0, 0, 7], 8443).into(), rules, share: 1.0, sticky_id: 0 };
+    let target = Target {
+        service: "web".into(),
+        address: ([10, 0, 0, 7], 8443).into(),
+        rules,
+        share: 1.0,
+        local_share: 1.0,
+        sticky_id: 0,
+    };
     let (peer, route): (SocketAddr, _) = (peer.parse().unwrap(), "shop/api".into());
     let record = Record {
         peer,
