@@ -5,7 +5,7 @@ use agent_core::node::data_dir::write_private;
 use agent_core::util::system::boot_id;
 use failover::Move;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,12 @@ pub struct Saved {
     pub plan: Plan,
     pub is_drained: bool,
     pub held: BTreeMap<IpAddr, Move>,
+    #[serde(default)]
+    pub is_outdated: bool,
+    #[serde(default)]
+    pub stranded: BTreeSet<IpAddr>,
+    #[serde(default)]
+    pub withdrawn: BTreeSet<IpAddr>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -119,6 +119,10 @@ impl Segment {
         }
     }
 
+    pub fn hears_ready_node(&self) -> bool {
+        self.election.hears_ready_node(self.now().monotonic)
+    }
+
     /// See [`Election::set_stranded`].
     pub fn set_stranded(&mut self, addresses: &BTreeSet<IpAddr>) {
         self.election.set_stranded(addresses.clone());

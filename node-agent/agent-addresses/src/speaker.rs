@@ -9,7 +9,7 @@ use crate::substitutes::SubstituteSearch;
 use crate::{Announcer, Report, Sources};
 use agent_core::node::repairs::{Damage, DamageKind};
 use agent_core::util::clock::every;
-use failover::{Fitness, TICK};
+use failover::{Fitness, ServerContact, TICK};
 use model::RoutedService;
 use netlink::Network;
 use nomad_api::routes::addresses::AddressStatus;
@@ -23,8 +23,8 @@ use usertext::one_line;
 
 /// How often the uplink, the routes to the addresses and the ingress are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this time without a server, a node gives way to one that has contact.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(30);
+/// How long a new agent's probes may take to find a blocked path, once it has a routing.
+const PATHS_KNOWN_AFTER: Duration = Duration::from_secs(60);
 
 pub async fn run(sources: Sources, announcer: Announcer) {
     if sources.data_path.attached().await.is_err() {
@@ -65,6 +65,8 @@ struct Speaker {
     obstacles: BTreeMap<IpAddr, Obstacle>,
     /// The addresses whose instances this node cannot reach. It gives way to a node that can.
     stranded: BTreeSet<IpAddr>,
+    /// The same, by an earlier agent.
+    stranded_before: BTreeSet<IpAddr>,
     /// What the firewall's guard was last written for.
     guarded: Option<BTreeMap<IpAddr, Vec<u16>>>,
     /// The number of repairs of the firewall when the guard was last written. The network stack notices its damage.
@@ -74,17 +76,23 @@ struct Speaker {
     /// Addresses and routes have to be compared with the kernel's.
     may_be_damaged: bool,
     is_drained: bool,
-    connected_at: Option<Instant>,
+    contact: ServerContact,
+    started: Instant,
+    has_routing_since: Option<Instant>,
+    /// The routed addresses that this node could announce for others, and how well it serves each.
+    offered: BTreeMap<IpAddr, Fitness>,
+    /// Those that it leaves to other nodes.
+    withdrawn: BTreeSet<IpAddr>,
 }
 
 impl Speaker {
     fn new(sources: Sources, network: Network, announcer: Announcer, saved: watch::Sender<Saved>) -> Self {
-        let Saved { plan, is_drained, held } = saved.borrow().clone();
+        let Saved { plan, is_drained, held, is_outdated, stranded, withdrawn } = saved.borrow().clone();
         // A node with a data path has an IPv4 address.
         let own = if let IpAddr::V4(own) = sources.address { own } else { Ipv4Addr::UNSPECIFIED };
         let segment = Segment::new(network.clone(), sources.name.clone(), own, held);
         let routes = Routes::new(network.clone());
-        let substitutes = SubstituteSearch::new(sources.address);
+        let substitutes = SubstituteSearch::new(sources.address, &withdrawn);
         let watch = network.watch().inspect_err(|error| {
             tracing::warn!(error = one_line(error), "failed to watch addresses and routes; polling them instead");
         });
@@ -100,12 +108,17 @@ impl Speaker {
             substitutes,
             obstacles: BTreeMap::new(),
             stranded: BTreeSet::new(),
+            stranded_before: stranded,
             guarded: None,
             firewall_repairs: 0,
             watch,
             may_be_damaged: false,
             is_drained,
-            connected_at: None,
+            contact: ServerContact::new(is_outdated),
+            started: Instant::now(),
+            has_routing_since: None,
+            offered: BTreeMap::new(),
+            withdrawn,
         }
     }
 
@@ -126,10 +139,7 @@ impl Speaker {
                 self.check(fitness).await;
                 (checked_at, last_fitness) = (Instant::now(), Some(fitness));
             }
-            let can_substitute = |address| {
-                fitness == Fitness::Ready && self.routes.announces(address) && !self.stranded.contains(&address)
-            };
-            self.substitutes.receive(&self.plan, can_substitute);
+            self.substitutes.receive(&self.plan, &self.offered);
             if self.segment.tick(fitness).await || is_check_due {
                 self.publish();
             }
@@ -146,15 +156,16 @@ impl Speaker {
 
     fn fitness(&mut self) -> Fitness {
         self.is_drained = self.sources.is_drained.borrow().unwrap_or(self.is_drained);
+        let now = self.started.elapsed();
         if self.sources.session.borrow().connected_to.is_some() {
-            self.connected_at = Some(Instant::now());
+            self.contact.on_connected(now);
         }
+        let by_contact =
+            self.contact.update(now, self.segment.hears_ready_node() || self.substitutes.hears_ready_node());
         if self.is_drained || *self.announcer.is_leaving.borrow() {
-            Fitness::Leaving
-        } else if self.connected_at.is_some_and(|at| at.elapsed() < CUT_OFF_AFTER) {
-            Fitness::Ready
+            by_contact.min(Fitness::Leaving)
         } else {
-            Fitness::CutOff
+            by_contact
         }
     }
 
@@ -181,19 +192,43 @@ impl Speaker {
             }
         }
         self.obstacles = obstacles;
-        self.stranded = self.find_stranded();
+        self.update_stranded();
         self.segment.set_addresses(&on_segment).await;
         self.segment.set_stranded(&self.stranded);
-        let routed: BTreeSet<IpAddr> = tables.keys().copied().collect();
-        let substituted = self
-            .substitutes
-            .check(&self.plan, &routed, |address| fitness == Fitness::CutOff || self.stranded.contains(&address));
-        let withdrawal = |address: IpAddr| match fitness {
-            Fitness::Leaving => Some(Withdrawal::Leaving),
-            _ => substituted.contains(&address).then_some(Withdrawal::CutOff),
-        };
-        self.routes.sync(&tables, withdrawal).await;
+        self.sync_routes(&tables, fitness).await;
         self.repair().await;
+    }
+
+    async fn sync_routes(&mut self, tables: &BTreeMap<IpAddr, u32>, fitness: Fitness) {
+        let fitness_for = |address| if self.stranded.contains(address) { Fitness::Stranded } else { fitness };
+        self.offered = tables.keys().map(|address| (*address, fitness_for(address))).collect();
+        self.withdrawn = self.substitutes.check(&self.plan, &self.offered);
+
+        let is_shutting_down = *self.announcer.is_leaving.borrow();
+        let withdrawal = |address: IpAddr| {
+            let is_withdrawn = self.withdrawn.contains(&address);
+            // A drained node that is impaired as well is no last resort.
+            let is_impaired = self.offered.get(&address) < Some(&Fitness::Leaving);
+            if is_shutting_down || (self.is_drained && (is_withdrawn || is_impaired)) {
+                Some(Withdrawal::Leaving)
+            } else {
+                is_withdrawn.then_some(Withdrawal::CutOff)
+            }
+        };
+        self.routes.sync(tables, withdrawal).await;
+        self.offered.retain(|address, _| {
+            !is_shutting_down && (self.routes.announces(*address) || self.withdrawn.contains(address))
+        });
+    }
+
+    /// What an earlier agent has found holds until this one's probes can know better.
+    fn update_stranded(&mut self) {
+        if self.sources.routing.borrow().is_some()
+            && self.has_routing_since.get_or_insert_with(Instant::now).elapsed() >= PATHS_KNOWN_AFTER
+        {
+            self.stranded_before.clear();
+        }
+        self.stranded = &self.find_stranded() | &self.stranded_before;
     }
 
     fn find_stranded(&self) -> BTreeSet<IpAddr> {
@@ -285,7 +320,15 @@ impl Speaker {
         }
         let has_to_hand_over = self.segment.has_to_hand_over() || self.routes.announces_any();
         replace(&self.announcer.report, Report { addresses, has_to_hand_over });
-        replace(&self.saved, Saved { plan: self.plan.clone(), is_drained: self.is_drained, held: self.segment.held() });
+        let saved = Saved {
+            plan: self.plan.clone(),
+            is_drained: self.is_drained,
+            held: self.segment.held(),
+            is_outdated: self.contact.is_outdated,
+            stranded: self.stranded.clone(),
+            withdrawn: self.withdrawn.clone(),
+        };
+        replace(&self.saved, saved);
     }
 
     fn status(&self, address: IpAddr, entry: &Entry) -> AddressStatus {

@@ -2,10 +2,12 @@
 //! [`failover::routed`].
 
 use crate::plan::Plan;
+use failover::Fitness;
 use failover::routed::{Message, PORT, Substitutes};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Per tick. A flood then overflows the socket, and cannot occupy the agent.
@@ -21,48 +23,53 @@ pub struct SubstituteSearch {
 }
 
 impl SubstituteSearch {
-    pub fn new(own: IpAddr) -> Self {
-        Self { own, socket: None, has_failed: false, substitutes: Substitutes::default(), started: Instant::now() }
+    /// `withdrawn` has the addresses that an earlier agent has left to other nodes.
+    pub fn new(own: IpAddr, withdrawn: &BTreeSet<IpAddr>) -> Self {
+        let mut substitutes = Substitutes::default();
+        for address in withdrawn {
+            substitutes.resume_withdrawal(Duration::ZERO, *address);
+        }
+        Self { own, socket: None, has_failed: false, substitutes, started: Instant::now() }
     }
 
-    /// Asks about those of `addresses` that this node serves badly. Returns the ones that it should leave to others.
-    pub fn check(
-        &mut self,
-        plan: &Plan,
-        addresses: &BTreeSet<IpAddr>,
-        is_impaired: impl Fn(IpAddr) -> bool,
-    ) -> BTreeSet<IpAddr> {
+    /// Asks about the addresses that this node serves badly. Returns the ones that it should leave to others.
+    pub fn check(&mut self, plan: &Plan, addresses: &BTreeMap<IpAddr, Fitness>) -> BTreeSet<IpAddr> {
         self.keep_open(!addresses.is_empty());
         self.substitutes.begin_round(self.started.elapsed());
-        let Some(socket) = &self.socket else { return BTreeSet::new() };
-        let impaired: Vec<IpAddr> = addresses.iter().copied().filter(|address| is_impaired(*address)).collect();
-        for &address in &impaired {
-            let question = Message { is_answer: false, cluster: plan.cluster, address }.encode();
+        let mut withdrawn = BTreeSet::new();
+        for (&address, &fitness) in addresses.iter().filter(|(_, fitness)| **fitness != Fitness::Ready) {
+            if self.substitutes.should_withdraw(address, fitness) {
+                withdrawn.insert(address);
+            }
+            let Some(socket) = &self.socket else { continue };
+            let question = Message { is_answer: false, cluster: plan.cluster, address, fitness }.encode();
             for peer in self.substitutes.to_ask(address, plan.peers_for(address)) {
                 // A failure counts as a lost question.
                 let _ = socket.send_to(&question, (peer, PORT));
             }
         }
-        impaired.into_iter().filter(|address| self.substitutes.has_substitute(*address)).collect()
+        withdrawn
     }
 
-    /// Reads answers and questions. `can_substitute` says whether this node announces an address and has the servers.
-    pub fn receive(&mut self, plan: &Plan, can_substitute: impl Fn(IpAddr) -> bool) {
+    /// Reads answers and questions about the addresses that this node could announce.
+    pub fn receive(&mut self, plan: &Plan, addresses: &BTreeMap<IpAddr, Fitness>) {
         let Some(socket) = &self.socket else { return };
         let mut datagram = [0; 64];
         for _ in 0..READS_MAX {
             let Ok((length, from)) = socket.recv_from(&mut datagram) else { return };
             let message = Message::decode(&datagram[..length]).filter(|message| message.cluster == plan.cluster);
-            match message {
-                Some(answer) if answer.is_answer && plan.peers_for(answer.address).contains(&from.ip()) => {
-                    self.substitutes.on_answer(self.started.elapsed(), answer.address, from.ip());
-                }
-                Some(question) if !question.is_answer && can_substitute(question.address) => {
-                    let _ = socket.send_to(&Message { is_answer: true, ..question }.encode(), from);
-                }
-                _ => {}
+            let Some(message) = message else { continue };
+            let Some(&fitness) = addresses.get(&message.address) else { continue };
+            if message.is_answer && plan.peers_for(message.address).contains(&from.ip()) {
+                self.substitutes.on_answer(self.started.elapsed(), from.ip(), message, fitness);
+            } else if !message.is_answer && fitness != message.fitness {
+                let _ = socket.send_to(&Message { is_answer: true, fitness, ..message }.encode(), from);
             }
         }
+    }
+
+    pub fn hears_ready_node(&self) -> bool {
+        self.substitutes.hears_ready_node()
     }
 
     fn keep_open(&mut self, is_needed: bool) {

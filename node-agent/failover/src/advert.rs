@@ -1,9 +1,12 @@
 //! The Ethernet frames in which nodes broadcast their claims. Each frame stands by itself.
 //!
 //! ```text
-//! "mca1" | cluster (8) | node (4) | length of name (1) | name | number of claims (1) | claims
+//! "mca1" | cluster (8) | node (4) | length of name (1) | name | number of claims (1) | claims | exact fitnesses (1 each)
 //! claim: address (16) | fitness (1) | cause, or 0 if not held (1) | earlier holder (4) | time, or view if not held (8)
 //! ```
+//!
+//! 0.3.0 drops a frame whose claims have a fitness that it does not know. So those have `Leaving` in its place, and the exact
+//! values follow at the end.
 
 use crate::neighbour::{BROADCAST, ethernet};
 use crate::{Cause, Claim, Fitness, Mac, Move, NodeAddress};
@@ -14,10 +17,11 @@ pub const ETHER_TYPE: u16 = 0x88b5;
 const MAGIC: [u8; 4] = *b"mca1";
 const NAME_BYTES_MAX: usize = 63;
 /// With the longest name, these fit into 1,280 bytes.
-const CLAIMS_PER_FRAME: usize = 39;
+const CLAIMS_PER_FRAME: usize = 38;
 
 /// The positions in these lists are the codes on the wire, so new values go to the end.
-const FITNESSES: [Fitness; 4] = [Fitness::Unable, Fitness::Leaving, Fitness::CutOff, Fitness::Ready];
+pub(crate) const FITNESSES: [Fitness; 6] =
+    [Fitness::Unable, Fitness::Leaving, Fitness::CutOff, Fitness::Ready, Fitness::Stranded, Fitness::Outdated];
 const CAUSES: [Option<Cause>; 8] = [
     None,
     Some(Cause::Vacant),
@@ -49,6 +53,9 @@ pub fn encode(sender: &Sender, claims: &[Claim]) -> Vec<Vec<u8>> {
         frame.extend(name);
         frame.push(claims.len() as u8);
         claims.iter().for_each(|claim| put_claim(&mut frame, claim));
+        if claims.iter().any(|claim| coarse(claim.fitness) != claim.fitness) {
+            frame.extend(claims.iter().map(|claim| code(&FITNESSES, claim.fitness)));
+        }
         frame
     };
     claims.chunks(CLAIMS_PER_FRAME).map(frame).collect()
@@ -59,13 +66,17 @@ fn put_claim(frame: &mut Vec<u8>, claim: &Claim) {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
         IpAddr::V6(address) => address.octets(),
     });
-    frame.push(code(&FITNESSES, claim.fitness));
+    frame.push(code(&FITNESSES, coarse(claim.fitness)));
     frame.push(code(&CAUSES, claim.held.map(|held| held.cause)));
     frame.extend(claim.held.and_then(|held| held.from).unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
     frame.extend(claim.held.map_or(claim.view, |held| held.at).to_be_bytes());
 }
 
-fn code<T: PartialEq>(all: &[T], value: T) -> u8 {
+fn coarse(fitness: Fitness) -> Fitness {
+    if matches!(fitness, Fitness::Stranded | Fitness::Outdated) { Fitness::Leaving } else { fitness }
+}
+
+pub(crate) fn code<T: PartialEq>(all: &[T], value: T) -> u8 {
     all.iter().position(|other| *other == value).unwrap_or_default() as u8
 }
 
@@ -82,7 +93,13 @@ pub fn decode(mut frame: &[u8]) -> Option<(Sender, Vec<Claim>)> {
     let [name_len] = take(bytes)?;
     let name = String::from_utf8_lossy(bytes.split_off(..usize::from(name_len))?).replace(char::is_control, "?");
     let [count] = take(bytes)?;
-    let claims = (0..count).map(|_| take_claim(bytes)).collect::<Option<_>>()?;
+    let mut claims: Vec<Claim> = (0..count).map(|_| take_claim(bytes)).collect::<Option<_>>()?;
+    for (claim, exact) in claims.iter_mut().zip(*bytes) {
+        // The rest of a short frame may also be padding.
+        if let Some(exact) = FITNESSES.get(usize::from(*exact)).filter(|exact| coarse(**exact) == claim.fitness) {
+            claim.fitness = *exact;
+        }
+    }
     Some((Sender { cluster, node, name, mac }, claims))
 }
 

@@ -184,6 +184,10 @@ impl Contest {
         self.claims.get(&node).is_some_and(|(claim, _)| claim.held.is_some())
     }
 
+    pub fn has_ready_rival(&self, now: Duration) -> bool {
+        self.claims.values().any(|(claim, at)| claim.fitness == Fitness::Ready && now - *at < CLAIM_LIFETIME)
+    }
+
     pub fn on_claim(&mut self, now: Duration, node: NodeAddress, mac: Mac, claim: Claim) {
         let before = self.claims.insert(node, (claim, now));
         // A node that was out of reach may have held the address meanwhile, and an older release does not say so.

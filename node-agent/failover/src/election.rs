@@ -111,7 +111,7 @@ impl Election {
         self.fitness = fitness;
     }
 
-    /// Sets the addresses whose instances this node cannot reach. For those it ranks as if it had lost the servers.
+    /// Sets the addresses whose instances this node cannot reach.
     pub fn set_stranded(&mut self, addresses: BTreeSet<IpAddr>) {
         self.stranded = addresses;
     }
@@ -187,7 +187,7 @@ impl Election {
         let mut claims = Vec::new();
         for (address, contest) in &mut self.contests {
             let fitness =
-                if self.stranded.contains(address) { self.fitness.min(Fitness::CutOff) } else { self.fitness };
+                if self.stranded.contains(address) { self.fitness.min(Fitness::Stranded) } else { self.fitness };
             contest.tick(&Context { now, own: self.own, fitness, peers: &self.peers });
             claims.push(contest.claim(fitness));
         }
@@ -242,6 +242,10 @@ impl Election {
     pub fn standing(&self, now: Now, address: IpAddr) -> Standing {
         let context = Context { now, own: self.own, fitness: self.fitness, peers: &self.peers };
         self.contests.get(&address).map(|contest| contest.standing(&context)).unwrap_or_default()
+    }
+
+    pub fn hears_ready_node(&self, now: Duration) -> bool {
+        self.contests.values().any(|contest| contest.has_ready_rival(now))
     }
 
     pub fn name_of(&self, node: NodeAddress) -> Option<&str> {

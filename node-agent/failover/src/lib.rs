@@ -4,6 +4,7 @@
 //! here reads a clock or does IO: the agent calls [`Election::tick`] every [`TICK`], and does what that returns.
 
 pub mod advert;
+mod contact;
 mod contest;
 mod election;
 pub mod neighbour;
@@ -14,6 +15,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
+pub use contact::ServerContact;
 pub use election::{Election, Now, Output, Standing};
 
 use serde::{Deserialize, Serialize};
@@ -33,9 +35,13 @@ pub type NodeAddress = Ipv4Addr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
     Unable,
+    /// It cannot reach the instances.
+    Stranded,
+    /// It has no contact with the servers, and another node has had contact since.
+    Outdated,
     /// It is drained or shutting down.
     Leaving,
-    /// It has no contact with the servers, so its routes may be outdated, or it cannot reach the instances.
+    /// It has no contact with the servers, so its routes may be outdated.
     CutOff,
     Ready,
 }

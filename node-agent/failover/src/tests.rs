@@ -328,3 +328,18 @@ fn frames_are_read_back_and_truncated_ones_are_ignored() {
     let frame = neighbour::announcement(FOREIGN, claims[1].address);
     assert_eq!(neighbour::advertised(&frame[54..]), Some((claims[1].address, FOREIGN)));
 }
+
+#[test]
+fn the_fitter_of_two_impaired_nodes_ends_with_the_address() {
+    let ascending = [Fitness::Stranded, Fitness::Outdated, Fitness::Leaving, Fitness::CutOff];
+    for pair in ascending.windows(2) {
+        for fitter in 0..2 {
+            let mut segment = Segment::new(2, &[(ADDRESS, true)].into());
+            segment.run(secs(3));
+            segment.nodes[1 - fitter].election.set_fitness(pair[0]);
+            segment.nodes[fitter].election.set_fitness(pair[1]);
+            segment.run(secs(15));
+            assert_eq!(segment.holder(), fitter, "{pair:?}");
+        }
+    }
+}
