@@ -167,7 +167,13 @@ impl<'a> Reporter<'a> {
             health.causes.first().map(|cause| cause.message.clone())
         };
         let absent = why_unserved([]);
-        jobs.iter().find_map(of_job).map_or_else(|| absent.clone(), |cause| format!("{absent}: {cause}"))
+        match jobs.iter().find_map(of_job) {
+            Some(cause) => format!("{absent}: {cause}"),
+            None if self.topology.service(key).is_some_and(|service| service.scales_to_zero()) => {
+                format!("{absent}: the service is scaled to zero, and the next client wakes it")
+            }
+            None => absent,
+        }
     }
 
     fn service(&self, key: &'a str, mut problems: Vec<String>) -> Service {

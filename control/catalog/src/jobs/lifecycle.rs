@@ -24,7 +24,7 @@ impl Catalog {
 
     pub(crate) fn register_job(&mut self, at: ApplyContext, submitted: &Job, eval: &Evaluation) -> Result<(), Refusal> {
         // The source and the rollout are stored in the job's record, and are not part of any version.
-        let mut requested = self.jobs.with_scaled_counts(submitted);
+        let mut requested = self.jobs.with_scaled_counts(submitted, self.feature_level());
         if submitted.source.is_some() {
             requested.to_mut().source = None;
         }

@@ -16,12 +16,17 @@ impl Jobs {
     }
 
     /// Returns the job with the counts set by scaling, for groups whose file leaves the count to scaling.
-    pub(super) fn with_scaled_counts<'j>(&self, requested: &'j Job) -> Cow<'j, Job> {
+    pub(super) fn with_scaled_counts<'j>(&self, requested: &'j Job, feature_level: u32) -> Cow<'j, Job> {
         let existing = self.get(&requested.id).filter(|existing| !existing.stopped);
         let scaled = |group: &TaskGroup| {
             let scaling = group.scaling.as_ref().filter(|scaling| scaling.keeps_count || scaling.is_automatic());
             let scaling = scaling.filter(|scaling| scaling.min <= scaling.max)?;
-            existing?.group(&group.name).map(|existing| existing.count.clamp(scaling.min, scaling.max))
+            let existing = existing?.group(&group.name)?;
+            // Without the autoscaler, nothing would ever wake a group that is asleep.
+            let must_wake = feature_level >= cluster_state::features::UPDATES_AT_ZERO
+                && existing.scales_to_zero()
+                && !group.scales_itself();
+            Some(existing.count.max(must_wake.into()).clamp(scaling.min, scaling.max))
         };
         let mut job = Cow::Borrowed(requested);
         for (position, group) in requested.groups.iter().enumerate() {

@@ -97,7 +97,8 @@ impl ConnectionWatch {
                 socket.is_established && socket.last_received <= socket.last_sent && socket.last_sent >= span;
             listing.unanswered += u32::from(is_lasting && is_unanswered);
             // The ingress and the mesh proxy keep idle connections in their pools. They report their open requests themselves.
-            let may_be_pooled = || is_from_inside(socket) || directory.is_node(socket.client.ip());
+            let may_be_pooled =
+                || is_from_inside(socket) || socket.is_from_own_address() || directory.is_node(socket.client.ip());
             self.has_open_call = self.has_open_call || is_unanswered || (socket.is_established && !may_be_pooled());
             listing.has_had_data |= socket.idle() < span;
         }

@@ -55,6 +55,11 @@ impl AcceptedSocket {
     pub fn idle(&self) -> Duration {
         self.last_sent.min(self.last_received)
     }
+
+    /// Whether both ends have the same address, and so are in one network namespace.
+    pub fn is_from_own_address(&self) -> bool {
+        chunk::<16>(&self.identity, LOCAL_ADDRESS_AT) == chunk(&self.identity, REMOTE_ADDRESS_AT)
+    }
 }
 
 /// The connections on which an instance may still send, at its IPv4 address or the overlay's IPv6 address that ends
