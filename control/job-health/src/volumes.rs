@@ -51,8 +51,8 @@ fn claimed(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option
         let StickyClaim { volume, node_name, id, .. } = claim;
         let message = format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim)?);
         let hint = format!(
-            "see `meshctl node status {node_name}`; to start on another volume of this name, run `meshctl volume claim \
-             delete {:.8}`",
+            "see `meshctl node status {node_name}`, and `meshctl volume move`; to start on another volume of this \
+             name, run `meshctl volume claim delete {:.8}`",
             id.to_string()
         );
         Some(cause(message).with_hint(hint))
@@ -63,6 +63,9 @@ fn obstacle(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {
     let Some(node) = catalog.nodes().get(claim.node_id) else { return Some("which has left the cluster".to_owned()) };
     if !node.is_schedulable() {
         return Some(format!("which is {}", unusable_state(node)));
+    }
+    if scheduler::is_volume_replaced(claim, node) {
+        return Some("but is not the one that had this instance's data".to_owned());
     }
     node.inventory.volume_path(&claim.volume).is_none().then(|| "which no longer has it".to_owned())
 }

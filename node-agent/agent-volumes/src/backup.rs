@@ -53,6 +53,9 @@ impl VolumeData {
         let node = self.description.node();
         let source = volume.id.map_or_else(|| node.id.to_string(), |id| id.to_string());
         let repository = format!("{}/{source}", folder_of(&volume.namespace, &volume.name)?);
+        if self.schedule.state_of(volume).last.is_some_and(|last| last.store == policy.store) {
+            self.check_is_mounted(&policy.store, &repository).await?;
+        }
         let mut worker = self.open_store(&policy.store, Some(operation.clone())).await?;
         worker.request(&Request::BeginBackup { repository, root: volume.path.clone() }).await?;
 
@@ -98,7 +101,7 @@ impl Run<'_> {
             Ok(Consistency::Unused)
         } else if policy.pause {
             self.last_pass().await
-        } else if !policy.has_commands() {
+        } else if policy.before.is_empty() {
             Ok(Consistency::None)
         } else if is_undisturbed {
             Ok(Consistency::Commands)

@@ -67,13 +67,37 @@ impl VolumeData {
         let _turn = LISTINGS.acquire().await;
         let mut listed = Vec::new();
         for store in &stores {
-            let mut worker = self.open_store(store, None).await?;
-            for snapshot in worker.snapshots(&Request::List { folder: folder.clone() }).await? {
+            let list = Request::List { folder: folder.clone() };
+            let snapshots = match async { self.open_store(store, None).await?.snapshots(&list).await }.await {
+                // Without this store, an older backup might pass for the newest.
+                Err(error) if stores.len() > 1 => {
+                    let cause = usertext::one_line(&error);
+                    return Err(VolumeError::Failed(format!(
+                        "store {store:?}: {cause}; to use only another store, name it with -store"
+                    )));
+                }
+                snapshots => snapshots?,
+            };
+            for snapshot in snapshots {
                 let volume = serde_json::from_str(&snapshot.description).ok();
                 listed.push(ListedBackup { backup: backup_of(snapshot, store), volume });
             }
         }
         Ok(listed)
+    }
+
+    /// Fails if a directory lacks a repository that it has had. A backup into the empty mount point of a network share would
+    /// be lost with the node.
+    pub(crate) async fn check_is_mounted(&self, store: &str, repository: &str) -> Result<()> {
+        let Location::Directory(directory) = location_of(&self.store(store)?) else { return Ok(()) };
+        let path = directory.join(repository);
+        if tokio::fs::try_exists(&path).await.map_err(volume_files::failed_to("find", &path))? {
+            return Ok(());
+        }
+        Err(VolumeError::Failed(format!(
+            "the earlier backups are missing from {}; mount the store, or create that directory to start anew",
+            path.display()
+        )))
     }
 
     pub(crate) fn store(&self, name: &str) -> Result<BackupStore> {

@@ -58,7 +58,8 @@ fn unopened(backend: &Arc<Backend>) -> RusticResult<Repository<()>> {
 
 impl Repositories {
     pub fn new(location: &Location, password_file: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(password_file).map_err(failed_to("read the password in", password_file))?;
+        let text = std::fs::File::open(password_file).and_then(usertext::encoding::read);
+        let text = text.map_err(failed_to("read the password in", password_file))?;
         // The same as restic does with its password file.
         let password = text.trim_start_matches('\u{feff}').trim();
         if password.is_empty() {

@@ -228,8 +228,8 @@ impl Bench {
     }
 
     fn empty_store(&self) -> Result<()> {
-        fs::remove_dir_all(&self.store)?;
-        Ok(fs::create_dir(&self.store)?)
+        // Without its directories, the store would look unmounted.
+        netns::sh(&format!("find {} -type f -delete", self.store.display())).map(drop)
     }
 }
 

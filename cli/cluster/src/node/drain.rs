@@ -110,6 +110,12 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
             println!("{}: {}", timestamp(), usertext::escape::single_line(&line));
         }
         if node.drain_strategy.is_none() {
+            for wait in self::volume_waits(endpoint, id) {
+                eprintln!(
+                    "warning: the node still has data, so keep it running. {}",
+                    usertext::escape::single_line(&wait)
+                );
+            }
             return report_outcome(&node);
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -54,8 +54,11 @@ impl Catalog {
             self.volumes.binding_claims(&alloc.job, group, alloc.slot).into_iter().cloned().collect();
         for (number, request) in (0..).zip(group.host_volumes().filter(|request| request.sticky)) {
             let volume = request.source_of(alloc.slot);
+            let volume_id = self.volumes.host_volume_named(alloc.node_id, &volume).map(|found| found.id);
             if let Some(before) = before.iter().find(|claim| claim.volume == volume) {
-                if before.node_id == alloc.node_id && before.group == group.name {
+                let is_same_volume =
+                    before.node_id == alloc.node_id && volume_id.is_none_or(|id| before.volume_id == Some(id));
+                if is_same_volume && before.group == group.name {
                     continue;
                 }
                 self.volumes.sticky.remove(&key_of(before));
@@ -66,7 +69,7 @@ impl Catalog {
                 job_id: alloc.job_id().clone(),
                 group: group.name.clone(),
                 slot: alloc.slot,
-                volume_id: self.volumes.host_volume_named(alloc.node_id, &volume).map(|found| found.id),
+                volume_id,
                 volume,
                 node_id: alloc.node_id,
                 node_name: alloc.node_name.clone(),
@@ -121,9 +124,11 @@ impl Catalog {
         }
     }
 
-    /// A volume that takes the name of a deleted one on its node also takes its claims.
+    /// A volume that takes the place of one from the node's configuration also takes its claims.
     pub(super) fn inherit_sticky_claims(&mut self, volume: &cluster_state::DynamicVolume) {
-        let is_heir = |claim: &&Arc<StickyClaim>| claim.node_id == volume.node_id && claim.volume == volume.spec.name;
+        let is_heir = |claim: &&Arc<StickyClaim>| {
+            claim.volume_id.is_none() && claim.node_id == volume.node_id && claim.volume == volume.spec.name
+        };
         let inherited: Vec<_> = self.volumes.sticky_claims().filter(is_heir).cloned().collect();
         for claim in inherited {
             self.volumes.insert_sticky_claim(StickyClaim { volume_id: Some(volume.id), ..StickyClaim::clone(&claim) });

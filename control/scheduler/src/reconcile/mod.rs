@@ -19,7 +19,7 @@ pub(crate) mod regional;
 mod restarts;
 mod sleeping;
 pub(crate) mod slots;
-mod sticky_volumes;
+pub(crate) mod sticky_volumes;
 mod system;
 
 use crate::cluster::proposed::ProposedState;

@@ -2,9 +2,9 @@
 
 use super::Reconciler;
 use crate::reconcile::slots::EmptySlot;
-use cluster_state::ClaimedNode;
 use cluster_state::volume::sticky_claim::binding_claims;
-use model::{Allocation, Job, TaskGroup};
+use cluster_state::{ClaimedNode, StickyClaim};
+use model::{Allocation, Job, Node, TaskGroup};
 
 impl Reconciler<'_, '_> {
     /// Where the slot has to be placed for its data, when it is to run `job`.
@@ -20,12 +20,25 @@ impl Reconciler<'_, '_> {
 
         let of_slot = &claims[claims.partition_point(|claim| claim.slot < empty.slot)..];
         let of_slot = &of_slot[..of_slot.partition_point(|claim| claim.slot == empty.slot)];
-        match ClaimedNode::of(binding_claims(of_slot, job, group, empty.slot)) {
+        let binding = binding_claims(of_slot, job, group, empty.slot);
+        if binding
+            .iter()
+            .any(|claim| self.proposed.node(claim.node_id).is_some_and(|node| is_volume_replaced(claim, node)))
+        {
+            return ClaimedNode::None;
+        }
+        match ClaimedNode::of(binding) {
             // A volume that has only now become sticky has no claim yet, but it has the data of the last allocation.
             ClaimedNode::Any => follow(empty.last.filter(|last| used_without_claim(last, group))),
             claimed => claimed,
         }
     }
+}
+
+/// Whether the node now has another volume under the name of the claimed one.
+pub fn is_volume_replaced(claim: &StickyClaim, node: &Node) -> bool {
+    let offered = node.inventory.dynamic_volumes.get(&claim.volume);
+    claim.volume_id.zip(offered).is_some_and(|(claimed, offered)| claimed != offered.id)
 }
 
 fn has_sticky_volume(group: &TaskGroup) -> bool {

@@ -26,9 +26,11 @@ pub(super) fn is_due(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) 
         && !has_batch_users(catalog, volume)
 }
 
-/// How the volume holds up the node's drain, as a sentence for the operator.
+/// How the volume holds up the node's drain, or is still there after it, as a sentence for the operator.
 pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<String> {
-    let drain = node.drain?;
+    if !node.is_drained() {
+        return None;
+    }
     let volume = catalog.volumes().host_volume_named(node.id, name);
     if let Some(volume) = volume {
         if let Some(to) = volume.incoming_node() {
@@ -49,6 +51,7 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
         }
     }
 
+    let drain = node.drain?;
     let mut staying =
         catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
     let alloc =

@@ -93,6 +93,9 @@ impl<'a> Mover<'a> {
                 None => return self.start(volume, current).await.map(|()| false),
             },
             Next::StopUsers => return self.stop_users(volume, current).await,
+            Next::Wait if self.has_outlasted_its_drain(volume, current) => {
+                return self.stop_users(volume, current).await;
+            }
             Next::Wait => return self.check_target_answers(current).await.map(|()| false),
         };
         if let MoveStep::Cancel { reason, .. } = &step {
@@ -143,6 +146,13 @@ impl<'a> Mover<'a> {
         let catalog = self.moves.replica.snapshot();
         let is_drained = catalog.nodes().get(volume.node_id).is_some_and(|node| node.is_drained());
         current.is_for_drain && current.stage == MoveStage::Copying && !is_drained
+    }
+
+    /// The drain's deadline has stopped the users then, so the rest is copied without a limit on the rate.
+    fn has_outlasted_its_drain(&self, volume: &DynamicVolume, current: &VolumeMove) -> bool {
+        let catalog = self.moves.replica.snapshot();
+        let has_ended = catalog.nodes().get(volume.node_id).is_some_and(|node| node.drain.is_none());
+        current.is_for_drain && current.stage == MoveStage::Copying && has_ended
     }
 
     async fn on_error(&mut self, volume: &DynamicVolume, current: &VolumeMove, error: &HttpError) {

@@ -71,9 +71,19 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     shows(&cluster, &["job", "status", "db"], "is full")?;
     fs::remove_file(data.join("filler"))?;
 
+    let slow = create(&cluster, "slow", "n1", "move {\non_drain = true\nrate = \"100KB\"\n}")?;
+    fs::write(slow.join("file"), vec![1; 30 << 20])?;
     cluster.meshctl(&["node", "drain", "-enable", "-detach", "-yes", "n1"])?;
     shows(&cluster, &["operator", "api", "/v1/volumes/status"], "so the drain waits")?;
+    // At its rate, the move would take five minutes.
+    cluster.meshctl(&["node", "drain", "-enable", "-force", "-yes", "n1"])?;
+    wait_for("the move", TIMEOUT, || path_of(&cluster, "slow", "n2").map(Some))?;
+    cluster.meshctl(&["node", "eligibility", "-enable", "n1"])?;
+    wait_for("the third start", TIMEOUT, || {
+        Ok((fs::read_to_string(data.join("log"))?.lines().count() == 3).then_some(()))
+    })?;
     a_lost_node_is_replaced_as_the_manual_says(&cluster)?;
+    a_new_volume_of_the_same_name_is_not_the_claimed_one(&cluster)?;
     cluster.lab.passed();
     Ok(())
 }
@@ -94,6 +104,25 @@ fn a_lost_node_is_replaced_as_the_manual_says(cluster: &Cluster) -> Result<()> {
     wait_for("a start on the restored data", TIMEOUT, || {
         Ok((fs::read_to_string(&log)? == "start\nstart\n").then_some(()))
     })
+}
+
+fn a_new_volume_of_the_same_name_is_not_the_claimed_one(cluster: &Cluster) -> Result<()> {
+    cluster.meshctl(&["job", "scale", "-detach", "db", "0"])?;
+    wait_for("the deletion", TIMEOUT, || cluster.meshctl(&["volume", "delete", "-type", "host", "data"]).map(Some))?;
+    let log = create(cluster, "data", "n2", "backup { after = [\"/bin/true\"] }")?.join("log");
+    cluster.meshctl(&["job", "scale", "-detach", "db", "1"])?;
+    shows(cluster, &["job", "status", "db"], "is not the one that had")?;
+    ensure!(!log.exists(), "the job has started on the empty volume");
+
+    let claims = api(cluster, "/v1/volumes/claims")?;
+    cluster.meshctl(&["volume", "claim", "delete", "-y", claims[0]["ID"].as_str().unwrap_or_default()])?;
+    wait_for("a start", TIMEOUT, || Ok(log.exists().then_some(())))?;
+    // `after` alone does nothing for the files that were read before it.
+    let output = cluster.meshctl(&["volume", "backup", "data"])?;
+    ensure!(!output.contains("consistent: yes"), "{output}");
+
+    fs::remove_dir_all(cluster.lab.dir().join("backups/namespaces"))?;
+    refused(cluster, &["volume", "backup", "data"], "mount the store")
 }
 
 fn start() -> Result<Cluster> {
