@@ -207,7 +207,8 @@ fn start(dir: &Path, daemon: &[&str], socket: &Path) -> Pid {
 }
 
 fn await_socket(dir: &Path, socket: &Path) {
-    wait_for("the engine to start (apt-get install docker.io podman)", Limit::secs(30).every_ms(20), || {
+    // These tests also run on an emulated processor.
+    wait_for("the engine to start (apt-get install docker.io podman)", Limit::secs(120).every_ms(20), || {
         UnixStream::connect(socket).map_err(|_| fs::read_to_string(dir.join("log")).unwrap_or_default())
     });
 }

@@ -18,7 +18,8 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     if spec.argv.is_empty() {
         return Err(invalid("it has no command; set `command` in the task's config block".to_owned()));
     }
-    for (name, value) in config.env.iter().rev().filter_map(|pair| pair.split_once('=')) {
+    // Of a variable that the image repeats, Docker takes the first value.
+    for (name, value) in config.env.iter().filter_map(|pair| pair.split_once('=')) {
         spec.env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
     }
     spec.env.entry("HOSTNAME".to_owned()).or_insert_with(|| root.hostname.clone());
