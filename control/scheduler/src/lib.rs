@@ -36,7 +36,7 @@ pub use reconcile::GroupChanges;
 pub use reconcile::dependencies::unmet_dependencies;
 pub use reconcile::job_diff::{GroupChange, group_change, keeps_task};
 pub use reconcile::regional::RegionalView;
-pub use reconcile::sticky_volumes::is_volume_replaced;
+pub use reconcile::sticky_volumes::{is_volume_replaced, may_stop_for_move};
 
 use cluster_state::{Deployment, Evaluation, Plan, QuotaBudget, RecoveryHold, SchedulerSettings, StickyClaim};
 use model::{AllocId, Allocation, Job, Timestamp};

@@ -967,3 +967,25 @@ fn allocs(cluster: &Cluster) -> String {
     lines.sort();
     lines.concat()
 }
+
+#[test]
+fn the_next_volume_moves_when_the_last_successor_has_proven_itself() {
+    let mut world = common::Cluster::new(1);
+    let group = common::group("db", 2);
+    world.register_node(common::node("n1"));
+    world.register_job(common::job("db", vec![group.clone()]));
+    world.plan_and_apply("db");
+    for alloc in world.live() {
+        world.report(alloc.id, ClientStatus::Running, Health::Passing, "");
+    }
+    let live = world.live();
+    let mut stopped = model::Allocation::clone(&live[0]);
+    stopped.desired = model::DesiredStatus::Stop;
+    stopped.desired_description = model::VOLUME_MOVING.to_owned();
+
+    let later = world.now.plus(group.migrate.min_healthy_time);
+    assert!(scheduler::may_stop_for_move(&group, &live[1], &[&live[0]], world.now));
+    assert!(!scheduler::may_stop_for_move(&group, &live[1], &[&stopped], later));
+    assert!(!scheduler::may_stop_for_move(&group, &live[1], &[&stopped, &live[0]], world.now));
+    assert!(scheduler::may_stop_for_move(&group, &live[1], &[&stopped, &live[0]], later));
+}

@@ -265,3 +265,16 @@ fn a_snapshot_from_before_a_move_does_not_take_the_volume_back() {
         assert_eq!(log.claimed_nodes(), ["n2"]);
     }
 }
+
+#[test]
+fn a_recovered_claim_learns_the_id_of_its_recovered_volume() {
+    let mut log = Log::with_sticky_job();
+    let mut image = log.state.image();
+    image.host_volumes.clear();
+    image.sticky_claims[0].volume_id = None;
+    log.state = Catalog::from_image(image);
+    let mut heir = super::heir();
+    heir.must(super::restore(&log));
+    heir.offer(&[(1, "db")]);
+    assert_eq!(heir.state.volumes().sticky_claims().next().unwrap().volume_id, Some(id(1)));
+}

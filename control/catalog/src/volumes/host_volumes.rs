@@ -133,6 +133,7 @@ impl Volumes {
             }
             let mut volume = DynamicVolume::new(offer.id, offer.namespace.clone(), node.id, spec);
             volume.relocation.generation = offer.generation;
+            self.inherit_sticky_claims(&volume);
             self.put_host_volume(
                 at,
                 indexes,
@@ -217,7 +218,7 @@ impl Catalog {
         let node_id = match change {
             HostVolumeChange::Add(volume) => {
                 self.volumes.check_new_host_volume(&self.namespaces, &self.nodes, volume)?;
-                self.inherit_sticky_claims(volume);
+                self.volumes.inherit_sticky_claims(volume);
                 let created_at = at.time;
                 let created_at_index = at.index;
                 let state = HostVolumeState::Pending;

@@ -39,6 +39,18 @@ impl Volumes {
         claims.map(|(_, claim)| &**claim).take_while(move |claim| claim.job_id == job)
     }
 
+    /// Gives a new record the claims that know their volume only by its name. That was in the node's configuration, or its
+    /// allocation was recovered first.
+    pub(super) fn inherit_sticky_claims(&mut self, volume: &cluster_state::DynamicVolume) {
+        let is_heir = |claim: &&Arc<StickyClaim>| {
+            claim.volume_id.is_none() && claim.node_id == volume.node_id && claim.volume == volume.spec.name
+        };
+        let inherited: Vec<_> = self.sticky_claims().filter(is_heir).cloned().collect();
+        for claim in inherited {
+            self.insert_sticky_claim(StickyClaim { volume_id: Some(volume.id), ..StickyClaim::clone(&claim) });
+        }
+    }
+
     pub(super) fn insert_sticky_claim(&mut self, claim: StickyClaim) {
         self.sticky.insert(key_of(&claim), Arc::new(claim));
     }
@@ -65,7 +77,7 @@ impl Catalog {
             }
             self.volumes.insert_sticky_claim(StickyClaim {
                 // Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
-                id: Uuid::from_u128(alloc.id.0.as_u128().rotate_left(64) ^ (number << 96)),
+                id: Uuid::from_u128(alloc.id.0.as_u128() ^ ((number + 1) << 112)),
                 job_id: alloc.job_id().clone(),
                 group: group.name.clone(),
                 slot: alloc.slot,
@@ -121,17 +133,6 @@ impl Catalog {
         for claim in moved {
             self.volumes.insert_sticky_claim(claim);
             self.indexes.touch(Table::Volumes, at);
-        }
-    }
-
-    /// A volume that takes the place of one from the node's configuration also takes its claims.
-    pub(super) fn inherit_sticky_claims(&mut self, volume: &cluster_state::DynamicVolume) {
-        let is_heir = |claim: &&Arc<StickyClaim>| {
-            claim.volume_id.is_none() && claim.node_id == volume.node_id && claim.volume == volume.spec.name
-        };
-        let inherited: Vec<_> = self.volumes.sticky_claims().filter(is_heir).cloned().collect();
-        for claim in inherited {
-            self.volumes.insert_sticky_claim(StickyClaim { volume_id: Some(volume.id), ..StickyClaim::clone(&claim) });
         }
     }
 

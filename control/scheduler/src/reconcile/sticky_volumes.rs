@@ -1,10 +1,12 @@
-//! Keeps an instance on the node that has its sticky volumes.
+//! Keeps an instance on the node that has its sticky volumes, and paces the moves of a group's volumes.
 
 use super::Reconciler;
+use crate::deployment::watcher::healthy_since;
 use crate::reconcile::slots::EmptySlot;
 use cluster_state::volume::sticky_claim::binding_claims;
 use cluster_state::{ClaimedNode, StickyClaim};
-use model::{Allocation, Job, Node, TaskGroup};
+use model::{Allocation, DesiredStatus, Job, Node, TaskGroup, Timestamp, VOLUME_MOVING};
+use std::collections::BTreeSet;
 
 impl Reconciler<'_, '_> {
     /// Where the slot has to be placed for its data, when it is to run `job`.
@@ -39,6 +41,22 @@ impl Reconciler<'_, '_> {
 pub fn is_volume_replaced(claim: &StickyClaim, node: &Node) -> bool {
     let offered = node.inventory.dynamic_volumes.get(&claim.volume);
     claim.volume_id.zip(offered).is_some_and(|(claimed, offered)| claimed != offered.id)
+}
+
+/// Whether `migrate` allows stopping the allocation for the move of its volume. `allocs` are those of its job. A slot that
+/// such a move has stopped counts until its successor has been healthy for `min_healthy_time`.
+pub fn may_stop_for_move(group: &TaskGroup, alloc: &Allocation, allocs: &[&Allocation], now: Timestamp) -> bool {
+    let is_sibling =
+        |other: &&&Allocation| other.group == group.name && other.slot != alloc.slot && other.slot < group.count;
+    let stopped = allocs.iter().filter(is_sibling).filter(|other| other.desired_description == VOLUME_MOVING);
+    let mut moving: BTreeSet<u32> = stopped.map(|other| other.slot).collect();
+    for successor in allocs.iter().filter(is_sibling).filter(|other| other.desired == DesiredStatus::Run) {
+        let since = healthy_since(successor, group.migrate.health_check);
+        if since.is_some_and(|since| since.unless_future(now).plus(group.migrate.min_healthy_time) <= now) {
+            moving.remove(&successor.slot);
+        }
+    }
+    !alloc.is_healthy() || moving.len() < group.migrate.max_parallel.max(1) as usize
 }
 
 fn has_sticky_volume(group: &TaskGroup) -> bool {

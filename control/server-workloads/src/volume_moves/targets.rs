@@ -69,8 +69,25 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
         .with_volumes(catalog.volumes().csi_volumes());
     for alloc in running_users(catalog, volume) {
         let Some(group) = alloc.task_group() else { continue };
-        check_user(catalog, &state, volume, alloc, group, target)?;
+        if !alloc.job.kind.is_system() && !is_tied(catalog, alloc, &volume.spec.name) {
+            let job = alloc.job_id().name();
+            return Err(format!(
+                "job {job:?} would start on another node's volume of the same name; set `sticky = true` in its `volume` block"
+            ));
+        }
+        check_user(catalog, &state, volume, (&alloc.job, group, alloc.slot), target)?;
         state.change_alloc(None, Some(&Arc::new(Allocation { node_id: to, ..Allocation::clone(alloc) })));
+    }
+
+    // An instance that is scaled away or asleep comes back to its volume.
+    for claim in catalog.volumes().sticky_claims().filter(|claim| claim.volume_id == Some(volume.id)) {
+        let is_checked = running_users(catalog, volume).any(|alloc| *alloc.job_id() == claim.job_id);
+        if let Some(job) = catalog.jobs().get(&claim.job_id).filter(|job| !job.stopped && !is_checked)
+            && let Some(group) = job.group(&claim.group)
+            && catalog.volumes().binding_claims(job, group, claim.slot).contains(&claim.as_ref())
+        {
+            check_user(catalog, &state, volume, (job, group, claim.slot), target)?;
+        }
     }
     Ok(())
 }
@@ -79,24 +96,18 @@ fn check_user(
     catalog: &Catalog,
     state: &ClusterState,
     volume: &DynamicVolume,
-    alloc: &Allocation,
-    group: &TaskGroup,
+    (version, group, slot): (&Arc<Job>, &TaskGroup, u32),
     target: &Node,
 ) -> Result<(), String> {
-    let job = alloc.job_id().name();
+    let job = version.id.name();
     let name = &volume.spec.name;
-    if !alloc.job.kind.is_system() && !is_tied(catalog, alloc, name) {
-        return Err(format!(
-            "job {job:?} would start on another node's volume of the same name; set `sticky = true` in its `volume` block"
-        ));
-    }
-    let claims = catalog.volumes().binding_claims(&alloc.job, group, alloc.slot);
-    if let Some(other) = claims.iter().find(|claim| claim.volume != *name) {
+    let claims = catalog.volumes().binding_claims(version, group, slot);
+    if let Some(other) = claims.iter().find(|claim| claim.volume != *name && claim.node_id != target.id) {
         return Err(format!("job {job:?} also has its data in volume {:?}; stop the job, and move both", other.volume));
     }
-    let allocs = catalog.allocs().of_job(alloc.job_id()).map(AsRef::as_ref).collect();
-    let view = ClusterView::new(state, catalog.jobs().versions(alloc.job_id()), allocs, None);
-    let reasons = scheduler::why_not_on(&view, &alloc.job, group, alloc.slot, target.id);
+    let allocs = catalog.allocs().of_job(&version.id).map(AsRef::as_ref).collect();
+    let view = ClusterView::new(state, catalog.jobs().versions(&version.id), allocs, None);
+    let reasons = scheduler::why_not_on(&view, version, group, slot, target.id);
     if reasons.is_empty() {
         return Ok(());
     }
@@ -126,6 +137,7 @@ pub(super) fn may_stop_users(catalog: &Catalog, volume: &DynamicVolume, now: Tim
         let node = |id| catalog.nodes().get(id).map(AsRef::as_ref);
         let gate = Gate::new(job, &allocs, &|group| catalog.jobs().slots(job, group), &node, now);
         gate.check(alloc, Disruption::Move).is_ok()
+            && job.group(&alloc.group).is_none_or(|group| scheduler::may_stop_for_move(group, alloc, &allocs, now))
     })
 }
 
