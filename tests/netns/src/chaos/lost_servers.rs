@@ -37,24 +37,32 @@ impl Chaos {
     }
 
     fn create_new_cluster(&mut self) -> Result<()> {
-        let seal_key = self.cluster.lab.dir().join("seal.key");
-        fs::copy(self.cluster.server_dir(0).join("seal.key"), &seal_key)?;
-        for index in 0..MACHINES {
-            let directory = self.cluster.server_dir(index).display().to_string();
-            self.cluster.client.run(&["find", &directory, "-mindepth", "1", "-delete"])?;
-        }
+        self.cluster.restore_first_server(&self.snapshot_file())?;
         self.are_servers_lost = false;
+        (1..MACHINES).try_for_each(|index| self.cluster.join_server(index, &[]))
+    }
+}
 
-        let restore = ["restore", "-snapshot", &self.snapshot_file(), "-the-others-are-lost", "-seal-key"];
+impl crate::Cluster {
+    /// Empties the directories of all servers, which must have ended, and starts a new cluster from a snapshot.
+    pub fn restore_first_server(&mut self, snapshot: &str) -> Result<()> {
+        let seal_key = self.lab.dir().join("seal.key");
+        fs::copy(self.server_dir(0).join("seal.key"), &seal_key)?;
+        for index in 0..self.servers.len() {
+            let directory = self.server_dir(index).display().to_string();
+            self.client.run(&["find", &directory, "-mindepth", "1", "-delete"])?;
+        }
+
+        let restore = ["restore", "-snapshot", snapshot, "-the-others-are-lost", "-seal-key"];
         let mut restore = restore.map(str::to_owned).to_vec();
         restore.push(seal_key.display().to_string());
-        self.cluster.start_server(0, &restore)?;
-        if let Some(mut process) = self.cluster.servers[0].process.take() {
+        self.start_server(0, &restore)?;
+        if let Some(mut process) = self.servers[0].process.take() {
             let status = wait_for("the restore", RECOVERY_TIMEOUT, || process.ended())?;
             ensure!(status.success(), "the restore failed: {}", process.log().lines().last().unwrap_or_default());
         }
-        self.cluster.resume_server(0)?;
-        wait_for("a leader", RECOVERY_TIMEOUT, || self.cluster.token("server").map(Some))?;
-        (1..MACHINES).try_for_each(|index| self.cluster.join_server(index, &[]))
+        self.resume_server(0)?;
+        wait_for("a leader", RECOVERY_TIMEOUT, || self.token("server").map(Some))?;
+        Ok(())
     }
 }

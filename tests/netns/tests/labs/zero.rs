@@ -66,6 +66,10 @@ fn every_way_finds_a_service_at_zero() -> Result<()> {
     for (way, client, script) in WAYS {
         compare(&cluster, way, "200", |name| call(&cluster, name, client, script))?;
     }
+    compare(&cluster, "a dry run", "200", |name| {
+        run(&cluster, name, "", "a dry run")?;
+        call(&cluster, name, WAYS[0].1, WAYS[0].2)
+    })?;
     cluster.lab.passed();
     Ok(())
 }
@@ -93,6 +97,7 @@ fn only_use_keeps_a_service_awake() -> Result<()> {
         Ok(format!("{status} and {} decision", if is_unchanged { "no" } else { "a" }))
     })?;
     a_replaced_mesh_proxy_serves_its_held_calls(&mut cluster)?;
+    a_pooled_connection_of_the_mesh_proxy_is_not_use(&cluster)?;
     cluster.lab.passed();
     Ok(())
 }
@@ -101,21 +106,66 @@ fn only_use_keeps_a_service_awake() -> Result<()> {
 #[ignore = "slow: waits for an idle timeout before each operation; needs lab"]
 fn operations_change_nothing_at_zero() -> Result<()> {
     let mut cluster = start("zeroops")?;
-    let snapshot = cluster.lab.dir().join("zero.snap").display().to_string();
-    cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
-    let operations: [&[&str]; 3] = [
-        &["system", "gc"],
-        &["operator", "snapshot", "restore", &snapshot],
-        &["node", "drain", "-enable", "-yes", "n2"],
-    ];
-    for operation in operations {
+    cluster.meshctl(&["operator", "snapshot", "save", &snapshot_file(&cluster)])?;
+    for (what, operation) in OPERATIONS {
         wait_for_count(&cluster, "asleep", 0)?;
-        cluster.meshctl(operation)?;
+        operation(&mut cluster).context(what)?;
         App::named("awake").wait_until_routed(&cluster)?;
-        compare(&cluster, &operation.join(" "), "200", |name| call(&cluster, name, WAYS[0].1, WAYS[0].2))?;
+        for (way, client, script) in &WAYS[..2] {
+            compare(&cluster, &format!("{way}, after {what}"), "200", |name| call(&cluster, name, *client, script))?;
+        }
     }
     cluster.lab.passed();
     Ok(())
+}
+
+type Operation = fn(&mut Cluster) -> Result<()>;
+
+const OPERATIONS: [(&str, Operation); 8] = [
+    ("a garbage collection", |cluster| cluster.meshctl(&["system", "gc"]).map(drop)),
+    ("a restore", |cluster| cluster.meshctl(&["operator", "snapshot", "restore", &snapshot_file(cluster)]).map(drop)),
+    ("a canceled drain", |cluster| {
+        cluster.meshctl(&["node", "drain", "-enable", "-detach", "-yes", "n2"])?;
+        cluster.meshctl(&["node", "drain", "-disable", "-yes", "n2"]).map(drop)
+    }),
+    ("a change of the binary", |cluster| {
+        let copy = cluster.lab.dir().join("meshctl");
+        std::fs::copy(cluster.binary(), &copy)?;
+        restart_with(cluster, Some(copy.display().to_string()))
+    }),
+    ("a return to the first binary", |cluster| restart_with(cluster, None)),
+    ("a recovery onto a new server", recover),
+    ("a CA rotation", |cluster| {
+        wait_for("the rotation", TIMEOUT, || cluster.meshctl(&["operator", "ca", "rotate"]).map(|_| Some(())))
+    }),
+    ("a drain", |cluster| cluster.meshctl(&["node", "drain", "-enable", "-yes", "n2"]).map(drop)),
+];
+
+fn snapshot_file(cluster: &Cluster) -> String {
+    cluster.lab.dir().join("zero.snap").display().to_string()
+}
+
+fn restart_with(cluster: &mut Cluster, binary: Option<String>) -> Result<()> {
+    cluster.binary = binary;
+    cluster.servers[0].process.take().map(Process::kill).transpose()?;
+    cluster.resume_server(0)?;
+    restart_agents(cluster)
+}
+
+/// Each gets a join token, in case the servers are new.
+fn restart_agents(cluster: &mut Cluster) -> Result<()> {
+    for node in 0..cluster.nodes.len() {
+        cluster.nodes[node].agent.take().map(Process::kill).transpose()?;
+        let token = wait_for("a join token", TIMEOUT, || cluster.token("agent").map(Some))?;
+        cluster.start_agent(node, Some(&token))?;
+    }
+    Ok(())
+}
+
+fn recover(cluster: &mut Cluster) -> Result<()> {
+    cluster.servers[0].process.take().map(Process::kill).transpose()?;
+    cluster.restore_first_server(&snapshot_file(cluster))?;
+    restart_agents(cluster)
 }
 
 /// Observes both services, one of them at zero.
@@ -169,6 +219,11 @@ fn run(cluster: &Cluster, name: &str, update: &str, version: &str) -> Result<Str
     match version {
         "broken, with another route" => text = text.replace(&format!("urlprefix-/{name}"), "urlprefix-/other"),
         "broken, never at zero" => text = text.replace("min = 0", "min = 1"),
+        "a dry run" => {
+            // Without a count, a group keeps the one that it has.
+            let lines: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("count")).collect();
+            text = lines.join("\n").replace("auto {", "auto {\n dry_run = true");
+        }
         _ => {}
     }
     std::fs::write(&file, text)?;
@@ -271,4 +326,12 @@ fn a_replaced_mesh_proxy_serves_its_held_calls(cluster: &mut Cluster) -> Result<
     let status = held.join().ok().flatten().transpose()?;
     ensure!(status == Some(200), "the held call got {status:?}");
     Ok(())
+}
+
+fn a_pooled_connection_of_the_mesh_proxy_is_not_use(cluster: &Cluster) -> Result<()> {
+    mesh::write_config(cluster, "Kind = \"service-defaults\"\nName = \"asleep\"\nProtocol = \"http\"")?;
+    wait_for_count(cluster, "asleep", 0)?;
+    ensure!(call(cluster, "asleep", Client::Alloc, "get $VIP/work/50; sleep 1; get $VIP/work/50")? == "200200");
+    // The pool keeps the connection for a minute.
+    wait_for("the stop", Duration::from_secs(45), || Ok((state(cluster, "asleep")?["Count"] == 0).then_some(())))
 }
