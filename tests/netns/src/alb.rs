@@ -36,6 +36,8 @@ pub struct Scenario {
     pub exit: Exit,
     /// Whether the kernel port is declared as HTTP. One that is not misses the targets, which makes it the baseline.
     pub is_declared: bool,
+    /// Whether the service has `mesh.node = "prefer"`.
+    pub prefers_node: bool,
 }
 
 /// What the application does when it is told to stop.

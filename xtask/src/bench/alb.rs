@@ -8,10 +8,11 @@ use std::time::Duration;
 const RATE: u32 = 1_000;
 
 /// The last one is the baseline, which has no targets.
-const PARTS: [(&str, Scenario); 3] = [
-    ("graceful", Scenario { rate: RATE, exit: Exit::Graceful, is_declared: true }),
-    ("abrupt", Scenario { rate: RATE, exit: Exit::Abrupt, is_declared: true }),
-    ("undeclared", Scenario { rate: RATE, exit: Exit::Abrupt, is_declared: false }),
+const PARTS: [(&str, Scenario); 4] = [
+    ("graceful", Scenario { rate: RATE, exit: Exit::Graceful, is_declared: true, prefers_node: false }),
+    ("abrupt", Scenario { rate: RATE, exit: Exit::Abrupt, is_declared: true, prefers_node: false }),
+    ("prefer", Scenario { rate: RATE, exit: Exit::Abrupt, is_declared: true, prefers_node: true }),
+    ("undeclared", Scenario { rate: RATE, exit: Exit::Abrupt, is_declared: false, prefers_node: false }),
 ];
 
 pub fn run(parts: &[String]) -> Result<()> {

@@ -15,6 +15,9 @@
 //! ways with as many wires as ours: one through nftables, and one without a balancer, which is the upper
 //! bound. The server of these two sends with checksum and segmentation offload, as an allocation does.
 //!
+//! The part `local` has one machine with a container on each way: a node that prefers its own instance, DNAT as Docker does
+//! it, and plain routing.
+//!
 //! Naming parts makes a quick run: it compares only the ways with equally many wires, in fewer rounds.
 //!
 //! Small datagrams are XDP frames that the far end of a machine's link sends again and again ([`netns::traffic::xdp_loop`]). So
@@ -47,6 +50,8 @@ const HOP: &str = "10.77.0.33";
 const MIRROR: &str = "10.77.0.36";
 const FAR: &str = "10.77.0.34";
 const INNER: &str = "10.79.0.2";
+const DOCKER_HOST: &str = "10.77.0.37";
+const ROUTING_HOST: &str = "10.77.0.38";
 const DNS_PORT: u16 = 53;
 const FLOOD_PORT: u16 = 7009;
 const FLOOD: Duration = Duration::from_millis(500);
@@ -67,7 +72,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 const REQUESTS: usize = 300;
 const CONNECTS: u32 = 200_000;
 
-const PARTS: [&str; 6] = ["keep-alive", "close", "large", "latency", "connect", "datagrams"];
+const PARTS: [&str; 7] = ["keep-alive", "local", "close", "large", "latency", "connect", "datagrams"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
@@ -83,6 +88,10 @@ enum Route {
     Routing,
     /// Plain routing over as many wires as ours.
     LongRouting,
+    /// Ours, with an instance on each node, which that node prefers.
+    OursLocal,
+    LocalNftables,
+    LocalRouting,
 }
 
 /// Ours comes first.
@@ -96,13 +105,16 @@ const ROUTES: [Route; 7] = [
     Route::LongRouting,
 ];
 const EQUAL_ROUTES: [Route; 3] = [Route::Ours, Route::LongNftables, Route::LongRouting];
+const LOCAL_ROUTES: [Route; 3] = [Route::OursLocal, Route::LocalNftables, Route::LocalRouting];
 const LARGE_ROUTES: [Route; 4] =
     [Route::Ours, Route::LongNftables, Route::LongNftablesWithoutOffload, Route::LongRouting];
 
 impl Route {
     fn name(self) -> &'static str {
         match self {
-            Route::Ours => "meshctl",
+            Route::Ours | Route::OursLocal => "meshctl",
+            Route::LocalNftables => "nftables",
+            Route::LocalRouting => "routing",
             Route::OursHttp => "meshctl, declared as HTTP",
             Route::Nftables => "nftables, shorter path",
             Route::LongNftables => "nftables, equal path",
@@ -142,6 +154,12 @@ const KEEP_ALIVE: Load = Load {
     arguments: &["-c64"],
     seconds: "0.3",
     targets: RATES,
+};
+const LOCAL: Load = Load {
+    part: "local",
+    name: "requests to a container on the entry node",
+    targets: &[(Route::LocalNftables, 1.15), (Route::LocalRouting, 0.97)],
+    ..KEEP_ALIVE
 };
 const CLOSE: Load = Load {
     part: "close",
@@ -194,6 +212,13 @@ pub fn run(selected: &[String]) -> Result<()> {
     if parts.has("datagrams") {
         report.add(frames_row(&timed("small datagrams", || bench.frames())?));
     }
+    // This comes last, because it gives the entry node an allocation.
+    if parts.has(LOCAL.part) {
+        bench.add_local_ways()?;
+        let samples = timed(LOCAL.name, || alternate(rounds, &LOCAL_ROUTES, |route| bench.rate(*route, &LOCAL)))?;
+        let ways = ways(&LOCAL_ROUTES, samples, 1.0 - COUNTS);
+        add_rows(&mut report, |name, ours| Row::rate(name, "requests/s", ours), LOCAL.name, &ways, LOCAL.targets);
+    }
     bench.cluster.lab.passed();
     drop(bench);
     Ok(report.finish()?)
@@ -215,7 +240,7 @@ struct Bench {
     inner: Machine,
     /// The network namespace of the allocation that serves.
     namespace: PathBuf,
-    _servers: Vec<Process>,
+    servers: Vec<Process>,
 }
 
 impl Bench {
@@ -235,7 +260,7 @@ impl Bench {
         let distant = cluster.add_machine("dist", DISTANT)?;
         distant.sh(&format!("ip route add 10.79.0.0/24 via {FAR}"))?;
         let nginx = ["nginx", "-e", "stderr", "-c", &web.to_string_lossy()];
-        let _servers = vec![
+        let servers = vec![
             cluster.lab.spawn(&backend, "web", &nginx)?,
             cluster.lab.spawn(&inner, "web-far", &nginx)?,
             haproxy(&cluster, &balancer)?,
@@ -245,17 +270,51 @@ impl Bench {
         cluster.start_servers()?;
         cluster.start_agents()?;
         let namespace = run_job(&cluster, routes)?;
-        let bench = Bench { cluster, balancers: [balancer, distant], mirror, hop, inner, namespace, _servers };
+        let bench = Bench { cluster, balancers: [balancer, distant], mirror, hop, inner, namespace, servers };
         for &route in routes {
             wait_for(route.name(), TIMEOUT, || Ok(bench.request(route).is_ok().then_some(())))?;
         }
         Ok(bench)
     }
 
+    fn add_local_ways(&mut self) -> Result<()> {
+        let cluster = &self.cluster;
+        let config = cluster.lab.dir().join("nginx.conf").display().to_string();
+        for (name, address, subnet) in [("dnat", DOCKER_HOST, "10.79.1"), ("plain", ROUTING_HOST, "10.79.2")] {
+            let host = cluster.add_machine(name, address)?;
+            let inner = add_container(cluster, &host, &format!("in-{name}"), subnet)?;
+            self.servers.push(cluster.lab.spawn(&inner, name, &["nginx", "-e", "stderr", "-c", &config])?);
+            host.sh("sysctl -qw net.ipv4.ip_forward=1")?;
+            if address == DOCKER_HOST {
+                translate(&host, address, &format!("{subnet}.2"))?;
+                // Replies pass this machine anyway, so Docker leaves the client's address as it is.
+                host.sh("nft flush chain ip nat post")?;
+            } else {
+                cluster.router.sh(&format!("ip route add {subnet}.0/24 via {address}"))?;
+            }
+        }
+
+        let preferred = service("local", "http", "urlprefix-:82 proto=tcp")
+            .replace(" tags", " meta = { \"mesh.node\" = \"prefer\" }\n tags");
+        for node in &cluster.nodes {
+            let job = web::job(&format!("local-{}", node.name), "", &preferred);
+            let file = cluster.lab.dir().join("local.nomad.hcl");
+            std::fs::write(&file, job.replace("\"n2\"", &format!("{:?}", node.name)))?;
+            cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
+        }
+        for route in LOCAL_ROUTES {
+            wait_for(route.name(), TIMEOUT, || self.request(route).map(Some))?;
+        }
+        Ok(())
+    }
+
     fn target(&self, route: Route) -> Result<SocketAddr> {
         let (address, port) = match route {
             Route::Ours => (self.cluster.nodes[0].address.as_str(), 80),
             Route::OursHttp => (self.cluster.nodes[0].address.as_str(), 81),
+            Route::OursLocal => (self.cluster.nodes[0].address.as_str(), 82),
+            Route::LocalNftables => (DOCKER_HOST, 80),
+            Route::LocalRouting => ("10.79.2.2", WEB_PORT),
             Route::Nftables => (BALANCER, 80),
             Route::LongNftables | Route::LongNftablesWithoutOffload => (DISTANT, 80),
             Route::Haproxy => (BALANCER, 81),
@@ -359,24 +418,33 @@ fn haproxy(cluster: &Cluster, balancer: &Machine) -> Result<Process> {
 /// server's.
 fn far_away(cluster: &Cluster) -> Result<(Machine, Machine)> {
     let (hop, far) = (cluster.add_machine("hop", HOP)?, cluster.add_machine("far", FAR)?);
-    let inner = cluster.lab.machine("inner")?;
-    let (host, inside) = (far.namespace(), inner.namespace());
-    netns::sh(&format!("ip link add inner netns {host} type veth peer name eth0 netns {inside}"))?;
-    for (machine, interface, address) in [(&far, "inner", "10.79.0.1"), (&inner, "eth0", INNER)] {
-        machine.sh(&format!("ethtool -K {interface} tx off gro on"))?;
-        machine.sh(&format!("ip addr add {address}/24 dev {interface}"))?;
-        machine.sh(&format!("ip link set {interface} up"))?;
-    }
-    inner.sh("ethtool -K eth0 tx on")?;
+    let inner = add_container(cluster, &far, "inner", "10.79.0")?;
     for machine in [&hop, &far] {
         let quiet = "net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0";
         machine.sh(&format!("sysctl -qw net.ipv4.ip_forward=1 {quiet}"))?;
     }
-    inner.sh("ip route add default via 10.79.0.1")?;
     cluster.router.sh(&format!("ip route add 10.79.0.0/24 via {HOP}"))?;
     hop.sh(&format!("ip route add 10.79.0.0/24 via {FAR}"))?;
     far.sh(&format!("ip route add 10.78.0.0/24 via {HOP}"))?;
     Ok((hop, inner))
+}
+
+/// A namespace behind a veth of `host`. `subnet` is three bytes of an address: the host's ends in 1, and its own in 2.
+fn add_container(cluster: &Cluster, host: &Machine, name: &str, subnet: &str) -> Result<Machine> {
+    let inner = cluster.lab.machine(name)?;
+    netns::sh(&format!(
+        "ip link add inner netns {} type veth peer name eth0 netns {}",
+        host.namespace(),
+        inner.namespace()
+    ))?;
+    for (machine, interface, number) in [(host, "inner", 1), (&inner, "eth0", 2)] {
+        machine.sh(&format!("ethtool -K {interface} tx off gro on"))?;
+        machine.sh(&format!("ip addr add {subnet}.{number}/24 dev {interface}"))?;
+        machine.sh(&format!("ip link set {interface} up"))?;
+    }
+    inner.sh("ethtool -K eth0 tx on")?;
+    inner.sh(&format!("ip route add default via {subnet}.1"))?;
+    Ok(inner)
 }
 
 fn translate(balancer: &Machine, address: &str, backend: &str) -> Result<()> {

@@ -1,7 +1,6 @@
 //! The job behind the load balancer, and what the cluster says about it.
 
 use super::{Exit, Scenario, TIMEOUT};
-use crate::instances::active_backends;
 use crate::{Cluster, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -46,6 +45,7 @@ impl Job {
     fn text(&self) -> String {
         let Job { scenario, count, release, canaries } = self;
         let protocol = if scenario.is_declared { " app_protocol=http" } else { "" };
+        let meta = if scenario.prefers_node { r#""mesh.node" = "prefer""# } else { "" };
         let (exit, shutdown_delay) = match scenario.exit {
             Exit::Graceful => ("graceful", "0s"),
             Exit::Abrupt => ("abrupt", "2s"),
@@ -79,6 +79,7 @@ job "{NAME}" {{
       name = "{NAME}"
       port = "http"
       tags = ["urlprefix-:80 proto=tcp{protocol}", "urlprefix-/"]
+      meta = {{ {meta} }}
       check {{
         type     = "http"
         path     = "/health"
@@ -115,11 +116,15 @@ job "{NAME}" {{
 
 /// Waits until the kernel and the ingress of every node send new requests to `count` instances.
 pub fn wait_for_routes(cluster: &Cluster, count: usize) -> Result<()> {
-    for (index, node) in cluster.nodes.iter().enumerate() {
+    for node in &cluster.nodes {
         wait_for(&format!("{} to route to {count} instances", node.name), TIMEOUT, || {
             let routes: Vec<Value> = serde_json::from_str(&node.machine.sh("curl -sf 127.0.0.1:9998/api/routes")?)?;
-            let routed = routes.iter().filter(|route| route["weight"].as_f64() > Some(0.0)).count();
-            Ok((routed == count && active_backends(cluster, index, NAME)? == count).then_some(()))
+            let routed = routes.iter().filter(|route| route["dst"] != "").count();
+            // A node that prefers its own instances has no share for the others.
+            let report: Value = serde_json::from_str(&cluster.meshctl_on(&node.machine, &["route", "--json", NAME])?)?;
+            let backends = report["services"][0]["backends"].as_array().into_iter().flatten();
+            let active = backends.filter(|backend| backend["state"] == "active").count();
+            Ok((routed == count && active == count).then_some(()))
         })?;
     }
     Ok(())

@@ -6,7 +6,7 @@ use netns::alb::{Exit, Scenario};
 #[test]
 #[ignore = "needs lab, haproxy"]
 fn no_request_fails_behind_a_balancer_that_keeps_its_connections() -> Result<()> {
-    let scenario = Scenario { rate: 200, exit: Exit::Graceful, is_declared: true };
+    let scenario = Scenario { rate: 200, exit: Exit::Graceful, is_declared: true, prefers_node: false };
     println!("{}", scenario.run_with_both_exits()?.check()?);
     Ok(())
 }

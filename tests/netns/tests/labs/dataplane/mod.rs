@@ -36,6 +36,8 @@ const APPLIANCE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), 9
 const DIRECT: u16 = 5;
 /// The port of the service that prefers instances in its entry node's zone.
 const NEAR: u16 = 7009;
+/// The port of the service whose nodes prefer their own instances.
+const LOCAL: u16 = 7008;
 
 /// A job with one allocation per node. The test's own server runs in the allocations' namespaces. They are a second
 /// service as well, whose replies go straight to clients.
@@ -85,7 +87,7 @@ job "{name}" {{
     )
 }
 
-/// As [`job`], with a third service, which stays in its zone.
+/// As [`job`], with a service that stays in its zone, and one that stays on its node.
 fn bridged() -> String {
     let near = format!(
         r#"service {{
@@ -93,6 +95,12 @@ fn bridged() -> String {
       port = "echo"
       tags = ["urlprefix-:{NEAR} proto=tcp", "urlprefix-:{NEAR} proto=udp"]
       meta = {{ "mesh.zone" = "prefer" }}
+    }}
+    service {{
+      name = "nearest"
+      port = "echo"
+      tags = ["urlprefix-:{LOCAL} proto=tcp"]
+      meta = {{ "mesh.node" = "prefer", vip_port = "7000" }}
     }}
     task "t""#
     );
@@ -193,6 +201,7 @@ fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     unsolicited_traffic_is_dropped(&lab).context("from outside")?;
     every_edge(&lab).context("the nodes' addresses")?;
     a_service_stays_in_its_zone(&lab).context("zones")?;
+    a_service_stays_on_its_node(&lab).context("mesh.node")?;
     virtual_addresses(&lab).context("virtual addresses")?;
     sockets_are_connected_to_instances(&lab).context("a socket's real peer")?;
     every_port_of_an_address(&lab).context("a service with every port")?;
@@ -293,6 +302,20 @@ fn a_service_stays_in_its_zone(lab: &Services) -> Result<()> {
                 ensure!(served_by(&replies) == in_zone, "{edge}: {replies:?}");
             }
         }
+    }
+    Ok(())
+}
+
+fn a_service_stays_on_its_node(lab: &Services) -> Result<()> {
+    let vip = frontend(&lab.cluster, "nearest")?;
+    for own in &lab.bridged {
+        for (from, to) in [(lab.client(), SocketAddrV4::new(NODES[own.node], LOCAL)), (lab.node(own.node).path(), vip)]
+        {
+            let replies = answering(&to.to_string(), |_| by_tcp(&from, 0, to))?;
+            ensure!(replies.iter().all(|reply| reply.by == own.name), "{to}: {replies:?}");
+        }
+        let output = lab.cluster.meshctl_on(lab.node(own.node), &["route", "nearest"])?;
+        ensure!(output.contains("100% of new connections stay on this node"), "{output}");
     }
     Ok(())
 }
