@@ -7,6 +7,7 @@
 mod account;
 mod audit;
 mod balancer;
+mod ecr;
 mod fleet;
 mod guide;
 mod host;
@@ -75,6 +76,7 @@ fn run_fleet(lab: &Lab, account: &Account<'_>, state: &State) -> Result<()> {
     step("start the stand-ins for the ALBs", || fleet.start_balancers())?;
     step("guide: connect", || account.follow_guide("Connect"))?;
     step("guide: run a job", || fleet.run_job())?;
+    step("a node pulls from ECR with its role, and without a helper", || ecr::pull(lab, account))?;
     step("the web interface answers through its ALB", || fleet.check_web_interface())?;
     step("Prometheus finds and scrapes every machine", || fleet.check_metrics())?;
     step("install the AWS CLI for tasks", || fleet.install_aws_cli())?;

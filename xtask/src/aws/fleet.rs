@@ -2,12 +2,12 @@
 
 use super::account::{Account, instances_dir, line_with};
 use super::balancer::haproxy_config;
-use super::guide;
 use super::host::{self, METADATA, MOTO, TIME_LIMIT, finish, text, work_dir};
 use super::metadata::Metadata;
 use super::state::{EXAMPLE_MODULE, Resource, State, array, string};
 use super::tools;
 use super::vpc::{EXTERNAL, Vpc, address_in};
+use super::{ecr, guide};
 use crate::build::{copy, root};
 use crate::setup;
 use anyhow::{Context, Result, ensure};
@@ -76,6 +76,9 @@ impl<'a> Fleet<'a> {
         let mut host = host::new(self.lab, &format!("{role}{}", self.instances.len()), Some(role))?;
         host.set("AWS_ENDPOINT_URL_AUTO_SCALING", &format!("http://{METADATA}"));
         host::relay_to(&host, &self.account.moto, MOTO)?;
+        if !group.is_of_servers() {
+            ecr::prepare(&host)?;
+        }
         let subnet = self.state.find("aws_subnet", "id", string(&description["SubnetId"]))?;
         let template = self.state.one(&group.module, "aws_launch_template")?;
         self.vpc.attach(
