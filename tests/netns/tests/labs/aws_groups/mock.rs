@@ -154,7 +154,9 @@ impl State {
             _ if key.is_empty() => {
                 let (prefix, after) = (&request.query["prefix"], request.query.get("continuation-token"));
                 let next = self.objects.keys().find(|key| key.starts_with(prefix) && Some(*key) > after);
-                let page = |key| format!("<Key>{key}</Key><NextContinuationToken>{key}</NextContinuationToken>");
+                let page = |key| {
+                    format!("<Contents><Key>{key}</Key></Contents><NextContinuationToken>{key}</NextContinuationToken>")
+                };
                 return ok(format!("<r>{}</r>", next.map(page).unwrap_or_default()));
             }
             _ => return self.objects.get(key).cloned().map_or((404, Vec::new()), ok),
