@@ -34,6 +34,8 @@ pub struct Segment {
     broadcast_addresses: Vec<IpAddr>,
     /// What the uplink was last given, and when.
     written: Option<(UplinkAddresses, Instant)>,
+    /// Addresses that were missing at a renewal.
+    put_back: BTreeSet<IpAddr>,
     /// The last failure to change the uplink's addresses, and its time.
     failure: Option<(Obstacle, Instant)>,
     /// How the earlier agent got its addresses. `None` once those in the kernel are adopted.
@@ -55,6 +57,7 @@ impl Segment {
             own_addresses: Vec::new(),
             broadcast_addresses: Vec::new(),
             written: None,
+            put_back: BTreeSet::new(),
             failure: None,
             inherited: Some(inherited),
         }
@@ -151,6 +154,8 @@ impl Segment {
         output.probes.iter().for_each(|node| link.probe(*node));
         let wanted = self.wanted_addresses();
         if self.written.as_ref().is_none_or(|(written, at)| *written != wanted || at.elapsed() >= RENEW_INTERVAL) {
+            let missing = self.missing_addresses().await;
+            self.put_back.extend(missing);
             self.write_addresses(link.ifindex, wanted).await;
         }
         // An address is announced only once the uplink has it.
@@ -164,8 +169,15 @@ impl Segment {
         output.has_moved
     }
 
+    /// The addresses that another program has removed since the last call, or that are still missing.
+    pub async fn take_removed_addresses(&mut self) -> BTreeSet<IpAddr> {
+        let mut removed = std::mem::take(&mut self.put_back);
+        removed.extend(self.missing_addresses().await);
+        removed
+    }
+
     /// The addresses that the uplink was given, and does not have.
-    pub async fn missing_addresses(&self) -> Vec<IpAddr> {
+    async fn missing_addresses(&self) -> Vec<IpAddr> {
         let (Some(link), Some((written, at)), None) = (&self.link, &self.written, &self.failure) else {
             return Vec::new();
         };

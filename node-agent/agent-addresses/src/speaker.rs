@@ -255,7 +255,7 @@ impl Speaker {
             return;
         }
         let mut damages = Vec::new();
-        for address in self.segment.missing_addresses().await {
+        for address in self.segment.take_removed_addresses().await {
             damages.push(Damage::new(DamageKind::Address, format!("address {address} was removed")));
         }
         for address in self.routes.missing().await {
