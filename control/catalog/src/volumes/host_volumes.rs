@@ -296,11 +296,20 @@ impl Catalog {
 
     fn unclaimed_host_volume(&self, id: HostVolumeId) -> Result<DynamicVolume, Refusal> {
         let volume = self.volumes.existing_host_volume(id)?;
-        let claimant = self.host_volume_claims(&volume).next().map(|alloc| alloc.id.short());
+        // A node that is down does not confirm a stop, and with `lost_after` its allocations may stay live for days.
+        let is_down = self.feature_level() >= cluster_state::features::VOLUME_DATA
+            && self.nodes.get(volume.node_id).is_some_and(|node| node.status == model::NodeStatus::Down);
+        let claimant = self
+            .host_volume_claims(&volume)
+            .find(|alloc| !is_down || alloc.desired == model::DesiredStatus::Run)
+            .map(|alloc| alloc.id.short());
         match claimant {
             Some(alloc) => {
                 let remedy = match self.nodes.get(volume.node_id).filter(|node| !node.status.is_reachable()) {
-                    Some(node) => format!("if its node is gone for good, run `meshctl node bar {}` first", node.name),
+                    Some(node) => format!(
+                        "if its node is gone for good, run `meshctl node bar {}` and `meshctl alloc stop {alloc}`",
+                        node.name
+                    ),
                     None => "stop its job first".to_owned(),
                 };
                 let reason = format!("cannot delete a volume in use by allocation {alloc}; {remedy}");

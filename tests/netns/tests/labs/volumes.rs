@@ -96,6 +96,14 @@ fn a_lost_node_is_replaced_as_the_manual_says(cluster: &Cluster) -> Result<()> {
     wait_for("the advice", TIMEOUT, || refused(cluster, &delete, "meshctl node bar n1").map(Some))?;
 
     cluster.meshctl(&["node", "bar", "n1"])?;
+    let allocs = api(cluster, "/v1/job/db/allocations")?;
+    let waiting = allocs.as_array().into_iter().flatten().find(|alloc| alloc["DesiredStatus"] == "run");
+    cluster.meshctl(&[
+        "alloc",
+        "stop",
+        "-detach",
+        waiting.and_then(|alloc| alloc["ID"].as_str()).unwrap_or_default(),
+    ])?;
     wait_for("the deletion", TIMEOUT, || cluster.meshctl(&delete).map(Some))?;
     cluster.meshctl(&["volume", "restore", "data"])?;
     let claims = api(cluster, "/v1/volumes/claims")?;
