@@ -222,7 +222,8 @@ mod tests {
         let volumes = r#"[{ "ID": "db01a2b3-0000", "Name": "logs" }, { "ID": "5e6f7a8b-0000", "Name": "db" }]"#;
         let name = |text, access| find(&mock_api("200 OK", volumes), text, access).ok().map(|volume| volume.name);
         assert_eq!(name("db", Access::Read).as_deref(), Some("db"));
-        assert_eq!(name("db", Access::Change), None);
+        assert_eq!(name("db", Access::Change).as_deref(), Some("db"));
+        assert_eq!(name("db01", Access::Change), None);
         assert_eq!(name("db01a2b3", Access::Change).as_deref(), Some("logs"));
     }
 }

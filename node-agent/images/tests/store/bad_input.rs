@@ -22,7 +22,6 @@ fn content_with_another_digest_is_refused() {
     flipped[20] ^= 0xff;
     let shorter = image(&[""]).layers[0].bytes.to_vec();
     for (name, digest, content) in [
-        (&name, genuine.layers[1].digest.clone(), shorter),
         (&name, genuine.layers[1].digest.clone(), flipped),
         (&name, genuine.config_blob().digest, other.config_blob().bytes.to_vec()),
         (&by_digest, genuine.manifest().digest, other.manifest().bytes.to_vec()),
@@ -31,6 +30,12 @@ fn content_with_another_digest_is_refused() {
         registry.intercept(move |call| if call.target.contains(&digest) { body(content.clone()) } else { None });
         TestStore::new().assert_refuses(request(name), &expected);
     }
+
+    // A layer that ends early is taken for a cut download, and asked for again.
+    let expected = format!("{} bytes are missing", genuine.layers[1].bytes.len() - shorter.len());
+    let digest = genuine.layers[1].digest.clone();
+    registry.intercept(move |call| if call.target.contains(&digest) { body(shorter.clone()) } else { None });
+    TestStore::new().assert_refuses(request(&name), &expected);
 }
 
 #[test]
