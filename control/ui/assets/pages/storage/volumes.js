@@ -80,7 +80,8 @@ const STATUS_INTERVAL_MS = 10_000;
  * @returns {(volume: Volume) => HostStatus | undefined}
  */
 export function useHostStatus(query) {
-  const { data } = /** @type {Loading<HostStatus[]>} */ (usePolled(at("/v1/volumes/status", query), STATUS_INTERVAL_MS));
+  const path = at("/v1/volumes/status", query);
+  const { data } = /** @type {Loading<HostStatus[]>} */ (usePolled(path, STATUS_INTERVAL_MS));
   const byId = new Map(data?.map((status) => [status.ID, status]));
   return (volume) => byId.get(volume.ID);
 }
