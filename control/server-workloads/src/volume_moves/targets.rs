@@ -69,6 +69,12 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
         .with_volumes(catalog.volumes().csi_volumes());
     for alloc in running_users(catalog, volume) {
         let Some(group) = alloc.task_group() else { continue };
+        if alloc.job.kind == model::JobKind::Sysbatch {
+            let job = alloc.job_id().name();
+            return Err(format!(
+                "sysbatch job {job:?} would not start again on another node; wait for its end, or stop it"
+            ));
+        }
         if !alloc.job.kind.is_system() && !is_tied(catalog, alloc, &volume.spec.name) {
             let job = alloc.job_id().name();
             return Err(format!(
@@ -87,6 +93,20 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
             && catalog.volumes().binding_claims(job, group, claim.slot).contains(&claim.as_ref())
         {
             check_user(catalog, &state, volume, (job, group, claim.slot), target)?;
+        }
+    }
+
+    // So does the next run of a periodic or parameterized job, unless it has other volumes of this name.
+    let name = &volume.spec.name;
+    if catalog.nodes().iter().any(|node| node.id != volume.node_id && node.inventory.volume_path(name).is_some()) {
+        return Ok(());
+    }
+    for job in
+        catalog.jobs().iter().filter(|job| job.is_template() && !job.stopped && job.id.namespace() == volume.namespace)
+    {
+        for group in job.groups.iter().filter(|group| group.host_volumes().any(|request| request.source_of(0) == *name))
+        {
+            check_user(catalog, &state, volume, (job, group, 0), target)?;
         }
     }
     Ok(())

@@ -50,6 +50,7 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     commands_run_around_a_backup(&cluster)?;
     a_static_volume_is_restored_only_when_it_is_empty(&cluster)?;
     a_failed_backup_is_an_event(&cluster)?;
+    a_move_strands_no_batch_job(&cluster)?;
     backups_need_their_capability_in_their_namespace(&cluster)?;
 
     // The only node that takes work has an empty volume of the same name.
@@ -176,6 +177,23 @@ fn a_static_volume_is_restored_only_when_it_is_empty(cluster: &Cluster) -> Resul
     cluster.meshctl(&restore)?;
     ensure!(fs::read_to_string(&file)? == "first");
     Ok(())
+}
+
+fn a_move_strands_no_batch_job(cluster: &Cluster) -> Result<()> {
+    let log = create(cluster, "work", "n1", "")?.join("log");
+    let run = |name: &str, settings: &str| {
+        let pin = "constraint {\nattribute = \"${node.unique.name}\"\nvalue = \"n1\"\n}";
+        let volume = "volume \"data\" {\ntype = \"host\"\nsource = \"work\"\n}";
+        let task = &JOB[JOB.find("task ").unwrap_or_default()..];
+        let job = format!("job {name:?} {{\n{settings}\n{pin}\ngroup \"g\" {{\n{volume}\n{task}");
+        cluster.meshctl(&["job", "run", "-detach", &write(cluster, "batch.nomad.hcl", &job)?])
+    };
+    run("later", "type = \"batch\"\nparameterized {}")?;
+    refused(cluster, &["volume", "move", "work"], "could not run on node")?;
+    run("once", "type = \"sysbatch\"")?;
+    wait_for("the sysbatch job", TIMEOUT, || Ok(log.exists().then_some(())))?;
+    refused(cluster, &["volume", "move", "work"], "would not start again")?;
+    cluster.meshctl(&["job", "stop", "-detach", "once"]).map(drop)
 }
 
 fn a_failed_backup_is_an_event(cluster: &Cluster) -> Result<()> {
