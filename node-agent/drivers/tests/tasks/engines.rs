@@ -184,6 +184,8 @@ for m in $(grep -o "$dir[^ ]*" /proc/self/mounts | sort -r); do umount -l $m; do
 
 /// Starts the script and returns its process.
 fn start(dir: &Path, daemon: &[&str], socket: &Path) -> Pid {
+    // The script removes the log when the engine ends.
+    let log = fs::File::options().create(true).append(true).read(true).open(dir.join("log")).expect("opens");
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "TERM", "sh", "-c", WATCHDOG, "sh"]).arg(dir).args(daemon);
     command
@@ -203,7 +205,16 @@ fn start(dir: &Path, daemon: &[&str], socket: &Path) -> Pid {
         let _ = engine.wait();
     });
     await_socket(dir, socket);
+    assert!(ping(socket).is_ok(), "the engine has ended:\n{}", std::io::read_to_string(log).unwrap_or_default());
     Pid::from_raw(watchdog.recv().expect("was started").cast_signed())
+}
+
+/// Docker listens before it has started, and answers afterwards.
+fn ping(socket: &Path) -> std::io::Result<()> {
+    use std::io::{Read, Write};
+    let mut stream = UnixStream::connect(socket)?;
+    stream.write_all(b"GET /_ping HTTP/1.0\r\n\r\n")?;
+    stream.read_exact(&mut [0])
 }
 
 fn await_socket(dir: &Path, socket: &Path) {
