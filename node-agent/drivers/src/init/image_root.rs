@@ -70,6 +70,7 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     let devices = devices(image)?;
     let is_privileged = image.privileges.is_privileged;
     let cgroups = cgroups(cgroup, !is_privileged)?;
+    let has_kcore = Path::new("/proc/kcore").exists();
     let mut all_devices = standard_devices()?;
     // As under an engine, the cgroup decides which device files can be opened.
     let root_flags = if cgroup.can_restrict_devices() { MsFlags::empty() } else { MsFlags::MS_NODEV };
@@ -87,6 +88,9 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     ["/dev", "/proc", "/sys"].into_iter().try_for_each(|dir| make_real_dir(Path::new(dir)))?;
     mount_fs("tmpfs", Path::new("/dev"), MsFlags::MS_NOSUID, "mode=0755,size=64m")?;
     mount_below_dev(top, image.shm_bytes.unwrap_or(SHM_BYTES))?;
+    if has_kcore {
+        at("create", Path::new("/dev/core"), symlink("/proc/kcore", "/dev/core"))?;
+    }
     devices.into_iter().try_for_each(attach)?;
     all_devices.iter().try_for_each(|(path, original)| copy_device(path, original))?;
     if is_privileged { mount_fs("sysfs", Path::new("/sys"), DATA, "") } else { mount_sys(top) }?;

@@ -270,6 +270,8 @@ async fn a_process_sees_the_same_as_under_docker() {
             continue;
         }
         let expected = output(&Bench::new(), &docker, IN_DOCKER, user, &pairs).await;
+        // For Docker 20.10, all capabilities are those before CAP_PERFMON.
+        let expected = expected.replace("0000003fffffffff", "000001ffffffffff");
         assert!(!expected.is_empty(), "{name}");
         assert!(name != "file capabilities" || seen == "CapEff:\t0000000000000400\n", "{seen}");
         let only_in = |one: &str, other: &str| {

@@ -1,6 +1,6 @@
 //! Fills in what a task leaves to its image, by Docker's rules.
 
-use super::translate::mount_point;
+use super::translate::{clean_path, mount_point};
 use crate::task::image::{FetchedImage, ImageMount, ImageRoot, MountSource};
 use crate::task::spec::{Isolation, SpecError, TaskSpec, is_real_time, named_signal};
 use images::{Lease, RunConfig};
@@ -24,7 +24,8 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     }
     spec.env.entry("HOSTNAME".to_owned()).or_insert_with(|| root.hostname.clone());
     spec.user = spec.user.take().or_else(|| non_empty(&config.user));
-    spec.work_dir = spec.work_dir.take().or_else(|| non_empty(&config.work_dir));
+    let work_dir = spec.work_dir.take().or_else(|| non_empty(&config.work_dir));
+    spec.work_dir = work_dir.map(|dir| clean_path(&dir).display().to_string());
     let stop_signal = match non_empty(&config.stop_signal) {
         Some(text) => Some(named_signal(&text).ok_or_else(|| invalid(format!("invalid stop signal `{text}`")))?),
         None => None,

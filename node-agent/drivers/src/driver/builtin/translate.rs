@@ -277,6 +277,11 @@ fn target(reader: &ConfigReader<'_>, key: &'static str, text: &str) -> Read<Path
 
 /// The absolute path without `.` and `..`, if something can be mounted there.
 pub(super) fn mount_point(text: &str) -> Option<PathBuf> {
+    Some(clean_path(text)).filter(|path| path.parent().is_some() && !path.starts_with("/proc"))
+}
+
+/// Removes `.` and `..` without looking at any file, as Docker does.
+pub(super) fn clean_path(text: &str) -> PathBuf {
     let mut path = PathBuf::from("/");
     for component in Path::new(text).components() {
         match component {
@@ -285,7 +290,7 @@ pub(super) fn mount_point(text: &str) -> Option<PathBuf> {
             _ => {}
         }
     }
-    (path.parent().is_some() && !path.starts_with("/proc")).then_some(path)
+    path
 }
 
 /// A directory such as `/dev/dri` stands for the device files in it.
