@@ -43,8 +43,10 @@ pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, optio
     };
     let claim: &Arc<StickyClaim> =
         find(&id, "claim", |id| claims().find(|claim| claim.id == id), claims(), |claim| claim.id)?;
-    let evals = catalog.jobs().get(&claim.job_id).map(|job| evals::for_job(job, EvalTrigger::NodeUpdate));
-    let index =
-        state.propose(Command::ReleaseStickyClaim { id: claim.id, evals: evals.into_iter().collect() }).await?.index;
+
+    // A periodic job holds the claim for its runs, so those may be waiting for it.
+    let waiting = catalog.jobs().get(&claim.job_id).into_iter().chain(catalog.jobs().children(&claim.job_id));
+    let evals = waiting.filter(|job| !job.is_template()).map(|job| evals::for_job(job, EvalTrigger::NodeUpdate));
+    let index = state.propose(Command::ReleaseStickyClaim { id: claim.id, evals: evals.collect() }).await?.index;
     Ok(json_response(&state, &options, index, &json!({ "Index": index.0 })))
 }

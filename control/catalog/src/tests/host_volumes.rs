@@ -204,6 +204,29 @@ fn a_claim_outlasts_its_allocation_and_a_stop_but_not_a_purge() {
 }
 
 #[test]
+fn the_runs_of_a_periodic_job_share_a_claim_but_dispatches_do_not() {
+    for (kind, may_leave) in [("periodic", false), ("dispatch", true)] {
+        let mut log = Log::with_host_volume("default", &[VolumeAccess::Writer]);
+        log.offer_on(2, &[], 0);
+        let other = DynamicVolume::new(id(2), "default".to_owned(), node_id(2), spec("db", &[VolumeAccess::Writer]));
+        log.must(Command::ChangeHostVolume(HostVolumeChange::Add(Box::new(other))));
+        log.offer_on(2, &[(2, "db")], 0);
+        let runs = [1, 2].map(|number| format!("report/{kind}-{number}"));
+        for name in &runs {
+            let mut job = job_with(name, VolumeAccess::Writer, false);
+            job.parent = Some(model::JobId::in_default("report"));
+            job.groups[0].volumes[0].kind = VolumeKind::Host;
+            job.groups[0].volumes[0].sticky = true;
+            log.register(job);
+        }
+        assert!(log.place_on(&runs[0], 0, alloc_id(1), 1));
+        log.end(alloc_id(1), ClientStatus::Complete);
+        log.deregister(&runs[0], true);
+        assert_eq!(log.place_on(&runs[1], 0, alloc_id(2), 2), may_leave, "{kind}");
+    }
+}
+
+#[test]
 fn allocations_of_an_earlier_release_get_claims_when_the_level_rises() {
     let mut log = Log::with_sticky_job();
     let mut image = log.state.image();

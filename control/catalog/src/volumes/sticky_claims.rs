@@ -24,12 +24,18 @@ impl Volumes {
         self.sticky_claims_from(job, 0)
     }
 
+    /// The claims that the job's instances follow, ordered by slot.
+    pub fn sticky_claims_for<'a>(&'a self, job: &Job) -> impl Iterator<Item = &'a StickyClaim> + use<'a> {
+        self.sticky_claims_of(claim_holder(job))
+    }
+
     /// The claims that decide where this instance runs.
     pub fn binding_claims(&self, job: &Job, group: &TaskGroup, slot: u32) -> Vec<&StickyClaim> {
         if !group.volumes.iter().any(|request| request.sticky) {
             return Vec::new();
         }
-        let of_slot: Vec<_> = self.sticky_claims_from(&job.id, slot).take_while(|claim| claim.slot == slot).collect();
+        let claims = self.sticky_claims_from(claim_holder(job), slot);
+        let of_slot: Vec<_> = claims.take_while(|claim| claim.slot == slot).collect();
         binding_claims(&of_slot, job, group, slot)
     }
 
@@ -78,7 +84,7 @@ impl Catalog {
             self.volumes.insert_sticky_claim(StickyClaim {
                 // Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
                 id: Uuid::from_u128(alloc.id.0.as_u128() ^ ((number + 1) << 112)),
-                job_id: alloc.job_id().clone(),
+                job_id: claim_holder(&alloc.job).clone(),
                 group: group.name.clone(),
                 slot: alloc.slot,
                 volume_id,
@@ -96,9 +102,9 @@ impl Catalog {
     pub(crate) fn adopt_sticky_claims(&mut self, at: ApplyContext) {
         let mut newest: BTreeMap<(&JobId, &str, u32), &Arc<Allocation>> = BTreeMap::new();
         for alloc in self.allocs.iter() {
-            let is_purged = self.jobs.record(alloc.job_id()).is_none_or(|stored| stored.purge);
+            let is_purged = self.jobs.record(claim_holder(&alloc.job)).is_none_or(|stored| stored.purge);
             if !is_purged && alloc.task_group().is_some_and(|group| group.volumes.iter().any(|volume| volume.sticky)) {
-                let known = newest.entry((alloc.job_id(), &alloc.group, alloc.slot)).or_insert(alloc);
+                let known = newest.entry((claim_holder(&alloc.job), &alloc.group, alloc.slot)).or_insert(alloc);
                 if (alloc.is_live(), alloc.created_at_index) > (known.is_live(), known.created_at_index) {
                     *known = alloc;
                 }
@@ -159,6 +165,13 @@ impl Catalog {
             self.indexes.touch(Table::Volumes, at);
         }
     }
+}
+
+/// The runs of a periodic job continue each other's work, so they share its claims. Dispatched jobs are independent, and
+/// run side by side.
+fn claim_holder(job: &Job) -> &JobId {
+    let is_periodic_run = job.id.name().rsplit('/').next().is_some_and(|last| last.starts_with("periodic-"));
+    job.parent.as_ref().filter(|_| is_periodic_run).unwrap_or(&job.id)
 }
 
 fn key_of(claim: &StickyClaim) -> (JobId, u32, String, String) {

@@ -228,7 +228,7 @@ fn with_view<T>(
         clock_jump: time.ahead,
         feature_level: catalog.feature_level(),
         sticky_claims: (catalog.feature_level() >= cluster_state::features::VOLUME_DATA)
-            .then(|| catalog.volumes().sticky_claims_of(&eval.job_id).collect()),
+            .then(|| job.into_iter().flat_map(|job| catalog.volumes().sticky_claims_for(job)).collect()),
         regional: catalog.jobs().record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
         ..ClusterView::new(state, catalog.jobs().versions(&eval.job_id), allocs, deployment)
     };

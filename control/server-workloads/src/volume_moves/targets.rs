@@ -87,7 +87,8 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
 
     // An instance that is scaled away or asleep comes back to its volume.
     for claim in catalog.volumes().sticky_claims().filter(|claim| claim.volume_id == Some(volume.id)) {
-        let is_checked = running_users(catalog, volume).any(|alloc| *alloc.job_id() == claim.job_id);
+        let is_checked = running_users(catalog, volume)
+            .any(|alloc| *alloc.job_id() == claim.job_id || alloc.job.parent.as_ref() == Some(&claim.job_id));
         if let Some(job) = catalog.jobs().get(&claim.job_id).filter(|job| !job.stopped && !is_checked)
             && let Some(group) = job.group(&claim.group)
             && catalog.volumes().binding_claims(job, group, claim.slot).contains(&claim.as_ref())
