@@ -148,7 +148,7 @@ fn is_source(path: &Path) -> bool {
 fn fresh_objects() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let path = |name: &str| root().join(OBJECTS).join(format!("{name}.bpf.o"));
     let mut objects = Vec::new();
-    for name in ["egress", "http", "syn"] {
+    for name in ["egress", "http", "masquerade", "syn"] {
         objects.push((path(name), compile(name, "")?));
     }
     for name in ["pass", "wheel"] {

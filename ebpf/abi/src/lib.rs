@@ -20,6 +20,7 @@ mod flow_stamp;
 pub mod http;
 mod ipv6;
 mod layout;
+pub mod masquerade;
 pub mod mesh;
 mod reason;
 mod ring;

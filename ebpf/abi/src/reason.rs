@@ -183,4 +183,6 @@ reasons! {
     TunnelUnencrypted = 51, "tunnel_unencrypted", Dropped;
     /// The first packet of a flow has woken a service that was scaled to zero; its retransmission gets through.
     AwaitingInstance = 52, "awaiting_instance", Dropped;
+    /// An allocation's new flow to the outside found no free source port, or no room in the masquerade table.
+    MasqueradeExhausted = 53, "masquerade_exhausted", Dropped;
 }

@@ -595,7 +595,7 @@ fn load_program(program: &mut Program) -> Result<(), ProgramError> {
     }
 }
 
-fn program<'a, P>(object: &'a mut Ebpf, name: &'static str) -> Result<P, KernelError>
+pub(crate) fn program<'a, P>(object: &'a mut Ebpf, name: &'static str) -> Result<P, KernelError>
 where
     P: TryFrom<&'a mut Program, Error = ProgramError>,
 {

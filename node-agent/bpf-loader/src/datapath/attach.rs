@@ -66,7 +66,8 @@ impl Datapath {
 
     /// Whether the removal of an interface's filters with this priority concerns ours. 0 stands for all priorities.
     pub fn may_have_filter(&self, priority: u16) -> bool {
-        !self.config.features.tcx && [0, clsact::PRIORITY, tc_link::FIRST_AT_INGRESS.priority].contains(&priority)
+        let own = [0, clsact::PRIORITY, tc_link::FIRST_AT_INGRESS.priority, crate::masquerade::PRIORITY];
+        !self.config.features.tcx && own.contains(&priority)
     }
 
     fn attach_hook(&mut self, hook: &'static str) -> Result<(), KernelError> {

@@ -322,8 +322,13 @@ impl Pins {
 
     /// Pins that this version does not know. They may belong to a newer one, which may need them again.
     pub fn unknown(&self) -> Vec<PathBuf> {
-        let known =
-            [crate::egress::DIRECTORY, crate::http_hooks::DIRECTORY, strict_ingress::DIRECTORY, wireguard::DIRECTORY];
+        let known = [
+            crate::egress::DIRECTORY,
+            crate::http_hooks::DIRECTORY,
+            crate::masquerade::DIRECTORY,
+            strict_ingress::DIRECTORY,
+            wireguard::DIRECTORY,
+        ];
         let known = [&[self.maps(), self.links()][..], &known.map(|name| self.directory(name))].concat();
         let all = |dir: &Path| entries(dir).unwrap_or_default().into_iter();
         let mut unknown: Vec<PathBuf> = all(&self.maps()).filter(|map| !is_map(map)).collect();
@@ -369,6 +374,7 @@ pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     let pins = Pins::of(pin_root, node_id);
     pins.filters().iter().try_for_each(|pin| clsact::detach(pin, node_id))?;
     strict_ingress::detach(&pins.directory(strict_ingress::DIRECTORY), node_id)?;
+    crate::masquerade::detach(&pins.directory(crate::masquerade::DIRECTORY), node_id)?;
     remove_directory(&pins.node)?;
     // Fails if the directory is not empty, or is a mount point.
     let _ = fs::remove_dir(pin_root);
