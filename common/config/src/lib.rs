@@ -22,8 +22,8 @@ pub use blocks::aws::Aws;
 pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPki};
 pub use blocks::client::{
     AgentMode, ArtifactLimits, BackupStore, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime,
-    DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, NetworkRule, NodeConfig, NodeLimits,
-    PressureLimits, Registry, TaskConfig,
+    DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, MasqueradeMode, NetworkRule, NodeConfig,
+    NodeLimits, PressureLimits, Registry, TaskConfig,
 };
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};

@@ -33,8 +33,8 @@ pub use alloc::veth::{Attached, Attachment, ExistingNetwork};
 pub use drift::{Expected, ExpectedLink, KernelState};
 pub use error::Error;
 pub use firewall::{
-    BlockingChain, Direction, ForwardedPort, Offload, OverlayAddresses, PublishedPort, RulesetWatch, SavedState,
-    missing_reservation,
+    BlockingChain, Direction, ForwardedPort, Handover, HandoverScope, Offload, OverlayAddresses, PublishedPort,
+    RulesetWatch, SavedState, TrackingCause, missing_reservation,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Neighbour, NextHop};
@@ -73,12 +73,13 @@ pub struct Network {
     handle: Handle,
     netns_dir: PathBuf,
     node: String,
+    handover: Option<Handover>,
 }
 
 impl Network {
     /// Opens rtnetlink in the calling thread's network namespace.
     pub fn open(node_id: NodeId) -> Result<Self, Error> {
-        Ok(Self { handle: open_handle()?, netns_dir: NETNS_DIR.into(), node: node_id.short() })
+        Ok(Self { handle: open_handle()?, netns_dir: NETNS_DIR.into(), node: node_id.short(), handover: None })
     }
 
     /// Path of an allocation's network namespace.

@@ -48,22 +48,33 @@ impl Attributes {
 
 /// Sends a request for a dump or an acknowledgement, and returns all response messages of one type.
 pub fn dump<T>(protocol: isize, request: &[u8], wanted: u16, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let mut found = Vec::new();
+    has_any(protocol, request, wanted, |payload| {
+        found.extend(read(payload));
+        false
+    })?;
+    Ok(found)
+}
+
+/// As [`dump`], but reads only until `visit` returns true, and returns whether it has.
+pub fn has_any(protocol: isize, request: &[u8], wanted: u16, mut visit: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
     let socket = connect(protocol)?;
     socket.send(request, 0)?;
-    let (mut found, mut done) = (Vec::new(), false);
-    while !done {
+    let mut is_found = false;
+    let mut is_done = false;
+    while !is_done && !is_found {
         let (datagram, _) = socket.recv_from_full()?;
         each_message(&datagram, |kind, payload| {
             match kind {
-                DONE => done = true,
-                ERROR => done = check_ack(payload).map(|()| true)?,
-                kind if kind == wanted => found.extend(read(payload)),
+                DONE => is_done = true,
+                ERROR => is_done = check_ack(payload).map(|()| true)?,
+                kind if kind == wanted && !is_found => is_found = visit(payload),
                 _ => {}
             }
             Ok(())
         })?;
     }
-    Ok(found)
+    Ok(is_found)
 }
 
 pub fn connect(protocol: isize) -> io::Result<Socket> {

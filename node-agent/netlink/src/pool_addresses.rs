@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 /// The metric by which our addresses are recognized. It has no effect, because they have no prefix route.
-const ADDRESS_METRIC: u32 = 0x6d63;
+pub(crate) const ADDRESS_METRIC: u32 = 0x6d63;
 /// The protocol number by which our routes are recognized, also in the daemons' configurations.
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(109);
 const LOCAL_TABLE: u32 = 255;

@@ -424,11 +424,11 @@ fn connections_are_tracked_only_while_an_allocation_needs_it() {
         let alloc = attachment("10.64.9.10");
         network.attach(&alloc).await.expect("attaches");
         assert!(!network.has_firewall().expect("lists"));
-        network.sync_masquerade().expect("adds the rules");
+        network.apply_firewall(Some("up0")).expect("adds the rules");
         assert!(network.has_firewall().expect("lists") && is_tracking());
 
         network.detach(alloc.alloc_id).await.expect("detaches");
-        network.sync_masquerade().expect("removes the rules");
+        network.apply_firewall(Some("up0")).expect("removes the rules");
         assert!(network.has_firewall().expect("lists") && !is_tracking());
     });
 }

@@ -62,7 +62,8 @@ fn agent_findings(endpoint: &Endpoint) -> Vec<Finding> {
         Ok(None) => Vec::new(),
         Ok(Some(report)) => {
             let addresses = report.addresses.iter().map(address_finding);
-            report.notices.into_iter().map(notice_finding).chain(addresses).collect()
+            let masquerade = Some(report.masquerade).filter(|found| !found.is_empty()).map(masquerade_finding);
+            masquerade.into_iter().chain(report.notices.into_iter().map(notice_finding)).chain(addresses).collect()
         }
         Err(error) => vec![Finding {
             check: "data path".to_owned(),
@@ -71,6 +72,10 @@ fn agent_findings(endpoint: &Endpoint) -> Vec<Finding> {
             advice: String::new(),
         }],
     }
+}
+
+fn masquerade_finding(found: String) -> Finding {
+    Finding { check: "masquerade".to_owned(), level: Level::Good, found, advice: String::new() }
 }
 
 /// A notice of the running agent, such as about a firewall that blocks allocations. Its text includes the fix.

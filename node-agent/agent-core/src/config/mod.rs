@@ -9,8 +9,8 @@ mod restart;
 mod sections;
 
 pub use config::{
-    AgentMode, CniDirectories, DataPathConfig, Definition, GcLimits, HostLabel, NetworkRule, NodeConfig, NodeLimits,
-    TaskConfig, Telemetry,
+    AgentMode, CniDirectories, DataPathConfig, Definition, GcLimits, HostLabel, MasqueradeMode, NetworkRule,
+    NodeConfig, NodeLimits, TaskConfig, Telemetry,
 };
 pub use consul::{ConsulConfig, NomadServerPorts, ScriptChecks};
 pub use dns::DnsServerConfig;

@@ -25,6 +25,7 @@ impl AgentConfig {
             ("client.network, client.gateway", self.topology != other.topology),
             ("client.plain_routes", self.data_path.plain_routes != other.data_path.plain_routes),
             ("client.wireguard", self.data_path.wireguard != other.data_path.wireguard),
+            ("client.masquerade", self.data_path.masquerade != other.data_path.masquerade),
             ("client.inspect_traffic", self.data_path.inspect_traffic != other.data_path.inspect_traffic),
             ("client.tune_uplink", self.data_path.tune_uplink != other.data_path.tune_uplink),
             ("client.vip_clients", self.data_path.vip_clients != other.data_path.vip_clients),

@@ -31,8 +31,6 @@ pub struct Firewall {
     is_uplink: bool,
     /// Whether the machine forwarded IPv4 and IPv6 by itself when the rules were written.
     is_router: [bool; 2],
-    /// Whether the rules include those for masquerading.
-    has_masquerade: bool,
     /// Kernel parameters that could not be corrected.
     uncorrectable: BTreeSet<String>,
     /// Why replies from the overlay are dropped, if they are.
@@ -92,7 +90,6 @@ impl Firewall {
     /// Writes the rules again; established connections continue.
     pub fn apply(&mut self, network: &Network) {
         self.is_router = network.is_router(self.egress_link.as_deref());
-        self.has_masquerade = network.needs_masquerade();
         let outcome = network.restore(&self.saved).and_then(|()| network.apply_firewall(self.egress_link.as_deref()));
         if outcome.is_err()
             && let Some(Err(error)) = self.egress_link.as_deref().map(|uplink| network.forward_without_firewall(uplink))
@@ -118,21 +115,6 @@ impl Firewall {
         }
         self.save_state(network);
         self.uncorrectable = self.drifted_sysctls(network);
-    }
-
-    /// Adds the rules for masquerading if the node has got its first allocation with a veth, or an engine's bridge.
-    pub fn ensure_masquerade(&mut self, network: &Network) {
-        if !self.has_masquerade && network.needs_masquerade() {
-            self.sync_masquerade(network);
-        }
-    }
-
-    fn sync_masquerade(&mut self, network: &Network) {
-        self.has_masquerade = network.needs_masquerade();
-        if network.sync_masquerade().is_err() {
-            // This reports the problem, if it remains.
-            self.apply(network);
-        }
     }
 
     /// Returns the parameters that another program has changed, as reapplied sysctl files do; [`Self::apply`] corrects them.
@@ -233,7 +215,7 @@ impl Firewall {
     }
 
     /// Describes what another program has done to the rules, which then need [`Self::repair`]. Otherwise it follows other
-    /// firewalls, and removes the rules for masquerading if nothing needs them.
+    /// firewalls.
     pub fn check(&mut self, network: &Network) -> Option<String> {
         let began = Instant::now();
         self.check_due = None;
@@ -242,9 +224,6 @@ impl Firewall {
             return Some(format!("{program} changed the node's firewall rules"));
         }
 
-        if self.has_masquerade != network.needs_masquerade() {
-            self.sync_masquerade(network);
-        }
         match network.has_firewall() {
             Ok(true) if self.ipv4_problem.is_clear() => self.check_other_firewalls(network),
             Ok(false) if self.ipv4_problem.is_clear() => {

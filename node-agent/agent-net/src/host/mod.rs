@@ -2,6 +2,7 @@
 
 pub mod firewall;
 pub mod loopback;
+pub mod masquerade;
 pub mod networks;
 pub mod ports;
 pub mod saved_settings;

@@ -12,6 +12,7 @@ const FLOWS: &str = "flows";
 const CHOICES: &str = "choices";
 const EXTERNAL_PORTS: &str = "outside_ports";
 const AFFINITIES: &str = "affinities";
+const MASQUERADE: &str = "masquerade";
 const NAMES: &str = "names";
 /// How to raise the limit without disruption.
 const REMEDY: &str = "increase `client.flows` and restart the agent, which keeps connections open";
@@ -29,16 +30,19 @@ pub struct KernelUsage {
     pub external_ports: FlowPressure,
     /// Affinity entries.
     pub affinities: FlowPressure,
+    /// `None` while nftables masquerades.
+    pub masquerade: Option<FlowPressure>,
     /// The names that the kernel answers for, and the map's capacity.
     pub names: (u32, u32),
 }
 
 /// Fill levels of the tables that the agent writes, and of the kernel's.
 pub fn tables(image: &MapImage, usage: &KernelUsage) -> Tables {
-    let KernelUsage { flows, choices, external_ports, affinities, names } = usage;
+    let KernelUsage { flows, choices, external_ports, affinities, masquerade, names } = usage;
     let filled = image.usage().map(|(table, used, capacity)| (table.to_owned(), TableFill { used, capacity }));
     let entries = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     let flows = [(FLOWS, flows), (CHOICES, choices), (EXTERNAL_PORTS, external_ports), (AFFINITIES, affinities)];
+    let flows = flows.into_iter().chain(masquerade.as_ref().map(|pressure| (MASQUERADE, pressure)));
     let flows = flows.map(|(table, pressure)| {
         (table.to_owned(), TableFill { used: entries(pressure.confirmed), capacity: entries(pressure.capacity) })
     });
@@ -64,6 +68,9 @@ fn notice(table: &str, TableFill { used, capacity }: &TableFill) -> String {
         }
         FLOWS => format!("new connections to instances here will be refused: {REMEDY}"),
         AFFINITIES => format!("clients of services with `mesh.affinity` may get another instance: {REMEDY}"),
+        MASQUERADE => "allocations' new connections to the outside are dropped: spread them over more nodes, or set \
+             `client.masquerade = \"nftables\"` and raise `net.netfilter.nf_conntrack_max`"
+            .to_owned(),
         NAMES => "DNS queries for further names are slower, because the resolver process answers them".to_owned(),
         CHOICES => {
             format!("connections will no longer stay with their instance when a service's instances change: {REMEDY}")

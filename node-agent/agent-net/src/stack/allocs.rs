@@ -63,7 +63,7 @@ impl Stack {
         let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
         self.repair.on_adopted(&attachment, &attached);
-        self.firewall.ensure_masquerade(&self.network);
+        self.ensure_masquerade();
         self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;

@@ -51,7 +51,7 @@ impl Stack {
         let netns = attached.netns.clone();
         self.repair.on_adopted(&attachment, &attached);
         self.published.networks.insert(key.clone(), (attachment, attached));
-        self.firewall.ensure_masquerade(&self.network);
+        self.ensure_masquerade();
         self.containers.add(&mut self.datapath, netns.clone(), Some(gateway))?;
         if self.is_loopback_only() {
             self.firewall.forward_to_loopback(&self.network, self.loopback.clone());

@@ -22,6 +22,7 @@ use super::allocs::endpoints::LocalAllocs;
 use super::connections::orphans::OrphanedSockets;
 use super::connections::{self, Connections, NodeView};
 use super::host::firewall::Firewall;
+use super::host::masquerade::Masquerade;
 use super::host::networks::HostNetworkAddresses;
 use super::host::ports::NodePorts;
 use super::maps::dns_names::{DnsNameWriter, xdp_listener};
@@ -249,6 +250,7 @@ struct Stack {
     source_check: SourceCheck,
     wireguard: Wireguard,
     firewall: Firewall,
+    masquerade: Masquerade,
     ports: NodePorts,
     host_networks: HostNetworkAddresses,
     allocs: LocalAllocs,
@@ -271,8 +273,10 @@ struct Stack {
 
 impl Stack {
     async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
-        let Prerequisites { config, mut kernel, network, uplink, resolver } = prerequisites;
+        let Prerequisites { config, mut kernel, mut network, uplink, resolver } = prerequisites;
         let at_start = network.kernel_state().await?;
+        let mut masquerade = Masquerade::new(config.data_path.masquerade, &kernel);
+        masquerade.sync(&mut network, uplink.as_ref());
         let firewall = Firewall::start(&network, config.uplink.as_deref(), config.saved_settings.clone()).await;
         let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
         uplink.tune();
@@ -325,6 +329,7 @@ impl Stack {
             source_check: SourceCheck::default(),
             wireguard,
             firewall,
+            masquerade,
             allocs,
             pending_creates: Vec::new(),
             containers: ContainerNamespaces::default(),
@@ -426,7 +431,7 @@ impl Stack {
             Command::Create { id, request: needs, reply } => self.on_create(CreateRequest::new(id, needs, reply)).await,
             Command::CreateNetns { id, reply } => send_reply(reply, self.create_netns(id).await),
             Command::AddContainer { netns, reply } => {
-                self.firewall.ensure_masquerade(&self.network);
+                self.ensure_masquerade();
                 send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
             }
             Command::CreateContainer { request, reply } => send_reply(reply, self.create_container(request).await),
@@ -459,7 +464,7 @@ impl Stack {
     /// kernel's stack would reset.
     async fn on_netlink_event(&mut self, changes: &Changes) -> Result<(), NetError> {
         if changes.addresses || changes.links {
-            self.firewall.ensure_masquerade(&self.network);
+            self.ensure_masquerade();
         }
         if changes.addresses {
             self.check_uplink().await?;
@@ -494,6 +499,7 @@ impl Stack {
     async fn poll(&mut self) -> Result<(), NetError> {
         self.check_uplink().await?;
         self.wireguard.check(&self.network)?;
+        self.ensure_masquerade();
         self.poll_for_damage();
         self.sync_offloads().await;
         if let Err(error) = self.datapath.refresh_vlans() {
@@ -546,11 +552,16 @@ impl Stack {
         self.publish_mesh(&self.sites.in_transition())?;
         let delta = self.publisher.compile(&snapshot);
         if let Some(compilation) = self.publisher.compilation() {
-            self.firewall.reserve_ports(&self.network, compilation.node_ports(self.config.data_path.snat_port_min));
+            let node_ports = compilation.node_ports(self.config.data_path.snat_port_min);
+            let concerns_masquerade = self.masquerade.set_service_ports(&node_ports);
+            self.firewall.reserve_ports(&self.network, node_ports);
             let ports =
                 compilation.forwarded_ports().into_iter().chain(self.published.in_host_networks(&self.host_networks));
             let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(ports, uplink));
             self.firewall.forward_ports(&self.network, forwarded.unwrap_or_default());
+            if concerns_masquerade {
+                self.sync_masquerade();
+            }
         }
         if self.is_loopback_only() {
             self.firewall.forward_to_loopback(&self.network, self.loopback.clone());
@@ -644,6 +655,7 @@ impl Stack {
     }
 
     fn check_map_usage(&mut self) {
+        self.masquerade.measure();
         let tables = self.tables().unwrap_or_default();
         self.usage_alerts.check(&tables).iter().for_each(|notice| tracing::warn!("{notice}"));
     }

@@ -123,7 +123,11 @@ impl RepairState {
 impl Stack {
     /// Schedules a comparison if the changes may concern what this node has set up.
     pub(super) fn suspect_damage(&mut self, changes: &Changes) {
-        if changes.may_have_damaged || changes.sysctls || changes.neighbours.iter().any(|at| self.has_veth(*at)) {
+        if changes.may_have_damaged
+            || changes.addresses
+            || changes.sysctls
+            || changes.neighbours.iter().any(|at| self.has_veth(*at))
+        {
             self.repair.schedule();
         }
         // Kernels without tcx have filters in place of links.
@@ -175,6 +179,7 @@ impl Stack {
 
         let network = self.repair_network().await;
         let programs = self.repair_programs().await;
+        self.sync_masquerade();
         let sysctls_are_intact = self.repair_sysctls();
         if !(matches!(network, Ok(true)) && matches!(programs, Ok(true)) && sysctls_are_intact) {
             self.repair.schedule_in(RETRY_INTERVAL);
@@ -285,6 +290,7 @@ impl Stack {
 
         self.repair.pins.remove(&detached)?;
         self.enforcement.forget_attached();
+        self.masquerade.forget_attached();
         self.publisher.changed.intentions = true;
         self.datapath.reattach()?;
         self.overlay.restore(&self.network, &mut self.datapath, &self.uplink).await?;
@@ -310,7 +316,26 @@ impl Stack {
         true
     }
 
+    /// Makes sure that a network that was just added is masqueraded.
+    pub(super) fn ensure_masquerade(&mut self) {
+        if self.masquerade.is_outdated(&self.network) {
+            self.sync_masquerade();
+        }
+    }
+
+    pub(super) fn sync_masquerade(&mut self) {
+        // Nothing can be attached to a missing uplink, and its flows may go on when it is back.
+        if self.uplink.problem().is_some() && !self.masquerade.is_outdated(&self.network) {
+            return;
+        }
+        self.repair_pins();
+        if self.masquerade.sync(&mut self.network, self.uplink.get()) {
+            self.firewall.apply(&self.network);
+        }
+    }
+
     pub(super) fn check_firewall(&mut self) {
+        self.ensure_masquerade();
         let damage = self.firewall.check(&self.network).map(|what| Damage::new(DamageKind::Firewall, what));
         if damage.is_none() {
             self.restore_published_ports();
@@ -320,7 +345,9 @@ impl Stack {
             self.config.repairs.record(damage.as_slice());
         } else {
             self.firewall.check_again_in(RETRY_INTERVAL);
+            return;
         }
+        self.sync_masquerade();
     }
 
     /// Clients' connections through kernel ports depend on the routers' MAC addresses.

@@ -40,12 +40,14 @@ impl Stack {
     /// `adopted` is used while nothing has been compiled.
     pub(super) fn report(&mut self, adopted: Option<&dataplane::Compilation>) -> Result<RouteReport, NetError> {
         self.publish_changes();
+        let mut drops = self.datapath.drop_counters()?;
+        drops.insert(bpf_loader::Reason::MasqueradeExhausted, self.masquerade.exhausted());
         let resets = |frontend| self.datapath.resets_of(frontend).unwrap_or_default();
         let counters = Counters {
             backends: self.datapath.backend_counters()?,
             resets: &resets,
             backend_resets: self.datapath.backend_resets(),
-            drops: self.datapath.drop_counters()?,
+            drops,
         };
         let generation = self.routing.as_ref().map_or(0, |routing| routing.generation.0);
         let tables = self.tables()?;
@@ -55,6 +57,7 @@ impl Stack {
         let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
         self.uplink.add_tx_errors(&mut report);
         (report.notices, report.uplink_mode) = (notices, uplink_mode.to_owned());
+        report.masquerade = self.masquerade.description().to_owned();
         self.sites.add_to_report(&mut report);
         Ok(report)
     }
@@ -65,6 +68,7 @@ impl Stack {
         let unknown = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
         let notices = notices.chain(self.egress_problem.notice()).chain(self.wireguard.notices());
+        let notices = notices.chain(self.masquerade.notices());
         let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
         let notices = notices.chain(self.repair.notices()).chain(self.config.repairs.notices());
         notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()
@@ -78,6 +82,7 @@ impl Stack {
             choices,
             external_ports: external,
             affinities,
+            masquerade: self.masquerade.pressure(),
             names: self.datapath.dns_table_usage(),
         };
         Ok(usage::tables(self.publisher.image(), &usage))

@@ -1,7 +1,8 @@
-//! Removes entries of the kernel's connection tracking (linux/netfilter/nfnetlink_conntrack.h).
+//! Reads and removes entries of the kernel's connection tracking (linux/netfilter/nfnetlink_conntrack.h).
 
 use super::NFPROTO_IPV4;
-use crate::message::{ACK, Attributes, DUMP, FAMILY_HEADER, REQUEST, dump, message};
+use super::rules::SOURCE_TRANSLATED;
+use crate::message::{ACK, Attributes, DUMP, FAMILY_HEADER, REQUEST, dump, has_any, message};
 use rtnetlink::packet_core::NlasIterator;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ const DELETE: u16 = 1 << 8 | 2;
 
 // Attributes of an entry, of its tuple, and of the tuple's parts.
 const ORIGINAL_TUPLE: u16 = 1;
+const STATUS: u16 = 3;
 const FILTER: u16 = 25;
 const FILTER_ORIGINAL: u16 = 1;
 const ADDRESSES: u16 = 1;
@@ -28,6 +30,16 @@ const DESTINATION_PORT: u16 = 3;
 /// The filter's flag for comparing the protocol's number.
 const BY_PROTOCOL: u32 = 1 << 3;
 const UDP: u8 = 17;
+
+/// Whether the source of any tracked connection is translated.
+pub(super) fn has_masqueraded() -> io::Result<bool> {
+    let filter = Attributes::default().number(STATUS, SOURCE_TRANSLATED);
+    has_any(NETLINK_NETFILTER, &message(GET, REQUEST | DUMP, 1, 0, 0, &filter), NEW, |payload| {
+        // Older kernels ignore the filter.
+        let status = payload.get(FAMILY_HEADER..).and_then(|attributes| attribute(attributes, STATUS)?.try_into().ok());
+        status.is_some_and(|status| u32::from_be_bytes(status) & SOURCE_TRANSLATED != 0)
+    })
+}
 
 /// Removes the UDP flows with these original destinations, in the calling thread's network namespace.
 pub(super) fn remove_udp_flows(destinations: &BTreeSet<SocketAddrV4>) -> io::Result<()> {

@@ -67,6 +67,8 @@ impl Network {
     /// Forwards exactly these ports to allocations, and enables forwarding from their interfaces. Established
     /// connections continue. Must be called in the node's network namespace, after [`Self::apply_firewall`].
     pub fn forward_ports(&self, ports: &BTreeSet<ForwardedPort>) -> Result<(), Error> {
+        // Everything is handed over only if there is no other interface, from which a client could come.
+        let ports = if self.hands_over_all() { &BTreeSet::new() } else { ports };
         let chains = match self.dnat_chains() {
             // If the kernel cannot list rules, it has none of ours.
             Err(_) if ports.is_empty() => return Ok(()),

@@ -29,6 +29,9 @@ const LIMIT_EXCEEDED: u32 = 1;
 const FIB_BY_INPUT_INTERFACE: u32 = 1 << 3;
 /// The keys of `meta` for the Ethernet type, the address family, the transport protocol and the packet type.
 const PROTOCOL_KEYS: [u32; 4] = [1, 15, 16, 19];
+/// The expressions, and the extensions of iptables, that turn connection tracking on.
+const TRACKING: [&str; 11] =
+    ["ct", "nat", "redir", "connlimit", "conntrack", "state", "connmark", "CONNMARK", "DNAT", "SNAT", "REDIRECT"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListedRule {
@@ -40,6 +43,7 @@ pub struct ListedRule {
     pub values: Vec<Vec<u8>>,
     /// Whether it asks for a route back through the interface by which the packet has come.
     pub checks_reverse_path: bool,
+    pub tracks_connections: bool,
 }
 
 /// Which packets a rule applies to.
@@ -118,7 +122,9 @@ impl ListedRule {
         // The extensions of iptables are all called `match` or `target`.
         let is_extension = ["match", "target"].contains(&name);
         let extension = find(data, &[EXTENSION_NAME]).filter(|_| is_extension).map(text);
-        match extension.as_deref().unwrap_or(name) {
+        let name = extension.as_deref().unwrap_or(name);
+        self.tracks_connections |= TRACKING.contains(&name);
+        match name {
             "immediate" => {
                 let verdict = find(data, &[IMMEDIATE_DATA, DATA_VERDICT]).unwrap_or_default();
                 if let Some(chain) = find(verdict, &[VERDICT_CHAIN]) {
@@ -152,7 +158,7 @@ impl ListedRule {
 }
 
 /// The value of a nested attribute.
-fn find<'a>(attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+pub(super) fn find<'a>(attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(attributes, |attributes, kind| {
         let mut all = NlasIterator::new(attributes).map_while(Result::ok);
         let found = all.find(|attribute| attribute.kind() == *kind)?;

@@ -14,12 +14,14 @@
 //! port that was not declared.
 //!
 //! A single rule that needs connection tracking makes the kernel run its hooks for every packet of the
-//! machine. So such rules exist only while an allocation or an engine's bridge may need them.
+//! machine. So such rules exist only while an allocation or an engine's bridge may need them, and not
+//! if there is a [`Handover`] of all packets.
 
 mod changes;
 mod conntrack;
 mod dnat;
 mod foreign;
+mod handover;
 mod listing;
 mod loopback;
 mod nftables;
@@ -30,6 +32,7 @@ mod ports;
 mod published;
 mod reverse_path;
 mod rules;
+mod tracking;
 
 use crate::error::Error;
 use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysctl};
@@ -37,6 +40,7 @@ use crate::{CONTAINER_MARK, Network, ipv6, node};
 pub use changes::RulesetWatch;
 pub use dnat::ForwardedPort;
 pub use foreign::{BlockingChain, Direction, OverlayAddresses};
+pub use handover::{Handover, HandoverScope};
 use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
@@ -45,6 +49,7 @@ use rules::{Action, Match, Rule, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
+pub use tracking::TrackingCause;
 
 const POSTROUTING_CHAIN: &str = "outgoing";
 const FORWARD_CHAIN: &str = "passing";
@@ -244,17 +249,18 @@ impl Network {
         self.alloc_links(&self.own_links()).next().is_some() || has_engine()
     }
 
-    /// Adds or removes the rules that need connection tracking, as [`Self::needs_masquerade`] says.
-    pub fn sync_masquerade(&self) -> Result<(), Error> {
-        let is_needed = self.needs_masquerade();
-        for family in [&IPV4, &IPV6] {
-            let own = self.own_chains(family)?;
-            let has = |name: &str| own.iter().any(|chain| chain.name == name);
-            if has(FORWARD_CHAIN) && has(POSTROUTING_CHAIN) != is_needed {
-                self.write_rules(family, &forwarding_marks(&own), &self.reserved_ports()?)?;
-            }
-        }
-        Ok(())
+    /// Sets what is left to the programs at the uplink, from the next [`Self::apply_firewall`] on. Returns whether that
+    /// has changed.
+    pub fn set_handover(&mut self, handover: Option<Handover>) -> bool {
+        std::mem::replace(&mut self.handover, handover) != self.handover
+    }
+
+    fn hands_over_all(&self) -> bool {
+        self.handover.as_ref().is_some_and(|handover| handover.scope == HandoverScope::All)
+    }
+
+    fn needs_tracking(&self) -> bool {
+        !self.hands_over_all() && self.needs_masquerade()
     }
 
     /// Enables forwarding from the uplink without any rules, for kernels that do not support them; services
@@ -267,7 +273,7 @@ impl Network {
     pub fn has_firewall(&self) -> Result<bool, Error> {
         let own = self.own_chains(&IPV4)?;
         let has = |name: &str| own.iter().any(|chain| chain.name == name);
-        Ok(has(FORWARD_CHAIN) && (has(POSTROUTING_CHAIN) || !self.needs_masquerade()))
+        Ok(has(FORWARD_CHAIN) && (has(POSTROUTING_CHAIN) || !self.needs_tracking()))
     }
 
     /// Removes the rules, and disables forwarding where it was enabled for them.
@@ -315,14 +321,20 @@ impl Network {
         }
         let others = offloads::chains(&before).chain(reverse_path::chains(&before));
         others.for_each(|name| batch.add_chain(&table, name, None));
-        let mut rules = forward_rules(&prefix, marks_by_link);
-        if self.needs_masquerade() {
+        let mut rules: Vec<Rule> = self.handover.iter().flat_map(|handover| handover.forward_rules(&prefix)).collect();
+        rules.extend(forward_rules(&prefix, marks_by_link));
+        if self.needs_tracking() {
             batch.add_chain(&table, POSTROUTING_CHAIN, hook(POSTROUTING, SOURCE_NAT_PRIORITY, "nat"));
-            for rule in masquerade_rules(&prefix, &ports::free(&(&ports::reserved() | kept))) {
+            let masquerade = masquerade_rules(&prefix, &ports::free(&(&ports::reserved() | kept)));
+            for rule in self.handover.iter().map(Handover::exemption).chain(masquerade) {
                 batch.add_rule(&table, POSTROUTING_CHAIN, rule.expressions());
             }
         } else {
             rules.retain(|rule| !rule.matches.iter().any(|condition| matches!(condition, Match::State(_))));
+            if self.hands_over_all() {
+                // Until the agent has seen a new interface, packets would leave there with their own address.
+                rules.push(Rule { matches: vec![from(&prefix, true), to(&prefix, false)], action: Action::Drop });
+            }
         }
         for rule in rules {
             batch.add_rule(&table, FORWARD_CHAIN, rule.expressions());

@@ -11,17 +11,34 @@ use std::ops::RangeInclusive;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
     /// The name of the incoming interface has this prefix, or does not.
-    From { prefix: String, equal: bool },
+    From {
+        prefix: String,
+        equal: bool,
+    },
     /// The name of the outgoing interface has this prefix, or does not.
-    To { prefix: String, equal: bool },
+    To {
+        prefix: String,
+        equal: bool,
+    },
     /// The incoming interface has exactly this name.
     FromLink(String),
+    /// The outgoing interface has exactly this name.
+    ToLink(String),
+    Mark(u32),
+    /// The packet is a TCP segment without SYN.
+    WithinTcpConnection,
     /// The packet's connection has one of these states.
     State(State),
     /// The packet is for this address and port, by UDP or by TCP.
-    Destination { at: SocketAddrV4, is_udp: bool },
+    Destination {
+        at: SocketAddrV4,
+        is_udp: bool,
+    },
     /// The packet is for this port of any address.
-    Port { port: u16, is_udp: bool },
+    Port {
+        port: u16,
+        is_udp: bool,
+    },
     /// The packet is one of IPv4. A table for both families needs this before it compares addresses.
     Ipv4,
     /// The packet comes from this range of addresses.
@@ -44,12 +61,15 @@ pub enum State {
     Invalid,
     /// Belongs to a connection whose destination was translated.
     Translated,
+    /// Belongs to a connection of which either end was translated.
+    TranslatedAtAll,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Accept,
     Drop,
+    MarkAndAccept(u32),
     /// Replaces the source address by that of the outgoing interface, and the source port by one in this
     /// range, if there is one.
     Masquerade(Option<RangeInclusive<u16>>),
@@ -69,6 +89,8 @@ const REGISTER: u32 = 1;
 const SECOND_REGISTER: u32 = 2;
 const META_DESTINATION: u16 = 1;
 const META_KEY: u16 = 2;
+const META_SOURCE: u16 = 3;
+const MARK: u32 = 3;
 const IIFNAME: u32 = 6;
 const OIFNAME: u32 = 7;
 const NFPROTO: u32 = 15;
@@ -122,11 +144,15 @@ const ESTABLISHED: u32 = 2;
 const RELATED: u32 = 4;
 /// `IPS_DST_NAT`, a bit of a connection's status.
 const DESTINATION_TRANSLATED: u32 = 1 << 5;
+/// `IPS_SRC_NAT`
+pub(super) const SOURCE_TRANSLATED: u32 = 1 << 4;
 
 // Offsets and lengths in the headers of IPv4, TCP and UDP.
 const SOURCE: (u32, u32) = (12, 4);
 const DESTINATION: (u32, u32) = (16, 4);
 const DESTINATION_PORT: (u32, u32) = (2, 2);
+const TCP_FLAGS: (u32, u32) = (13, 1);
+const TCP_SYN: u8 = 2;
 const IPV6_SOURCE_AT: u32 = 8;
 const IPV6_DESTINATION: (u32, u32) = (24, 16);
 const TCP: u8 = 6;
@@ -179,11 +205,17 @@ impl Match {
         match self {
             Self::From { prefix, equal } => name(IIFNAME, prefix.as_bytes(), *equal),
             Self::To { prefix, equal } => name(OIFNAME, prefix.as_bytes(), *equal),
-            Self::FromLink(link) => {
-                let mut whole = link.clone().into_bytes();
-                whole.resize(NAME_MAX, 0);
-                name(IIFNAME, &whole, true)
+            Self::FromLink(link) => whole_name(IIFNAME, link),
+            Self::ToLink(link) => whole_name(OIFNAME, link),
+            Self::Mark(mark) => {
+                let load = Attributes::default().number(META_KEY, MARK).number(META_DESTINATION, REGISTER);
+                vec![("meta", load), compare(EQUAL, &mark.to_ne_bytes())]
             }
+            Self::WithinTcpConnection => {
+                let flags = vec![header(TRANSPORT_HEADER, TCP_FLAGS), masked(&[TCP_SYN]), compare(EQUAL, &[0])];
+                [meta_equals(L4PROTO, TCP), flags].concat()
+            }
+            Self::State(State::TranslatedAtAll) => connection(CT_STATUS, SOURCE_TRANSLATED | DESTINATION_TRANSLATED),
             Self::State(State::Established) => connection(CT_STATE, ESTABLISHED | RELATED),
             Self::State(State::Invalid) => connection(CT_STATE, INVALID),
             Self::State(State::Translated) => connection(CT_STATUS, DESTINATION_TRANSLATED),
@@ -221,6 +253,11 @@ impl Action {
         match self {
             Self::Accept => vec![verdict(NF_ACCEPT)],
             Self::Drop => vec![verdict(NF_DROP)],
+            Self::MarkAndAccept(mark) => vec![
+                immediate(REGISTER, value(&mark.to_ne_bytes())),
+                ("meta", Attributes::default().number(META_KEY, MARK).number(META_SOURCE, REGISTER)),
+                verdict(NF_ACCEPT),
+            ],
             Self::Masquerade(None) => vec![("masq", Attributes::default())],
             Self::Masquerade(Some(ports)) => vec![
                 immediate(REGISTER, value(&ports.start().to_be_bytes())),
@@ -251,6 +288,12 @@ fn meta_equals(key: u32, value: u8) -> Vec<Expression> {
     vec![("meta", load), compare(EQUAL, &[value])]
 }
 
+fn whole_name(key: u32, link: &str) -> Vec<Expression> {
+    let mut whole = link.as_bytes().to_vec();
+    whole.resize(NAME_MAX, 0);
+    name(key, &whole, true)
+}
+
 /// Compares the beginning of an interface name.
 fn name(key: u32, start: &[u8], equal: bool) -> Vec<Expression> {
     let load = Attributes::default().number(META_KEY, key).number(META_DESTINATION, REGISTER);
@@ -273,13 +316,13 @@ fn header(base: u32, (offset, length): (u32, u32)) -> Expression {
     ("payload", parameters)
 }
 
-fn masked(mask: &[u8; 4]) -> Expression {
+fn masked(mask: &[u8]) -> Expression {
     let parameters = Attributes::default()
         .number(BITWISE_SOURCE, REGISTER)
         .number(BITWISE_DESTINATION, REGISTER)
-        .number(BITWISE_LENGTH, 4)
+        .number(BITWISE_LENGTH, mask.len() as u32)
         .nested(BITWISE_MASK, value(mask))
-        .nested(BITWISE_XOR, value(&[0; 4]));
+        .nested(BITWISE_XOR, value(&vec![0; mask.len()]));
     ("bitwise", parameters)
 }
 

@@ -22,6 +22,9 @@ pub struct RouteReport {
     /// an uplink.
     #[serde(default)]
     pub uplink_mode: String,
+    /// What masquerades allocations' traffic, and why: `ebpf`, `nftables` or `none`, a colon, and the reason.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub masquerade: String,
     /// Utilization of the BPF maps that the agent writes.
     #[serde(default)]
     pub tables: BTreeMap<String, TableFill>,

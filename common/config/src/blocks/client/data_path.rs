@@ -17,6 +17,7 @@ pub struct DataPathConfig {
     pub tune_uplink: bool,
     /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
     pub inspect_traffic: bool,
+    pub masquerade: MasqueradeMode,
     /// Clients that may reach virtual addresses through this node, besides the overlay and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Number of concurrent connections that newly created BPF maps can hold. `None` derives it from the machine's size.
@@ -29,6 +30,16 @@ pub struct DataPathConfig {
     pub container_subnet: Ipv4Net,
     /// A directory on bpffs. The node's maps and links are pinned in a subdirectory of their own.
     pub pin_root: PathBuf,
+}
+
+/// What translates the traffic that allocations send out of the uplink.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MasqueradeMode {
+    /// eBPF, unless the machine needs connection tracking anyway.
+    #[default]
+    Auto,
+    Ebpf,
+    Nftables,
 }
 
 impl DataPathConfig {
@@ -45,6 +56,7 @@ impl Default for DataPathConfig {
             wireguard: false,
             tune_uplink: false,
             inspect_traffic: true,
+            masquerade: MasqueradeMode::Auto,
             vip_clients: Vec::new(),
             flows: None,
             snat_port_min: Self::SNAT_PORT_MIN_DEFAULT,
@@ -72,6 +84,7 @@ pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dyna
         wireguard: reader.flag(client, "wireguard").unwrap_or(default.wireguard),
         tune_uplink: reader.flag(client, "tune_uplink").unwrap_or(default.tune_uplink),
         inspect_traffic: reader.flag(client, "inspect_traffic").unwrap_or(default.inspect_traffic),
+        masquerade: masquerade(client, reader).unwrap_or(default.masquerade),
         vip_clients: reader.cidrs(client, "vip_clients").unwrap_or(default.vip_clients),
         flows: reader.number(client, "flows", 1_000, 100_000_000),
         snat_port_min: snat_port_min(client, reader, last_dynamic_port).unwrap_or(default.snat_port_min),
@@ -79,6 +92,15 @@ pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dyna
         container_subnet: container_subnet(client, reader).unwrap_or(default.container_subnet),
         pin_root: reader.path(client, "pin_root").unwrap_or(default.pin_root),
     }
+}
+
+fn masquerade(client: &mut Section, reader: &mut Reader<'_>) -> Option<MasqueradeMode> {
+    reader.parsed(client, "masquerade", "\"auto\", \"ebpf\" or \"nftables\"", None, |text| match text {
+        "auto" => Some(MasqueradeMode::Auto),
+        "ebpf" => Some(MasqueradeMode::Ebpf),
+        "nftables" => Some(MasqueradeMode::Nftables),
+        _ => None,
+    })
 }
 
 fn container_subnet(client: &mut Section, reader: &mut Reader<'_>) -> Option<Ipv4Net> {

@@ -262,6 +262,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
             "Encrypt the overlay between nodes with [WireGuard](security.md#wireguard). Set it on all nodes or none."),
         extension("client.inspect_traffic", "bool", "`true`",
             "Count HTTP requests and the bytes of open connections [in the kernel](../design/datapath.md#traffic-counters)."),
+        extension("client.masquerade", "string", "`\"auto\"`",
+            "What [masquerades](host-network.md#masquerading) allocations' traffic: `auto`, `ebpf` or `nftables`."),
         extension("client.tune_uplink", "bool", "`false`",
             "Lower the uplink's MTU and queue count to what [native XDP needs](host-network.md#network-cards)."),
         extension("client.vip_clients", "list of CIDRs", "",
