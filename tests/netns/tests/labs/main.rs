@@ -22,6 +22,7 @@ mod installer;
 mod invalid_input;
 mod lab_cleanup;
 mod manual;
+mod masquerade;
 mod mesh;
 mod mtu;
 mod repairs;
