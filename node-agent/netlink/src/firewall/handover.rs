@@ -18,7 +18,7 @@ pub enum HandoverScope {
     All,
     /// New flows through the uplink. Connection tracking does the rest.
     Uplink,
-    /// Only the TCP connections that they have already.
+    /// Only the TCP connections that they have already, and flows that are tracked without a translation.
     OpenConnections,
 }
 
@@ -26,16 +26,21 @@ impl Handover {
     /// The first rules of the forward chain.
     pub(super) fn forward_rules(&self, prefix: &str) -> Vec<Rule> {
         let replies = vec![from_link(&self.uplink), to(prefix, true), Match::Mark(self.mark)];
-        let mut leaving = vec![from(prefix, true), Match::ToLink(self.uplink.clone())];
-        let tracked = [&leaving[..], &[Match::State(State::TranslatedAtAll)]].concat();
-        if self.scope == HandoverScope::OpenConnections {
-            leaving.push(Match::WithinTcpConnection);
-        }
-        vec![
+        let leaving = |further: &[Match]| [&[from(prefix, true), Match::ToLink(self.uplink.clone())], further].concat();
+        let hand_over =
+            |further: &[Match]| Rule { matches: leaving(further), action: Action::MarkAndAccept(self.mark) };
+        let mut rules = vec![
             Rule { matches: replies, action: Action::Accept },
-            Rule { matches: tracked, action: Action::Accept },
-            Rule { matches: leaving, action: Action::MarkAndAccept(self.mark) },
-        ]
+            Rule { matches: leaving(&[Match::State(State::TranslatedAtAll)]), action: Action::Accept },
+        ];
+        if self.scope == HandoverScope::OpenConnections {
+            rules.push(hand_over(&[Match::WithinTcpConnection]));
+            // Another firewall has tracked this flow before our rule for masquerading existed.
+            rules.push(hand_over(&[Match::State(State::Confirmed)]));
+        } else {
+            rules.push(hand_over(&[]));
+        }
+        rules
     }
 
     /// The first rule of the chain that masquerades.

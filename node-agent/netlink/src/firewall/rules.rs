@@ -63,6 +63,8 @@ pub enum State {
     Translated,
     /// Belongs to a connection of which either end was translated.
     TranslatedAtAll,
+    /// Is not the first of its connection, so it is too late to translate that.
+    Confirmed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,6 +146,8 @@ const ESTABLISHED: u32 = 2;
 const RELATED: u32 = 4;
 /// `IPS_DST_NAT`, a bit of a connection's status.
 const DESTINATION_TRANSLATED: u32 = 1 << 5;
+/// `IPS_CONFIRMED`
+const CONFIRMED: u32 = 1 << 3;
 /// `IPS_SRC_NAT`
 pub(super) const SOURCE_TRANSLATED: u32 = 1 << 4;
 
@@ -217,6 +221,7 @@ impl Match {
             }
             Self::State(State::TranslatedAtAll) => connection(CT_STATUS, SOURCE_TRANSLATED | DESTINATION_TRANSLATED),
             Self::State(State::Established) => connection(CT_STATE, ESTABLISHED | RELATED),
+            Self::State(State::Confirmed) => connection(CT_STATUS, CONFIRMED),
             Self::State(State::Invalid) => connection(CT_STATE, INVALID),
             Self::State(State::Translated) => connection(CT_STATUS, DESTINATION_TRANSLATED),
             Self::Destination { at, is_udp } => {

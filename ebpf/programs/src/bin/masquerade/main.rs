@@ -65,15 +65,18 @@ struct Scratch {
 pub fn masquerade_out(ctx: TcContext) -> i32 {
     // SAFETY: the context is the one the program was called with.
     let is_marked = unsafe { (&raw const (*ctx.skb.skb).mark).read_volatile() } == MARK;
-    if !is_marked {
-        let _ = displace(&ctx);
-        return TC_ACT_UNSPEC;
+    if is_marked {
+        ctx.set_mark(0);
+        let Some(settings) = SETTINGS.get(0) else { return TC_ACT_SHOT };
+        let Some(scratch) = read_packet(&ctx, settings, End::Source) else { return TC_ACT_SHOT };
+        // A firewall's new NAT rule may have translated it already. A second translation would
+        // change the port of an open connection.
+        if !is_same(&scratch.packet.local, &scratch.address) {
+            return masquerade(&ctx, settings, scratch).map_or(TC_ACT_SHOT, |()| TC_ACT_UNSPEC);
+        }
     }
-    ctx.set_mark(0);
-    match masquerade(&ctx) {
-        Some(()) => TC_ACT_UNSPEC,
-        None => TC_ACT_SHOT,
-    }
+    let _ = displace(&ctx);
+    TC_ACT_UNSPEC
 }
 
 /// Translates replies back. It drops nothing.
@@ -85,9 +88,7 @@ pub fn masquerade_in(ctx: TcContext) -> i32 {
 
 /// Gives an allocation's packet the node's address. Returns `None` if it must be dropped.
 #[inline(always)]
-fn masquerade(ctx: &TcContext) -> Option<()> {
-    let settings = SETTINGS.get(0)?;
-    let scratch = read_packet(ctx, settings, End::Source)?;
+fn masquerade(ctx: &TcContext, settings: &Settings, scratch: &mut Scratch) -> Option<()> {
     if is_same(&scratch.address, &[0; 4]) {
         return None;
     }

@@ -100,6 +100,50 @@ fn flows_without_a_free_port_are_counted_and_replace_no_connection() -> Result<(
     Ok(())
 }
 
+#[test]
+#[ignore = "needs lab, nft"]
+fn a_udp_flow_that_a_new_firewall_has_tracked_first_stays_masqueraded() -> Result<()> {
+    let mut scene = Scene::start("masqudp", "32768 60999")?;
+    let peer = inside(&scene.cluster.client, || UdpSocket::bind("10.78.0.2:7000"))?;
+    let own = inside(&scene.allocs[0], || UdpSocket::bind("0.0.0.0:40000"))?;
+    peer.set_read_timeout(Some(TIMEOUT))?;
+    own.set_read_timeout(Some(TIMEOUT))?;
+    let exchange = || -> Result<usize> {
+        own.send_to(b"x", "10.78.0.2:7000")?;
+        let (_, sender) = peer.recv_from(&mut [0])?;
+        ensure!(sender.to_string() == "10.77.0.11:40000", "{sender}");
+        peer.send_to(b"x", sender)?;
+        Ok(own.recv(&mut [0])?)
+    };
+
+    scene.cluster.nodes[0].agent.take().context("no agent")?.kill()?;
+    let rules = "add table inet t; add chain inet t in { type filter hook input priority 0; ct state new accept; }";
+    scene.node().run(&["nft", rules])?;
+    exchange()?;
+    scene.cluster.start_agent(0, None)?;
+    scene.wait_for_way("nftables: chain in")?;
+    exchange()?;
+    scene.cluster.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab, nft"]
+fn connections_outlive_a_firewalls_own_masquerade_rule() -> Result<()> {
+    let mut scene = Scene::start("masqnat", "32768 60999")?;
+    scene.connect()?;
+    // That rule can only guess the ports that the allocation has chosen itself.
+    scene.connections.truncate(PEER_ADDRESSES.len());
+    scene.cluster.nodes[0].agent.take().context("no agent")?.kill()?;
+    let rules = "add table inet t; add chain inet t out { type nat hook postrouting priority 100; masquerade; }";
+    scene.node().run(&["nft", rules])?;
+    scene.use_connections()?;
+    scene.cluster.start_agent(0, None)?;
+    scene.wait_for_way("nftables: chain out")?;
+    scene.cluster.lab.passed();
+    Ok(())
+}
+
 impl Scene {
     fn start(purpose: &str, ports: &str) -> Result<Self> {
         let mut cluster = app::start_without_agents(purpose, 1)?;
