@@ -99,7 +99,8 @@ fn describe_local_share(service: &RouteService, node: &str) -> Option<String> {
     let (local, remote): (Vec<_>, Vec<_>) = serving.partition(|backend| backend.node == node);
     let sum = |backends: &[&RouteBackend]| backends.iter().map(|backend| backend.ring_share).sum::<f64>();
     let percent = 100.0 * sum(&local) / (sum(&local) + sum(&remote));
-    (percent > 0.0 && !remote.is_empty()).then(|| format!("{percent:.0}% of new connections stay on this node"))
+    (percent > 0.0 && !remote.is_empty())
+        .then(|| format!("{percent:.0}% of new connections stay on this node (virtual address)"))
 }
 
 /// The share that the backend's weight alone would give it. Preferences and slow starts cause differences.
