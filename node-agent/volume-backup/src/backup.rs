@@ -254,7 +254,18 @@ struct ContentReader {
 }
 
 impl Read for ContentReader {
+    /// Fills the buffer. After each short read, the library's chunker shrinks its own for good, down to a single byte.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut filled = 0;
+        while let count @ 1.. = self.read_some(&mut buffer[filled..])? {
+            filled += count;
+        }
+        Ok(filled)
+    }
+}
+
+impl ContentReader {
+    fn read_some(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Content { entry, reading } = &self.content;
         let wanted = buffer.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
         if wanted == 0 {
