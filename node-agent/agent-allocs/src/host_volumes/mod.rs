@@ -241,7 +241,12 @@ impl HostVolumes {
             "" => return self.resolve_registered(id, &volume.path).await,
             MKDIR_PLUGIN => {
                 let options = mkdir::Options::parse(&volume.parameters)?;
-                blocking(self.mkdir_path(id), move |dir| mkdir::create(dir, options)).await?
+                // A database may have taken the directory over. New backup settings must not lock it out.
+                let is_unchanged = self.record(id).is_some_and(|known| known.parameters == volume.parameters);
+                let create = move |dir: &Path| {
+                    if is_unchanged && dir.is_dir() { Ok(dir.to_owned()) } else { mkdir::create(dir, options) }
+                };
+                blocking(self.mkdir_path(id), create).await?
             }
             _ => {
                 create_private_dir(&self.0.volumes_dir)?;
