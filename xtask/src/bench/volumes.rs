@@ -207,9 +207,10 @@ impl Bench {
         };
         let backup = measure(&["volume", "backup", "many"])?;
         let restore = measure(&["volume", "restore", "-to", "copy", "many"])?;
-        self.delete("copy")?;
+        // On a slow disk, a deletion takes longer than one request may.
+        wait_for("the deletion", TIMEOUT, || self.delete("copy").map(Some))?;
         let moved = measure(&["volume", "move", "many"])?;
-        self.delete("many")?;
+        wait_for("the deletion", TIMEOUT, || self.delete("many").map(Some))?;
         Ok([backup, restore, moved])
     }
 
