@@ -1,12 +1,15 @@
-//! `meshctl image`: the images of a node's built-in container runtime.
+//! `meshctl image`: the images of a node's built-in container runtime, and those that are pushed to the cluster.
 
 use crate::node::resolve_or_local;
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use cli_base::client::Endpoint;
+use cli_base::client::{Endpoint, with_query};
 use cli_base::output::{Reply, ago, human_bytes, now, or_placeholder, table};
+use cli_workloads::image_push::{self, Engine};
+use nomad_api::pushed_images::PushedImage;
 use nomad_api::replies::{NodeImage, PrunedImages};
 use serde_json::json;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// Pulling or deleting a large image takes long. The agent ends a pull after an hour.
@@ -15,6 +18,31 @@ const SHORT_DIGEST_CHARS: usize = "sha256:".len() + 12;
 
 #[derive(Subcommand)]
 pub enum Command {
+    /// Send an image of this machine to the cluster, for the jobs of one namespace
+    Push {
+        /// The image, such as shop:1.2
+        image: String,
+        /// Take it from a file of `docker save` instead of from Docker or Podman
+        #[arg(long, value_name = "FILE")]
+        archive: Option<PathBuf>,
+    },
+    /// List the namespace's pushed images
+    Pushed {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove a pushed image that no job names
+    Remove {
+        /// The image, such as shop:1.2
+        image: String,
+    },
+    #[command(flatten)]
+    OfNode(NodeCommand),
+}
+
+#[derive(Subcommand)]
+pub enum NodeCommand {
     /// List a node's images
     List(Options),
     /// Pull an image to a node, with the node's credentials
@@ -39,22 +67,55 @@ pub struct Options {
 }
 
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
-    let (Command::List(options) | Command::Pull { options, .. } | Command::Prune(options)) = command;
+    match command {
+        Command::Push { image, archive } => {
+            let pushed = match archive {
+                Some(file) => image_push::from_archive(endpoint, file, image)?,
+                None => image_push::from_engine(endpoint, &Engine::find()?, image)?,
+            };
+            println!("{}@sha256:{}", pushed.name, pushed.id);
+            Ok(())
+        }
+        Command::Pushed { json } => {
+            endpoint.get::<Reply<Vec<PushedImage>>>(image_push::PATH)?.print(*json, pushed_table)
+        }
+        Command::Remove { image } => {
+            endpoint.delete_without_reply(&with_query(image_push::PATH, [("name", Some(image.as_str()))]))?;
+            println!("Removed {image}");
+            Ok(())
+        }
+        Command::OfNode(command) => run_on_node(endpoint, command),
+    }
+}
+
+fn pushed_table(images: Vec<PushedImage>) -> String {
+    if images.is_empty() {
+        return "No pushed images in this namespace".to_owned();
+    }
+    let row = |image: PushedImage| {
+        let nodes = or_placeholder(image.nodes.join(", "), "<none: push it again>");
+        cells![image.name, format!("{:.12}", image.id), human_bytes(image.size), ago(image.pushed_at, now()), nodes]
+    };
+    table(["Image", "ID", "Size", "Pushed", "Stored On"], images.into_iter().map(row))
+}
+
+fn run_on_node(endpoint: &Endpoint, command: &NodeCommand) -> Result<()> {
+    let (NodeCommand::List(options) | NodeCommand::Pull { options, .. } | NodeCommand::Prune(options)) = command;
     let node = resolve_or_local(endpoint, options.node_id.as_deref())?;
     let patient = endpoint.with_timeout(TIMEOUT);
     match command {
-        Command::List(_) => {
+        NodeCommand::List(_) => {
             let images: Reply<Vec<NodeImage>> = endpoint.get(&format!("/v1/client/images?node_id={node}"))?;
             images.print(options.json, |images| image_table(&images))
         }
-        Command::Pull { image, .. } => {
+        NodeCommand::Pull { image, .. } => {
             let path = format!("/v1/client/images/pull?node_id={node}");
             let pulled: Reply<NodeImage> = patient.put(&path, &json!({ "Image": image }))?;
             pulled.print(options.json, |image| {
                 format!("Pulled {} ({}, {})", image.name, image.digest, human_bytes(image.size))
             })
         }
-        Command::Prune(_) => {
+        NodeCommand::Prune(_) => {
             let pruned: Reply<PrunedImages> =
                 patient.put(&format!("/v1/client/images/prune?node_id={node}"), &json!({}))?;
             pruned.print(options.json, describe_pruned)

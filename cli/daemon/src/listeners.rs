@@ -11,10 +11,15 @@ const DNS_PORT: u16 = 8600;
 
 /// The address of Nomad's API. Without TLS it listens on loopback, whatever `bind_addr` says.
 pub fn http_address(settings: &Settings) -> Option<SocketAddr> {
-    let default = match &settings.tls {
-        Some(_) => settings.bind.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
-        None => LOOPBACK,
-    };
+    if settings.tls.is_some() { https_address(settings) } else { api_address(settings, LOOPBACK) }
+}
+
+/// The address of Nomad's API if it has a certificate.
+pub fn https_address(settings: &Settings) -> Option<SocketAddr> {
+    api_address(settings, settings.bind.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
+}
+
+fn api_address(settings: &Settings, default: IpAddr) -> Option<SocketAddr> {
     let port = settings.ports.http.unwrap_or(server::HTTP_PORT);
     settings.listeners.http.has_tcp().then(|| SocketAddr::new(settings.addresses.http.unwrap_or(default), port))
 }

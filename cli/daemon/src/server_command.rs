@@ -179,8 +179,18 @@ impl ServerOptions {
         );
         let aws_client = AwsClient::from_env(aws.region.clone());
         let data_dir = self.data_dir.or(file.data_dir).or_else(|| settings.data_dir.clone());
-        let http_bind = self.http.or_else(|| listeners::http_address(settings));
+        let has_auto_tls = file.auto_tls == Some(true);
+        ensure!(
+            !has_auto_tls || settings.tls.is_none(),
+            "both `server.auto_tls` and `tls.http` are set; remove one of them"
+        );
+        ensure!(has_auto_tls || file.auto_tls_names.is_empty(), "`server.auto_tls_names` needs `auto_tls = true`");
+        let http_bind = self.http.or_else(|| {
+            if has_auto_tls { listeners::https_address(settings) } else { listeners::http_address(settings) }
+        });
         let defaults = ServerConfig::new(data_dir.unwrap_or_else(|| SERVER_DIR.into()), name, mode);
+        let issued = has_auto_tls.then(|| defaults.data_dir.join(server::API_CERTIFICATE_FILE));
+        let issued = issued.map(|file| http_util::TlsFiles { certificate: file.clone(), key: file, authorities: None });
         let timing = server::Timing {
             storm_share: storm_share.unwrap_or(defaults.timing.storm_share),
             storm_hold: self.storm_hold.or(file.storm_hold).unwrap_or(defaults.timing.storm_hold),
@@ -216,7 +226,8 @@ impl ServerOptions {
             },
             http_bind,
             http_options: listeners::http_options(settings, http_bind.map_or(0, |address| address.port())),
-            http_tls: settings.tls.as_ref().map(listeners::tls_files),
+            http_tls: settings.tls.as_ref().map(listeners::tls_files).or(issued),
+            auto_tls_names: has_auto_tls.then_some(file.auto_tls_names),
             http_per_client_max: listeners::per_client_max(settings),
             request_bytes_max: settings
                 .limits
@@ -226,6 +237,7 @@ impl ServerOptions {
                 .certificate_validity
                 .or(file.certificate_validity)
                 .unwrap_or(defaults.certificate_validity),
+            image_bytes_max: file.pushed_images_mb_max.map_or(defaults.image_bytes_max, |megabytes| megabytes << 20),
             lease_reads: self.lease_reads || file.lease_reads == Some(true),
             identities: identities(settings, file.oidc_issuer, defaults.identities),
             autopilot: settings.autopilot.as_ref().map(autopilot),

@@ -10,6 +10,7 @@ pub mod eval;
 pub mod fmt;
 mod health;
 mod host_volume;
+pub mod image_push;
 pub mod job;
 mod placement;
 pub mod scaling;

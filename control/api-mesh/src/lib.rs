@@ -7,6 +7,7 @@ mod autoscaling;
 mod cluster_routes;
 mod external_services;
 mod health;
+mod images;
 mod imports;
 mod join_tokens;
 mod lists;

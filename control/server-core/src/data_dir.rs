@@ -89,6 +89,8 @@ pub struct BootstrapFile {
     pub vip_range: String,
 }
 
+pub const API_CERTIFICATE_FILE: &str = "api.pem";
+
 /// Where the audit log is by default.
 pub(crate) const AUDIT_DIR: &str = "audit";
 
@@ -176,6 +178,11 @@ impl DataDir {
     pub fn replace_certificate(&self, certificate_pem: &str, key_pem: &str) -> Result<(), DataDirError> {
         self.write("server.pem", 0o600, format!("{certificate_pem}{key_pem}").as_bytes())?;
         self.remove("server.key")
+    }
+
+    /// `pem` has the certificate of the HTTP API, its chain and its key.
+    pub fn replace_api_certificate(&self, pem: &str) -> Result<(), DataDirError> {
+        self.write(API_CERTIFICATE_FILE, 0o600, pem.as_bytes())
     }
 
     /// Replaces the trusted authorities, for the next start.

@@ -15,6 +15,7 @@
 pub mod autoscaling;
 pub mod certificates;
 pub mod nodes;
+pub mod pushed_images;
 pub mod scheduling;
 pub mod traffic;
 pub mod volume_moves;

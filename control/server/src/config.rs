@@ -37,6 +37,8 @@ pub struct ServerConfig {
     pub http_bind: Option<SocketAddr>,
     /// Required if `http_bind` is not a loopback address.
     pub http_tls: Option<http_util::TlsFiles>,
+    /// The server issues the certificate in `http_tls` itself, for these names besides its own.
+    pub auto_tls_names: Option<Vec<String>>,
     pub http_options: http_util::ListenerOptions,
     /// Set by a caller that serves the HTTP API itself, so that the server can report on it.
     pub http_served_by_caller: Option<CallerHttp>,
@@ -78,6 +80,8 @@ pub struct ServerConfig {
     /// Whether this server, as leader, answers reads without asking the other servers each time. A
     /// machine that was suspended or migrated while its clock stood still may then return stale data.
     pub lease_reads: bool,
+    /// For the pushed images of each namespace.
+    pub image_bytes_max: u64,
     /// Number of evaluations that this server plans concurrently; with 0 it leaves them to the other servers.
     pub schedulers: usize,
     /// The job types that this server plans; `None`: all.
@@ -220,6 +224,7 @@ impl ServerConfig {
             rpc_aliases: Vec::new(),
             http_bind: Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), HTTP_PORT)),
             http_tls: None,
+            auto_tls_names: None,
             http_served_by_caller: None,
             http_options: http_util::ListenerOptions::default(),
             http_per_client_max: http_util::CONNECTIONS_PER_CLIENT_MAX,
@@ -242,6 +247,7 @@ impl ServerConfig {
             node_keys: None,
             acl: true.into(),
             lease_reads: false,
+            image_bytes_max: 10 << 30,
             schedulers: std::thread::available_parallelism().map_or(1, usize::from).max(2),
             enabled_schedulers: None,
             scheduler_defaults: None,
@@ -255,6 +261,22 @@ impl ServerConfig {
             vault: None,
             compatibility_mode: false,
         }
+    }
+
+    /// What the API's certificate is issued for. Empty if the server issues none.
+    pub(crate) fn api_names(&self) -> Vec<String> {
+        let Some(configured) = &self.auto_tls_names else { return Vec::new() };
+        let addresses = self.http_bind.iter().chain(&self.rpc_advertise).map(|address| address.ip());
+        let addresses = addresses.filter(|address| !address.is_unspecified()).map(|address| address.to_string());
+        let own_name = Some(self.name.clone()).filter(|name| model::validation::is_host_name(name));
+        let local = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+        configured.iter().cloned().chain(addresses).chain(own_name).chain(local).collect()
+    }
+
+    pub fn auto_tls_url(&self) -> Option<String> {
+        let host = self.api_names().into_iter().next()?;
+        let port = self.http_bind?.port();
+        Some(if host.contains(':') { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") })
     }
 
     pub(crate) fn check(&self) -> Result<(), ConfigError> {

@@ -39,6 +39,7 @@ use server_workloads::nodes::routing_lag::RoutingLag;
 use server_workloads::nodes::sessions::{SessionContext, Sessions};
 use server_workloads::nodes::tunnels::Tunnels;
 use server_workloads::nodes::volumes::VolumeManager;
+use server_workloads::pushed_images::PushedImages;
 use server_workloads::scheduling::{JobKinds, Scheduler};
 use server_workloads::traffic::Traffic;
 use std::net::SocketAddr;
@@ -174,6 +175,7 @@ impl ServerState {
             config: self.config.aws.clone(),
         };
         Leader {
+            pushed_images: self.pushed_images(),
             tunnels: Arc::clone(self.tunnels()),
             replica: self.replica.clone(),
             clock: self.clock.clone(),
@@ -249,6 +251,14 @@ impl ServerState {
 
     pub fn tunnels(&self) -> &Arc<Tunnels> {
         &self.tunnels
+    }
+
+    pub fn pushed_images(&self) -> PushedImages {
+        PushedImages {
+            replica: Arc::clone(self.replica()),
+            tunnels: Arc::clone(self.tunnels()),
+            seal: self.seal().clone(),
+        }
     }
 
     pub fn coordinates(&self) -> &Coordinates {

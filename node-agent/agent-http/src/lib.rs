@@ -16,6 +16,7 @@ mod diagnostics;
 mod exec;
 mod fs;
 mod host_volumes;
+mod image_blobs;
 mod image_store;
 mod merged;
 mod metrics;

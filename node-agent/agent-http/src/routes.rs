@@ -2,7 +2,8 @@
 //! servers' table has the permission that each of them needs.
 
 use super::{
-    ApiState, acl_tokens, client, consul, datapath, diagnostics, exec, fs, host_volumes, image_store, metrics, status,
+    ApiState, acl_tokens, client, consul, datapath, diagnostics, exec, fs, host_volumes, image_blobs, image_store,
+    metrics, status,
 };
 use axum::Router;
 use axum::extract::Request;
@@ -139,6 +140,9 @@ pub(super) fn tunnel_only() -> Vec<Route> {
             host_volumes::call,
             "Measures, backs up, restores or moves host volumes.",
         ),
+        route(POST, "/v1/client/image-blobs", image_blobs::call, "Lists and removes the blobs of pushed images."),
+        route(GET, "/v1/client/image-blobs/{namespace}/{id}", image_blobs::read, "Reads such a blob."),
+        route(PUT, "/v1/client/image-blobs/{namespace}/{id}/{limit}", image_blobs::write, "Stores such a blob."),
         route(GET, "/v1/client/allocation/{id}/snapshot", fs::snapshot, "The ephemeral disk as tar, for migration."),
         route(GET, "/v1/client/usage", client::usage, "Resource usage of the node and of all its allocations."),
         route(GET, "/v1/client/tap", datapath::tap::follow, "The same as `/v1/mesh/tap`."),

@@ -16,6 +16,15 @@ pub struct FetchError {
 pub enum Error {
     #[error("invalid name: {0}; expected [registry/]repository[:tag][@sha256:digest]")]
     InvalidName(String),
+    #[error("failed to ask the servers whether it is a pushed image: {0}")]
+    UnknownOrigin(String),
+    #[error("failed to transfer the pushed image")]
+    Transfer(#[source] io::Error),
+    #[error(
+        "the namespace's pushed images would exceed {} MiB; remove some with `meshctl image remove`, or raise \
+         `server.max_pushed_images_mb`", .0 >> 20
+    )]
+    OverQuota(u64),
     #[error("request to {host} failed")]
     Request {
         host: String,

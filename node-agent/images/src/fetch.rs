@@ -6,6 +6,7 @@ use crate::error::{Error, FetchError};
 use crate::image::{Image, now_ns};
 use crate::load::load;
 use crate::pull::{Destination, Staged, pull, resolve};
+use crate::pushed::{self, Origin};
 use crate::registry::{Repository, host_of, url_of};
 use crate::store::{Lease, PULLS, Store};
 use containers::{Auth, RegistryCredentials};
@@ -28,6 +29,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Debug, Default)]
 pub struct Request {
     pub name: String,
+    pub origin: Origin,
     /// The namespace of the task. `None` for an operator.
     pub namespace: Option<String>,
     /// The task's own credentials. What they fetch is only for its namespace.
@@ -105,6 +107,9 @@ impl Fetch {
 
     fn run(mut self) -> Result<Fetched, Error> {
         let began_ns = now_ns();
+        if let Some(lease) = self.fetch_if_pushed(began_ns)? {
+            return Ok(Fetched { lease, warning: None });
+        }
         let may_have_moved = self.may_have_moved();
         // The lease also keeps the image's layers for the pull.
         let local = match self.find_local() {
@@ -122,6 +127,38 @@ impl Fetch {
         }
     }
 
+    /// `None` if the image is that of a registry or an archive.
+    fn fetch_if_pushed(&mut self, began_ns: u64) -> Result<Option<Lease>, Error> {
+        let earlier = || self.store.find(&self.pushed_name(), self.request.namespace.as_deref());
+        match &self.request.origin {
+            _ if self.request.archive.is_some() => Ok(None),
+            // A digest means the same image even if the servers have lost its record.
+            Origin::Registry => Ok(self.name.digest().and_then(|_| earlier())),
+            Origin::Pushed { .. } => self.find_local().map_or_else(|| self.fetch_once(began_ns), Ok).map(Some),
+            Origin::Unknown(reason) => match earlier() {
+                None if self.find_local().is_none() => Err(Error::UnknownOrigin(reason.clone())),
+                earlier => Ok(earlier),
+            },
+        }
+    }
+
+    /// No image of a registry can have this name in the store.
+    fn pushed_name(&self) -> String {
+        let whole = self.name.whole();
+        format!("{} (pushed)", whole.strip_prefix("docker.io/library/").unwrap_or(&whole))
+    }
+
+    fn pushed_id(&self) -> Option<&str> {
+        match &self.request.origin {
+            Origin::Pushed { id, .. } if self.request.archive.is_none() => Some(id),
+            _ => None,
+        }
+    }
+
+    fn stored_name(&self) -> String {
+        if self.pushed_id().is_some() { self.pushed_name() } else { self.name.whole() }
+    }
+
     fn may_have_moved(&self) -> bool {
         let has_expired = |delay| {
             let unused_for = self.store.unused_for(&self.name.whole(), self.request.namespace.as_deref());
@@ -132,7 +169,8 @@ impl Fetch {
     }
 
     fn find_local(&self) -> Option<Lease> {
-        self.store.find(&self.name.whole(), self.request.namespace.as_deref())
+        let found = self.store.find(&self.stored_name(), self.request.namespace.as_deref());
+        found.filter(|lease| self.pushed_id().is_none_or(|id| lease.image.digest.ends_with(id)))
     }
 
     /// Fetches the image, unless an identical request has done so, or has failed to, while this one was waiting.
@@ -143,7 +181,7 @@ impl Fetch {
         }
         let Request { namespace, auth, auth_soft_fail, .. } = &self.request;
         let credentials = auth.as_ref().map(|auth| (&auth.username, &auth.password));
-        let key = sha256(format!("{:?}", (self.name.whole(), namespace, credentials, auth_soft_fail)).as_bytes());
+        let key = sha256(format!("{:?}", (self.stored_name(), namespace, credentials, auth_soft_fail)).as_bytes());
         let path = self.store.path(PULLS).join(key);
         drop(self.store.lock().map_err(|error| self.explain(error))?);
         let lock = File::options().write(true).create(true).truncate(false).open(&path);
@@ -237,7 +275,7 @@ impl Fetch {
 
         let (Staged { digest, layers, config, sources }, is_private) = staged?;
         let namespace = self.request.namespace.clone().filter(|_| is_private);
-        let image = Image { name: self.name.whole(), namespace, digest, layers, config, fetched_at_ns: now_ns() };
+        let image = Image { name: self.stored_name(), namespace, digest, layers, config, fetched_at_ns: now_ns() };
         let committed = self.store.commit(image, &to.staging);
         drop(sources);
         committed
@@ -258,6 +296,9 @@ impl Source<'_> {
     async fn stage(&self) -> Result<(Staged, bool), Error> {
         if let Some(archive) = &self.request.archive {
             return Ok((self.load(archive).await?, true));
+        }
+        if let Origin::Pushed { id, blobs } = &self.request.origin {
+            return Ok((pushed::stage(id, &**blobs, self.to).await?, true));
         }
 
         let registry = self.name.registry();

@@ -37,6 +37,11 @@ pub struct RunConfig {
     pub work_dir: String,
     pub volumes: Vec<String>,
     pub stop_signal: String,
+    /// Docker's `Healthcheck.Test`.
+    #[serde(default)]
+    pub health_test: Vec<String>,
+    #[serde(default)]
+    pub exposes_port: bool,
 }
 
 impl Image {
@@ -46,7 +51,9 @@ impl Image {
 }
 
 impl RunConfig {
-    pub(crate) fn of(image: &ImageConfiguration) -> Self {
+    /// `json` is what `image` was parsed from. OCI has no health checks.
+    pub(crate) fn of(image: &ImageConfiguration, json: &[u8]) -> Self {
+        let document: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
         let config = image.config().clone().unwrap_or_default();
         let mut volumes = config.volumes().clone().unwrap_or_default();
         volumes.sort();
@@ -57,6 +64,8 @@ impl RunConfig {
             command: config.cmd().clone().unwrap_or_default(),
             work_dir: config.working_dir().clone().unwrap_or_default(),
             volumes,
+            health_test: Vec::deserialize(&document["config"]["Healthcheck"]["Test"]).unwrap_or_default(),
+            exposes_port: config.exposed_ports().iter().flatten().any(|port| !port.ends_with("/udp")),
             stop_signal: config.stop_signal().clone().unwrap_or_default(),
         }
     }

@@ -11,6 +11,7 @@
 //! All coordination is by file locks, so a process that is killed leaves nothing that blocks another.
 
 mod blob;
+mod blob_store;
 mod budget;
 mod error;
 mod fetch;
@@ -20,14 +21,17 @@ mod layer;
 mod load;
 mod pacing;
 mod pull;
+mod pushed;
 mod registry;
 mod store;
 mod tar_stream;
 
+pub use blob_store::BlobStore;
 pub use budget::Progress;
 pub use error::{Error, FetchError};
 pub use fetch::{Fetched, Request};
 pub use gc::{Listed, Removed, Thresholds};
 pub use image::{Image, RunConfig};
+pub use pushed::{BlobSource, Chunks, Origin};
 pub use registry::RegistrySettings;
 pub use store::{Lease, Settings, Store, hold};

@@ -66,7 +66,12 @@ pub(crate) fn load(file: File, name: &Reference, to: &Destination) -> Result<Sta
             to.staging.add_layer(hex, unpack).map_err(blob::in_layer(hex))?;
         }
     }
-    Ok(Staged { digest: format!("sha256:{}", sha256(&config_json)), layers, config: RunConfig::of(&config), sources })
+    Ok(Staged {
+        digest: format!("sha256:{}", sha256(&config_json)),
+        layers,
+        config: RunConfig::of(&config, &config_json),
+        sources,
+    })
 }
 
 /// The manifest is at the archive's end, so a compressed archive is written out first.

@@ -32,10 +32,10 @@ const CONFIG_TYPES: [&str; 3] = [
 /// An index may list further indexes.
 const INDEX_DEPTH_MAX: usize = 3;
 
-const LAYERS_AT_ONCE: usize = 4;
+pub(crate) const LAYERS_AT_ONCE: usize = 4;
 /// Chunks of up to 400 KB between the download of a layer and its unpacking.
-const CHUNKS_BUFFERED: usize = 8;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const CHUNKS_BUFFERED: usize = 8;
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// So many attempts in a row may end without progress.
 const LAYER_ATTEMPTS: u32 = 3;
 const LAYER_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -71,7 +71,7 @@ pub(crate) async fn pull(repository: &Repository<'_>, name: &Reference, to: &Des
     let expected = hex_of(config_digest)?;
     let config = repository.read(&format!("blobs/{config_digest}"), None, DOCUMENT_BYTES_MAX).await?;
     verify(expected, &sha256(&config))?;
-    let config = RunConfig::of(&parse_config(&config, manifest.layers().len(), is_listed_for_node)?);
+    let config = RunConfig::of(&parse_config(&config, manifest.layers().len(), is_listed_for_node)?, &config);
 
     // Find out which layers are missing.
     let hex = |layer: &Descriptor| hex_of(layer.digest().as_ref()).map(str::to_owned);
@@ -252,9 +252,9 @@ impl Download<'_> {
     }
 }
 
-struct ChunkReader {
-    receiver: mpsc::Receiver<Bytes>,
-    current: Bytes,
+pub(crate) struct ChunkReader {
+    pub receiver: mpsc::Receiver<Bytes>,
+    pub current: Bytes,
 }
 
 impl Read for ChunkReader {

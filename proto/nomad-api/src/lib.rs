@@ -23,6 +23,7 @@ mod metrics;
 pub mod mtls;
 mod namespace;
 mod node;
+pub mod pushed_images;
 mod quota;
 mod reader;
 pub mod replies;

@@ -1,6 +1,6 @@
 //! `meshctl operator ca`: the certificate authority of servers and nodes.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use cli_base::client::Endpoint;
 use cli_base::output::{Reply, api_time, key_values, or_empty, table};
@@ -15,6 +15,8 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Print the shell commands that let another machine reach this server, which needs `server.auto_tls`
+    Client,
     /// Replace the CA with a new one, without downtime
     Rotate,
     /// Stop trusting the old CA, of a rotation or of a lost cluster, before its last certificate expires; nodes that missed
@@ -25,10 +27,23 @@ pub enum Command {
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
     let reply: Reply<CaStatus> = match command {
         Command::Status { .. } => endpoint.get("/v1/operator/ca")?,
+        Command::Client => return print_client_setup(endpoint.get("/v1/operator/ca")?),
         Command::Rotate => endpoint.put("/v1/operator/ca/rotate", &json!({}))?,
         Command::Retire => endpoint.put("/v1/operator/ca/retire", &json!({}))?,
     };
     reply.print(matches!(command, Command::Status { json: true }), describe)
+}
+
+fn print_client_setup(status: CaStatus) -> Result<()> {
+    let address =
+        status.api_address.context("the server issues no certificate; set `auto_tls = true` in its `server` block")?;
+    let digest = status.authorities.first().map(|ca| ca.digest.as_str()).unwrap_or_default();
+    let file = format!("$HOME/.config/meshctl/ca-{digest:.8}.pem");
+    let certificates: String = status.authorities.iter().map(|ca| ca.pem.as_str()).collect();
+    println!("mkdir -p \"$HOME/.config/meshctl\"\ncat > \"{file}\" <<'EOF'\n{certificates}EOF");
+    println!("export NOMAD_CACERT=\"{file}\" MESHCTL_ADDR='{address}'");
+    eprintln!("The client also needs a token in MESHCTL_TOKEN: see `meshctl acl token create`.");
+    Ok(())
 }
 
 fn describe(status: CaStatus) -> String {

@@ -39,6 +39,9 @@ pub struct Server {
     pub enabled_schedulers: Option<Vec<String>>,
     pub scheduler_defaults: Option<SchedulerDefaults>,
     pub lease_reads: Option<bool>,
+    pub auto_tls: Option<bool>,
+    pub auto_tls_names: Vec<String>,
+    pub pushed_images_mb_max: Option<u64>,
     /// The mode of services for which nothing else sets one.
     pub mesh_mtls: Option<MtlsMode>,
     pub gc: ServerGc,
@@ -162,6 +165,9 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         num_schedulers: reader.number(&mut section, "num_schedulers", 0, 256),
         enabled_schedulers: enabled_schedulers(&mut section, reader),
         scheduler_defaults: scheduler_defaults(&mut section, reader),
+        pushed_images_mb_max: reader.number(&mut section, "max_pushed_images_mb", 0, 1 << 30),
+        auto_tls: reader.flag(&mut section, "auto_tls"),
+        auto_tls_names: reader.parsed_list(&mut section, "auto_tls_names", api_name).unwrap_or_default(),
         lease_reads: reader.flag(&mut section, "lease_reads"),
         mesh_mtls: reader.parsed(&mut section, "mesh_mtls", "one of off, permissive, strict", None, MtlsMode::parse),
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
@@ -234,4 +240,9 @@ fn scheduler_defaults(server: &mut Section, reader: &mut Reader<'_>) -> Option<S
     }
     reader.finish(section, &[]);
     Some(defaults)
+}
+
+fn api_name(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.parse::<std::net::IpAddr>().is_ok() || model::validation::is_host_name(text);
+    is_valid.then(|| text.to_owned()).ok_or("expected a host name or an IP address, without a port")
 }

@@ -47,7 +47,7 @@ pub struct TlsFiles {
 pub enum InsecureListenerError {
     #[error(
         "{0} is not a loopback address, and remote clients require TLS; add a `tls` block with `http = true`, \
-         `cert_file` and `key_file` to the configuration"
+         `cert_file` and `key_file` to the configuration, or set `server.auto_tls` on a server"
     )]
     WithoutTls(SocketAddr),
     #[error(
@@ -61,7 +61,15 @@ pub enum InsecureListenerError {
 
 impl TlsFiles {
     pub fn read(&self) -> Result<Tls, CertificateError> {
-        let certificates = Certificates::pair(&self.certificate, &self.key)?;
+        self.serve(Certificates::pair(&self.certificate, &self.key)?)
+    }
+
+    /// For a certificate that is yet to be issued. The first handshake after that reads it.
+    pub fn read_later(&self) -> Result<Tls, CertificateError> {
+        self.serve(Certificates::expected_pair(&self.certificate, &self.key))
+    }
+
+    fn serve(&self, certificates: Certificates) -> Result<Tls, CertificateError> {
         let acceptor = self.build_acceptor(&certificates)?;
         Ok(Tls { files: self.clone(), certificates, acceptor: Arc::new(RwLock::new(acceptor)) })
     }
@@ -142,6 +150,9 @@ impl Tls {
     /// Reloads the files that have changed; what cannot be loaded stays in use. Returns the errors that are not in
     /// `reported`, and replaces that with all current ones.
     pub(crate) fn reload(&self, reported: &mut Vec<String>) -> Vec<String> {
+        if self.certificates.is_empty() {
+            return Vec::new();
+        }
         let renewed = [self.certificates.reload(), self.reload_client_cas()];
         let problems = renewed.into_iter().filter_map(Result::err).map(|error| error.to_string());
         let before = std::mem::replace(reported, problems.collect());
@@ -175,6 +186,11 @@ impl Tls {
             return None;
         }
         if first == [HANDSHAKE] {
+            if self.certificates.is_empty()
+                && let Err(error) = self.certificates.reload()
+            {
+                tracing::debug!(%peer, %error, "the API has no certificate yet");
+            }
             let acceptor = self.acceptor.read().acceptor.clone();
             let limit = handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
             return Some(match tokio::time::timeout(limit, acceptor.accept(tcp)).await {

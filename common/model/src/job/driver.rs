@@ -174,6 +174,7 @@ const DOCKER: &[ConfigKey] = &[
     key("cpu_hard_limit", ConfigKind::Bool),
     key("cpu_cfs_period", ConfigKind::Integer),
     key("cpuset_cpus", ConfigKind::Text),
+    key("cpu_limit_percent", ConfigKind::Integer),
     key("memory_hard_limit", ConfigKind::Integer),
     key("oom_score_adj", ConfigKind::Integer),
     key("readonly_rootfs", ConfigKind::Bool),
@@ -183,6 +184,7 @@ const DOCKER: &[ConfigKey] = &[
         ConfigKind::Unsupported("is not needed: service instances have both IPv4 and IPv6 addresses; remove it"),
     ),
     key("healthchecks", ConfigKind::Block(&[key("disable", ConfigKind::Bool)])),
+    key("fill_volume", ConfigKind::Blocks(&[required("target", ConfigKind::Text), key("source", ConfigKind::Text)])),
     key("load", ConfigKind::Text),
     key("logging", ConfigKind::Block(DOCKER_LOGGING)),
     key(

@@ -139,6 +139,13 @@ impl CheckKind {
         }
     }
 
+    pub(crate) const HEALTHCHECK: &str = "HEALTHCHECK";
+
+    /// Whether this asks for a container's health as Docker does.
+    pub fn is_healthcheck(&self) -> bool {
+        matches!(self, Self::Script { command, .. } if command == Self::HEALTHCHECK)
+    }
+
     /// A plain HTTP check that sends GET for this path.
     pub fn http(path: &str) -> Self {
         CheckKind::Http {

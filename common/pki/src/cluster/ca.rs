@@ -130,6 +130,18 @@ impl CertificateAuthority {
         self.sign_with(request_pem, || leaf_params(subject, validity))
     }
 
+    /// Signs a certificate for a server's HTTP API at these names and addresses. It identifies no machine or service.
+    pub fn sign_api(&self, request_pem: &str, names: &[String], validity: Duration) -> Result<String, SignError> {
+        self.sign_with(request_pem, || {
+            let mut params = base_params("meshctl API", validity)?;
+            params.subject_alt_names = CertificateParams::new(names).map_err(SignError::Sign)?.subject_alt_names;
+            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+            params.use_authority_key_identifier_extension = true;
+            Ok(params)
+        })
+    }
+
     pub(crate) fn sign_with(
         &self,
         request_pem: &str,

@@ -90,6 +90,18 @@ impl Certificates {
         Ok(Self { source, loaded: Arc::new(RwLock::new(loaded)) })
     }
 
+    /// As [`Self::pair`], for files that do not exist yet. [`Self::reload`] reads them.
+    pub fn expected_pair(certificate: &Path, key: &Path) -> Self {
+        Self {
+            source: Source::Pair { certificate: certificate.to_owned(), key: key.to_owned() },
+            loaded: Arc::default(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.loaded.read().keys.is_empty()
+    }
+
     /// Reloads changed files. An invalid file keeps its current certificate, and its error is returned. If no
     /// certificate is left, all stay as they are.
     pub fn reload(&self) -> Result<(), CertificateError> {

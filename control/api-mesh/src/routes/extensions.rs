@@ -1,10 +1,10 @@
 //! The routes under `/v1/mesh/`, which neither Nomad nor Consul has.
 
 use crate::{
-    addresses, audit_log, autoscaling, cluster_routes, external_services, health, imports, join_tokens, lists, mtls,
-    nodes, placement, recovery, regions, traffic,
+    addresses, audit_log, autoscaling, cluster_routes, external_services, health, images, imports, join_tokens, lists,
+    mtls, nodes, placement, recovery, regions, traffic,
 };
-use acl::Capability::{ListJobs, ReadJob, ReadLogs};
+use acl::Capability::{ListJobs, ReadJob, ReadLogs, RegisterJob};
 use acl::Kind;
 use acl::Verb::{Read, Write};
 use api_core::routes::Requirement::{
@@ -34,6 +34,13 @@ pub static SECTIONS: &[Section] = sections! {
         GET "/v1/mesh/job/{id}/scores" => placement::scores, Namespace(ReadJob),
             "Scores every node for each group of a job. Takes `?namespace`. Returns, by group and best first: \
              `NodeID`, `NodeName`, `Scores`, `NormScore`, `ConstraintsFiltered` and `DimensionsExhausted`.";
+        GET "/v1/mesh/images" => images::list, Namespace(ReadJob),
+            "Lists the pushed images of `?namespace`: `Name`, `ID`, `Layers`, `Size`, `PushedAt` and `Nodes`.";
+        WRITE "/v1/mesh/images" => images::push, Namespace(RegisterJob),
+            "Pushes the image with `Name`, `ID` and `Layers`. Returns the `Missing` blobs, or else the `Image`.";
+        DELETE "/v1/mesh/images" => images::remove, Namespace(RegisterJob), "Removes the pushed images `?name`.";
+        WRITE "/v1/mesh/image-blob/{id}" => images::upload, Namespace(RegisterJob),
+            "Uploads an image's layer or configuration, which may be compressed. Its ID is the SHA-256 of its content.";
         GET "/v1/mesh/rebalance" => placement::rebalance, All(Kind::Operator, Read),
             "Lists the moves that a rebalance would make, at most `?max` (100). Each has `AllocID`, `Name`, \
              `FromNodeID`, `FromNodeName`, `ToNodeID`, `ToNodeName`, `Score` and `ScoreThere`.";

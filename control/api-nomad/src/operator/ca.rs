@@ -11,6 +11,7 @@ use std::time::UNIX_EPOCH;
 pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[Table::Cluster]).await?;
     let authorities = catalog.cluster().service_authorities().map(|authority| replies::CaCertificate {
+        pem: pki::certificate_pem(&authority.certificate_der),
         digest: hex::encode(server::auth::ca::digest(authority)),
         valid_until: valid_until(&authority.certificate_der),
     });
@@ -30,6 +31,7 @@ pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> Api
             _ => None,
         }),
         waiting_for: pending,
+        api_address: state.config().auto_tls_url(),
         inherited_until: predecessor.and_then(|lost| nomad_api::rfc3339(lost.trusted_until)),
     };
     Ok(json_response(&state, &options, catalog.table_index(Table::Cluster), &response))

@@ -9,6 +9,7 @@
 //! | [`variables`] | variables at rest |
 
 pub mod acl;
+pub mod api_certificate;
 pub mod ca;
 pub mod connect;
 mod join_token;

@@ -38,6 +38,7 @@ use server_workloads::nodes::routing::{self, RoutingFeed};
 use server_workloads::nodes::sessions::Sessions;
 use server_workloads::nodes::tunnels::Tunnels;
 use server_workloads::nodes::volumes::VolumeManager;
+use server_workloads::pushed_images::PushedImages;
 use server_workloads::scheduling::{self, Scheduler};
 use server_workloads::traffic::Traffic;
 use server_workloads::volume_moves::VolumeMoves;
@@ -67,6 +68,7 @@ pub(crate) struct Leader {
     pub scheduler: Arc<Scheduler>,
     pub volumes: Arc<VolumeManager>,
     pub tunnels: Arc<Tunnels>,
+    pub pushed_images: PushedImages,
     pub ca_rotation: Arc<CaRotator>,
     pub secrets: Arc<Publisher>,
     pub acl_replication: Arc<crate::cluster::acl_replication::AclReplication>,
@@ -130,6 +132,7 @@ impl Duties {
         duties.spawn("autoscaling", |leader| leader.autoscaling.clone().run(leader.callers.clone()));
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
         duties.spawn("volume moves", |leader| VolumeMoves::new(leader.replica.clone(), leader.tunnels.clone()).run());
+        duties.spawn("pushed images", |leader| leader.pushed_images.clone().maintain());
         duties.spawn("failure detection", |leader| {
             failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)
         });

@@ -11,6 +11,7 @@ mod authn;
 pub(crate) mod connections;
 mod disk_migration;
 pub(crate) mod http;
+mod images;
 mod ingress;
 pub mod limits;
 mod link_scope;

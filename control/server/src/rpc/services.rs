@@ -120,6 +120,7 @@ impl Agents for Service {
     type TunnelStream = TunnelStream;
     type ApiStream = TunnelStream;
     type InheritStream = TunnelStream;
+    type ReadImageStream = TunnelStream;
 
     async fn session(&self, request: Request<Streaming<pb::AgentMessage>>) -> Result<Response<Outbound>, Status> {
         let node_id = self.require_node(&request)?;
@@ -159,6 +160,14 @@ impl Agents for Service {
             () = revocation::when_revoked(Arc::clone(self.state.replica()), node_id) => Err(Status::permission_denied(revocation::REVOKED)),
             claimed = self.state.volumes().claim( node_id, request.into_inner()) => Ok(Response::new(claimed?)),
         }
+    }
+
+    async fn find_image(&self, request: Request<pb::ImageRequest>) -> Result<Response<pb::ImageReply>, Status> {
+        super::images::find(&self.state, self.require_node(&request)?, request.get_ref()).map(Response::new)
+    }
+
+    async fn read_image(&self, request: Request<pb::ImageRequest>) -> Result<Response<TunnelStream>, Status> {
+        super::images::read(&self.state, self.require_node(&request)?, request.get_ref()).await.map(Response::new)
     }
 
     async fn inherit(&self, request: Request<pb::InheritRequest>) -> Result<Response<TunnelStream>, Status> {

@@ -31,7 +31,9 @@ pub async fn open_http(config: &ServerConfig) -> Result<Option<http_util::Listen
 }
 
 async fn bind_http(config: &ServerConfig) -> Result<Option<http_util::Listener>, StartError> {
-    let tls = config.http_tls.as_ref().map(http_util::TlsFiles::read).transpose().map_err(StartError::Tls)?;
+    let read =
+        if config.auto_tls_names.is_some() { http_util::TlsFiles::read_later } else { http_util::TlsFiles::read };
+    let tls = config.http_tls.as_ref().map(read).transpose().map_err(StartError::Tls)?;
     if config.http_bind.is_none() && config.http_options.unix_sockets.is_empty() {
         return Ok(None);
     }

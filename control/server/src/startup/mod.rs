@@ -16,7 +16,7 @@ use listeners::Listeners;
 use model::ServerId;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use server_core::auth::acl::Callers;
-use server_core::auth::{CreateTokenError, TokenRequest, renewal};
+use server_core::auth::{CreateTokenError, TokenRequest, api_certificate, renewal};
 use server_core::data_dir::{DataDir, DataDirError};
 use server_core::raft::{ProposeError, ReadUnavailable, Replica, ReplicaOptions};
 use server_core::{housekeeping, util};
@@ -322,6 +322,7 @@ impl Server {
             clock_check::detect_jumps(state.membership().clone()).boxed(),
             remote_workers::run(state.scheduler().clone()),
             renewal::run(state.pki().clone()),
+            api_certificate::run(state.pki().clone(), state.config().api_names()),
             renewal::follow_ca(state.pki().clone()),
             state.regions().clone().run().boxed(),
             state.regions().clone().import_services().boxed(),

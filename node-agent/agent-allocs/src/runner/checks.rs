@@ -22,7 +22,8 @@ impl Runner {
             if self.checks.contains_key(&id) {
                 continue;
             }
-            let is_awaited = self.machine.alloc().task_group().is_some_and(TaskGroup::stops_when_idle);
+            let is_awaited = plan.check.kind.is_healthcheck()
+                || self.machine.alloc().task_group().is_some_and(TaskGroup::stops_when_idle);
             let first_probe =
                 if is_awaited { FirstProbe::Eager } else { FirstProbe::Staggered(self.jitter.fraction()) };
             let task_handle = plan.task.as_ref().and_then(|task| self.handles.get(task)).cloned();

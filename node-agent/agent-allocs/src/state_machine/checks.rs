@@ -121,6 +121,7 @@ impl AllocStateMachine {
     /// How to run a check. Returns `None` if it needs an address or a port that the allocation does not have.
     fn plan(&self, declared: &DeclaredCheck<'_>) -> Option<CheckPlan> {
         let target = match declared.check.kind {
+            _ if declared.check.kind.is_healthcheck() => self.probe_address(declared),
             CheckKind::Script { .. } | CheckKind::Ttl => None,
             _ => Some(self.probe_address(declared)?),
         };

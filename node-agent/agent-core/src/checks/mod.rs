@@ -5,6 +5,7 @@
 
 mod command;
 mod connect;
+mod container;
 mod error;
 mod grpc;
 mod http;

@@ -49,6 +49,9 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
             (CheckKind::Grpc { service, tls }, Some(target)) => grpc::check(target, service, tls.as_ref()).await,
             (CheckKind::Script { command, args }, _) => match (&plan.protocol, task) {
                 (CheckProtocol::Command(settings), _) => super::command::run(command, args, *settings).await,
+                (_, Some(task)) if plan.check.kind.is_healthcheck() => {
+                    super::container::check(task, args, target.map(|target| target.port())).await
+                }
                 (_, Some(task)) => Ok(script_result(task_exec::run(task, std::iter::once(command).chain(args)).await?)),
                 (_, None) => Err(ProbeError::TaskNotRunning),
             },
@@ -60,7 +63,7 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
         Ok(Err(error)) => ProbeResult::critical(one_line(&error)),
         Err(_) => {
             let address = plan.host.clone().or(plan.target.map(|target| target.to_string()));
-            let peer = address.unwrap_or_else(|| "the script".to_owned());
+            let peer = address.filter(|_| !plan.check.kind.is_healthcheck()).unwrap_or_else(|| "the script".to_owned());
             ProbeResult::critical(format!("{TIMED_OUT} {} waiting for {peer}", human(plan.check.timeout)))
         }
     }

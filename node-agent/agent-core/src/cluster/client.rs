@@ -179,7 +179,7 @@ impl ServerClient {
         self.is_enrolled() && !self.servers().is_empty()
     }
 
-    fn credentials(&self) -> Result<&NodeCredentials, Status> {
+    pub(super) fn credentials(&self) -> Result<&NodeCredentials, Status> {
         self.credentials.get().ok_or_else(|| Status::unavailable(NOT_ENROLLED))
     }
 
@@ -376,7 +376,7 @@ impl ServerClient {
     }
 
     /// The server that holds the session, or all servers if there is no session.
-    fn servers(&self) -> Vec<SocketAddr> {
+    pub(super) fn servers(&self) -> Vec<SocketAddr> {
         let session_rx = self.session.borrow();
         session_rx.connected_to.map_or_else(|| session_rx.servers.clone(), |server| vec![server])
     }

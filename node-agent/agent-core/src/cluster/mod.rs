@@ -8,6 +8,7 @@ pub mod discovery;
 pub mod enroll;
 pub mod path_check;
 pub mod probes;
+mod pushed_images;
 pub mod routing;
 pub mod session;
 pub mod sites;

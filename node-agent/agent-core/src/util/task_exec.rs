@@ -1,6 +1,6 @@
 //! Runs a program inside a task until it exits: scripts of checks and of templates.
 
-use drivers::{ExecOutput, ExecRequest, HandleError, SpecError, TaskHandle};
+use drivers::{ExecOutput, ExecRequest, HandleError, SpecError, TaskHandle, TaskSpec};
 use model::interpolation::interpolate;
 use std::collections::BTreeMap;
 
@@ -33,7 +33,15 @@ pub struct ExecResult {
 /// the future ends the program.
 pub async fn run(task: &TaskHandle, argv: impl IntoIterator<Item = &String>) -> Result<ExecResult, ExecError> {
     let spec = task.spec()?.ok_or(ExecError::TaskGone)?;
-    let argv = argv.into_iter().map(|word| interpolate(word, &spec.env, &BTreeMap::new())).collect();
+    run_verbatim(task, interpolated(&spec, argv)).await
+}
+
+pub fn interpolated<'a>(spec: &TaskSpec, words: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    words.into_iter().map(|word| interpolate(word, &spec.env, &BTreeMap::new())).collect()
+}
+
+/// As [`run`], but replaces nothing.
+pub async fn run_verbatim(task: &TaskHandle, argv: Vec<String>) -> Result<ExecResult, ExecError> {
     let request = ExecRequest { argv, ..ExecRequest::default() };
     // The input stays open: a closed one would mean that the client is gone.
     let (_input, mut output) = task.exec(&request).await?.split();

@@ -66,7 +66,11 @@ impl Compiler<'_> {
         let original_dst = affinity_key(frontend_key);
         self.image.policies.insert(frontend, Policy { affinity, flags, service: service_tag(service), original_dst });
         let capacity = abi::maps::SOURCES_MAX as usize;
-        for range in &requested.allow {
+        // The node's programs that connect to localhost are known by the node's address.
+        let allows_localhost = requested.allow.iter().any(|range| range.network().is_loopback());
+        let node = self.snapshot.uplink.as_ref().filter(|_| allows_localhost).map(|uplink| uplink.address.into());
+        let others = requested.allow.iter().filter(|range| !range.network().is_loopback() || node.is_none());
+        for range in others.chain(&node) {
             if self.image.sources.len() == capacity {
                 let kind = self.on_table_full(Table::Sources.full(1));
                 self.report(service, kind);

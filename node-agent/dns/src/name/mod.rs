@@ -106,6 +106,10 @@ fn targets_of(front: &[&str], locality: Locality<'_>) -> Vec<Target> {
         [Target::Service(lookup(name, tag))].into_iter().chain(proxies).collect()
     };
     match front {
+        // Compose files call `my_db`, but the name of a job's service cannot have an underscore.
+        [name] if datacenter.is_none() && name.contains('_') && !locality.is_default_namespace() => {
+            vec![Target::Vip(locality.key(name)), Target::Vip(locality.key(&name.replace('_', "-")))]
+        }
         [name] if datacenter.is_none() => vec![Target::Vip(locality.key(name))],
         // RFC 2782. The tags `_tcp` and `_udp` match any instance.
         [name, tag] | [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {

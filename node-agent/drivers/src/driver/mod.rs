@@ -61,6 +61,20 @@ pub trait Driver: Send + Sync {
         Box::pin(async { Ok(Fetched::default()) })
     }
 
+    /// As [`Self::fetch`], for a container whose image may have been pushed to the cluster.
+    fn fetch_from<'a>(
+        &'a self,
+        spec: &'a TaskSpec,
+        origin: images::Origin,
+        progress: Arc<images::Progress>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchError>> {
+        match origin {
+            // An engine has one set of names for all namespaces.
+            images::Origin::Pushed { .. } => Box::pin(async { Err(FetchError::PushedImage) }),
+            images::Origin::Registry | images::Origin::Unknown(_) => self.fetch(spec, progress),
+        }
+    }
+
     /// Disk space that allocations use outside of their directories, in bytes, as far as known.
     fn disk_usage<'a>(&'a self, _node: &'a str) -> BoxFuture<'a, BTreeMap<AllocId, u64>> {
         Box::pin(async { BTreeMap::new() })
@@ -158,6 +172,8 @@ pub enum PrepareError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
+    #[error("only the built-in runtime runs pushed images; set `runtime = \"built-in\"` in the task's config block")]
+    PushedImage,
     #[error(
         "failed to get the node's registry credentials for image {image} (check `auth` in the agent's configuration)"
     )]

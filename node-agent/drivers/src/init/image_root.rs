@@ -63,6 +63,10 @@ pub(super) fn enter(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot, cgroup:
     // Open what comes from the node. Its mounts are still shared, so that a volume can stay connected to them.
     let mut mounts = etc_files(root, &scratch, image.is_read_only)?;
     mounts.retain(|file| image.mounts.iter().all(|mount| mount.target != file.target));
+    for (volume, source) in &image.seeded_volumes {
+        let source = open_source(source, false, &spec.dirs)?;
+        at("copy the task's files into", volume, super::volume_seed::seed(&source, volume))?;
+    }
     for (index, mount) in image.mounts.iter().enumerate() {
         mounts.push(open_mount(mount, spec, image, &scratch.join(format!("volume-{index}")))?);
     }

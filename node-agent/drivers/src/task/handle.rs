@@ -179,6 +179,11 @@ impl TaskHandle {
         TaskSpec::read(&self.control)
     }
 
+    /// The time since the task was started or last resized.
+    pub fn age(&self) -> Option<std::time::Duration> {
+        fs::metadata(self.control.join(super::spec::FILE)).ok()?.modified().ok()?.elapsed().ok()
+    }
+
     pub async fn status(&self) -> Result<State, HandleError> {
         match self.request(&Request::Status, REQUEST_TIMEOUT).await? {
             Response::Live(Reply::Status(state)) => Ok(state),

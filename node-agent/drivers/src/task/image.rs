@@ -48,6 +48,9 @@ pub struct ImageRoot {
     /// An empty file by which programs recognize the driver's engine.
     #[serde(default)]
     pub marker_file: Option<PathBuf>,
+    /// Host volumes, each with the directory of the task whose files it gets.
+    #[serde(default)]
+    pub seeded_volumes: Vec<(PathBuf, PathBuf)>,
 }
 
 /// The default is the most confined.
@@ -83,6 +86,11 @@ pub struct FetchedImage {
     /// Lowest first.
     pub layers: Vec<PathBuf>,
     pub stop_signal: Option<String>,
+    /// The image's `HEALTHCHECK`, beginning with `CMD`, `CMD-SHELL` or `NONE`.
+    #[serde(default)]
+    pub health_test: Vec<String>,
+    #[serde(default)]
+    pub exposes_port: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

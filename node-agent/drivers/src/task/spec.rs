@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Newest file format that this build writes and reads.
 pub const FORMAT: u32 = 1;
 
-const FILE: &str = "spec.json";
+pub(super) const FILE: &str = "spec.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSpec {
@@ -277,6 +277,14 @@ impl TaskSpec {
         match &self.isolation {
             Isolation::Exec(root) => root.image.as_deref(),
             Isolation::Raw | Isolation::Container(_) => None,
+        }
+    }
+
+    /// The name of a container's image, with any runtime.
+    pub fn image_name(&self) -> Option<&str> {
+        match &self.isolation {
+            Isolation::Container(task) => Some(&task.container.image),
+            _ => self.image().map(|image| image.name.as_str()),
         }
     }
 

@@ -106,11 +106,14 @@ reply! {
         waiting_for: Option<Vec<String>>,
         /// After a recovery: until when services trust the lost cluster's CAs, which come last in `authorities`.
         inherited_until: Option<String>,
+        /// Where other machines reach this server, if its API has a certificate from these CAs.
+        api_address: Option<String>,
     }
 }
 
 reply! {
     CaCertificate {
+        pem: String,
         digest: String,
         valid_until: Option<String>,
     }

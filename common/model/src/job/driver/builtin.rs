@@ -9,7 +9,13 @@ use std::collections::BTreeMap;
 pub const NAME: &str = "built-in";
 
 /// It rises when the runtime supports more options. Nodes that report none have the first.
-pub const REVISION: u32 = 2;
+pub const REVISION: u32 = 3;
+
+/// The first revision that runs pushed images, fills host volumes and has [`HEALTHCHECK`].
+pub const REVISION_FOR_COMPOSE: u32 = 3;
+
+/// As the command of a script check, it asks for a container's health as Docker does. Arguments replace the image's test.
+pub const HEALTHCHECK: &str = crate::service::check::CheckKind::HEALTHCHECK;
 
 /// Keys that are supported with any value.
 const SUPPORTED: [&str; 33] = [
@@ -28,7 +34,7 @@ const SUPPORTED: [&str; 33] = [
     "entrypoint",
     "extra_hosts",
     "force_pull",
-    // Its only option turns the image's health check off, and the built-in runtime never runs that.
+    // Its only option turns the image's health check off, and the built-in runtime runs that only for a `check`.
     "healthchecks",
     "hostname",
     "image",
@@ -61,6 +67,11 @@ pub fn revision_attribute(driver: Plugin) -> String {
     format!("driver.{}.runtime_revision", driver.as_str())
 }
 
+/// Whether the task wants this runtime even where an engine is installed.
+pub fn is_required(config: &PluginConfig) -> bool {
+    config.text("runtime") == Some(NAME) || config.config.get("fill_volume").is_some_and(is_set)
+}
+
 /// The name and the value of an item of `security_opt`.
 pub fn security_option(option: &str) -> (&str, &str) {
     option.split_once(['=', ':']).unwrap_or((option, "true"))
@@ -74,6 +85,8 @@ pub fn unsupported_option(config: &PluginConfig, revision: u32) -> Option<String
     config.config.iter().filter(|(_, value)| is_set(value)).find_map(|(key, value)| match (key.as_str(), value) {
         (key, _) if SUPPORTED.contains(&key) => None,
         (key, _) if revision >= 2 && is_supported_since_second_revision(key, value) => None,
+        ("cpu_limit_percent" | "fill_volume", _) if revision >= REVISION_FOR_COMPOSE => None,
+        ("runtime", ConfigValue::Text(runtime)) if runtime == NAME && revision >= REVISION_FOR_COMPOSE => None,
         ("network_mode", ConfigValue::Text(mode)) => {
             (!["bridge", "default", "host", "none"].contains(&mode.as_str())).then(|| format!("network_mode {mode:?}"))
         }

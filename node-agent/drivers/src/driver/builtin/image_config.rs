@@ -46,7 +46,13 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
 
     // An init process can forward only the standard signals.
     let stop_signal = stop_signal.filter(|signal| !(image.has_init && is_real_time(signal)));
-    image.fetched = Some(FetchedImage { dir: lease.dir.clone(), layers: lease.layers.clone(), stop_signal });
+    image.fetched = Some(FetchedImage {
+        dir: lease.dir.clone(),
+        layers: lease.layers.clone(),
+        stop_signal,
+        health_test: config.health_test.clone(),
+        exposes_port: config.exposes_port,
+    });
     // The supervisor has no use for credentials.
     image.pull.auth = None;
     spec.check()

@@ -14,10 +14,11 @@ use crate::driver::docker::{Docker, DockerOptions, container_env};
 use crate::driver::{
     Driver, FetchError, Fetched, IsLive, Launch, PrepareError, missing_for_exec, status, wrong_driver,
 };
+use crate::task::image::{ImageMount, MountSource};
 use crate::task::mount_source::open_file;
 use crate::task::spec::TaskSpec;
 use futures::future::BoxFuture;
-use images::{Progress, Request, Store};
+use images::{Origin, Progress, Request, Store};
 use model::job::driver::builtin;
 use model::{AllocId, DriverStatus, Plugin, TaskDriver};
 use ordered::CollectMap;
@@ -102,10 +103,16 @@ impl BuiltIn {
         }
     }
 
-    async fn fetch_image(&self, spec: &TaskSpec, progress: Arc<Progress>) -> Result<Fetched, FetchError> {
-        let Some(image) = spec.image() else { return self.engine.fetch(spec, progress).await };
+    async fn fetch_image(
+        &self,
+        spec: &TaskSpec,
+        origin: Origin,
+        progress: Arc<Progress>,
+    ) -> Result<Fetched, FetchError> {
+        let Some(image) = spec.image() else { return self.engine.fetch_from(spec, origin, progress).await };
         let archive = image.pull.load.as_deref().map(|path| open_file(path, &spec.dirs)).transpose();
         let request = Request {
+            origin,
             namespace: Some(image.namespace.clone()),
             auth: image.pull.auth.clone(),
             auth_soft_fail: image.pull.auth_soft_fail,
@@ -142,7 +149,12 @@ impl Driver for BuiltIn {
 
     fn attributes(&self) -> BTreeMap<String, String> {
         if self.uses_engine() {
-            return self.engine.attributes();
+            // A task can still ask for this runtime.
+            let mut attributes = self.engine.attributes();
+            if self.missing().is_none() {
+                attributes.insert(builtin::revision_attribute(self.plugin), builtin::REVISION.to_string());
+            }
+            return attributes;
         }
         let own = [
             (builtin::runtime_attribute(self.plugin), builtin::NAME.to_owned()),
@@ -153,13 +165,13 @@ impl Driver for BuiltIn {
     }
 
     fn prepare(&self, launch: &Launch<'_>) -> Result<TaskSpec, PrepareError> {
-        if self.uses_engine() {
-            return self.engine.prepare(launch);
-        }
         let config = match &launch.task.driver {
             TaskDriver::Plugin(config) if config.driver == self.plugin => config,
             _ => return Err(wrong_driver(self, launch)),
         };
+        if self.uses_engine() && !builtin::is_required(config) {
+            return self.engine.prepare(launch);
+        }
         // The scheduler sends no such task here, unless its server is older or the node has lost its engine.
         if let Some(option) = builtin::unsupported_option(config, builtin::REVISION) {
             return Err(PrepareError::NeedsEngine { task: launch.task.name.clone(), driver: self.name(), option });
@@ -178,11 +190,27 @@ impl Driver for BuiltIn {
             env: &container_env(launch),
             values: &values,
         };
-        translate::task(&reader, &self.options)
+        let spec = translate::task(&reader, &self.options)?;
+
+        // With its first named volume, this runtime would take the engine's tasks away from their data.
+        let is_named = |mount: &ImageMount| matches!(&mount.source, MountSource::Volume { path: Some(path), .. } if path.starts_with(&self.options.volumes));
+        if self.uses_engine() && spec.image().is_some_and(|image| image.mounts.iter().any(is_named)) {
+            return Err(reader.invalid("runtime", "this node's named volumes belong to its engine; use a host volume"));
+        }
+        Ok(spec)
     }
 
     fn fetch<'a>(&'a self, spec: &'a TaskSpec, progress: Arc<Progress>) -> BoxFuture<'a, Result<Fetched, FetchError>> {
-        Box::pin(self.fetch_image(spec, progress))
+        self.fetch_from(spec, Origin::Registry, progress)
+    }
+
+    fn fetch_from<'a>(
+        &'a self,
+        spec: &'a TaskSpec,
+        origin: Origin,
+        progress: Arc<Progress>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchError>> {
+        Box::pin(self.fetch_image(spec, origin, progress))
     }
 
     fn disk_usage<'a>(&'a self, node: &'a str) -> BoxFuture<'a, BTreeMap<AllocId, u64>> {

@@ -63,6 +63,8 @@ pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<
     };
     spec.work_dir = container.work_dir.clone();
     spec.rlimits = rlimits(reader, &container)?;
+    let mut mounts = mounts(reader, &container, &options.volumes)?;
+    let seeded_volumes = fill_volumes(reader, &mut mounts)?;
     let image = ImageRoot {
         name: container.image.clone(),
         namespace: launch.alloc.job_id().namespace().to_owned(),
@@ -70,7 +72,8 @@ pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<
         entrypoint: container.entrypoint.clone(),
         command: container.command.clone(),
         fetched: None,
-        mounts: mounts(reader, &container, &options.volumes)?,
+        mounts,
+        seeded_volumes,
         devices: devices(reader, &container.devices)?,
         is_read_only: container.readonly_rootfs,
         has_init: container.init,
@@ -214,6 +217,23 @@ fn mounts(reader: &ConfigReader<'_>, container: &ContainerSpec, volumes: &Path) 
         }
     }
     Ok(mounts)
+}
+
+/// Makes host volumes take the image's files, as named volumes do. Returns those that get the task's files instead.
+fn fill_volumes(reader: &ConfigReader<'_>, mounts: &mut [ImageMount]) -> Read<Vec<(PathBuf, PathBuf)>> {
+    let mut seeded = Vec::new();
+    for (target, source) in reader.filled_volumes()? {
+        let mut at_target = mounts.iter_mut().filter(|mount| mount.target == target);
+        let (Some(mount), None) = (at_target.next(), at_target.next()) else {
+            return Err(reader.invalid("fill_volume", &format!("several things are mounted at {}", target.display())));
+        };
+        let MountSource::Bind { path, .. } = mount.source.clone() else { continue };
+        match source {
+            Some(source) => seeded.push((path, source)),
+            None => mount.source = MountSource::Volume { path: Some(path), copies_image: true },
+        }
+    }
+    Ok(seeded)
 }
 
 fn mount_block(reader: &ConfigReader<'_>, mount: &Mount, volumes: &Path) -> Read<ImageMount> {

@@ -4,7 +4,7 @@
 use super::DockerOptions;
 use crate::driver::etc_files::{LOCAL_HOSTS, group_dns, hosts_file, requested_hostname, resolv_conf};
 use crate::driver::{CPU_PERIOD_US, Launch, PrepareError, cpu_quota, limits, resources};
-use crate::task::spec::{ContainerTask, Directories, Limits, Sharing, VolumeBind};
+use crate::task::spec::{ContainerTask, CpuQuota, Directories, Limits, Sharing, VolumeBind};
 use containers::{
     Auth, ContainerSpec, Device, Dns, Endpoint, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, LABEL_TASK, ListedVolume, Logging,
     Mount, MountKind, Network, Published, Pull, SandboxSpec, Ulimit, VolumeOptions, image_name, sandbox_name,
@@ -273,6 +273,7 @@ impl ConfigReader<'_> {
             let (name, address) = line.split_once(['=', ':']).ok_or_else(invalid)?;
             let address: Option<IpAddr> = match address.trim_matches([' ', '[', ']']) {
                 "host-gateway" => gateway,
+                "own-address" => self.launch.address,
                 address => address.parse().ok(),
             };
             let address = address.ok_or_else(invalid)?;
@@ -316,7 +317,10 @@ impl ConfigReader<'_> {
     }
 
     fn runtime(&self) -> Read<Option<String>> {
-        match (self.text("runtime"), &self.options.allow_runtimes) {
+        match (
+            self.text("runtime").filter(|name| name != model::job::driver::builtin::NAME),
+            &self.options.allow_runtimes,
+        ) {
             (Some(runtime), Some(allowed)) if !allowed.contains(&runtime) => {
                 Err(self
                     .invalid("runtime", &format!("`{runtime}` is not in this node's `allow_runtimes`; add it there")))
@@ -349,6 +353,23 @@ impl ConfigReader<'_> {
             mounts.push(self.mount(block)?);
         }
         Ok(mounts)
+    }
+
+    /// The destinations of the volumes that are filled, each with the task's directory from which that is done. Without
+    /// one, it is from the image.
+    pub fn filled_volumes(&self) -> Read<Vec<(PathBuf, Option<PathBuf>)>> {
+        let volumes = resources::volumes(self.launch, &|text| self.resolve(text))?;
+        let mut filled = Vec::new();
+        for block in self.blocks("fill_volume") {
+            let target = PathBuf::from(self.field(block, "target"));
+            if !volumes.iter().any(|volume| volume.target == target && !volume.read_only) {
+                let problem = format!("{} is not the destination of a writable `volume_mount`", target.display());
+                return Err(self.invalid("fill_volume", &problem));
+            }
+            let source = Some(self.field(block, "source")).filter(|source| !source.is_empty());
+            filled.push((target, source.map(|source| self.below_task("fill_volume", &source)).transpose()?));
+        }
+        Ok(filled)
     }
 
     /// Parses `source:target[:options]`. With a `volume_driver`, a source may be a named volume of the engine; without
@@ -586,9 +607,13 @@ impl ConfigReader<'_> {
         let period = self.count("cpu_cfs_period")?.unwrap_or(CPU_PERIOD_US);
         // Podman only: a soft limit below the task's memory.
         let reserved = self.count("memory_reservation")?.filter(|bytes| *bytes < task.memory_bytes);
+        // The kernel's smallest quota is one millisecond.
+        let of_percent =
+            |percent: u64| CpuQuota { us: (percent.saturating_mul(period) / 100).max(1_000), period_us: period };
+        let stated_quota = self.count("cpu_limit_percent")?.map(of_percent);
         Ok(Limits {
             memory_bytes: reserved.unwrap_or(task.memory_bytes),
-            cpu_quota: task.cpu_quota.map(|_| cpu_quota(self.launch.node, task.cpu_mhz, period)),
+            cpu_quota: stated_quota.or(task.cpu_quota.map(|_| cpu_quota(self.launch.node, task.cpu_mhz, period))),
             cpuset: self.text("cpuset_cpus").or(task.cpuset),
             memory_max_bytes: hard.or(task.memory_max_bytes).or(reserved.map(|_| task.memory_bytes)),
             pids_max: self.pids_limit()?.unwrap_or(task.pids_max),

@@ -263,6 +263,16 @@ impl Driver for Docker {
         if config.driver != self.plugin {
             return Err(wrong_driver(self, launch));
         }
+        if model::job::driver::builtin::is_required(config) {
+            let problem =
+                "the built-in runtime is off on this node; set `client.containers.runtime = \"auto\"`".to_owned();
+            return Err(PrepareError::Config {
+                task: launch.task.name.clone(),
+                driver: self.name(),
+                key: "runtime",
+                problem,
+            });
+        }
         let env = container_env(launch);
         let values = launch.values();
         let reader = ConfigReader {
