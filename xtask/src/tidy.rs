@@ -40,6 +40,7 @@ const PURE: &[&str] = &[
     "broker",
     "jobspec",
     "catalog",
+    "compose",
     "liveness",
     "gossip",
     "scheduler",

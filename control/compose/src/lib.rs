@@ -1,0 +1,21 @@
+//! Translates Compose files into jobs, volumes and variables.
+//!
+//! ```text
+//! compose.yaml, .env ──load──► Project ──translate──► Plan
+//! ```
+//!
+//! [`load()`] does what `docker compose config` does. Every value keeps its file and line, and whether it came from the
+//! environment. The crate reads only through [`Files`].
+
+mod files;
+mod load;
+mod node;
+mod plan;
+mod problem;
+mod translate;
+
+pub use files::{Entry, Files, Owner};
+pub use load::{Options, Project, load};
+pub use plan::{Build, Condition, Dependency, Kind, Plan, Port, Requirement, Service, Variables, Volume};
+pub use problem::{Position, Problem, Problems};
+pub use translate::{SERVICE_META, Settings, dns_label, translate, variable_prefix};

@@ -1,0 +1,229 @@
+//! A service's names, published ports, routes and health check.
+//!
+//! Each name is a service of the catalog whose virtual address forwards all ports. Each published port is a further
+//! one, because it has its own target and its own list of allowed clients.
+
+use super::draft::{Draft, dns_label};
+use super::hcl::{Block, quote};
+use super::keys::Findings;
+use crate::load::long_syntax::port_range;
+use crate::node::Node;
+use crate::plan::{Kind, Port};
+use crate::problem::Result;
+use model::job::driver::builtin::HEALTHCHECK;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// A service of the catalog needs a port. This one tells its check that there is no particular one.
+const NO_PORT: u16 = 1;
+/// SSH and meshctl's own.
+const PORTS_OF_NODE: [u16; 4] = [22, 4646, 4647, 4648];
+/// Each check runs the test again, which is too much for a range of ports.
+const CHECKED_PORTS_MAX: usize = 8;
+
+impl Draft<'_> {
+    pub fn network(&mut self) -> Result<()> {
+        let service = self.service;
+        let names = self.names()?;
+        let check = self.check()?;
+        let main_port = self.main_port()?;
+        let mut hosts: Vec<_> = service["extra_hosts"].texts()?.iter().map(|host| host.replacen('=', ":", 1)).collect();
+        let mut meta = Vec::new();
+
+        match service["network_mode"].text()? {
+            "" | "bridge" | "default" => {
+                self.publish(&check)?;
+                meta.push(("vip_port", quote("any")));
+                // Programs bind to their own name, and checks call it before the virtual address has an instance.
+                hosts.extend(names.iter().map(|name| format!("{name}:own-address")));
+            }
+            mode @ ("host" | "none") => {
+                self.config.text("network_mode", mode);
+                if !service["ports"].items().is_empty() {
+                    self.findings.warn(&service["ports"], format!("`ports` has no effect in network mode {mode}"));
+                }
+            }
+            _ => return Err(service["network_mode"].invalid("bridge, host or none, as services share no network")),
+        }
+        // Nodes answer for `consul` whatever the cluster's domain is.
+        let domain = format!("{}.ns.consul", dns_label(&self.project.name));
+        self.config.texts("dns_search_domains", &[vec![domain.as_str()], service["dns_search"].texts()?].concat());
+        self.config.texts("dns_options", &service["dns_opt"].texts()?).texts("extra_hosts", &hosts);
+
+        let labels = names.iter().filter(|name| !name.contains('.')).map(|name| dns_label(name));
+        let labels: BTreeSet<String> = labels.chain([self.id.clone()]).collect();
+        for label in labels.iter().filter(|_| self.kind != Kind::OneShot) {
+            let mut block = catalog_service(label, main_port.unwrap_or(NO_PORT), &["proto=udp"]);
+            self.group.add(block.map("meta", &meta).add(&check));
+        }
+        let routes = &service["x-meshctl"]["routes"];
+        if routes.is_set() {
+            let port =
+                main_port.ok_or_else(|| routes.problem("`routes` needs `port`, at which the container listens"))?;
+            let tags: Vec<String> = routes.texts()?.into_iter().map(route_tag).collect();
+            self.group.add(catalog_service(&format!("{}-http", self.id), port, &tags).add(&check));
+        }
+        Ok(())
+    }
+
+    /// All that other services may call this one.
+    fn names(&mut self) -> Result<BTreeSet<String>> {
+        let service = self.service;
+        let mut names =
+            vec![service.with_text(self.name), service["container_name"].clone(), service["hostname"].clone()];
+        names.extend(service["networks"].entries().values().flat_map(|network| network["aliases"].items()).cloned());
+        for link in self.project.root["services"].entries().values().flat_map(|other| other["links"].items()) {
+            let alias = link.text()?.split_once(':').filter(|(linked, _)| *linked == self.name);
+            names.extend(alias.map(|(_, alias)| link.with_text(alias)));
+        }
+        let mut texts = BTreeSet::new();
+        for name in &names {
+            let Some(text) = name.non_empty()?.filter(|text| *text != "localhost") else { continue };
+            if text.contains('.') {
+                self.findings
+                    .warn(name, format!("other services cannot use a name with dots; they can use `{}`", self.id));
+            }
+            texts.insert(text.to_owned());
+        }
+        Ok(texts)
+    }
+
+    fn main_port(&self) -> Result<Option<u16>> {
+        let published = self.service["ports"].items().iter().filter(|port| port["protocol"].as_text() == Some("tcp"));
+        let mut ports = published.map(|port| &port["target"]).chain(self.service["expose"].items());
+        let first = ports.find_map(|port| port.as_text()?.trim_end_matches("/tcp").parse().ok());
+        Ok(self.service["x-meshctl"]["port"].number()?.or(first))
+    }
+
+    fn check(&mut self) -> Result<Block> {
+        let health = &self.service["healthcheck"];
+        let test =
+            if health["disable"].flag(false)? { vec![quote("NONE")] } else { self.store.command(&health["test"])? };
+        if !matches!(health["test"].texts()?[..], [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..]) {
+            return Err(health["test"].problem("a test must be CMD or CMD-SHELL with a command, or NONE"));
+        }
+        let mut check = Block::new("check");
+        check.text("name", "healthcheck").text("type", "script").text("task", &self.id);
+        check.text("command", HEALTHCHECK).list("args", &test);
+        for key in ["interval", "timeout"] {
+            let duration = health[key].duration()?.filter(|duration| !duration.is_zero());
+            check.duration(key, duration.unwrap_or(Duration::from_secs(30)).max(Duration::from_secs(1)));
+        }
+        check.raw("failures_before_critical", health["retries"].number::<u16>()?.unwrap_or(3));
+        Ok(check)
+    }
+
+    fn publish(&mut self, check: &Block) -> Result<()> {
+        let mut network = Block::new("network");
+        network.text("mode", "bridge");
+        // Otherwise the port of each service would also be open at a dynamic port of the node.
+        self.group.map("meta", &[("meshctl_host_ports", quote("labelled"))]);
+        let mut dynamic = BTreeSet::new();
+        let mut services = Vec::new();
+        for item in self.service["ports"].items() {
+            let port = port_of(item)?;
+            let is_local = port.address.is_some_and(|address| address.is_loopback());
+            let is_same = |other: &Port| other.tag() == port.tag() && other.target == port.target;
+            match port.published {
+                0 if port.address.is_some() => return Err(item.problem("a port at an address needs a fixed number")),
+                0 => drop(dynamic.insert(port.target)),
+                // Files list a port once for each address family.
+                _ if self
+                    .ports
+                    .iter()
+                    .any(|other| is_same(other) && other.address.is_some() == port.address.is_some()) => {}
+                published => {
+                    let earlier = self.ports.iter().filter(|other| other.published == published).count();
+                    let suffix = if earlier == 0 { String::new() } else { format!("-{earlier}") };
+                    let mut block =
+                        catalog_service(&format!("{}-{published}{suffix}", self.id), port.target, &[port.tag()]);
+                    let mut meta = Vec::from_iter(is_local.then(|| ("mesh.allow", quote("127.0.0.1"))));
+                    meta.extend((item["app_protocol"].text()? == "http").then(|| ("mesh.app_protocol", quote("http"))));
+                    block.map("meta", &meta);
+                    if port.protocol == "tcp" && services.len() < CHECKED_PORTS_MAX {
+                        block.add(check);
+                    }
+                    services.push(block);
+                    self.ports.push(port);
+                }
+            }
+        }
+        for target in dynamic {
+            network.add(Block::named("port", &format!("port_{target}")).raw("to", target));
+        }
+        for block in [&network].into_iter().chain(&services) {
+            self.group.add(block);
+        }
+        Ok(())
+    }
+}
+
+/// Says so if the file's networks would keep anything apart.
+pub(super) fn check_networks(root: &Node, findings: &mut Findings) {
+    for (name, network) in root["networks"].entries() {
+        if network["internal"].flag(false) != Ok(false) {
+            findings
+                .warn(network, format!("network `{name}` is not internal here: its services can reach the outside"));
+        }
+        if network["driver"].as_text().is_some_and(|driver| !["bridge", "overlay"].contains(&driver)) {
+            findings.errors.insert(network["driver"].invalid("bridge or overlay"));
+        }
+    }
+    let mut earlier: Vec<(&String, BTreeSet<&str>)> = Vec::new();
+    let mut apart = None;
+    for (name, service) in root["services"].entries().iter().filter(|(_, service)| !service["network_mode"].is_set()) {
+        let mut joined: BTreeSet<&str> = service["networks"].entries().keys().map(String::as_str).collect();
+        for unknown in
+            joined.iter().filter(|name| **name != "default" && !root["networks"].entries().contains_key(**name))
+        {
+            findings.errors.insert(service["networks"].problem(format!("network `{unknown}` is not in `networks`")));
+        }
+        if joined.is_empty() {
+            joined.insert("default");
+        }
+        apart = apart.or(earlier.iter().find(|(_, other)| other.is_disjoint(&joined)).map(|(other, _)| (*other, name)));
+        earlier.push((name, joined));
+    }
+    if let Some((first, second)) = apart {
+        findings.warn(&root["networks"], format!("the networks do not stay separate: `{first}` can reach `{second}`"));
+    }
+}
+
+/// `published` is 0 if the node chooses it.
+fn port_of(item: &Node) -> Result<Port> {
+    let target =
+        item["target"].number()?.filter(|target| *target != 0).ok_or_else(|| item.problem("`target` is missing"))?;
+    // Docker gives each replica a port of a range. Here all are behind the first.
+    let published = item["published"].parse("a port", port_range)?.map_or(0, |range| *range.start());
+    let address = item["host_ip"].parse("an IP address", |text| text.parse::<IpAddr>().ok())?;
+    let protocol = item["protocol"].text()?.to_owned();
+    if protocol != "tcp" && protocol != "udp" {
+        return Err(item["protocol"].invalid("tcp or udp"));
+    }
+    if PORTS_OF_NODE.contains(&published) {
+        return Err(item.problem(format!("the nodes themselves need port {published}; publish another one")));
+    }
+    Ok(Port {
+        at: item.at.clone(),
+        address: address.filter(|address| !address.is_unspecified()),
+        published,
+        target,
+        protocol,
+    })
+}
+
+fn catalog_service(name: &str, port: u16, tags: &[impl AsRef<str>]) -> Block {
+    let mut block = Block::new("service");
+    block.text("name", name).text("port", &port.to_string()).texts("tags", tags);
+    block
+}
+
+/// A route is a host, a path or both, and then options.
+fn route_tag(route: &str) -> String {
+    let (place, options) = route.split_at(route.find(' ').unwrap_or(route.len()));
+    format!(
+        "urlprefix-{place}{}{options}",
+        if place.contains('/') || options.contains("proto=tcp") || options.contains("proto=udp") { "" } else { "/" }
+    )
+}
