@@ -12,7 +12,7 @@ use cli_daemon::dev;
 use cli_daemon::tools::doctor;
 use cli_services::store::{event, kv, lock, var, watch};
 use cli_services::{address, catalog, dns, intention, maint, mesh, region, route, service};
-use cli_workloads::{alloc, deployment, eval, fmt, job, scaling, volume};
+use cli_workloads::{alloc, compose, deployment, eval, fmt, job, scaling, volume};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -130,9 +130,11 @@ pub enum Command {
     Operator(operator::Command),
     /// Stream the log of a server or agent
     Monitor(monitor::Options),
-    /// List, pull and prune the container images of a node
+    /// Push container images to the cluster, and manage those of a node
     #[command(subcommand)]
     Image(image::Command),
+    /// Run the application of a Compose file
+    Compose(compose::Options),
     /// Run garbage collection
     #[command(subcommand)]
     System(system::Command),
@@ -238,6 +240,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Token(command) => success(token::run(&endpoint, &command)),
         Command::Operator(command) => success(operator::run(&endpoint, command)),
         Command::Monitor(options) => success(monitor::run(&endpoint, &options)),
+        Command::Compose(options) => success(compose::run(&endpoint, options)),
         Command::Image(command) => success(image::run(&endpoint, &command)),
         Command::System(command) => success(system::run(&endpoint, &command)),
         Command::Server(command) => success(server::run(&endpoint, command)),

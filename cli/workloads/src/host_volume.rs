@@ -169,7 +169,7 @@ fn find(endpoint: &Endpoint, text: &str, access: Access) -> Result<HostVolumeStu
     }
 }
 
-fn path_of(id: &str) -> String {
+pub fn path_of(id: &str) -> String {
     format!("/v1/volume/host/{}", encode(id))
 }
 

@@ -5,6 +5,7 @@
 extern crate cli_base;
 
 pub mod alloc;
+pub mod compose;
 pub mod deployment;
 pub mod eval;
 pub mod fmt;

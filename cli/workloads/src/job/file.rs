@@ -180,7 +180,7 @@ pub fn routing_warnings(job: &model::Job) -> Vec<String> {
 }
 
 /// Route tags that nodes will not serve as written. Those with variables are complete only on the nodes.
-fn invalid_route_tags(job: &model::Job) -> Vec<String> {
+pub(crate) fn invalid_route_tags(job: &model::Job) -> Vec<String> {
     let problem = |tag: &str| match dataplane::tags::parse(tag) {
         Some(route) => Some(route.err()?.to_string()),
         None => Some(route_tags::Route::parse(tag)?.and_then(|route| route.rules).err()?.to_string()),

@@ -117,7 +117,7 @@ fn has_changes(plan: &JobPlanResponse) -> bool {
         || plan.diff.as_ref().is_some_and(|diff| diff.kind != DiffType::None)
 }
 
-pub(super) fn render_diff(diff: &JobDiff) -> String {
+pub(crate) fn render_diff(diff: &JobDiff) -> String {
     let annotated = |notes: String| if notes.is_empty() { notes } else { format!(" ({notes})") };
     let mut lines = vec![format!("{}Job: \"{}\"", marker(diff.kind), diff.id)];
     lines.extend(body(diff.kind, &diff.fields, &diff.objects, 1));

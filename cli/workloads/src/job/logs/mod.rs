@@ -19,8 +19,9 @@ use selection::{Alloc, Filter, Job};
 use std::io::{self, IsTerminal, Write};
 
 const TAIL_LINES: u64 = 10;
+const FOLLOWED_LOGS: u16 = 200;
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub struct Options {
     /// Follow: start near the end, and keep printing new output, also of new allocations
     #[arg(short)]
@@ -47,11 +48,17 @@ pub struct Options {
     #[arg(long)]
     stderr: bool,
     /// With -f: how many logs are followed at once; a task has two
-    #[arg(long, value_name = "COUNT", default_value_t = 200, requires = "follow",
+    #[arg(long, value_name = "COUNT", default_value_t = FOLLOWED_LOGS, requires = "follow",
           value_parser = clap::value_parser!(u16).range(1..=2000))]
     max_logs: u16,
     /// The job ID
     pub id: String,
+}
+
+impl Options {
+    pub fn of_job(id: &str, follow: bool, lines: Option<u64>) -> Self {
+        Self { id: id.to_owned(), follow, n: lines, max_logs: FOLLOWED_LOGS, ..Self::default() }
+    }
 }
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {

@@ -1,0 +1,49 @@
+//! `meshctl compose down`.
+
+use super::record::Deployed;
+use crate::host_volume;
+use anyhow::{Context, Result, ensure};
+use cli_base::prompt;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+
+pub(super) fn run(deployed: &Deployed, deletes_volumes: bool) -> Result<()> {
+    let record = deployed.record()?;
+    let all = if deletes_volumes || !record.volumes.is_empty() { deployed.volumes()? } else { Vec::new() };
+    let (volumes, others): (Vec<_>, Vec<_>) = all.iter().partition(|volume| record.volumes.contains_key(&volume.name));
+    for volume in others.iter().filter(|_| deletes_volumes) {
+        println!("Keeping volume {}, which `up` has not created", volume.name);
+    }
+    let names = volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(", ");
+    if deletes_volumes && !volumes.is_empty() {
+        ensure!(prompt::confirm(&format!("Delete all data in {names}?"))?, "nothing was changed");
+    }
+
+    // Services stop before those that they depend on.
+    let mut by_rank: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for (_, job) in deployed.services() {
+        by_rank.entry(record.ranks.get(&job.id)).or_default().push(&job.id);
+    }
+    for jobs in by_rank.values().rev() {
+        deployed.remove(jobs)?;
+        println!("Removed {}", jobs.join(", "));
+    }
+    if by_rank.is_empty() {
+        println!("Project `{}` has no services in the cluster", deployed.name);
+    }
+    // The servers forget a job that has ended, but not its variables.
+    for job in record.ranks.keys() {
+        deployed.prune_variables(job)?;
+    }
+
+    if !deletes_volumes && !volumes.is_empty() {
+        println!("Kept the data in {names}");
+        return Ok(());
+    }
+    for volume in &volumes {
+        let deleted = deployed.endpoint.delete::<IgnoredAny>(&host_volume::path_of(&volume.id));
+        deleted.with_context(|| format!("failed to delete volume {}", volume.name))?;
+        println!("Deleted volume {}", volume.name);
+    }
+    if record.ranks.is_empty() { Ok(()) } else { deployed.delete_record() }
+}

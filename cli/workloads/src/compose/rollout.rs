@@ -1,0 +1,245 @@
+//! Submits each service once its dependencies allow it, and follows it until it is ready.
+
+use super::progress::{Observation, Progress, events, has_failed, is_wanted};
+use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
+use crate::health;
+use crate::job::plan::render_diff;
+use anyhow::{Context, Result, bail};
+use cli_base::client::is_transient;
+use compose::{Condition, Dependency, Kind, Service};
+use nomad_api::{
+    Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse, JobRegisterRequest, JobSubmission,
+};
+use serde::de::IgnoredAny;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// A service can be reached only once it is ready, so `service_started` waits for that too. It does so only briefly,
+/// because the health check may need the dependent service.
+const STARTED_GRACE: Duration = Duration::from_secs(5);
+/// Until then, a check that fails is no news.
+const CAUSES_AFTER: Duration = Duration::from_secs(10);
+
+enum Action {
+    Keep,
+    Create,
+    /// With the difference.
+    Update(String),
+    /// The job has failed for good, or has another type.
+    Recreate,
+}
+
+pub(super) struct Step<'a> {
+    service: &'a Service,
+    action: Action,
+    version: u64,
+    progress: Progress,
+    /// When `progress` last changed.
+    since: Instant,
+    printed: BTreeSet<String>,
+}
+
+pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, timeout: Duration) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        for index in 0..steps.len() {
+            let (earlier, rest) = steps.split_at_mut(index);
+            let step = &mut rest[0];
+            match step.advance(deployed, earlier) {
+                Err(error) if is_transient(&error) => step.print_once(format!("{error:#}; will retry")),
+                result => result.with_context(|| format!("failed to start `{}`", step.service.name))?,
+            }
+        }
+        if !steps.iter().any(Step::is_active) || began.elapsed() > timeout {
+            break;
+        }
+        std::thread::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 5, Duration::from_secs(1)));
+    }
+
+    let mut problems = Vec::new();
+    for step in &steps {
+        let name = &step.service.name;
+        match step.progress {
+            Progress::Ready | Progress::Completed => deployed.prune_variables(step.id())?,
+            Progress::Failed => problems.push(format!("`{name}` has failed")),
+            Progress::Waiting => problems.push(format!("`{name}` was left as it is")),
+            Progress::Submitted | Progress::Running => problems.push(format!("`{name}` is not ready yet")),
+        }
+    }
+    if !problems.is_empty() {
+        bail!("{}; see `meshctl compose ps` and `meshctl compose logs`", problems.join(", "));
+    }
+    Ok(())
+}
+
+impl<'a> Step<'a> {
+    pub fn plan(deployed: &Deployed, service: &'a Service) -> Result<Self> {
+        let action = action_for(deployed, service)?;
+        Ok(Self {
+            service,
+            action,
+            version: 0,
+            progress: Progress::Waiting,
+            since: Instant::now(),
+            printed: BTreeSet::new(),
+        })
+    }
+
+    pub fn print(&self) {
+        let name = &self.service.name;
+        match &self.action {
+            Action::Keep => println!("service {name}: unchanged"),
+            Action::Create => println!("service {name}: create"),
+            Action::Recreate => println!("service {name}: create again"),
+            Action::Update(diff) => println!("service {name}: update\n  {}", diff.replace('\n', "\n  ")),
+        }
+    }
+
+    fn id(&self) -> &'a str {
+        self.service.job.id.name()
+    }
+
+    fn is_changed(&self) -> bool {
+        !matches!(self.action, Action::Keep)
+    }
+
+    fn is_active(&self) -> bool {
+        matches!(self.progress, Progress::Submitted | Progress::Running)
+    }
+
+    fn satisfies(&self, dependency: &Dependency) -> bool {
+        match self.progress {
+            Progress::Ready | Progress::Completed => true,
+            Progress::Running => dependency.condition == Condition::Started && self.since.elapsed() >= STARTED_GRACE,
+            Progress::Failed => !dependency.is_required,
+            Progress::Waiting | Progress::Submitted => false,
+        }
+    }
+
+    fn advance(&mut self, deployed: &Deployed, earlier: &[Self]) -> Result<()> {
+        if self.is_active() {
+            return self.observe(deployed);
+        }
+        let step_of = |dependency: &Dependency| earlier.iter().find(|step| step.service.name == dependency.service);
+        let needed: Vec<_> =
+            self.service.dependencies.iter().filter_map(|other| Some((other, step_of(other)?))).collect();
+        if self.progress != Progress::Waiting || !needed.iter().all(|(dependency, step)| step.satisfies(dependency)) {
+            return Ok(());
+        }
+        if !self.is_changed() && needed.iter().any(|(dependency, step)| dependency.restarts && step.is_changed()) {
+            self.print_once("restarting, as `depends_on` asks".to_owned());
+            for alloc in deployed.allocs(self.id())?.iter().filter(|alloc| alloc.client_status == "running") {
+                deployed
+                    .endpoint
+                    .put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
+            }
+        }
+        self.submit(deployed)
+    }
+
+    fn submit(&mut self, deployed: &Deployed) -> Result<()> {
+        if matches!(self.action, Action::Recreate) {
+            deployed.remove(&[self.id()])?;
+        }
+        // A path names its content, so one that exists needs no write.
+        let existing = if self.service.variables.is_empty() { Vec::new() } else { deployed.variables_of(self.id())? };
+        for (path, items) in self.service.variables.iter().filter(|(path, _)| !existing.contains(path)) {
+            deployed.put_variable(path, &json!(items))?;
+        }
+        if self.is_changed() {
+            let source = self.service.job_file.clone();
+            let submission = Some(JobSubmission { source, format: "hcl2".to_owned(), ..JobSubmission::default() });
+            let request =
+                JobRegisterRequest { job: Some(Job::as_written(&self.service.job)), submission, ..Default::default() };
+            deployed.endpoint.put::<IgnoredAny>("/v1/jobs", &request)?;
+        }
+        self.version = deployed.endpoint.get::<Job>(&job_url(self.id(), ""))?.version.unwrap_or_default();
+        self.progress = Progress::Submitted;
+        self.since = Instant::now();
+        Ok(())
+    }
+
+    fn observe(&mut self, deployed: &Deployed) -> Result<()> {
+        let endpoint = &deployed.endpoint;
+        // The allocations are read last, so that they explain a failed deployment.
+        let deployment: Option<Deployment> = endpoint.get(&job_url(self.id(), "/deployment"))?;
+        let seen = Observation {
+            deployment: deployment.filter(|deployment| self.is_changed() && deployment.job_version == self.version),
+            health: deployed.health(self.id())?,
+            allocs: deployed.allocs(self.id())?,
+        };
+        let progress = match seen.progress(self.version) {
+            Progress::Ready if self.service.kind == Kind::OneShot && self.service.job.groups[0].count > 0 => {
+                Progress::Running
+            }
+            progress => progress,
+        };
+
+        // Only the node knows the image's `VOLUME` entries.
+        let messages =
+            seen.allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.job_version == self.version).flat_map(events);
+        for event in messages.filter(|event| event.display_message.contains("mount a volume")).collect::<Vec<_>>() {
+            self.print_once(format!("warning: {}", event.display_message));
+        }
+        if progress == self.progress {
+            if self.since.elapsed() > CAUSES_AFTER {
+                for cause in &seen.health.causes {
+                    self.print_once(cause.message.clone());
+                }
+            }
+            return Ok(());
+        }
+        self.progress = progress;
+        self.since = Instant::now();
+        match progress {
+            Progress::Ready => self.print_once("ready".to_owned()),
+            Progress::Completed => self.print_once("completed".to_owned()),
+            Progress::Failed => {
+                self.print_once("failed".to_owned());
+                health::print(&health::sections(endpoint, &deployed.health(self.id())?.causes, 0, &[]));
+                // A restarting task would keep the deployment, and its revert, waiting until the deadline.
+                if let Some(deployment) = seen.deployment.filter(|deployment| deployment.status == "running")
+                    && !seen.allocs.iter().any(|alloc| alloc.job_version == self.version && has_failed(alloc))
+                {
+                    endpoint.put::<IgnoredAny>(&format!("/v1/deployment/fail/{}", deployment.id), &json!({}))?;
+                }
+            }
+            Progress::Waiting | Progress::Submitted | Progress::Running => {}
+        }
+        Ok(())
+    }
+
+    fn print_once(&mut self, text: String) {
+        if !self.printed.contains(&text) {
+            println!("{}: {text}", self.service.name);
+            self.printed.insert(text);
+        }
+    }
+}
+
+fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
+    let id = service.job.id.name();
+    let Some(existing) = deployed.jobs.iter().find(|job| job.id == id) else { return Ok(Action::Create) };
+    let job = Job::as_written(&service.job);
+    let allocs = deployed.allocs(id)?;
+    // A server that has ended with code 0 is as much down as one that has crashed.
+    let is_dead =
+        !allocs.iter().any(is_live) && allocs.iter().any(|alloc| is_wanted(alloc) && alloc.client_status == "failed");
+    if is_dead || existing.stop || job.kind.as_ref() != Some(&existing.kind) {
+        return Ok(Action::Recreate);
+    }
+    let request = JobPlanRequest { job: Some(job), diff: true, preserve_counts: false };
+    let plan: JobPlanResponse = deployed.endpoint.put(&job_url(id, "/plan"), &request)?;
+    Ok(plan.diff.filter(|diff| diff.kind != DiffType::None).map_or(Action::Keep, |diff| Action::Update(describe(diff))))
+}
+
+/// The templates only name variables, so their many lines say nothing.
+fn describe(mut diff: JobDiff) -> String {
+    let mut has_new_files = false;
+    for task in diff.task_groups.iter_mut().flat_map(|group| &mut group.tasks) {
+        has_new_files |= task.objects.iter().any(|object| object.name == "Template" && object.kind != DiffType::None);
+        task.objects.retain(|object| object.name != "Template");
+    }
+    render_diff(&diff) + if has_new_files { "\n    +/- copied files, secrets or values" } else { "" }
+}

@@ -1,0 +1,83 @@
+//! The flags that choose a project. They may stand before the subcommand, as with Docker, or after it.
+
+use super::disk::Disk;
+use super::record::Deployed;
+use crate::job::file::invalid_route_tags;
+use anyhow::{Context, Result, anyhow, bail};
+use clap::Args;
+use cli_base::client::Endpoint;
+use compose::{Plan, Project, Settings};
+use std::path::PathBuf;
+
+#[derive(Args)]
+pub(super) struct Source {
+    /// A Compose file; later ones override earlier ones [default: compose.yaml and compose.override.yaml]
+    #[arg(short, long, value_name = "FILE")]
+    file: Vec<PathBuf>,
+    /// The project, which is also its namespace [default: the file's `name`, or its directory]
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// Read variables from this file instead of .env; repeatable
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Also use the services of this profile; repeatable
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
+}
+
+impl Source {
+    pub fn and(mut self, later: Self) -> Self {
+        self.file.extend(later.file);
+        self.env_file.extend(later.env_file);
+        self.profile.extend(later.profile);
+        self.named(later.project_name)
+    }
+
+    pub fn named(self, name: Option<String>) -> Self {
+        Self { project_name: name.or(self.project_name), ..self }
+    }
+
+    pub fn load(&self, services: &[String]) -> Result<Project> {
+        let texts =
+            std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        let options = compose::Options {
+            working_directory: std::env::current_dir().context("failed to find the working directory")?,
+            environment: texts.collect(),
+            files: self.file.clone(),
+            env_files: self.env_file.clone(),
+            name: self.project_name.clone(),
+            profiles: self.profile.clone(),
+            services: services.to_vec(),
+        };
+        Ok(compose::load(&options, &Disk)?)
+    }
+
+    /// With -p, it needs no file.
+    pub fn open(&self, endpoint: &Endpoint) -> Result<Deployed> {
+        let name = match &self.project_name {
+            Some(name) => name.clone(),
+            None => self.load(&[]).context("failed to find the project's name, which -p can give")?.name,
+        };
+        Deployed::read(endpoint, &name)
+    }
+}
+
+pub(super) fn translate(project: &Project, settings: &Settings) -> Result<Plan> {
+    let plan =
+        compose::translate(project, &Disk, settings).map_err(|problems| anyhow!("invalid project:\n{problems}"))?;
+    for service in &plan.services {
+        if let Some(problem) = invalid_route_tags(&service.job).first() {
+            bail!("service `{}` has an invalid route in `x-meshctl`: {problem}", service.name);
+        }
+    }
+    Ok(plan)
+}
+
+/// Translates without a cluster, and prints the warnings.
+pub(super) fn check(project: &Project) -> Result<Plan> {
+    let plan = translate(project, &Settings::default())?;
+    for warning in &plan.warnings {
+        eprintln!("Warning: {warning}");
+    }
+    Ok(plan)
+}

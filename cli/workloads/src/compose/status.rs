@@ -1,0 +1,122 @@
+//! `meshctl compose ps` and `logs`.
+
+use super::progress::{has_succeeded, is_wanted};
+use super::record::{Deployed, is_live, job_url};
+use crate::health;
+use crate::job::logs;
+use anyhow::{Result, ensure};
+use clap::Args;
+use cli_base::output::{print_json, table};
+use nomad_api::AllocationListStub;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::sync::mpsc;
+
+#[derive(Args)]
+pub(super) struct LogOptions {
+    /// Only these services
+    services: Vec<String>,
+    /// Keep printing new output
+    #[arg(short, long)]
+    follow: bool,
+    /// Start this many lines before the end of each log [default: 10 with -f, or else at the beginning]
+    #[arg(short = 'n', long, value_name = "LINES")]
+    tail: Option<u64>,
+    /// The project
+    #[arg(short, long, value_name = "NAME")]
+    pub project_name: Option<String>,
+}
+
+pub(super) fn list(deployed: &Deployed, as_json: bool) -> Result<()> {
+    let mut objects = Vec::new();
+    let mut rows = Vec::new();
+    let mut causes = Vec::new();
+    for (name, job) in deployed.services() {
+        let mut health = deployed.health(&job.id)?;
+        let allocs: Vec<_> = deployed.allocs(&job.id)?.into_iter().filter(is_wanted).collect();
+        if !allocs.is_empty() && allocs.iter().all(has_succeeded) {
+            health.healthy = health.desired;
+            "Completed".clone_into(&mut health.state);
+        } else {
+            causes.extend(health.causes);
+        }
+        let nodes: BTreeSet<&str> = allocs.iter().map(|alloc| alloc.node_name.as_str()).collect();
+        let whole: Value = deployed.endpoint.get(&job_url(&job.id, ""))?;
+        let group = &whole["TaskGroups"][0];
+        let image = text(&group["Tasks"][0]["Config"]["image"]).split('@').next().unwrap_or_default();
+        let ready = format!("{}/{}", health.healthy, health.desired);
+        let ports = ports(deployed, group, &allocs)?;
+        objects.push(json!({
+            "Service": name,
+            "Image": image,
+            "State": health.state,
+            "Ready": health.healthy,
+            "Desired": health.desired,
+            "Nodes": nodes,
+            "Ports": ports,
+        }));
+        rows.push(cells![name, image, health.state, ready, Vec::from_iter(nodes).join(", "), ports.join(", ")]);
+    }
+    if as_json {
+        print_json(&objects.into());
+        return Ok(());
+    }
+    println!("{}", table(["Service", "Image", "State", "Ready", "Nodes", "Ports"], rows));
+    health::print_last(health::sections(&deployed.endpoint, &causes, 0, &[]));
+    Ok(())
+}
+
+pub(super) fn logs(deployed: &Deployed, options: &LogOptions) -> Result<()> {
+    ensure!(deployed.services().count() > 0, "project `{}` has no services in the cluster", deployed.name);
+    for wanted in &options.services {
+        ensure!(deployed.services().any(|(name, _)| name == wanted), "there is no service `{wanted}` in the cluster");
+    }
+    let (sender, results) = mpsc::channel();
+    for (_, job) in
+        deployed.services().filter(|(name, _)| options.services.is_empty() || options.services.contains(name))
+    {
+        let of_job = logs::Options::of_job(&job.id, options.follow, options.tail);
+        let endpoint = deployed.endpoint.clone();
+        let sender = sender.clone();
+        if options.follow {
+            std::thread::spawn(move || sender.send(logs::run(&endpoint, &of_job)));
+        } else if deployed.allocs(&job.id)?.iter().any(|alloc| alloc.task_states.is_some()) {
+            sender.send(logs::run(&endpoint, &of_job))?;
+        }
+    }
+    drop(sender);
+    // Following ends only with an error, or when the output is closed.
+    results.into_iter().take(if options.follow { 1 } else { usize::MAX }).collect()
+}
+
+fn ports(deployed: &Deployed, group: &Value, allocs: &[AllocationListStub]) -> Result<Vec<String>> {
+    let mut ports = Vec::new();
+    for service in items(&group["Services"]) {
+        for route in items(&service["Tags"]).iter().filter_map(|tag| text(tag).strip_prefix("urlprefix-")) {
+            let place = route.split(' ').next().unwrap_or_default();
+            let protocol = if route.ends_with("proto=udp") { "/udp" } else { "" };
+            ports.push(format!(
+                "{}{place}->{}{protocol}",
+                text(&service["Meta"]["mesh.allow"]),
+                text(&service["PortLabel"])
+            ));
+        }
+    }
+    let is_open = |port: &Value| text(&port["Label"]).starts_with("port_");
+    let has_dynamic_ports = items(&group["Networks"][0]["DynamicPorts"]).iter().any(is_open);
+    for alloc in allocs.iter().filter(|alloc| has_dynamic_ports && is_live(alloc)) {
+        let whole: Value = deployed.endpoint.get(&format!("/v1/allocation/{}", alloc.id))?;
+        for port in items(&whole["AllocatedResources"]["Shared"]["Ports"]).iter().filter(|port| is_open(port)) {
+            ports.push(format!("{}:{}->{}", text(&port["HostIP"]), port["Value"], port["To"]));
+        }
+    }
+    Ok(ports)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}

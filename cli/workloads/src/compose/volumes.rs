@@ -1,0 +1,75 @@
+//! Creates a project's host volumes, each on the node of those that it is used with.
+
+use super::record::{Deployed, Record};
+use crate::host_volume;
+use anyhow::{Context, Result, bail, ensure};
+use compose::Plan;
+use jobspec::VolumeFile;
+use nomad_api::{HostVolume, HostVolumeMessage};
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// Changes to volumes that share a node.
+pub(super) struct Changes {
+    node_id: Option<String>,
+    /// By name. One with an ID exists, and gets other backup settings.
+    volumes: Vec<(String, HostVolume)>,
+}
+
+pub(super) fn plan(deployed: &Deployed, plan: &Plan, record: &Record) -> Result<Vec<Changes>> {
+    let existing = if plan.volumes.is_empty() { Vec::new() } else { deployed.volumes()? };
+    let mut changes = Vec::new();
+    for group in &plan.volumes {
+        let names: Vec<&str> = group.iter().map(|volume| volume.name.as_str()).collect();
+        let found = existing.iter().filter(|volume| names.contains(&volume.name.as_str()));
+        let mut nodes: BTreeSet<String> = found.map(|volume| volume.node_id.clone()).collect();
+        ensure!(nodes.len() <= 1, "{} must be on one node; see `meshctl volume move`", names.join(" and "));
+
+        let mut volumes = Vec::new();
+        for compose::Volume { at, name, file } in group {
+            let found = existing.iter().find(|volume| volume.name == *name);
+            let Some(file) = file else {
+                ensure!(
+                    found.is_some(),
+                    "{at}the project's namespace has no volume {name}; see `meshctl volume create`"
+                );
+                continue;
+            };
+            let VolumeFile::Host(request) = jobspec::parse_volume(name, file)? else {
+                bail!("{name} is no host volume")
+            };
+            let wanted = HostVolume::from(&request);
+            match found {
+                None => volumes.push((name.clone(), wanted)),
+                // An operator's own settings stay until the file's change.
+                Some(_) if record.volumes.get(name).cloned().unwrap_or_default() == json!(wanted.backup) => {}
+                Some(found) => {
+                    let current = deployed.endpoint.get(&host_volume::path_of(&found.id))?;
+                    volumes.push((name.clone(), HostVolume { backup: wanted.backup, ..current }));
+                }
+            }
+        }
+        changes.push(Changes { node_id: nodes.pop_first(), volumes });
+    }
+    Ok(changes)
+}
+
+impl Changes {
+    pub fn print(&self) {
+        for (name, volume) in &self.volumes {
+            println!("volume {name}: {}", if volume.id.is_some() { "change its backups" } else { "create" });
+        }
+    }
+
+    pub fn apply(mut self, deployed: &Deployed, record: &mut Record) -> Result<()> {
+        for (name, volume) in self.volumes {
+            record.volumes.insert(name.clone(), json!(volume.backup));
+            let message = HostVolumeMessage::from(HostVolume { node_id: self.node_id, ..volume });
+            let reply = deployed.endpoint.put::<HostVolumeMessage>("/v1/volume/host/create", &message);
+            let created = reply.with_context(|| format!("failed to set up volume {name}"))?.volume;
+            self.node_id = created.context("the response has no volume")?.node_id;
+            deployed.save(record)?;
+        }
+        Ok(())
+    }
+}
