@@ -21,6 +21,7 @@ pub mod bgp;
 pub mod browser;
 pub mod chaos;
 pub mod cluster;
+pub mod compose;
 pub mod docker;
 pub mod federation;
 pub mod host;

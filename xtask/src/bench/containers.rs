@@ -251,7 +251,7 @@ impl Bench {
     }
 }
 
-fn series<const N: usize>(names: [&str; N], samples: Vec<Vec<f64>>) -> [Series; N] {
+pub(super) fn series<const N: usize>(names: [&str; N], samples: Vec<Vec<f64>>) -> [Series; N] {
     let mut samples = samples.into_iter();
     names.map(|name| Series::values(name, samples.next().unwrap_or_default()))
 }

@@ -5,6 +5,7 @@ mod addresses;
 mod agent;
 mod alb;
 mod autoscaling;
+mod compose;
 mod consul;
 mod containers;
 mod dns;
@@ -35,6 +36,8 @@ pub enum Benchmark {
     Autoscaling,
     /// The failover of an address from a pool and the connections that survive it, beside keepalived.
     Addresses,
+    /// The start of a Compose project, beside Docker Compose.
+    Compose,
     /// Registrations and health queries through the Consul API.
     Consul,
     /// The built-in container runtime, beside Docker and Podman.
@@ -97,6 +100,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Alb => with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| alb::run(parts)),
         Benchmark::Addresses => addresses::run(),
         Benchmark::Autoscaling => autoscaling::run(parts),
+        Benchmark::Compose => compose::run(),
         Benchmark::Consul if consul::given_binary().is_some() => consul::run(parts),
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
         Benchmark::Containers => with_optimised_binary().and_then(|()| containers::run(parts)),

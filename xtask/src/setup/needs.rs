@@ -39,6 +39,7 @@ const NEEDS: &[(&str, Need)] = &[
     ("curl", package("curl", "curl", "HTTP client")),
     ("dig", package("bind9-dnsutils", "dig", "DNS client")),
     ("docker", package("docker.io", "dockerd", "the engine that the docker driver's tests start")),
+    ("docker-compose", Need::Download(Download::DockerCompose)),
     ("ethtool", package("ethtool", "ethtool", "lab links that finish checksums")),
     ("firewalls", package("dbus-daemon", "dbus-daemon", "firewalld's bus")),
     ("firewalls", package("python3-dbus", "/usr/lib/python3/dist-packages/dbus", "firewalld needs it")),

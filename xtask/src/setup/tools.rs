@@ -16,6 +16,7 @@ const VAULT: &str = "2.0.1";
 /// A program that tests need, and that comes from another source than the system's packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Download {
+    DockerCompose,
     Firewalls,
     OidcProvider,
     /// Unlike Debian's, it has Consul's service discovery.
@@ -27,6 +28,7 @@ pub enum Download {
 impl Download {
     pub fn name(self) -> &'static str {
         match self {
+            Self::DockerCompose => "Docker Compose",
             Self::Firewalls => "ufw and firewalld",
             Self::OidcProvider => "oidc-provider",
             Self::Prometheus => "Prometheus with Consul's service discovery",
@@ -38,6 +40,7 @@ impl Download {
     /// Does nothing if it is there. Installs no system package.
     pub fn install(self) -> Result<()> {
         match self {
+            Self::DockerCompose => conda_tool("docker-compose", netns::compose::DOCKER_COMPOSE).map(drop),
             Self::Firewalls => firewalls(),
             Self::OidcProvider => super::npm::oidc_provider(),
             Self::Prometheus => conda_tool("prometheus", PROMETHEUS).map(drop),

@@ -7,6 +7,7 @@ mod autoscaling;
 mod aws_groups;
 mod causes;
 mod chaos;
+mod compose;
 mod connect;
 mod connected_udp;
 mod containers;
