@@ -137,7 +137,11 @@ fn connections_outlive_a_firewalls_own_masquerade_rule() -> Result<()> {
     scene.cluster.nodes[0].agent.take().context("no agent")?.kill()?;
     let rules = "add table inet t; add chain inet t out { type nat hook postrouting priority 100; masquerade; }";
     scene.node().run(&["nft", rules])?;
-    scene.use_connections()?;
+    // Replies get through only once the agent has written its rules for connection tracking.
+    for [own, peer] in &mut scene.connections {
+        own.write_all(b"x")?;
+        peer.read_exact(&mut [0])?;
+    }
     scene.cluster.start_agent(0, None)?;
     scene.wait_for_way("nftables: chain out")?;
     scene.cluster.lab.passed();
