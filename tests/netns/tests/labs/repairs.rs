@@ -45,7 +45,7 @@ const DAMAGE: [Row; 27] = [
     ("all programs", "program", "for pin in $PINS/links/*; do [ -L $pin ] || bpftool link detach pinned $pin; done"),
     ("pins removed", "pin", "rm -r $PINS"),
     ("ruleset flushed", "firewall", "nft flush ruleset"),
-    ("chain flushed", "firewall", "nft flush chain ip $TABLE outgoing"),
+    ("chain flushed", "firewall", "nft flush chain ip $TABLE passing"),
     ("rule inserted", "firewall", "nft insert rule inet $TABLE-pools input drop"),
     ("forwarding off", "sysctl", "sysctl -qw net.ipv4.ip_forward=1 net.ipv4.ip_forward=0"),
     ("reverse path", "sysctl", "sysctl -qw net.ipv4.conf.eth0.rp_filter=1 net.ipv4.conf.all.rp_filter=0"),
