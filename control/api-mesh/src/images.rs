@@ -45,7 +45,7 @@ async fn namespace<'a>(state: &ServerState, options: &'a QueryOptions) -> Result
     }
     match catalog.namespaces().get(options.namespace()) {
         Some(_) => Ok(options.namespace()),
-        None => Err(HttpError::bad_request(format!("there is no namespace `{}`; name one", options.namespace()))),
+        None => Err(HttpError::bad_request(format!("namespace `{}` not found; create it", options.namespace()))),
     }
 }
 

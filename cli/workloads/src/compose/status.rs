@@ -69,7 +69,7 @@ pub(super) fn list(deployed: &Deployed, as_json: bool) -> Result<()> {
 pub(super) fn logs(deployed: &Deployed, options: &LogOptions) -> Result<()> {
     ensure!(deployed.services().count() > 0, "project `{}` has no services in the cluster", deployed.name);
     for wanted in &options.services {
-        ensure!(deployed.services().any(|(name, _)| name == wanted), "there is no service `{wanted}` in the cluster");
+        ensure!(deployed.services().any(|(name, _)| name == wanted), "service `{wanted}` not found in the cluster");
     }
     let (sender, results) = mpsc::channel();
     for (_, job) in

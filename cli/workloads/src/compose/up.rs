@@ -25,7 +25,7 @@ pub(super) struct Options {
     /// Use the images that were pushed last
     #[arg(long)]
     no_build: bool,
-    /// Remove the services that the file no longer has
+    /// Remove the services that are not in the file
     #[arg(long)]
     remove_orphans: bool,
     /// How long to wait for the services

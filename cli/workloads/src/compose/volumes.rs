@@ -36,7 +36,7 @@ pub(super) fn plan(deployed: &Deployed, plan: &Plan, record: &Record) -> Result<
                 continue;
             };
             let VolumeFile::Host(request) = jobspec::parse_volume(name, file)? else {
-                bail!("{name} is no host volume")
+                bail!("{name} is not a host volume")
             };
             let wanted = HostVolume::from(&request);
             match found {

@@ -127,7 +127,7 @@ impl Loader<'_> {
     }
 
     fn extended(&mut self, services: &Node, name: &str, scope: Scope<'_>) -> Result<Node> {
-        let missing = || scope.at.problem(format!("there is no service `{name}` to extend"));
+        let missing = || scope.at.problem(format!("unknown service `{name}` in `extends`"));
         let mut service = services.entries().get(name).ok_or_else(missing)?.clone();
         self.count(service.weight(), &service.at)?;
         let extends = expand(&service.take("extends"), "service");

@@ -104,7 +104,7 @@ fn default_files(files: &dyn Files, start: &Path, environment: &Environment) -> 
             return Ok([file].into_iter().chain(first_of(OVERRIDE_NAMES)).collect());
         }
     }
-    Err(Position::default().problem("there is no compose.yaml in this directory or above it; name a file with -f"))
+    Err(Position::default().problem("compose.yaml not found in this directory or above it; name a file with -f"))
 }
 
 fn project_name(options: &Options, environment: &Environment, documents: &[Node], directory: &Path) -> Result<String> {
@@ -131,7 +131,7 @@ fn inactive_services(services: &Node, options: &Options, environment: &Environme
     }
     for name in &options.services {
         if !services[name].is_set() {
-            return Err(services.problem(format!("there is no service `{name}`")));
+            return Err(services.problem(format!("unknown service `{name}`")));
         }
         active.extend(services[name]["profiles"].texts()?);
     }

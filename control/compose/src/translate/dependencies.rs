@@ -74,7 +74,7 @@ fn dependencies_of(project: &Project, service: &Node) -> Result<Vec<Dependency>>
                 restarts: node["restart"].flag(false)?,
             });
         } else if !project.inactive.contains(&name) {
-            return Err(node.problem(format!("there is no service `{name}`")));
+            return Err(node.problem(format!("unknown service `{name}`")));
         } else if is_required {
             return Err(node.problem(format!("service `{name}` is in no active profile; add --profile")));
         }

@@ -62,7 +62,7 @@ fn what_cannot_work_is_refused_with_its_line() {
         ("user: ${A", "invalid interpolation"),
         ("extends: web", "refers to itself"),
         ("env_file: a.env", "failed to read /shop/a.env"),
-        ("depends_on: [db]", "no service `db`"),
+        ("depends_on: [db]", "unknown service `db`"),
         ("volumes: ['data:/data']", "not in the file's `volumes`"),
         ("volumes: ['/var/run/docker.sock:/a']", "no engine"),
         ("network_mode: service:vpn", "bridge, host or none"),
