@@ -17,6 +17,10 @@ use volume_files::failed_to;
 /// The directory that the volume is in a snapshot.
 pub(crate) const ROOT_NAME: &str = "volume";
 
+/// Twice restic's minimum. The chunker does not scan the beginning of a chunk, so it scans half of a large file instead of
+/// two thirds.
+const CHUNK_BYTES_MIN: u64 = 1 << 20;
+
 /// The repositories in one store, which share a password.
 pub struct Repositories {
     store: Arc<Store>,
@@ -95,7 +99,9 @@ impl Repositories {
             }
         }
         let (backend, repository) = self.unopened(name)?;
-        let created = repository.init(&self.credentials, &KeyOptions::default(), &ConfigOptions::default());
+        let mut options = ConfigOptions::default();
+        options.set_chunk_min_size.get_or_insert_default().0 = CHUNK_BYTES_MIN;
+        let created = repository.init(&self.credentials, &KeyOptions::default(), &options);
         Ok(OpenRepository { name: name.to_owned(), repository: backend.first_error.check(created)?, backend })
     }
 
