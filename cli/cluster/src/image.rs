@@ -94,7 +94,8 @@ fn pushed_table(images: Vec<PushedImage>) -> String {
     }
     let row = |image: PushedImage| {
         let nodes = or_placeholder(image.nodes.join(", "), "<none: push it again>");
-        cells![image.name, format!("{:.12}", image.id), human_bytes(image.size), ago(image.pushed_at, now()), nodes]
+        let name = if image.replaced { format!("{} (replaced)", image.name) } else { image.name };
+        cells![name, format!("{:.12}", image.id), human_bytes(image.size), ago(image.pushed_at, now()), nodes]
     };
     table(["Image", "ID", "Size", "Pushed", "Stored On"], images.into_iter().map(row))
 }

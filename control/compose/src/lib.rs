@@ -10,12 +10,14 @@
 mod files;
 mod load;
 mod node;
+mod order;
 mod plan;
 mod problem;
 mod translate;
 
 pub use files::{Entry, Files, Owner};
 pub use load::{Options, Project, load};
+pub use order::{NextStep, Progress, ServiceState};
 pub use plan::{Build, Condition, Dependency, Kind, Plan, Port, Requirement, Service, Variables, Volume};
 pub use problem::{Position, Problem, Problems};
 pub use translate::{SERVICE_META, Settings, dns_label, translate, variable_prefix};

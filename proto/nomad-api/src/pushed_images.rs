@@ -23,6 +23,8 @@ pub struct PushedImage {
     pub pushed_at: u64,
     /// The names of the nodes that have all of it.
     pub nodes: Vec<String>,
+    /// Whether a later push has taken the name. Only `NAME@sha256:ID` then means this image.
+    pub replaced: bool,
 }
 
 /// The answer to a push.

@@ -1,22 +1,12 @@
 //! How far a version of a service has come.
 
 use super::record::is_live;
+use compose::Progress;
 use nomad_api::replies::JobHealth;
 use nomad_api::{AllocationListStub, Deployment, TaskEvent, TaskState};
 
 /// That takes about a minute, in which a database that the service waits for has started.
 const RESTARTS_MAX: u32 = 16;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
-    /// For the services that it depends on.
-    Waiting,
-    Submitted,
-    Running,
-    Ready,
-    Completed,
-    Failed,
-}
 
 pub(super) struct Observation {
     pub health: JobHealth,

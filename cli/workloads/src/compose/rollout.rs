@@ -1,12 +1,12 @@
 //! Submits each service once its dependencies allow it, and follows it until it is ready.
 
-use super::progress::{Observation, Progress, events, has_failed, is_wanted};
+use super::progress::{Observation, events, has_failed, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use crate::health;
 use crate::job::plan::render_diff;
 use anyhow::{Context, Result, bail};
 use cli_base::client::is_transient;
-use compose::{Condition, Dependency, Kind, Service};
+use compose::{Kind, NextStep, Progress, Service, ServiceState};
 use nomad_api::{
     Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse, JobRegisterRequest, JobSubmission,
 };
@@ -15,9 +15,6 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// A service can be reached only once it is ready, so `service_started` waits for that too. It does so only briefly,
-/// because the health check may need the dependent service.
-const STARTED_GRACE: Duration = Duration::from_secs(5);
 /// Until then, a check that fails is no news.
 const CAUSES_AFTER: Duration = Duration::from_secs(10);
 
@@ -108,34 +105,31 @@ impl<'a> Step<'a> {
         matches!(self.progress, Progress::Submitted | Progress::Running)
     }
 
-    fn satisfies(&self, dependency: &Dependency) -> bool {
-        match self.progress {
-            Progress::Ready | Progress::Completed => true,
-            Progress::Running => dependency.condition == Condition::Started && self.since.elapsed() >= STARTED_GRACE,
-            Progress::Failed => !dependency.is_required,
-            Progress::Waiting | Progress::Submitted => false,
-        }
+    fn state(&self) -> ServiceState {
+        ServiceState { progress: self.progress, age: self.since.elapsed(), is_changed: self.is_changed() }
     }
 
     fn advance(&mut self, deployed: &Deployed, earlier: &[Self]) -> Result<()> {
         if self.is_active() {
             return self.observe(deployed);
         }
-        let step_of = |dependency: &Dependency| earlier.iter().find(|step| step.service.name == dependency.service);
-        let needed: Vec<_> =
-            self.service.dependencies.iter().filter_map(|other| Some((other, step_of(other)?))).collect();
-        if self.progress != Progress::Waiting || !needed.iter().all(|(dependency, step)| step.satisfies(dependency)) {
-            return Ok(());
-        }
-        if !self.is_changed() && needed.iter().any(|(dependency, step)| dependency.restarts && step.is_changed()) {
-            self.print_once("restarting, as `depends_on` asks".to_owned());
-            for alloc in deployed.allocs(self.id())?.iter().filter(|alloc| alloc.client_status == "running") {
-                deployed
-                    .endpoint
-                    .put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
+        let state_of = |name: &str| earlier.iter().find(|step| step.service.name == name).map(Step::state);
+        match self.service.next_step(self.state(), state_of) {
+            NextStep::Wait => Ok(()),
+            NextStep::Submit => self.submit(deployed),
+            NextStep::Restart => {
+                self.restart(deployed)?;
+                self.submit(deployed)
             }
         }
-        self.submit(deployed)
+    }
+
+    fn restart(&mut self, deployed: &Deployed) -> Result<()> {
+        self.print_once("restarting, as `depends_on` asks".to_owned());
+        for alloc in deployed.allocs(self.id())?.iter().filter(|alloc| alloc.client_status == "running") {
+            deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
+        }
+        Ok(())
     }
 
     fn submit(&mut self, deployed: &Deployed) -> Result<()> {

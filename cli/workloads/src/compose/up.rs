@@ -1,6 +1,6 @@
 //! `meshctl compose up`: checks, builds, shows the changes, and makes them.
 
-use super::record::{Deployed, Record};
+use super::record::Deployed;
 use super::rollout::{self, Step};
 use super::source::{self, Source};
 use super::{admission, volumes};
@@ -12,7 +12,7 @@ use compose::{Plan, Project, Service, Settings, dns_label};
 use nomad_api::pushed_images::{PushedImage, split_reference};
 use serde::de::IgnoredAny;
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[derive(Args)]
@@ -42,21 +42,21 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     let plan = source::check(&project)?;
     let deployed = Deployed::read(endpoint, &project.name)?;
     let mut record = deployed.record()?;
-    admission::check(&deployed, &plan, &selected(&plan, options))?;
+    admission::check(&deployed, &plan, &plan.with_dependencies(&options.services))?;
     let volumes = volumes::plan(&deployed, &plan, &record)?;
 
     // Images and the record affect nothing that runs.
     let namespace_url = format!("/v1/namespace/{}", dns_label(&project.name));
     let has_namespace = deployed.endpoint.get_optional::<IgnoredAny>(&namespace_url)?.is_some();
     if !options.dry_run {
-        let built = if options.no_build { Vec::new() } else { build(&selected(&plan, options))? };
+        let built = if options.no_build { Vec::new() } else { build(&plan.with_dependencies(&options.services))? };
         if !has_namespace {
             let namespace = json!({ "Name": dns_label(&project.name), "Description": "Compose project" });
             let created = deployed.endpoint.put::<IgnoredAny>(&namespace_url, &namespace);
             created
                 .context("failed to create the project's namespace; an operator can, with `meshctl namespace apply`")?;
         }
-        rank(&plan, &mut record);
+        record.ranks.extend(plan.ranks());
         deployed.save(&record)?;
         for image in built {
             image_push::from_engine(&deployed.endpoint, &Engine::find()?, image)?;
@@ -67,7 +67,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     let plan = source::translate(&project, &settings)?;
 
     let mut steps = Vec::new();
-    for service in selected(&plan, options) {
+    for service in plan.with_dependencies(&options.services) {
         // Otherwise the nodes would ask a registry for a name that anybody may have taken there.
         let has_image = service.build.is_none() || settings.image_ids.contains_key(&service.image);
         ensure!(has_image || options.dry_run, "{} has not been pushed; leave out --no-build", service.image);
@@ -94,16 +94,6 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     rollout::run(&deployed, steps, Duration::from_secs(options.wait_timeout.into()))
 }
 
-fn selected<'a>(plan: &'a Plan, options: &Options) -> Vec<&'a Service> {
-    let mut names: BTreeSet<&String> = options.services.iter().collect();
-    for service in plan.services.iter().rev() {
-        if names.contains(&service.name) {
-            names.extend(service.dependencies.iter().map(|dependency| &dependency.service));
-        }
-    }
-    plan.services.iter().filter(|service| names.is_empty() || names.contains(&service.name)).collect()
-}
-
 /// Returns the names of the images.
 fn build<'a>(services: &[&'a Service]) -> Result<Vec<&'a String>> {
     let mut images = Vec::new();
@@ -123,17 +113,10 @@ fn build<'a>(services: &[&'a Service]) -> Result<Vec<&'a String>> {
     Ok(images)
 }
 
-fn rank(plan: &Plan, record: &mut Record) {
-    for service in &plan.services {
-        let below = service.dependencies.iter().filter_map(|other| record.ranks.get(&dns_label(&other.service))).max();
-        record.ranks.insert(service.job.id.name().to_owned(), below.map_or(0, |rank| rank + 1));
-    }
-}
-
-/// Of the pushed images with one name, the server lists the newest first.
 fn image_ids(plan: &Plan, pushed: &[PushedImage]) -> BTreeMap<String, String> {
     let with_id = |service: &Service| {
-        let image = pushed.iter().find(|image| split_reference(&service.image) == (image.name.clone(), None))?;
+        let mut current = pushed.iter().filter(|image| !image.replaced);
+        let image = current.find(|image| split_reference(&service.image) == (image.name.clone(), None))?;
         Some((service.image.clone(), image.id.clone()))
     };
     plan.services.iter().filter_map(with_id).collect()

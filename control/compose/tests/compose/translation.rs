@@ -1,7 +1,8 @@
 //! What a project becomes, and what is refused.
 
 use crate::Memory;
-use compose::{Kind, Options, Plan, Settings};
+use compose::{Kind, NextStep, Options, Plan, Progress, ServiceState, Settings};
+use std::time::Duration;
 
 fn plan(text: &str) -> Result<Plan, String> {
     let options = Options { working_directory: "/shop".into(), ..Options::default() };
@@ -124,4 +125,26 @@ fn files_that_expand_without_end_are_refused() {
     assert!(plan(&format!("x-0: &a0 a\n{anchors}")).unwrap_err().contains("16 MiB"));
     assert!(service(&format!("\n=== .env\nA=a\n{}", "A=$A$A\n".repeat(60))).unwrap_err().contains("16 MiB"));
     assert!(plan("include: [compose.yaml]").unwrap_err().contains("refers to itself"));
+}
+
+#[test]
+fn a_service_starts_when_its_dependency_allows_it() {
+    use NextStep::{Restart, Submit, Wait};
+    for (settings, progress, seconds, expected) in [
+        ("condition: service_started", Progress::Running, 1, Wait),
+        ("condition: service_started", Progress::Running, 5, Submit),
+        ("condition: service_healthy", Progress::Running, 60, Wait),
+        ("condition: service_healthy", Progress::Ready, 0, Submit),
+        ("condition: service_healthy", Progress::Failed, 0, Wait),
+        ("condition: service_healthy, required: false", Progress::Failed, 0, Submit),
+        ("condition: service_healthy, restart: true", Progress::Ready, 0, Restart),
+        ("condition: service_completed_successfully", Progress::Completed, 0, Submit),
+    ] {
+        let plan = service(&format!("depends_on: {{db: {{{settings}}}}}\n  db:\n    image: b")).unwrap();
+        let web = ServiceState { progress: Progress::Waiting, age: Duration::ZERO, is_changed: false };
+        let db = ServiceState { progress, age: Duration::from_secs(seconds), is_changed: true };
+        assert_eq!(plan.services[1].next_step(web, |_| Some(db)), expected, "{settings}, {progress:?}");
+        assert_eq!(plan.ranks(), [("db".to_owned(), 0), ("web".to_owned(), 1)].into());
+        assert_eq!(["db", "web"].map(|name| plan.with_dependencies(&[name.to_owned()]).len()), [1, 2]);
+    }
 }

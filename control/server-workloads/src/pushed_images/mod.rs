@@ -78,6 +78,7 @@ impl PushedImages {
         image.size = blobs.iter().filter_map(|id| holders[0].blobs.get(id)).sum();
         image.pushed_at = clock::now().0;
         image.nodes.clear();
+        image.replaced = false;
         self.store(namespace, records::path_of(&image), &image, None).await?;
         Ok(PushReply { missing, image: Some(with_nodes(image, &holders)) })
     }
@@ -92,8 +93,13 @@ impl PushedImages {
 
     pub async fn list(&self, namespace: &str) -> Vec<PushedImage> {
         let holders = self.holders(namespace, &BTreeSet::new()).await;
-        let images = self.images(&self.replica.snapshot(), namespace);
-        images.into_iter().map(|(_, image)| with_nodes(image, &holders)).collect()
+        let catalog = self.replica.snapshot();
+        let mut listed = Vec::new();
+        for (_, mut image) in self.images(&catalog, namespace) {
+            image.replaced = !is_current(&catalog, namespace, &image);
+            listed.push(with_nodes(image, &holders));
+        }
+        listed
     }
 
     /// Removes all images of this name, unless a job needs one.
