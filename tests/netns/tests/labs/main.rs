@@ -26,6 +26,7 @@ mod manual;
 mod masquerade;
 mod mesh;
 mod mtu;
+mod pushed_images;
 mod repairs;
 mod servers;
 mod stress;
