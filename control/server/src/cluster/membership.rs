@@ -171,14 +171,21 @@ impl Membership {
     /// Transfers leadership to `to`, or to the voter with the most complete log.
     pub fn transfer_leadership(&self, to: Option<ServerId>) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
-            self.at_leader(
+            let led_before = self.replica.leader();
+            let outcome = self.at_leader(
                 || self.transfer_leadership_local(to),
                 |mut client| async move {
                     let request = with_timeout(pb::TransferLeadershipRequest { to: to.map(|id| id.0) });
                     client.transfer_leadership(request).await.map(drop)
                 },
-            )
-            .await
+            );
+            match outcome.await {
+                // The server has won an election between two attempts, so the second one finds it leading already.
+                Err(MembershipError::Refused(_)) if to.is_some() && to != led_before && to == self.replica.leader() => {
+                    Ok(())
+                }
+                outcome => outcome,
+            }
         })
     }
 
@@ -214,18 +221,23 @@ impl Membership {
         Ok(())
     }
 
-    /// Like [`Membership::transfer_leadership`], on the leader.
-    pub(crate) async fn transfer_leadership_local(&self, to: Option<ServerId>) -> Result<(), MembershipError> {
+    /// Like [`Membership::transfer_leadership`], on the leader. If another server than the wanted one wins the election,
+    /// the caller has to ask that one.
+    pub(crate) async fn transfer_leadership_local(&self, wanted: Option<ServerId>) -> Result<(), MembershipError> {
         self.require_leader()?;
-        let to = successor(&self.replica.raft_peers().await?, self.replica.id(), to)?;
+        let server = self.replica.id().0;
+        let to = successor(&self.replica.raft_peers().await?, self.replica.id(), wanted)?;
         let mut status = self.replica.status().clone();
         for _ in 0..TRANSFER_ATTEMPTS {
             self.replica.raft().transfer_leader(to);
             let moved = status.wait_for(|status| status.role != Role::Leader && status.leader.is_some());
-            if let Ok(Ok(status)) = timeout(TRANSFER_TIMEOUT, moved).await {
-                tracing::info!(server = self.replica.id().0, to, leader = status.leader, "leadership transferred");
-                return Ok(());
+            let Ok(Ok(status)) = timeout(TRANSFER_TIMEOUT, moved).await else { continue };
+            if wanted.is_some() && status.leader != Some(to) {
+                tracing::warn!(server, to, leader = status.leader, "another server has won the election; asking it");
+                return Err(MembershipError::NotLeader);
             }
+            tracing::info!(server, to, leader = status.leader, "leadership transferred");
+            return Ok(());
         }
         Err(MembershipError::Unavailable(format!("timed out transferring leadership to server {to}")))
     }
