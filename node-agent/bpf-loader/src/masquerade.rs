@@ -53,7 +53,7 @@ const SLOTS_PER_READ: u32 = 1 << 14;
 pub struct MasqueradeSource {
     /// Of each family, the address that flows have stays in use. Otherwise it is the first.
     pub addresses: Vec<IpAddr>,
-    /// An existing table keeps its range.
+    /// Flows are found by their place in this range, so a change of it ends those that are open.
     pub ports: RangeInclusive<u16>,
     pub reserved_ports: BTreeSet<u16>,
 }
@@ -107,9 +107,9 @@ impl MasqueradePrograms {
             let mut settings = map.get(&0, 0)?;
             if settings.port_count == 0 {
                 settings.seed = seed;
-                settings.first_port = (*source.ports.start()).into();
-                settings.port_count = source.ports.len() as u32;
             }
+            settings.first_port = (*source.ports.start()).into();
+            settings.port_count = source.ports.len() as u32;
             for (current, is_ipv6) in settings.addresses.iter_mut().zip([false, true]) {
                 let usable: Vec<Address> =
                     source.addresses.iter().filter(|address| address.is_ipv6() == is_ipv6).map(words).collect();
@@ -124,6 +124,13 @@ impl MasqueradePrograms {
             map.set(0, settings, 0)
         };
         write().map_err(on_map(layout::SETTINGS))
+    }
+
+    /// The range that was configured last, also by an earlier agent.
+    pub fn ports(&self) -> Result<Option<RangeInclusive<u16>>, KernelError> {
+        let read = || Array::<_, Settings>::try_from(Map::Array(self.open(layout::SETTINGS)?))?.get(&0, 0);
+        let Settings { first_port, port_count, .. } = read().map_err(on_map(layout::SETTINGS))?;
+        Ok((port_count > 0).then(|| first_port as u16..=(first_port + port_count - 1) as u16))
     }
 
     /// Counts the flows of TCP, UDP and ICMP. It reads the whole table, which takes a few milliseconds.

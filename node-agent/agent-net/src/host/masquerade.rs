@@ -139,7 +139,13 @@ impl Masquerade {
     }
 
     fn configure(&mut self, network: &Network, uplink: &Uplink) -> Result<(), NetError> {
-        let (ports, mut reserved_ports) = network.source_ports();
+        let (mut ports, mut reserved_ports) = network.source_ports();
+        // Open flows depend on the range, so a new one has to wait for a moment without any.
+        if let Some(in_use) = self.programs.ports()?.filter(|in_use| *in_use != ports)
+            && self.has_flows()?
+        {
+            ports = in_use;
+        }
         reserved_ports.extend(&self.service_ports);
         let addresses = network.source_addresses(uplink.ifindex)?;
         let source = MasqueradeSource { addresses, ports, reserved_ports };

@@ -38,6 +38,9 @@ const SECONDARY: u8 = 1;
 const TENTATIVE: u8 = 0x40;
 const SCOPE_GLOBAL: u8 = 0;
 
+// linux/netfilter.h
+const NFPROTO_NETDEV: u8 = 5;
+
 // linux/xfrm.h
 const NEW_POLICY: u16 = 0x13;
 const GET_POLICY: u16 = 0x15;
@@ -169,11 +172,12 @@ impl Network {
 
 /// Whether this is another program's base chain that sees forwarded packets, or has the kernel track connections.
 fn concerns_masquerading(chain: &Chain) -> io::Result<bool> {
-    let is_for_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&chain.family);
+    // An interface's own chains run on the inner side of our programs, so they would see the allocations' addresses.
+    let is_for_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV].contains(&chain.family);
     let Some(hook) = chain.hook.filter(|_| is_for_ip && !chain.table.starts_with(TABLE_PREFIX)) else {
         return Ok(false);
     };
-    if [INPUT, OUTPUT].contains(&hook) {
+    if chain.family != NFPROTO_NETDEV && [INPUT, OUTPUT].contains(&hook) {
         return Ok(listing::reachable_from(chain)?.values().flatten().any(|rule| rule.tracks_connections));
     }
     Ok(chain.drops || listing::rules_of(chain)?.iter().any(|rule| !rule.comment.starts_with(TABLE_PREFIX)))

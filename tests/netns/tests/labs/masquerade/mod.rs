@@ -43,6 +43,11 @@ fn ebpf_masquerades_like_nftables_and_yields_to_a_firewall() -> Result<()> {
             "chain in of table t",
             "nft delete table inet t",
         ),
+        (
+            "nft 'add table netdev t; add chain netdev t wire { type filter hook ingress device eth0 priority 0; tcp dport 25 drop; }'",
+            "chain wire of table t",
+            "nft delete table netdev t",
+        ),
     ];
     for (add, cause, remove) in causes {
         node.run(&["sh", "-ec", add])?;
@@ -78,7 +83,12 @@ fn ebpf_masquerades_like_nftables_and_yields_to_a_firewall() -> Result<()> {
 #[test]
 #[ignore = "needs lab, nft"]
 fn flows_without_a_free_port_are_counted_and_replace_no_connection() -> Result<()> {
-    let mut scene = Scene::start("masqfull", "40000 40199")?;
+    let mut scene = Scene::start("masqfull", "32768 60999")?;
+    // The table exists by now, but has no flow that depends on its range.
+    scene.node().run(&["sysctl", "-qw", "net.ipv4.ip_local_port_range=40000 40199"])?;
+    scene.cluster.nodes[0].agent.take().context("no agent")?.stop()?;
+    scene.cluster.start_agent(0, None)?;
+    scene.wait_for_way("ebpf: ")?;
     scene.connect()?;
     let peer = inside(&scene.cluster.client, || UdpSocket::bind("10.78.0.2:7000"))?;
     inside(&scene.allocs[0], move || {
