@@ -534,7 +534,7 @@ pub fn connect_error_text(url: &str) -> String {
         Some(_) => "is a server or agent running there? (set another address with -address or MESHCTL_ADDR)",
         None if socket::of(url).is_some() => "does an agent serve this socket, and may this user open it?",
         None if url.starts_with("https://") => {
-            "is `tls { http = true }` set there, and is its certificate signed by a trusted CA? (add one with -ca-cert)"
+            "does a server run there with TLS for its API, and is its certificate from a trusted CA? (add one with -ca-cert)"
         }
         None => {
             "remote clients must use https://, which requires `tls` in the configuration; or open a tunnel \

@@ -1,18 +1,23 @@
 //! `meshctl compose down`.
 
-use super::record::Deployed;
+use super::source::Source;
 use crate::host_volume;
 use anyhow::{Context, Result, ensure};
+use cli_base::client::Endpoint;
 use cli_base::prompt;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
-pub(super) fn run(deployed: &Deployed, deletes_volumes: bool) -> Result<()> {
-    let record = deployed.record()?;
+pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -> Result<()> {
+    let deployed = source.open(endpoint)?;
+    let mut record = deployed.record()?;
+    if deletes_volumes {
+        record.disown(&source.external_volumes()?);
+    }
     let all = if deletes_volumes || !record.volumes.is_empty() { deployed.volumes()? } else { Vec::new() };
     let (volumes, others): (Vec<_>, Vec<_>) = all.iter().partition(|volume| record.volumes.contains_key(&volume.name));
     for volume in others.iter().filter(|_| deletes_volumes) {
-        println!("Keeping volume {}, which `up` has not created", volume.name);
+        println!("Keeping volume {}, which is external", volume.name);
     }
     let names = volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(", ");
     if deletes_volumes && !volumes.is_empty() {

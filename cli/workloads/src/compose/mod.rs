@@ -69,7 +69,7 @@ enum Command {
 pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> Result<()> {
     match command {
         Command::Up { source, options } => up::run(endpoint, &outer.and(source), &options),
-        Command::Down { source, volumes, .. } => down::run(&outer.and(source).open(endpoint)?, volumes),
+        Command::Down { source, volumes, .. } => down::run(endpoint, &outer.and(source), volumes),
         Command::Ps { source, json } => status::list(&outer.and(source).open(endpoint)?, json),
         Command::Logs(options) => status::logs(&outer.named(options.project_name.clone()).open(endpoint)?, &options),
         Command::Convert { source, output } => convert::run(&outer.and(source).load(&[])?, output.as_deref()),

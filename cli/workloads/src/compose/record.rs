@@ -9,7 +9,7 @@ use nomad_api::{AllocationListStub, HostVolumeStub, JobListStub};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 const RECORD_PATH: &str = "meshctl/compose";
@@ -25,6 +25,13 @@ pub(super) struct Record {
     pub volumes: BTreeMap<String, Value>,
     /// By job. A job has a higher rank than those that it depends on.
     pub ranks: BTreeMap<String, usize>,
+}
+
+impl Record {
+    /// Forgets that `up` has created these volumes, so that `down` never deletes them.
+    pub fn disown(&mut self, external: &BTreeSet<String>) {
+        self.volumes.retain(|name, _| !external.contains(name));
+    }
 }
 
 pub(super) struct Deployed {

@@ -5,7 +5,7 @@ use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use crate::health;
 use crate::job::plan::render_diff;
 use anyhow::{Context, Result, bail};
-use cli_base::client::is_transient;
+use cli_base::client::{is_forbidden, is_transient};
 use compose::{Kind, NextStep, Progress, Service, ServiceState};
 use nomad_api::{
     Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse, JobRegisterRequest, JobSubmission,
@@ -214,8 +214,22 @@ impl<'a> Step<'a> {
 
 fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     let id = service.job.id.name();
-    let Some(existing) = deployed.jobs.iter().find(|job| job.id == id) else { return Ok(Action::Create) };
     let job = Job::as_written(&service.job);
+    let plan = || {
+        let request = JobPlanRequest { job: Some(job.clone()), diff: true, preserve_counts: false };
+        deployed.endpoint.put::<JobPlanResponse>(&job_url(id, "/plan"), &request)
+    };
+    let Some(existing) = deployed.jobs.iter().find(|job| job.id == id) else {
+        // A token may lack the right to mount a volume. A plan finds that out before anything is started.
+        if service.job.groups.iter().any(|group| !group.volumes.is_empty()) {
+            match plan() {
+                Err(error) if is_forbidden(&error) => return Err(error),
+                // A dry run has not created the namespace. Any other problem shows when the job is submitted.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        return Ok(Action::Create);
+    };
     let allocs = deployed.allocs(id)?;
     // A server that has ended with code 0 is as much down as one that has crashed.
     let is_dead =
@@ -223,9 +237,10 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     if is_dead || existing.stop || job.kind.as_ref() != Some(&existing.kind) {
         return Ok(Action::Recreate);
     }
-    let request = JobPlanRequest { job: Some(job), diff: true, preserve_counts: false };
-    let plan: JobPlanResponse = deployed.endpoint.put(&job_url(id, "/plan"), &request)?;
-    Ok(plan.diff.filter(|diff| diff.kind != DiffType::None).map_or(Action::Keep, |diff| Action::Update(describe(diff))))
+    Ok(plan()?
+        .diff
+        .filter(|diff| diff.kind != DiffType::None)
+        .map_or(Action::Keep, |diff| Action::Update(describe(diff))))
 }
 
 /// The templates only name variables, so their many lines say nothing.

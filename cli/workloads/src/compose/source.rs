@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use cli_base::client::Endpoint;
 use compose::{Plan, Project, Settings};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 #[derive(Args)]
@@ -59,6 +60,15 @@ impl Source {
             None => self.load(&[]).context("failed to find the project's name, which -p can give")?.name,
         };
         Deployed::read(endpoint, &name)
+    }
+
+    /// Empty if there is no file to read, and -p stands in for it.
+    pub fn external_volumes(&self) -> Result<BTreeSet<String>> {
+        match self.load(&[]) {
+            Ok(project) => Ok(project.external_volumes()?),
+            Err(_) if self.project_name.is_some() && self.file.is_empty() => Ok(BTreeSet::new()),
+            Err(error) => Err(error),
+        }
     }
 }
 

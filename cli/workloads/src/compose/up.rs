@@ -43,6 +43,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     let deployed = Deployed::read(endpoint, &project.name)?;
     let mut record = deployed.record()?;
     admission::check(&deployed, &plan, &plan.with_dependencies(&options.services))?;
+    record.disown(&project.external_volumes()?);
     let volumes = volumes::plan(&deployed, &plan, &record)?;
 
     // Images and the record affect nothing that runs.

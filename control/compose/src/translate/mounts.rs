@@ -5,7 +5,7 @@ use super::deploy::count_of;
 use super::draft::{Draft, dns_label};
 use super::hcl::Block;
 use super::store::digest;
-use super::volumes::{ACCESS_MODE, VolumeUse};
+use super::volumes::{ACCESS_MODE, VolumeUse, external_name};
 use crate::files::{Entry, Owner, relative};
 use crate::load::long_syntax::IS_LOCAL;
 use crate::node::Node;
@@ -100,11 +100,12 @@ impl Draft<'_> {
                 definition["driver"].invalid("local; for others, create a host volume and set `external: true`")
             );
         }
-        let is_external = definition["external"]["name"].is_set() || definition["external"].flag(false)?;
-        let name = match definition["name"].or(&definition["external"]["name"]).non_empty()? {
-            Some(name) => name.to_owned(),
-            None if is_external => mount.source.to_owned(),
-            None => format!("{}_{}", self.project.name, mount.source),
+        let (name, is_external) = match external_name(mount.source, definition)? {
+            Some(name) => (name.to_owned(), true),
+            None => {
+                let derived = || format!("{}_{}", self.project.name, mount.source);
+                (definition["name"].non_empty()?.map_or_else(derived, str::to_owned), false)
+            }
         };
         self.attach(mount, name, (!is_external).then_some(ROOT))
     }

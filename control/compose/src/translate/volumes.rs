@@ -3,10 +3,11 @@
 use super::draft::block_of;
 use super::hcl::Block;
 use crate::files::Owner;
+use crate::load::Project;
 use crate::node::Node;
 use crate::plan::Volume;
 use crate::problem::{Position, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// As under Docker, any number of containers may write.
 pub(super) const ACCESS_MODE: &str = "single-node-multi-writer";
@@ -91,4 +92,24 @@ impl Volumes {
         let at = backup.map_or(&used.at, |(at, _)| at);
         Ok(Volume { file: Some(checked.map_err(|error| at.rejected(&error))?), ..external })
     }
+}
+
+impl Project {
+    /// The names of the volumes that the file declares as external, also if no active service mounts them.
+    pub fn external_volumes(&self) -> Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        for (key, definition) in self.root["volumes"].entries() {
+            names.extend(external_name(key, definition)?.map(str::to_owned));
+        }
+        Ok(names)
+    }
+}
+
+/// The name of an entry of the file's `volumes`, if it is external.
+pub(super) fn external_name<'a>(key: &'a str, definition: &'a Node) -> Result<Option<&'a str>> {
+    let older_syntax = &definition["external"]["name"];
+    if !older_syntax.is_set() && !definition["external"].flag(false)? {
+        return Ok(None);
+    }
+    Ok(Some(definition["name"].or(older_syntax).non_empty()?.unwrap_or(key)))
 }

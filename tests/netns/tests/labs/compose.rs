@@ -53,7 +53,11 @@ fn a_project_keeps_its_data_and_its_requests_through_updates_and_down() -> Resul
         shop.run(&cluster, "alloc exec -namespace shop -job db stat -c %u /var/lib/postgresql/data")?.trim() == "999"
     );
 
-    shop.run(&cluster, "compose down -v -yes")?;
+    // A volume that has become external is not the project's to delete.
+    edit(&shop, "volumes:\n  data:", "volumes:\n  data: { external: true, name: shop_data }")?;
+    let output = shop.run(&cluster, "compose down -v -yes")?;
+    ensure!(output.contains("Keeping volume shop_data") && !output.contains("Deleted volume shop_data"), "{output}");
+    shop.run(&cluster, "volume delete -namespace shop -type host -yes shop_data")?;
     for path in ["/v1/volumes?type=host&namespace=shop", "/v1/vars?prefix=nomad&namespace=shop"] {
         ensure!(api(&cluster, path)? == serde_json::json!([]), "{path} is not empty");
     }
