@@ -27,12 +27,17 @@ async fn a_cluster_grows_from_one_server_to_five_and_back_under_writes() {
         // Each time, the server to be removed is made the leader first.
         while !others.is_empty() {
             let goes = others.remove(0);
-            if !goes.is_leader() {
+            // A leader whose disk stalls for half a second hands over by itself, so one transfer may not last.
+            eventually("it leads", || async {
+                if goes.is_leader() {
+                    return Some(());
+                }
                 let transfer = format!("/v1/operator/raft/transfer-leadership?id={}", goes.id());
                 let reply = put_empty(&first, transfer).await;
-                assert_eq!(reply.status, 200, "{}", reply.body);
-            }
-            eventually("it leads", || async { goes.is_leader().then_some(()) }).await;
+                assert!(reply.status == 200 || reply.body.contains("already the leader"), "{}", reply.body);
+                None
+            })
+            .await;
             let reply = delete(&first, &format!("/v1/operator/raft/peer?id={}", goes.id())).await;
             assert_eq!(reply.status, 200, "{}", reply.body);
             goes.shutdown().await;
