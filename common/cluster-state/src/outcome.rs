@@ -56,6 +56,10 @@ pub enum Refusal {
     TooManyTokens {
         max: u32,
     },
+    /// The nodes' kernel tables have no room for another node.
+    TooManyNodes {
+        max: u32,
+    },
     /// Another live node or server holds the name.
     NameTaken {
         name: String,
@@ -178,6 +182,10 @@ impl fmt::Display for Refusal {
                 write!(f, "the join token is not for role {role}; create one with `meshctl token create --role {role}`")
             }
             Refusal::TokenExists => f.write_str("a join token with this digest already exists; create another"),
+            Refusal::TooManyNodes { max } => write!(
+                f,
+                "the cluster has {max} nodes, which is all that a node's tables hold; remove a node, or use another region"
+            ),
             Refusal::TooManyTokens { max } => {
                 write!(f, "reached the limit of {max} unused join tokens; wait until some are used or expire")
             }

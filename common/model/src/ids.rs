@@ -142,7 +142,7 @@ counter!(/// The Raft log index at which the catalog changed; what `X-Nomad-Inde
     Index);
 counter!(/// Grows with every pushed state; a receiver refuses a smaller one than it holds.
     Generation);
-counter!(/// Grows with every start of an agent; messages of an older epoch are refused.
+counter!(/// Grows with every registration of a node; messages of an older epoch are refused.
     Epoch);
 counter!(/// A server's Raft id; never 0.
     ServerId);

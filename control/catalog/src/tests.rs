@@ -15,6 +15,7 @@ mod intentions;
 mod job_forms;
 mod mesh;
 mod namespaces;
+mod node_admission;
 mod node_history;
 mod node_modes;
 mod properties;

@@ -38,3 +38,11 @@ pub use routes::{BackendRoute, BackendState, FrontendRoute, FrontendSource, Serv
 pub use snapshot::{LocalEndpoint, Mac, Snapshot, Uplink};
 pub use tags::{KernelPort, Proto};
 pub use trace::{Observed, explain, is_refused};
+
+// The servers enforce and report the sizes of these tables.
+const _: () = {
+    use model::routing::limits;
+    assert!(limits::NODES_MAX == abi::maps::NODES_MAX as usize);
+    assert!(limits::INSTANCES_MAX == abi::maps::BACKENDS_MAX as usize);
+    assert!(limits::SERVICES_MAX == abi::maps::RING_HEADS_MAX as usize);
+};

@@ -27,6 +27,7 @@ pub mod csi {
 pub mod chunks;
 pub mod command;
 mod convert;
+pub mod digest;
 pub mod exports;
 pub mod outcome;
 pub mod replication;

@@ -80,6 +80,19 @@ pub struct Hello {
     pub accepts_routing_deltas: bool,
     /// Only in answer to [`ServerMessage::RecordsWanted`].
     pub records: Option<model::NodeRecords>,
+    /// `None` from agents of earlier releases, which neither resume nor check digests.
+    pub resume: Option<Resume>,
+}
+
+/// What an agent has from its earlier sessions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resume {
+    /// The epoch of the first hello since the agent started. A registration of this or a later epoch is its own.
+    pub first_epoch: model::Epoch,
+    /// `None` if it needs the whole routing.
+    pub routing: Option<Generation>,
+    /// The last session ended because a periodic check found its routing wrong.
+    pub had_wrong_routing: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -227,6 +240,11 @@ impl ToPb<pb::Hello> for Hello {
             allocs: all(&self.allocs),
             records: self.records.as_ref().map(ToPb::to_pb),
             accepts_routing_deltas: self.accepts_routing_deltas,
+            resume: self.resume.map(|resume| pb::Resume {
+                first_epoch: resume.first_epoch.0,
+                routing_generation: resume.routing.map_or(0, |generation| generation.0),
+                had_wrong_routing: resume.had_wrong_routing,
+            }),
         }
     }
 }
@@ -240,6 +258,11 @@ impl ToModel<Hello> for pb::Hello {
             allocs: list(self.allocs, "allocs")?,
             records: optional(self.records, "records")?,
             accepts_routing_deltas: self.accepts_routing_deltas,
+            resume: self.resume.map(|resume| Resume {
+                first_epoch: model::Epoch(resume.first_epoch),
+                routing: (resume.routing_generation != 0).then_some(Generation(resume.routing_generation)),
+                had_wrong_routing: resume.had_wrong_routing,
+            }),
         })
     }
 }

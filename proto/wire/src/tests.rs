@@ -37,6 +37,30 @@ proptest! {
     }
 
     #[test]
+    fn a_digest_depends_only_on_the_state(mut states in proptest::collection::vec(any::routing(), 1..5)) {
+        let from_scratch = |state: &model::RoutingSnapshot| crate::digest::RoutingDigester::default().digest(state);
+        // The catalog sorts these.
+        for state in &mut states {
+            let mut nodes = state.nodes.to_vec();
+            nodes.sort_by_key(|node| node.id);
+            state.nodes = nodes.into();
+            for name in state.services.keys().cloned().collect::<Vec<_>>() {
+                let service = std::sync::Arc::make_mut(state.services.get_mut(&name).expect("it is listed"));
+                service.instances.sort_by_key(|instance| (instance.alloc_id, instance.port));
+            }
+        }
+        let mut following = crate::digest::RoutingDigester::default();
+        for state in &states {
+            let Some(ServerMessage::Routing(received)) = send_in_chunks(ServerMessage::Routing(state.clone()).into()) else {
+                panic!("it arrives as another message");
+            };
+            prop_assert_eq!(following.digest(state), from_scratch(&received));
+            let first = model::RoutingSnapshot { generation: state.generation, ..states[0].clone() };
+            prop_assert_eq!(from_scratch(state) == from_scratch(&first), *state == first);
+        }
+    }
+
+    #[test]
     fn routing_state_of_any_size_is_reassembled(mut state in any::routing(), times in 0..400_usize) {
         state.nodes = state.nodes.iter().cycle().take(state.nodes.len() * times).cloned().collect();
         let message = ServerMessage::Routing(state);

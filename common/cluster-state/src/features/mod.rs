@@ -135,3 +135,7 @@ pub const UPDATES_AT_ZERO: u32 = 13;
 pub const VOLUME_DATA: u32 = 13;
 /// A service's meta may have `mesh.node`. Older servers would drop all of its `mesh.` settings.
 pub const NODE_PREFERENCE: u32 = 13;
+/// An unchanged node keeps its epoch through an election. Older servers rely on a new epoch to void what they still propose.
+pub const RESUMED_SESSIONS: u32 = 13;
+/// A node is refused if the other nodes' tables have no room for it.
+pub const NODE_LIMIT: u32 = 13;

@@ -3,6 +3,8 @@
 
 pub mod addresses;
 mod awaited;
+pub mod journal;
+pub mod limits;
 pub mod mapped_ipv6;
 pub mod node;
 pub mod scaling;
@@ -108,6 +110,8 @@ pub struct RoutingDelta {
     pub federation: FederationDelta,
     /// Never changes, but is repeated for agents that got the base from an older server.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
+    /// The digest of the resulting state, if the agent has to check its own.
+    pub digest: Option<u64>,
 }
 
 /// The changes of one service.
@@ -187,6 +191,18 @@ impl RoutingSnapshot {
         nodes.filter(move |node| is_alive(node) || !taken.contains(node.name.as_str()))
     }
 
+    /// The number of nodes, allocations, services, instances and other entries.
+    pub fn rows(&self) -> usize {
+        self.nodes.len()
+            + self.external_nodes.len()
+            + self.allocs.len()
+            + self.mesh.allocs.len()
+            + self.mesh.entries.len()
+            + self.mesh.intentions.len()
+            + self.federation.imports.len()
+            + self.services.values().map(|service| 1 + service.instances.len()).sum::<usize>()
+    }
+
     /// The delta that turns `self` into `newer`.
     pub fn delta_to(&self, newer: &RoutingSnapshot) -> RoutingDelta {
         let (nodes, removed_nodes) = difference(&self.nodes, &newer.nodes);
@@ -219,6 +235,7 @@ impl RoutingSnapshot {
             mesh: self.mesh.delta_to(&newer.mesh),
             federation: self.federation.delta_to(&newer.federation),
             ipv6_prefix: newer.ipv6_prefix,
+            digest: None,
         }
     }
 
@@ -276,8 +293,23 @@ impl RoutingSnapshot {
     }
 }
 
+impl RoutingDelta {
+    /// How many of [`RoutingSnapshot::rows`] it changes.
+    pub fn rows(&self) -> usize {
+        let services = self.services.iter().map(|service| 1 + service.instances.len() + service.removed.len());
+        let allocs = self.allocs.len() + self.removed_allocs.len();
+        let nodes = self.nodes.len() + self.removed_nodes.len();
+        let external_nodes = self.external_nodes.len() + self.removed_external_nodes.len();
+        let others = self.mesh.rows() + self.federation.rows() + self.removed_services.len();
+        services.sum::<usize>() + allocs + nodes + external_nodes + others
+    }
+}
+
 /// Changed nodes, and ids of removed ones. Both lists must be sorted by id.
 fn difference(older: &RoutedNodes, newer: &RoutedNodes) -> (Vec<RoutedNode>, Vec<NodeId>) {
+    if Arc::ptr_eq(older, newer) {
+        return (Vec::new(), Vec::new());
+    }
     let find = |list: &RoutedNodes, id: NodeId| list.binary_search_by_key(&id, |node| node.id).ok();
     let changed = |node: &&Arc<RoutedNode>| find(older, node.id).is_none_or(|found| older[found] != **node);
     let removed = older.iter().map(|node| node.id).filter(|id| find(newer, *id).is_none()).collect();

@@ -28,14 +28,7 @@ impl Catalog {
         for update in updates {
             match self.allocs.updatable(&node, update) {
                 Some(alloc) => {
-                    let merged = Allocation {
-                        address: update
-                            .address
-                            .filter(|own| self.is_valid_alloc_address(&alloc, &node, *own))
-                            .or(alloc.address),
-                        has_unconfirmed_update: alloc.has_unconfirmed_update && !confirms_update(&alloc, &node, update),
-                        ..merge(&alloc, update, self.rules())
-                    };
+                    let merged = self.updated(&alloc, &node, update);
                     if !merged.is_live() {
                         ended_jobs.insert(alloc.job_id().clone());
                     }
@@ -46,6 +39,20 @@ impl Catalog {
         }
         self.on_allocs_terminated(at, ended_jobs);
         Ok(dropped)
+    }
+
+    /// Whether a node's report would change its allocation.
+    pub fn is_changed_by(&self, node_id: NodeId, update: &AllocUpdate) -> bool {
+        let Some(node) = self.nodes.get(node_id) else { return false };
+        self.allocs.updatable(node, update).is_some_and(|alloc| self.updated(&alloc, node, update) != *alloc)
+    }
+
+    fn updated(&self, alloc: &Allocation, node: &Node, update: &AllocUpdate) -> Allocation {
+        Allocation {
+            address: update.address.filter(|own| self.is_valid_alloc_address(alloc, node, *own)).or(alloc.address),
+            has_unconfirmed_update: alloc.has_unconfirmed_update && !confirms_update(alloc, node, update),
+            ..merge(alloc, update, self.rules())
+        }
     }
 
     fn put_alloc_if_changed(&mut self, at: ApplyContext, before: &Allocation, after: Allocation) {

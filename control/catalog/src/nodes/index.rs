@@ -6,6 +6,7 @@ use cluster_state::Refusal;
 use cluster_state::features::NETWORKS_LEVEL;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
+use model::routing::limits::NODES_MAX;
 use model::{Node, NodeId, NodeStatus};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -84,6 +85,15 @@ impl NodeIndex {
             return Err(Refusal::AddressTaken { address: node.address });
         }
         Ok(())
+    }
+
+    /// Checks that the nodes' kernel tables have room for this one. A node that is not down has its place already.
+    pub(crate) fn check_room(&self, existing: Option<&Node>) -> Result<(), Refusal> {
+        let has_place = existing.is_some_and(|node| self.addresses.get(&endpoint(node)) == Some(&node.id));
+        if has_place || self.addresses.len() < NODES_MAX {
+            return Ok(());
+        }
+        Err(Refusal::TooManyNodes { max: NODES_MAX as u32 })
     }
 
     pub(crate) fn is_half_allocated(&self, range: Ipv4Net) -> bool {

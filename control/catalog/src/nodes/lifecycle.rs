@@ -14,6 +14,9 @@ impl Catalog {
         let is_in_overlay = requested.has_data_path() || self.feature_level < features::NODES_WITHOUT_DATA_PATH;
         self.nodes.index.check_new(requested, is_in_overlay, self.feature_level)?;
         let existing = self.nodes.get(requested.id).cloned();
+        if is_in_overlay && self.feature_level >= features::NODE_LIMIT {
+            self.nodes.index.check_room(existing.as_deref())?;
+        }
         let mut node = match &existing {
             Some(existing) => reregistered(existing, requested)?,
             None => Node {
@@ -51,6 +54,24 @@ impl Catalog {
         self.follow_moved_volumes(at, requested.id);
         self.grow_address_blocks(at, [requested.id].into());
         Ok(())
+    }
+
+    /// Whether registering the node would change nothing but its epoch.
+    pub fn is_registered_as(&self, requested: &Node) -> bool {
+        let Some(existing) = self.nodes.get(requested.id).filter(|node| node.status == NodeStatus::Ready) else {
+            return false;
+        };
+        // A trial on a copy cannot miss a rule of the registration. The copy shares all that does not change.
+        let mut trial = self.clone();
+        let at = ApplyContext {
+            index: existing.modified_at_index,
+            time: existing.status_changed_at,
+            feature_level: self.feature_level,
+        };
+        let is_existing = |node: &Arc<Node>| {
+            Node { epoch: existing.epoch, events: existing.events.clone(), ..Node::clone(node) } == **existing
+        };
+        trial.register_node(at, requested).is_ok() && trial.nodes.get(requested.id).is_some_and(is_existing)
     }
 
     /// Whether the node may have things from a lost cluster that the snapshot did not know of.

@@ -218,6 +218,26 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    fn an_agent_resumes_from_any_earlier_generation(rolls in dice()) {
+        let mut log = Log::ready();
+        let mut followed = Routing::default();
+        let mut journal = model::RoutingJournal::default();
+        let mut held = Vec::new();
+        for roll in &rolls {
+            let command = command(&mut log, *roll);
+            let _ = log.state.apply(Index(log.state.index().0 + 1), &at(log.now, command));
+            journal.record(followed.update(&log.state), followed.state());
+            held.push(followed.state().clone());
+        }
+        let newest = log.state.routing();
+        for mut state in held.into_iter().filter(|state| state.generation.0 > 0) {
+            let delta = journal.since(state.generation);
+            prop_assert!(delta.is_some_and(|delta| state.apply(delta)));
+            prop_assert_eq!(&state, &newest);
+        }
+    }
+
+    #[test]
     fn replay_equals_restore_and_refusals_leave_no_trace(rolls in dice(), cut in 0..120usize) {
         let mut log = Log::ready();
         let mut restored: Option<Catalog> = None;

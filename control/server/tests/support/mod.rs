@@ -221,6 +221,7 @@ impl FakeAgent {
         let (outbox, receiver) = mpsc::channel(16);
         let hello = Hello {
             records: None,
+            resume: None,
             version: model::VERSION.to_owned(),
             feature_level,
             node,

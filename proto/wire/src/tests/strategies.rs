@@ -1526,6 +1526,7 @@ pub(super) fn outcome() -> impl Strategy<Value = ApplyOutcome> {
         any::<u64>().prop_map(|id| Refusal::ServerUnknown { id: ServerId(id) }),
         role().prop_map(|requested| Refusal::TokenRole { requested }),
         any::<u32>().prop_map(|max| Refusal::TooManyTokens { max }),
+        any::<u32>().prop_map(|max| Refusal::TooManyNodes { max }),
         text().prop_map(|name| Refusal::NameTaken { name }),
         any::<IpAddr>().prop_map(|address| Refusal::AddressTaken { address }),
         text().prop_map(|name| Refusal::NameInvalid { name }),
@@ -1576,6 +1577,11 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
         (word(), any::<u32>(), node(), vec(update(), 0..2)).prop_map(|(version, feature_level, node, allocs)| {
             AgentMessage::Hello(Box::new(Hello {
                 accepts_routing_deltas: feature_level % 2 == 0,
+                resume: (feature_level % 5 != 0).then_some(crate::session::Resume {
+                    first_epoch: node.epoch,
+                    routing: (feature_level % 7 != 0).then_some(Generation(feature_level.into())),
+                    had_wrong_routing: feature_level % 2 == 1,
+                }),
                 records: (feature_level % 3 == 0).then(model::NodeRecords::default),
                 version,
                 feature_level,
@@ -1778,6 +1784,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                     .into(),
                 ),
                 addresses: Some(Arc::new(addresses())),
+                digest: (base % 2 == 0).then_some(base),
             })
         }),
         (any::<(u64, u64)>(), vec(alloc(), 0..3), vec(uuid(), 0..3)).prop_map(|((base, generation), allocs, gone)| {

@@ -178,8 +178,15 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
     let (to, messages) = tokio::sync::mpsc::channel(1);
     let allocs: Vec<_> = (0..40_000).map(|number| running(AllocId::from_random(number))).collect();
     let (version, node) = (model::VERSION.to_owned(), node(id, "n1", 1));
-    let hello =
-        Hello { version, feature_level: FEATURE_LEVEL, node, allocs, accepts_routing_deltas: false, records: None };
+    let hello = Hello {
+        version,
+        feature_level: FEATURE_LEVEL,
+        node,
+        allocs,
+        accepts_routing_deltas: false,
+        records: None,
+        resume: None,
+    };
     let hello: pb::AgentMessage = AgentMessage::Hello(Box::new(hello)).into();
     assert!(prost::Message::encoded_len(&hello) > 1 << 20);
     to.send(hello).await.unwrap();

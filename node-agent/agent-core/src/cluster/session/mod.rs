@@ -323,6 +323,7 @@ impl Session {
             allocs,
             accepts_routing_deltas: true,
             records,
+            resume: None,
         };
         let hello = AgentMessage::Hello(Box::new(hello));
         messages.send(timestamped(hello)).await.map_err(|_| SessionError::Disconnected)?;

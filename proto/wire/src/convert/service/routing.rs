@@ -110,6 +110,7 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             federation: self.federation.to_pb(),
             queries: all(&self.queries),
             removed_queries: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
+            digest: self.digest,
         }
     }
 }
@@ -129,6 +130,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
         }));
         Ok(RoutingDelta {
             base: Generation(self.base),
+            digest: self.digest,
             generation: Generation(self.generation),
             nodes: list(self.nodes, "nodes")?,
             removed_nodes: self.removed_nodes.iter().map(|id| uuid(id, "removed_nodes")).collect::<Result<_>>()?,
