@@ -152,6 +152,8 @@ pub struct Timing {
     pub heartbeat_grace: Duration,
     /// Time from the loss of a node's session until the node is suspect, if no peer can say whether it responds.
     pub session_grace: Duration,
+    /// How often agents compare their routing with the leader's.
+    pub routing_check_interval: Duration,
     /// Share of nodes lost at the same time above which the loss counts as a mass failure.
     pub storm_share: f64,
     /// How long a mass failure delays the replacement of lost allocations.
@@ -355,6 +357,7 @@ impl Default for Timing {
             node_down_after: Duration::from_secs(30),
             heartbeat_grace: Duration::ZERO,
             session_grace: Duration::from_secs(5),
+            routing_check_interval: Duration::from_secs(60),
             storm_share: 0.35,
             storm_hold: Duration::from_secs(60),
             rebalance_after: Duration::from_secs(30),

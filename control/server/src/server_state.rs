@@ -34,7 +34,7 @@ use server_workloads::autoscaling::Autoscaling;
 use server_workloads::certificates::CertificateManager;
 use server_workloads::certificates::feed::CertificateFeed;
 use server_workloads::nodes::coordinates::Coordinates;
-use server_workloads::nodes::routing::RoutingFeed;
+use server_workloads::nodes::routing::{RoutingFeed, RoutingStats};
 use server_workloads::nodes::routing_lag::RoutingLag;
 use server_workloads::nodes::sessions::{SessionContext, Sessions};
 use server_workloads::nodes::tunnels::Tunnels;
@@ -185,7 +185,6 @@ impl ServerState {
             scheduler_defaults: self.config.scheduler_defaults.clone(),
             mesh_mtls: self.config.mesh_mtls,
             sessions: self.sessions.clone(),
-            routing: self.routing.clone(),
             scheduler: self.scheduler.clone(),
             volumes: self.volumes.clone(),
             ca_rotation: self.ca_rotation.clone(),
@@ -197,6 +196,13 @@ impl ServerState {
             autoscaling: self.autoscaling.clone(),
             callers: self.callers.clone(),
         }
+    }
+
+    /// Followers keep the routing too, so that they can resume the agents' sessions after an election.
+    pub(crate) async fn follow_routing(self: Arc<Self>) {
+        let interval = self.config.timing.routing_check_interval;
+        let follow = || self.routing.clone().run(self.replica.clone(), self.sessions.clone(), interval);
+        crate::leader::restart_on_exit("routing", follow).await;
     }
 
     pub(crate) fn session_context(&self) -> SessionContext {
@@ -313,6 +319,10 @@ impl ServerState {
     /// The nodes that have a session with this server, each with the lag of its data path if it has one.
     pub fn routing_lags(&self) -> std::collections::BTreeMap<model::NodeId, Option<RoutingLag>> {
         self.sessions.routing_lags()
+    }
+
+    pub fn routing_stats(&self) -> RoutingStats {
+        self.routing.stats()
     }
 
     /// How far the nodes with a session at this server have come with the catalog's mTLS modes.

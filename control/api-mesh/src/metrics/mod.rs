@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use server::ServerState;
 use server::certificates::Source;
 use server::clock;
+use server::nodes::routing::RoutingStats;
 use server::scheduling::QueueLengths;
 use server::stats::duties::DutyStats;
 use server::stats::timings::Kind;
@@ -97,6 +98,7 @@ struct ServerStats {
     /// In seconds since the epoch.
     certificate_expiry: Option<u64>,
     rpc_rejections: Vec<(&'static str, u64)>,
+    routing: RoutingStats,
     http_rejections: Vec<(u16, u64)>,
     connections: ConnectionStats,
 }
@@ -113,6 +115,7 @@ impl ServerStats {
             is_disk_full: state.raft().is_disk_full(),
             certificate_expiry: expiry.map(|expiry| expiry.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()),
             rpc_rejections: state.rejections().counts(),
+            routing: state.routing_stats(),
             http_rejections: state.rejections().http_counts(),
             connections: state.clients().stats(),
         }
@@ -133,6 +136,7 @@ fn by<T: ToString>(
 
 fn of_server(stats: &ServerStats) -> Vec<Family> {
     let connections = stats.connections;
+    let routing = &stats.routing;
     let closed = [
         ("idle", connections.evicted),
         ("too_many", connections.refused),
@@ -157,6 +161,17 @@ fn of_server(stats: &ServerStats) -> Vec<Family> {
         single("meshctl_http_connections", "Open HTTP connections.", connections.open as u64),
         Family::untyped("meshctl_http_connections_closed_total", "HTTP connections that the server closed.")
             .series(by("reason", closed)),
+        Family::counter("meshctl_routing_transfers_total", "Sessions that resumed their routing, and full transfers.")
+            .series(by("kind", [("resumed", routing.resumed), ("full", routing.full_transfers)])),
+        Family::counter(
+            "meshctl_routing_repairs_total",
+            "How often a check has found a wrong routing, and replaced it.",
+        )
+        .series(by("place", [("node", routing.node_repairs), ("server", routing.server_repairs)])),
+        Family::gauge("meshctl_cluster_limit_used", "The nodes, instances and services that count towards a limit.")
+            .series(by("limit", routing.limits.iter().map(|limit| (limit.name, limit.used as u64)))),
+        Family::gauge("meshctl_cluster_limit", "How many of them the nodes' kernel tables hold at most.")
+            .series(by("limit", routing.limits.iter().map(|limit| (limit.name, limit.max as u64)))),
     ]
 }
 
@@ -379,6 +394,10 @@ mod tests {
     fn all_families() -> (Vec<Family>, Vec<Family>) {
         let stats = ServerStats {
             rpc_rejections: vec![("overloaded", 1)],
+            routing: RoutingStats {
+                limits: model::RoutingSnapshot::default().limit_use().into(),
+                ..Default::default()
+            },
             http_rejections: vec![(404, 1)],
             ..ServerStats::default()
         };

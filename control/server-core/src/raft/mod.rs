@@ -8,6 +8,7 @@
 mod author;
 mod chunked_restore;
 mod error;
+mod leader_term;
 mod network_thread;
 pub mod peers;
 mod pending_proposals;
@@ -20,6 +21,7 @@ mod transport;
 
 pub use author::{current_author, with_author};
 pub use error::{ProposeError, ReadUnavailable};
+pub use leader_term::only_in_term;
 pub use propose::REQUEST_BYTES_MAX;
 pub use propose::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};
 pub use replica::{Replica, api_index};

@@ -205,7 +205,11 @@ impl Replica {
         bytes: &[u8],
         deadline: Instant,
     ) -> Result<wire::outcome::ApplyOutcome, AttemptError> {
-        let response = match self.leader() {
+        let leader = self.leader();
+        if super::leader_term::has_ended(&self.status.borrow()) {
+            return Err(AttemptError::Final(ProposeError::NoLeader));
+        }
+        let response = match leader {
             Some(id) if id == self.id => {
                 // Without other servers to take over, a command waits for the disk for as long as that hangs.
                 let proposed = timeout_at(deadline, self.propose_local(envelope, bytes.to_vec())).await;

@@ -30,11 +30,10 @@ use futures::future::BoxFuture;
 use server_core::auth::acl::Callers;
 use server_core::clock::WallClock;
 use server_core::housekeeping;
-use server_core::raft::Replica;
+use server_core::raft::{Replica, only_in_term};
 use server_core::snapshot::SnapshotSaver;
 use server_workloads::autoscaling::Autoscaling;
 use server_workloads::certificates::CertificateManager;
-use server_workloads::nodes::routing::{self, RoutingFeed};
 use server_workloads::nodes::sessions::Sessions;
 use server_workloads::nodes::tunnels::Tunnels;
 use server_workloads::nodes::volumes::VolumeManager;
@@ -64,7 +63,6 @@ pub(crate) struct Leader {
     pub scheduler_defaults: Option<config::SchedulerDefaults>,
     pub mesh_mtls: Option<model::MtlsMode>,
     pub sessions: Arc<Sessions>,
-    pub routing: Arc<RoutingFeed>,
     pub scheduler: Arc<Scheduler>,
     pub volumes: Arc<VolumeManager>,
     pub tunnels: Arc<Tunnels>,
@@ -90,7 +88,6 @@ pub(crate) async fn supervise(leader: Leader) {
             tracing::info!(server, "cluster leadership lost");
             duties = None;
             leader.sessions.close_all();
-            leader.routing.clear();
         }
         if is_leader && duties.is_none() {
             tracing::info!(server, term, "cluster leadership acquired");
@@ -117,9 +114,6 @@ impl Duties {
         let snapshots = leader.snapshots.clone();
         let mut duties = Self { leader, term, tasks: JoinSet::new() };
         duties.spawn("scheduling", move |leader| scheduling::run(leader.scheduler.clone(), term));
-        duties.spawn("routing", |leader| {
-            routing::run(leader.routing.clone(), leader.replica.clone(), leader.sessions.clone())
-        });
         duties.spawn("periodic jobs", |leader| scheduling::child_jobs::launch_periodic(leader.replica.clone()));
         duties.spawn("garbage collection", |leader| gc::run(leader.replica.clone(), leader.timing));
         duties.spawn("rebalancing", |leader| {
@@ -133,8 +127,8 @@ impl Duties {
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
         duties.spawn("volume moves", |leader| VolumeMoves::new(leader.replica.clone(), leader.tunnels.clone()).run());
         duties.spawn("pushed images", |leader| leader.pushed_images.clone().maintain());
-        duties.spawn("failure detection", |leader| {
-            failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)
+        duties.spawn("failure detection", move |leader| {
+            only_in_term(term, failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing))
         });
         duties.spawn("node pressure", async |leader| node_pressure::run(&leader.replica, &leader.sessions).await);
         duties.spawn("raft membership", async |leader| {
@@ -182,7 +176,7 @@ impl Duties {
 }
 
 /// Runs a duty, and restarts it whenever it exits.
-async fn restart_on_exit<F>(name: &'static str, duty: impl Fn() -> F)
+pub(crate) async fn restart_on_exit<F>(name: &'static str, duty: impl Fn() -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -191,7 +185,7 @@ where
         let mut running = JoinSet::new();
         running.spawn(housekeeping::scope(duty()));
         running.join_next().await;
-        tracing::error!(duty = name, "a leader duty exited unexpectedly; restarting it. This is a bug");
+        tracing::error!(duty = name, "a duty exited unexpectedly; restarting it. This is a bug");
         tokio::time::sleep(RESTART_DELAY).await;
     }
 }

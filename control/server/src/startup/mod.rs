@@ -319,6 +319,7 @@ impl Server {
             serve_joins(Arc::clone(&state)).boxed(),
             acl_setup::run(Arc::clone(&state)).boxed(),
             leader::supervise(state.leader_context()).boxed(),
+            Arc::clone(&state).follow_routing().boxed(),
             clock_check::detect_jumps(state.membership().clone()).boxed(),
             remote_workers::run(state.scheduler().clone()),
             renewal::run(state.pki().clone()),

@@ -10,6 +10,7 @@ mod fixtures;
 mod mesh_rollout;
 mod nodes;
 mod regions;
+mod resume;
 mod scheduling;
 mod servers;
 #[path = "../support/mod.rs"]

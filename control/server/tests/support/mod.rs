@@ -184,6 +184,19 @@ pub fn credentials_of(dir: &Path, name: &str) -> Credentials {
     Credentials::from_pem(&read("ca.pem"), &both, &both).unwrap()
 }
 
+/// The hello of an agent that does not resume.
+pub fn hello(node: Node) -> Hello {
+    Hello {
+        version: model::VERSION.to_owned(),
+        feature_level: FEATURE_LEVEL,
+        node,
+        allocs: Vec::new(),
+        accepts_routing_deltas: true,
+        records: None,
+        resume: None,
+    }
+}
+
 /// A simulated agent: an open session for which the hello has been sent.
 pub struct FakeAgent {
     outbox: mpsc::Sender<pb::AgentMessage>,
@@ -218,16 +231,17 @@ impl FakeAgent {
         credentials: &Credentials,
         node: Node,
     ) -> Result<Self, Status> {
+        let hello = Hello { feature_level, accepts_routing_deltas: feature_level >= FEATURE_LEVEL, ..hello(node) };
+        Self::open_with(hello, every, server, credentials).await
+    }
+
+    pub async fn open_with(
+        hello: Hello,
+        every: Duration,
+        server: SocketAddr,
+        credentials: &Credentials,
+    ) -> Result<Self, Status> {
         let (outbox, receiver) = mpsc::channel(16);
-        let hello = Hello {
-            records: None,
-            resume: None,
-            version: model::VERSION.to_owned(),
-            feature_level,
-            node,
-            allocs: Vec::new(),
-            accepts_routing_deltas: feature_level >= FEATURE_LEVEL,
-        };
         outbox.send(AgentMessage::Hello(Box::new(hello)).into()).await.unwrap();
         let mut client = pb::agents_client::AgentsClient::new(channel(server, credentials))
             .max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);

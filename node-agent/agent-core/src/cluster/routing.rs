@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use usertext::one_line;
+use wire::digest::RoutingDigester;
 
 /// Reads the routing that was last saved to the disk.
 pub type SavedRouting = Arc<dyn Fn() -> Option<RoutingSnapshot> + Send + Sync>;
@@ -18,28 +19,70 @@ pub struct LatestRouting {
     sender: watch::Sender<Option<RoutingSnapshot>>,
     own: NodeId,
     saved: SavedRouting,
+    digester: RoutingDigester,
+    trust: Trust,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("received a routing delta for generation {base}, but this node has generation {current}")]
-pub struct DeltaBaseMismatch {
-    base: Generation,
-    current: Generation,
+/// What is known of the received routing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trust {
+    /// The current session has sent or confirmed it.
+    Current,
+    /// It is from an earlier session.
+    Earlier,
+    /// The new leader's changes did not lead from it to the leader's state. That is no fault of the state itself.
+    NotResumable,
+    Wrong,
+}
+
+/// A delta was refused. The session has to end, and the next one starts from what the node has.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DeltaError {
+    #[error("received a routing delta for generation {base}, but this node has generation {current}")]
+    OtherBase { base: Generation, current: Generation },
+    #[error("this node's routing differs from the leader's at generation {0}; asking for all of it")]
+    OtherDigest(Generation),
 }
 
 impl LatestRouting {
     pub fn new(sender: watch::Sender<Option<RoutingSnapshot>>, own: NodeId, saved: SavedRouting) -> Self {
-        Self { received: None, sender, own, saved }
+        Self { received: None, sender, own, saved, digester: RoutingDigester::default(), trust: Trust::Earlier }
     }
 
-    /// Applies a delta. It is refused if it is based on another state; the server then has to send the
-    /// whole routing.
-    pub fn apply_delta(&mut self, delta: RoutingDelta) -> Result<(), DeltaBaseMismatch> {
+    /// The generation from which the next session may continue.
+    pub fn resumable(&self) -> Option<Generation> {
+        let is_sound = matches!(self.trust, Trust::Current | Trust::Earlier);
+        self.received.as_ref().filter(|_| is_sound).map(|routing| routing.generation)
+    }
+
+    /// Whether a check has found a difference that no server has been told of.
+    pub fn is_wrong(&self) -> bool {
+        self.trust == Trust::Wrong
+    }
+
+    pub fn on_session_opened(&mut self) {
+        self.trust = match self.trust {
+            Trust::Current | Trust::Earlier => Trust::Earlier,
+            Trust::NotResumable | Trust::Wrong => Trust::NotResumable,
+        };
+    }
+
+    /// Applies a delta. If it has a digest, the result is used only if it matches.
+    pub fn apply_delta(&mut self, delta: RoutingDelta) -> Result<(), DeltaError> {
         let mut next = (self.received.clone())
             .filter(|current| current.generation == delta.base)
-            .ok_or(DeltaBaseMismatch { base: delta.base, current: self.generation() })?;
+            .ok_or(DeltaError::OtherBase { base: delta.base, current: self.generation() })?;
+        let expected = delta.digest;
+        let is_news = delta.generation != delta.base;
         next.apply(delta);
-        self.apply_snapshot(next);
+        if expected.is_some_and(|expected| expected != self.digester.digest(&next)) {
+            self.trust = if self.trust == Trust::Current { Trust::Wrong } else { Trust::NotResumable };
+            return Err(DeltaError::OtherDigest(next.generation));
+        }
+        self.trust = Trust::Current;
+        if is_news {
+            self.apply_snapshot(next);
+        }
         Ok(())
     }
 
@@ -53,6 +96,7 @@ impl LatestRouting {
             return;
         }
         self.received = Some(snapshot.clone());
+        self.trust = Trust::Current;
         if snapshot.has_awaited_nodes() {
             // The disk is read at most once, and only during a recovery.
             let published = self.sender.borrow().clone();
@@ -127,6 +171,29 @@ mod tests {
 
     fn state(generation: u64) -> RoutingSnapshot {
         RoutingSnapshot { generation: Generation(generation), ..RoutingSnapshot::default() }
+    }
+
+    #[test]
+    fn a_state_with_another_digest_is_not_used_and_not_resumed() {
+        let (sender, receiver) = watch::channel(None);
+        let mut latest = LatestRouting::new(sender, NodeId::from_random(1), Arc::new(|| None));
+        let right = RoutingDigester::default().digest(&state(0));
+        let delta = |base, digest| RoutingDelta { digest: Some(digest), ..state(base).delta_to(&state(base + 1)) };
+
+        // A session that cannot resume says nothing against the state.
+        latest.apply_snapshot(state(3));
+        latest.on_session_opened();
+        assert_eq!(latest.resumable(), Some(Generation(3)));
+        assert_eq!(latest.apply_delta(delta(3, right + 1)), Err(DeltaError::OtherDigest(Generation(4))));
+        assert_eq!((latest.resumable(), latest.is_wrong()), (None, false));
+        assert_eq!(*receiver.borrow(), Some(state(3)));
+
+        latest.apply_snapshot(state(4));
+        assert_eq!(latest.apply_delta(delta(4, right)), Ok(()));
+        assert!(latest.apply_delta(delta(5, right + 1)).is_err());
+        assert_eq!((latest.resumable(), latest.is_wrong()), (None, true));
+        latest.on_session_opened();
+        assert_eq!((latest.resumable(), latest.is_wrong()), (None, false));
     }
 
     #[test]

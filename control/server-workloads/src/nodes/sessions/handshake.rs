@@ -1,4 +1,5 @@
-//! The start of a session: the agent sends a hello, and the node is registered with its allocations.
+//! The start of a session: the agent sends a hello, and the node is registered with its allocations. After an election,
+//! a node that has not changed keeps its registration, so that thousands of hellos write nothing to the log.
 
 use super::SessionContext;
 use super::reports::{decode, report};
@@ -6,7 +7,7 @@ use crate::nodes::adoption::adopt;
 use crate::nodes::status::{give_up_awaited, revoke};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, Evaluation, Refusal, features};
-use model::{Node, NodeId, NodeStatus, Timestamp};
+use model::{Epoch, Node, NodeId, NodeStatus, Timestamp};
 use server_core::auth::ca::{CERTIFICATE_UNTIL, unix_seconds};
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::clock;
@@ -23,10 +24,12 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a returning node has to report its allocations before its jobs are evaluated anyway.
 const FALLBACK_EVAL_DELAY: Duration = Duration::from_secs(15);
 
-/// Reads the hello and registers the node. An `Err` contains the message to send instead of a welcome.
+/// Reads the hello and registers the node. Returns the hello with the session's epoch, or the message to send instead of a
+/// welcome.
 pub(super) async fn accept(
     context: &SessionContext,
     node_id: NodeId,
+    term: u64,
     certificate_until: Option<SystemTime>,
     inbound: &mut Streaming<pb::AgentMessage>,
 ) -> Result<Hello, ServerMessage> {
@@ -67,14 +70,21 @@ pub(super) async fn accept(
     let mut node = Node { status: NodeStatus::Ready, status_changed_at: clock::now(), ..hello.node.clone() };
     node.attributes
         .extend(certificate_until.map(|until| (CERTIFICATE_UNTIL.to_owned(), unix_seconds(until).to_string())));
-    let registered = context.replica.propose(Command::RegisterNode(Box::new(node))).await;
-    registered.map_err(|error| proposal_failed(context, error))?;
-    if is_revoked(&context.replica.snapshot(), node_id) {
+    match epoch_to_keep(context, term, &hello, &node).await? {
+        Some(epoch) => hello.node.epoch = epoch,
+        None => {
+            let registered = context.replica.propose(Command::RegisterNode(Box::new(node))).await;
+            registered.map_err(|error| proposal_failed(context, error))?;
+        }
+    }
+    let catalog = context.replica.snapshot();
+    if is_revoked(&catalog, node_id) {
         // The node was revoked after the check above and before it was registered as ready, so it has to be marked down
         // again.
         let _ = revoke(&context.replica, node_id).await;
         return Err(reject(context, REVOKED.to_owned()));
     }
+    hello.allocs.retain(|update| catalog.is_changed_by(node_id, update));
     let reported = report(context, node_id, hello.node.epoch, &hello.allocs).await;
     reported.map_err(|error| proposal_failed(context, error))?;
     if was_unreachable {
@@ -82,6 +92,31 @@ pub(super) async fn accept(
         evaluate_jobs(context, node_id, Timestamp::NEVER).await?;
     }
     Ok(hello)
+}
+
+/// The epoch of the node's registration, if the session can continue it.
+///
+/// A new epoch voids what older sessions still propose. Those of earlier terms can propose nothing more, so the first
+/// session in a term needs none.
+async fn epoch_to_keep(
+    context: &SessionContext,
+    term: u64,
+    hello: &Hello,
+    node: &Node,
+) -> Result<Option<Epoch>, ServerMessage> {
+    let is_first = context.sessions.is_first_hello(node.id, term);
+    let Some(resume) = hello.resume.filter(|resume| is_first && resume.first_epoch < node.epoch) else {
+        return Ok(None);
+    };
+    // The last leader may have committed a change of the node that this one has not applied yet.
+    let barrier = context.replica.read_barrier().await;
+    if barrier.is_err() || !context.replica.is_leader() || context.replica.status().borrow().term != term {
+        return Err(retry(context));
+    }
+    let catalog = context.replica.snapshot();
+    let is_unchanged = catalog.feature_level() >= features::RESUMED_SESSIONS && catalog.is_registered_as(node);
+    let known = catalog.nodes().get(node.id).map(|known| known.epoch);
+    Ok(known.filter(|known| is_unchanged && *known >= resume.first_epoch))
 }
 
 /// The address of another machine whose agent claims the same node, as after a virtual machine was cloned. Each of
@@ -178,7 +213,11 @@ fn proposal_failed(context: &SessionContext, error: ProposeError) -> ServerMessa
         }
         ProposeError::Refused(refusal) => reject(context, refusal.to_string()),
         ProposeError::TooLarge { reason } => reject(context, format!("the agent's report is too large: {reason}")),
-        _ if context.replica.is_leader() => ServerMessage::NotLeader { leader: None },
-        _ => not_leader(context),
+        _ => retry(context),
     }
+}
+
+/// Sends the agent to the leader, or makes it wait a moment if that is this server.
+fn retry(context: &SessionContext) -> ServerMessage {
+    if context.replica.is_leader() { ServerMessage::NotLeader { leader: None } } else { not_leader(context) }
 }

@@ -7,6 +7,7 @@ mod handshake;
 mod node_services;
 mod outbound;
 mod reports;
+mod routing_sender;
 
 pub use reports::check_address;
 
@@ -19,10 +20,11 @@ use liveness::{AgentLink, LinkState, Report};
 use model::{Epoch, Generation, Index, MeshReport, NodeId};
 use ordered::CollectMap;
 use parking_lot::{Mutex, MutexGuard};
-use server_core::raft::Replica;
+use routing_sender::RoutingSender;
+use server_core::raft::{Replica, only_in_term};
 use server_core::stats::rejections::Rejections;
 use server_core::util::{KeyedLimit, Permit};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -61,6 +63,8 @@ impl Default for Sessions {
 struct Registry {
     last_serial: u64,
     by_node: HashMap<NodeId, Registration>,
+    /// The newest term in which a node has said hello, and all nodes that have in it.
+    greeted: (u64, HashSet<NodeId>),
 }
 
 struct Registration {
@@ -104,6 +108,15 @@ impl Sessions {
     /// A permit for a handshake; `None` if the node has too many in progress.
     pub fn begin_handshake(&self, node_id: NodeId) -> Option<Permit<NodeId>> {
         self.handshakes.try_acquire(node_id)
+    }
+
+    /// Records a hello, and returns whether it is the node's first in this term.
+    fn is_first_hello(&self, node_id: NodeId, term: u64) -> bool {
+        let greeted = &mut self.lock().greeted;
+        if term > greeted.0 {
+            *greeted = (term, HashSet::new());
+        }
+        term == greeted.0 && greeted.1.insert(node_id)
     }
 
     /// Returns all sessions, for failure detection.
@@ -264,15 +277,23 @@ pub fn open(
         let span = tracing::info_span!(parent: None, "session", node = %node_id);
         // Read before the hello is processed: a snapshot restored after this index lacks what the hello reported.
         let since = context.replica.catalog().borrow().index();
-        match handshake::accept(&context, node_id, certificate_until, &mut inbound).instrument(span.clone()).await {
+        let term = context.replica.status().borrow().term;
+        let accepted = only_in_term(term, handshake::accept(&context, node_id, term, certificate_until, &mut inbound));
+        match accepted.instrument(span.clone()).await {
             Ok(hello) => {
                 let epoch = hello.node.epoch;
                 let channels = context.sessions.open(node_id, epoch);
                 tracing::info!(parent: &span, node = %hello.node.name, id = %node_id, epoch = epoch.0, "session opened");
-                let accepts_routing_deltas = hello.accepts_routing_deltas;
-                let session = Session { node_id, epoch, serial: channels.serial, since, accepts_routing_deltas };
-                tokio::spawn(session.listen(Arc::clone(&context), inbound, channels.canceled.clone()).instrument(span));
-                outbound::messages(context, session, channels)
+                if hello.resume.is_some_and(|resume| resume.had_wrong_routing) {
+                    tracing::error!(parent: &span, node = %hello.node.name, "the node's routing was wrong; replacing it. This is a bug");
+                    context.routing.count(|stats| stats.node_repairs += 1);
+                }
+                let session = Session { node_id, epoch, serial: channels.serial, since };
+                let listening = session.listen(Arc::clone(&context), inbound, channels.canceled.clone());
+                tokio::spawn(only_in_term(term, listening).instrument(span));
+                let generation = context.replica.catalog().borrow().routing_generation();
+                let routing = RoutingSender::new(Arc::clone(&context.routing), &hello, generation);
+                outbound::messages(context, session, channels, routing)
             }
             Err(message) => {
                 if let ServerMessage::Refused { reason } | ServerMessage::EpochTooLow { reason, .. } = &message {
@@ -291,6 +312,4 @@ struct Session {
     serial: u64,
     /// Index of the catalog before the hello. A snapshot restored later lacks what the hello reported.
     since: Index,
-
-    accepts_routing_deltas: bool,
 }

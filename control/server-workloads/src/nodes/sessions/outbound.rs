@@ -1,7 +1,7 @@
 //! The outgoing messages of a session. Each is built from the newest state when the connection can take it.
 
+use super::routing_sender::RoutingSender;
 use super::{Outbound, Session, SessionChannels, SessionContext};
-use crate::nodes::routing::RoutingHistory;
 use catalog::Catalog;
 use cluster_state::{CaState, FEATURE_LEVEL, Table};
 use model::{AllocId, Allocation, Generation};
@@ -9,7 +9,6 @@ use server_core::state::watch::{Topic, Watch};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use wire::session::ServerMessage;
 use wire::{chunks, pb};
 
@@ -28,20 +27,19 @@ struct Outgoing {
     assignments_rest: Option<pb::ServerMessage>,
     /// The generation sent last, with its allocations in the order of their ids.
     allocs_sent: Option<(Generation, Vec<Arc<Allocation>>)>,
-    routing: watch::Receiver<Option<Arc<RoutingHistory>>>,
-    /// Routing data of earlier generations may contain an outdated entry for this node, and are not sent.
-    routing_since: Generation,
-    routing_sent: Option<Generation>,
-    /// The part of the last routing message that is still to be sent.
-    routing_rest: Option<pb::ServerMessage>,
+    routing: RoutingSender,
     /// Says which certificate authorities were last sent.
     ca_state_sent: Arc<CaState>,
 }
 
-pub(super) fn messages(context: Arc<SessionContext>, session: Session, channels: SessionChannels) -> Outbound {
+pub(super) fn messages(
+    context: Arc<SessionContext>,
+    session: Session,
+    channels: SessionChannels,
+    routing: RoutingSender,
+) -> Outbound {
     let topics = vec![Topic::AssignmentsOf(session.node_id), Topic::Table(Table::Cluster)];
     let changes = context.replica.watches().subscribe(topics);
-    let (routing, routing_since) = (context.routing.subscribe(), context.replica.snapshot().routing_generation());
     let state = Outgoing {
         context,
         session,
@@ -52,9 +50,6 @@ pub(super) fn messages(context: Arc<SessionContext>, session: Session, channels:
         assignments_rest: None,
         allocs_sent: None,
         routing,
-        routing_since,
-        routing_sent: None,
-        routing_rest: None,
         ca_state_sent: Arc::default(),
     };
     Box::pin(futures::stream::unfold(state, |mut state| async move {
@@ -83,7 +78,10 @@ impl Outgoing {
                 tracing::info!(node = %self.session.node_id, "closing the session because the feature level has risen");
                 return None;
             }
-            if let Some(message) = self.assignments(changed).or_else(|| self.routing()) {
+            if let Some(message) = self.assignments(changed) {
+                return Some(message);
+            }
+            if let Some(message) = self.routing.next().await {
                 return Some(message);
             }
             tokio::select! {
@@ -91,7 +89,7 @@ impl Outgoing {
                 _ = self.channels.canceled.changed() => return None,
                 message = self.channels.control.recv() => return message.map(Into::into),
                 () = self.changes.changed() => self.has_changes = true,
-                changed = self.routing.changed() => if changed.is_err() { return None },
+                () = self.routing.changed() => {}
             }
         }
     }
@@ -137,30 +135,6 @@ impl Outgoing {
         // The newest records in any case, so that older ones are freed.
         self.allocs_sent = Some((generation, live));
         message
-    }
-
-    fn routing(&mut self) -> Option<pb::ServerMessage> {
-        let message = self.routing_rest.take().or_else(|| self.newest_routing())?;
-        if !self.session.accepts_routing_deltas {
-            return Some(message);
-        }
-        let (chunk, rest) = chunks::split(message);
-        self.routing_rest = rest;
-        Some(chunk)
-    }
-
-    fn newest_routing(&mut self) -> Option<pb::ServerMessage> {
-        let history = self.routing.borrow_and_update().clone()?;
-        if self.routing_sent == Some(history.generation()) || history.generation() < self.routing_since {
-            return None;
-        }
-        let (generation, message) = if self.session.accepts_routing_deltas {
-            history.next(self.routing_sent)
-        } else {
-            (history.generation(), history.full())
-        };
-        self.routing_sent = Some(generation);
-        Some(message)
     }
 }
 

@@ -49,6 +49,8 @@ enum SessionEnd {
     NodeDown,
     #[error("the node was purged; the agent must register again")]
     NodePurged,
+    #[error("the node has registered again")]
+    Superseded,
     #[error("unexpected second hello")]
     SecondHello,
     #[error("{}", .0.message())]
@@ -66,6 +68,7 @@ fn reason_to_end(catalog: &Catalog, node_id: NodeId, epoch: Epoch) -> Option<Ses
     match catalog.nodes().get(node_id) {
         _ if is_revoked(catalog, node_id) => Some(SessionEnd::Revoked),
         Some(node) if is_down(node) => Some(SessionEnd::NodeDown),
+        Some(node) if node.epoch > epoch => Some(SessionEnd::Superseded),
         Some(_) => None,
         None => Some(SessionEnd::NodePurged),
     }
@@ -401,7 +404,7 @@ mod tests {
             Catalog::from_image(CatalogImage { nodes, ..CatalogImage::default() })
         };
         let ends = |status, epoch| reason_to_end(&with(status), node(1).id, Epoch(epoch)).is_some();
-        assert!(ends(NodeStatus::Down, 1));
+        assert!(ends(NodeStatus::Down, 1) && ends(NodeStatus::Ready, 0));
         assert!(!ends(NodeStatus::Disconnected, 1) && !ends(NodeStatus::Down, 2));
     }
 

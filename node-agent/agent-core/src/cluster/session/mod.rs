@@ -16,7 +16,7 @@ pub use dialer::merge_unique;
 use super::{AllocReports, Assignment, SessionStatus};
 use crate::cluster::discovery::ServerDiscovery;
 use crate::cluster::enroll::{EnrollError, NodeCredentials, TrustBundle};
-use crate::cluster::routing::{DeltaBaseMismatch, LatestRouting, SavedRouting};
+use crate::cluster::routing::{DeltaError, LatestRouting, SavedRouting};
 use crate::cluster::tunnels::Tunnels;
 use crate::node::repairs::Incident;
 use crate::node::store::{Store, StoreError};
@@ -43,7 +43,7 @@ use tonic::{Status, Streaming};
 use usertext::one_line;
 use wire::chunks::Reassembler;
 use wire::pb;
-use wire::session::{AgentMessage, Hello, ServerMessage};
+use wire::session::{AgentMessage, Hello, Resume, ServerMessage};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
@@ -121,7 +121,7 @@ enum SessionError {
     #[error("received an allocation delta for generation {base}, but this node is at {current}")]
     AllocDeltaBase { base: Generation, current: Generation },
     #[error(transparent)]
-    RoutingDeltaBase(#[from] DeltaBaseMismatch),
+    RoutingDelta(#[from] DeltaError),
     #[error("the agent is shutting down")]
     AgentStopping,
 }
@@ -133,6 +133,13 @@ enum SessionEnd {
     Lost(SessionError),
     /// The connection failed: the server or the network may be down.
     Broken(SessionError),
+}
+
+/// What lasts from one session to the next.
+struct Continuity {
+    routing: LatestRouting,
+    /// `None` before the first Hello.
+    first_epoch: Option<Epoch>,
 }
 
 /// Why one connection ended.
@@ -169,7 +176,8 @@ impl Session {
         let seed = (self.jitter.fork(2).fraction() * u64::MAX as f64) as u64;
         let (id, address) = (self.node.borrow().id, self.node.borrow().address);
         let probes = crate::cluster::probes::start(id, address, routes.subscribe(), seed);
-        let mut routing = LatestRouting::new(routes, id, Arc::clone(&self.saved_routing));
+        let routing = LatestRouting::new(routes, id, Arc::clone(&self.saved_routing));
+        let mut continuity = Continuity { routing, first_epoch: None };
         let mut records = None;
         loop {
             let Some(server) = dialer.next() else {
@@ -178,7 +186,7 @@ impl Session {
                 self.pause(&mut dialer).await;
                 continue;
             };
-            match self.connect(server, &mut dialer, &mut routing, probes.clone(), records.take()).await {
+            match self.connect(server, &mut dialer, &mut continuity, probes.clone(), records.take()).await {
                 ConnectionEnd::RecordsWanted(wanted) => {
                     records = Some(*wanted);
                     dialer.on_redirected(Some(server));
@@ -242,14 +250,14 @@ impl Session {
         &mut self,
         server: SocketAddr,
         dialer: &mut Dialer,
-        routing: &mut LatestRouting,
+        continuity: &mut Continuity,
         mut probes: watch::Receiver<Report>,
         records: Option<NodeRecords>,
     ) -> ConnectionEnd {
         let lost = |error| ConnectionEnd::Lost { error, welcomed: false };
         let mut reports = ReportTracker::new(self.reports.clone());
         let (mut inbound, messages) =
-            match timeout(HELLO_TIMEOUT, self.open(server, reports.take_unsent(), records)).await {
+            match timeout(HELLO_TIMEOUT, self.open(server, continuity, reports.take_unsent(), records)).await {
                 Ok(Ok(streams)) => streams,
                 Ok(Err(error)) => return lost(error),
                 Err(_) => return lost(SessionError::Timeout("the connection")),
@@ -257,11 +265,12 @@ impl Session {
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
             Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, feature_level }))) => {
                 self.on_welcome(server, &servers, feature_level, dialer).await;
+                continuity.routing.on_session_opened();
                 // Send the current probe report at once.
                 probes.mark_changed();
                 let services = ServiceReporter::new(self.services.clone(), server_level);
                 let outbound = Outbound { messages, reports, probes, services };
-                match self.exchange(server, inbound, outbound, heartbeat_interval, routing).await {
+                match self.exchange(server, inbound, outbound, heartbeat_interval, &mut continuity.routing).await {
                     SessionEnd::NodeChanged => ConnectionEnd::Redirected(Some(server)),
                     SessionEnd::Lost(error) => ConnectionEnd::Lost { error, welcomed: true },
                     SessionEnd::Broken(error) => {
@@ -274,6 +283,8 @@ impl Session {
             Ok(Ok(Some(ServerMessage::Refused { reason }))) => ConnectionEnd::Refused(reason),
             Ok(Ok(Some(ServerMessage::EpochTooLow { known, .. }))) => match self.next_epoch(known).await {
                 Ok(_) => {
+                    // The registration is of an agent that ran before this one.
+                    continuity.first_epoch = None;
                     tracing::warn!(
                         "the data directory is older than this node's last session; catching up with the servers"
                     );
@@ -309,6 +320,7 @@ impl Session {
     async fn open(
         &mut self,
         server: SocketAddr,
+        continuity: &mut Continuity,
         allocs: Vec<AllocUpdate>,
         records: Option<NodeRecords>,
     ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), SessionError> {
@@ -323,7 +335,11 @@ impl Session {
             allocs,
             accepts_routing_deltas: true,
             records,
-            resume: None,
+            resume: Some(Resume {
+                first_epoch: *continuity.first_epoch.get_or_insert(epoch),
+                routing: continuity.routing.resumable(),
+                had_wrong_routing: continuity.routing.is_wrong(),
+            }),
         };
         let hello = AgentMessage::Hello(Box::new(hello));
         messages.send(timestamped(hello)).await.map_err(|_| SessionError::Disconnected)?;

@@ -1,0 +1,112 @@
+//! Decides which routing message an agent gets next: a delta if possible, and otherwise the whole state when it is its turn.
+
+use crate::nodes::routing::{DigestCheck, RoutingFeed, RoutingHistory, TransferSlot};
+use model::Generation;
+use std::sync::Arc;
+use tokio::sync::watch;
+use wire::session::Hello;
+use wire::{chunks, pb};
+
+pub(super) struct RoutingSender {
+    feed: Arc<RoutingFeed>,
+    newest: watch::Receiver<Option<Arc<RoutingHistory>>>,
+    /// Routing data of earlier generations may contain an outdated entry for this node, and are not sent.
+    since: Generation,
+    accepts_deltas: bool,
+    /// Whether the agent computes the same digests as this server.
+    compares_digests: bool,
+    /// What the agent has, once it has received all that was sent.
+    held: Option<Generation>,
+    /// The last round in which that was checked or replaced. `None` before the first message.
+    checked_round: Option<u64>,
+    /// The part of the last message that is still to be sent.
+    rest: Option<pb::ServerMessage>,
+    transfer: Option<TransferSlot>,
+}
+
+impl RoutingSender {
+    pub fn new(feed: Arc<RoutingFeed>, hello: &Hello, since: Generation) -> Self {
+        // Another release may encode rows differently, or lack some of their fields.
+        let resume = hello.resume.filter(|_| hello.accepts_routing_deltas && hello.version == model::VERSION);
+        Self {
+            newest: feed.subscribe(),
+            feed,
+            since,
+            accepts_deltas: hello.accepts_routing_deltas,
+            compares_digests: resume.is_some(),
+            held: resume.and_then(|resume| resume.routing),
+            checked_round: None,
+            rest: None,
+            transfer: None,
+        }
+    }
+
+    /// The next chunk; `None` if there is nothing to send now.
+    pub async fn next(&mut self) -> Option<pb::ServerMessage> {
+        let message = match self.rest.take() {
+            Some(rest) => rest,
+            None => {
+                let was_granted = self.transfer.as_ref().is_some_and(TransferSlot::is_granted);
+                let message = self.next_message().await;
+                // A turn that is not needed after all must not wake the session again and again.
+                if message.is_none() && was_granted {
+                    self.transfer = None;
+                }
+                message?
+            }
+        };
+        let (chunk, rest) = if self.accepts_deltas { chunks::split(message) } else { (message, None) };
+        if rest.is_none() {
+            self.transfer = None;
+        }
+        self.rest = rest;
+        Some(chunk)
+    }
+
+    /// Resolves when there may be something to send. Can be canceled.
+    pub async fn changed(&mut self) {
+        match &mut self.transfer {
+            Some(slot) => slot.granted().await,
+            // The feed lives as long as this does, so there is no error.
+            None => self.newest.changed().await.unwrap_or_default(),
+        }
+    }
+
+    async fn next_message(&mut self) -> Option<pb::ServerMessage> {
+        let history = self.newest.borrow_and_update().clone().filter(|history| history.generation() >= self.since)?;
+        let is_check_due = self.compares_digests && self.checked_round != Some(history.round());
+        if self.held == Some(history.generation()) && !is_check_due {
+            return None;
+        }
+        let Some(held) = self.held.filter(|held| self.accepts_deltas && history.covers(*held)) else {
+            return self.full_state(history).await;
+        };
+        let check = if is_check_due { DigestCheck::Required } else { DigestCheck::Skipped };
+        let message = history.delta(held, check).await?;
+        if self.checked_round.is_none() {
+            self.feed.count(|stats| stats.resumed += 1);
+        }
+        self.on_sent(&history);
+        Some(message)
+    }
+
+    async fn full_state(&mut self, mut history: Arc<RoutingHistory>) -> Option<pb::ServerMessage> {
+        if self.transfer.is_none() && history.is_large() {
+            self.transfer = Some(self.feed.request_transfer());
+        }
+        match &self.transfer {
+            Some(slot) if !slot.is_granted() => return None,
+            Some(_) if self.accepts_deltas => history = self.feed.state_to_transfer(&history, self.since),
+            _ => {}
+        }
+        let message = history.full().await?;
+        self.feed.count(|stats| stats.full_transfers += 1);
+        self.on_sent(&history);
+        Some(message)
+    }
+
+    fn on_sent(&mut self, history: &RoutingHistory) {
+        self.held = Some(history.generation());
+        self.checked_round = Some(history.round());
+    }
+}
