@@ -25,6 +25,11 @@ const PROBED_FOR: Duration = Duration::from_secs(4);
 /// How long a prober that may have been cut off itself is not trusted when it reports a peer unreachable. Its next two
 /// rounds correct its report.
 const DOUBTED_FOR: Duration = Duration::from_secs(1);
+/// Thousands of agents take longer to reach a new leader than the election grace. So it lasts while more of them have a
+/// session than this long ago.
+const ARRIVAL_GAP: Duration = Duration::from_secs(2);
+/// A cluster that keeps growing must not extend it for ever.
+const ARRIVALS_MAX: Duration = Duration::from_secs(60);
 /// Minimum number of lost nodes for a mass failure, whatever their share.
 const MASS_FAILURE_NODES_MIN: usize = 3;
 
@@ -158,6 +163,9 @@ pub struct FailureDetector {
     mass_failure: Option<MassFailure>,
     /// When the first node got a session.
     first_session_at: Option<Duration>,
+    /// The most sessions that this leader has had, and until when the agents count as still arriving.
+    sessions_max: usize,
+    arriving_until: Duration,
 }
 
 /// Summary of what a node's probers report.
@@ -189,6 +197,8 @@ impl FailureDetector {
             last_answer_at: BTreeMap::new(),
             mass_failure: None,
             first_session_at: None,
+            sessions_max: 0,
+            arriving_until: now,
         }
     }
 
@@ -245,13 +255,29 @@ impl FailureDetector {
     }
 
     fn track_links(&mut self, now: Duration, nodes: &[NodeObservation]) {
-        if nodes.iter().any(|node| node.link.is_some()) {
+        let sessions = nodes.iter().filter(|node| node.link.is_some()).count();
+        if sessions > self.sessions_max {
+            self.sessions_max = sessions;
             self.first_session_at.get_or_insert(now);
+            if self.is_settling(now) {
+                self.arriving_until = (now + ARRIVAL_GAP).min(self.started + ARRIVALS_MAX);
+            }
         }
         let gone = |node: &&NodeObservation| node.link.is_none() && node.status != NodeStatus::Down;
         track_since(&mut self.gone_since, now, nodes.iter().filter(gone).map(incarnation));
         let disconnected = |node: &&NodeObservation| node.status == NodeStatus::Disconnected;
         track_since(&mut self.disconnected_since, now, nodes.iter().filter(disconnected).map(incarnation));
+    }
+
+    /// Whether agents may still be looking for this leader.
+    fn is_settling(&self, now: Duration) -> bool {
+        now < self.started + self.config.election_grace || now < self.arriving_until
+    }
+
+    /// Whether the node has not reached this leader yet, while others still do.
+    fn may_be_arriving(&self, now: Duration, node: &NodeObservation) -> bool {
+        let is_overtime = now >= self.started + self.config.election_grace;
+        is_overtime && now < self.arriving_until && !self.trusted.contains(&node.id)
     }
 
     fn track_missing_results(&mut self, now: Duration, nodes: &[NodeObservation], reports: &BTreeMap<NodeId, &Report>) {
@@ -341,8 +367,7 @@ impl FailureDetector {
             // Probe reports on all lost nodes arrive before their sessions go silent one by one, so they count even
             // if the link still seems live.
             let member = self.members.contains_key(&node.id);
-            let settling = now.saturating_sub(self.started) < self.config.election_grace;
-            let unconfirmed = node.link != Some(LinkState::Live) && probes.reporting == 0 && !settling;
+            let unconfirmed = node.link != Some(LinkState::Live) && probes.reporting == 0 && !self.is_settling(now);
             member
                 && !is_awaited(node)
                 && (unconfirmed
@@ -458,14 +483,14 @@ impl FailureDetector {
     fn without_link(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
         let stays = (node.status, node.reason.clone());
         let Some(gone) = self.gone_for(now, node) else { return stays };
-        let settling = now.saturating_sub(self.started) < self.config.election_grace;
         let grace = match probes.reporting {
             // Nobody probes the node, so an agent that is slow to reconnect must not look like a lost node.
             0 => self.config.election_grace.min(self.config.down_after / 2),
-            _ if settling => self.config.election_grace,
+            _ if self.is_settling(now) => self.config.election_grace,
             _ => self.config.suspect_after,
         };
         match node.status {
+            NodeStatus::Ready if self.may_be_arriving(now, node) => stays,
             _ if probes.reporting == 0 && self.is_overdue(now, node) => self.unanswered(now, node, probes),
             NodeStatus::Ready if gone >= grace => (NodeStatus::Suspect, no_session(probes)),
             NodeStatus::Disconnected if probes.reporting > 0 => (NodeStatus::Suspect, no_session(probes)),
@@ -580,6 +605,25 @@ mod tests {
         let report = Some(Report { answering, unreachable });
         let joined = NodeObservation { status: NodeStatus::Ready, link: Some(LinkState::Live), report, ..see(1) };
         [NodeObservation { reason: String::new(), ..joined }].into_iter().chain((2..=4).map(see)).collect()
+    }
+
+    #[test]
+    fn no_node_is_suspect_while_agents_still_arrive_at_a_new_leader() {
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let waiting = |number| NodeObservation {
+            id: NodeId::from_random(number),
+            status: NodeStatus::Ready,
+            link: None,
+            report: None,
+            ..restored(&[]).remove(0)
+        };
+        let mut nodes: Vec<NodeObservation> = (1..=41).map(waiting).collect();
+        for second in 0..40 {
+            nodes[second].link = Some(LinkState::Live);
+            assert_eq!(detector.evaluate(Duration::from_secs(second as u64), &nodes), [], "after {second} s");
+        }
+        let changes = detector.evaluate(Duration::from_secs(41), &nodes);
+        assert_eq!(changes.iter().map(|change| change.id).collect::<Vec<_>>(), [nodes[40].id]);
     }
 
     /// The statuses in the catalog after repeated checks between the two times.
