@@ -94,6 +94,13 @@ impl AllocContext {
         Arc::clone(&self.node.borrow())
     }
 
+    /// How long a stopping instance keeps running, so that all nodes hear of the stop first. That takes longer in a large
+    /// cluster.
+    pub fn current_drain_grace(&self) -> Duration {
+        let nodes = self.sources.routing.borrow().as_ref().map_or(0, |routing| routing.nodes.len());
+        self.drain_grace + model::routing::limits::propagation_delay(nodes)
+    }
+
     pub fn driver(&self, name: &str) -> Option<&dyn Driver> {
         self.drivers.iter().find(|driver| driver.name() == name).map(|driver| &**driver)
     }

@@ -155,7 +155,7 @@ impl Manager {
     }
 
     pub(super) fn new_state_machine(&self, alloc: Allocation) -> AllocStateMachine {
-        AllocStateMachine::new(alloc, self.context.node().address, self.context.drain_grace, now())
+        AllocStateMachine::new(alloc, self.context.node().address, self.context.current_drain_grace(), now())
     }
 
     fn restored_state_machine(&self, stored: &StoredAlloc) -> AllocStateMachine {
@@ -163,7 +163,13 @@ impl Manager {
         // The allocation may have been stored without its runner getting as far as a report.
         let Some(last_report) = stored.reported.clone() else { return self.new_state_machine(alloc) };
         let node_address = self.context.node().address;
-        AllocStateMachine::restore(alloc, last_report, &stored.local_state, node_address, self.context.drain_grace)
+        AllocStateMachine::restore(
+            alloc,
+            last_report,
+            &stored.local_state,
+            node_address,
+            self.context.current_drain_grace(),
+        )
     }
 }
 

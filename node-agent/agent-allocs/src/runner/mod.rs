@@ -292,6 +292,7 @@ impl Runner {
         tracing::debug!(event = event.name(), "handling event");
         let failure = event.failure().map(|(task, reason)| (task.to_owned(), reason.to_owned()));
         let jitter = self.jitter.fraction();
+        self.machine.set_drain_grace(self.context.current_drain_grace());
         let actions = self.machine.on_event(now(), jitter, event);
 
         // Only now is it known whether the task failed by itself, and what will happen to it.

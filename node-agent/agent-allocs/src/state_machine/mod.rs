@@ -275,6 +275,11 @@ impl AllocStateMachine {
         }
     }
 
+    /// Applies to the stops that begin from now on.
+    pub fn set_drain_grace(&mut self, grace: Duration) {
+        self.drain_grace = grace;
+    }
+
     pub fn alloc(&self) -> &Allocation {
         &self.alloc
     }

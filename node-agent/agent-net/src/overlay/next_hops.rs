@@ -6,7 +6,7 @@
 use super::client_hops::ClientHops;
 use netlink::{Mac, Neighbour, Network, NextHop};
 use ordered::CollectMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -108,12 +108,14 @@ impl NextHops {
 
     /// Lets the kernel forget next hops that none of these nodes needs.
     async fn release_others(&mut self, network: &Network, nodes: &[IpAddr]) {
-        let is_other = |address: &IpAddr| {
-            ![DEFAULT_ROUTE_PROBE, DEFAULT_ROUTE_PROBE_IPV6].contains(address) && !nodes.contains(address)
-        };
-        let unused: Vec<NextHop> =
-            self.by_destination.extract_if(.., |address, _| is_other(address)).map(|(_, hop)| hop).collect();
-        for hop in unused.into_iter().filter(|hop| !self.is_managed(hop)) {
+        let wanted: HashSet<&IpAddr> = nodes.iter().chain(&[DEFAULT_ROUTE_PROBE, DEFAULT_ROUTE_PROBE_IPV6]).collect();
+        let mut unused: BTreeSet<NextHop> =
+            self.by_destination.extract_if(.., |address, _| !wanted.contains(address)).map(|(_, hop)| hop).collect();
+        // Other nodes may be behind the same router.
+        for hop in self.by_destination.values() {
+            unused.remove(hop);
+        }
+        for hop in unused.into_iter().filter(|hop| !self.is_permanent(hop)) {
             if let Err(error) = network.release(hop).await {
                 tracing::debug!(error = one_line(&error), "failed to release an unused next hop");
             }
