@@ -13,6 +13,7 @@ use model::{Epoch, NodeId};
 use rand::Rng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
+use crate::routing::Received;
 use crate::state_machine::node_id;
 use crate::world::SERVERS;
 
@@ -62,6 +63,7 @@ pub struct Agent {
     last_report: Option<Report>,
     /// The nodes that take part in probing, as a leader last said.
     pub ring: Arc<Ring>,
+    pub routing: Received,
 }
 
 /// A lasting fault of a node. Its process may be paused besides.
@@ -141,6 +143,7 @@ impl Agent {
             next_heartbeat: 0,
             last_report: None,
             ring: Arc::default(),
+            routing: Received::default(),
         }
     }
 
@@ -170,6 +173,7 @@ impl Agent {
         let fault = std::mem::take(&mut self.fault);
         if matches!(fault, Fault::NoAgent | Fault::SwitchedOff) {
             self.prober = Prober::new(Duration::from_millis(ROUND), now);
+            self.routing = Received::default();
             self.disconnect(now);
         }
         if fault != Fault::None {
@@ -202,6 +206,7 @@ impl Agent {
 
     pub fn on_welcome(&mut self, server: u64, now: u64) {
         (self.link, self.last_report) = (SessionState::Up { server, last_received: now }, None);
+        self.routing.on_session_opened();
     }
 
     pub fn on_silence(&mut self, last_received: u64, now: u64) {

@@ -23,6 +23,7 @@ pub mod invariants;
 pub mod liveness;
 pub mod network;
 pub mod node;
+pub mod routing;
 pub mod runs;
 pub mod scheduling;
 pub mod sessions;

@@ -9,6 +9,7 @@ use rand::seq::IndexedRandom;
 
 use crate::agents::{Agent, Fault, STEP, SessionState};
 use crate::node::Running;
+use crate::routing::AGENTS_WITH_ROUTING;
 use crate::state_machine::node;
 use crate::world::{CheckResult, Event, FOUNDERS, SERVERS, World, default_pacing};
 use crate::{Mutation, Plan, Violation, chaos};
@@ -68,7 +69,7 @@ impl World {
                 let later = now + self.rng.random_range(50..1000);
                 self.agents.all[at].disconnect(later);
             }
-            SessionState::Up { server, last_received } => self.exchange(at, server, last_received),
+            SessionState::Up { server, last_received } => return self.exchange(at, server, last_received),
             SessionState::Down { .. } | SessionState::Asks { .. } => {}
         }
         Ok(())
@@ -109,25 +110,33 @@ impl World {
     }
 
     /// Sends news to the server of the session, and receives its newest routing.
-    fn exchange(&mut self, at: usize, server: u64, last_received: u64) {
+    fn exchange(&mut self, at: usize, server: u64, last_received: u64) -> CheckResult {
         let (now, is_paused) = (self.now, self.paused_until(server).is_some());
         let agent = &mut self.agents.all[at];
         let running = self.nodes[server as usize - 1].running.as_mut().filter(|_| agent.reaches_servers());
-        let Some(running) = running else { return agent.on_silence(last_received, now) };
+        let Some(running) = running else {
+            agent.on_silence(last_received, now);
+            return Ok(());
+        };
         if self.links.carries(agent.place, server)
             && let Some(report) = agent.news(now)
         {
             running.sessions.receive(agent.id, agent.epoch, report);
         }
         if is_paused || !self.links.carries(server, agent.place) {
-            return agent.on_silence(last_received, now);
+            agent.on_silence(last_received, now);
+            return Ok(());
         }
         agent.link = SessionState::Up { server, last_received: now };
         if !running.sessions.holds(agent.id, agent.epoch) {
             agent.disconnect(now);
         } else if let Some(replica) = &running.machine.catalog {
             agent.ring = running.sessions.ring(&replica.state);
+            if at < AGENTS_WITH_ROUTING {
+                running.sessions.routing.send(&replica.state, &mut agent.routing)?;
+            }
         }
+        Ok(())
     }
 
     /// Opens the session of an agent whose registration `server` has applied. The agent may have given up meanwhile.
@@ -301,6 +310,15 @@ fn settle(world: &mut World) -> CheckResult {
         if status != NodeStatus::Ready {
             let reason = replica.state.nodes().status_reason(agent.id);
             return Err(world.broken("after the last fault, every node is ready again", agent, status, reason));
+        }
+    }
+    // The last change may be one step old.
+    let newest = replica.state.clone();
+    run_until(world, world.now + 2 * STEP)?;
+    let leading = world.leading().and_then(|leading| leading.machine.catalog.as_ref());
+    if leading.is_some_and(|replica| replica.state.routing_generation() == newest.routing_generation()) {
+        for agent in world.agents.all.iter().take(AGENTS_WITH_ROUTING) {
+            agent.routing.check(&newest)?;
         }
     }
     Ok(())

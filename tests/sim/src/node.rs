@@ -155,6 +155,7 @@ impl Running {
     pub fn judge(&mut self, now: u64, waits: bool, forgets: bool) -> Vec<NodeStatusChange> {
         let (clock, term) = (self.clock(), self.core.term());
         let Some(replica) = &self.machine.catalog else { return Vec::new() };
+        self.sessions.routing.follow(&replica.state);
         self.sessions.follow_leadership(self.core.is_leader().then_some(term), forgets);
         if self.core.is_leader() && self.applied_term == term {
             self.sessions.begin_judging(clock, now);

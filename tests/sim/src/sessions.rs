@@ -26,6 +26,7 @@ pub struct Sessions {
     /// The number of the last command with a verdict.
     pub pronounced: u64,
     ring: (Index, Arc<Ring>),
+    pub routing: crate::routing::Feed,
 }
 
 struct Session {
