@@ -47,13 +47,23 @@ pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
 /// Builds a release, and returns the path of the binary as the linker wrote it.
 pub fn unstripped_release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
     ebpf::update()?;
+    run(&mut release_command(arch, debug_info)?)?;
+    Ok(binary(arch, "release"))
+}
+
+/// Builds the program of a benchmark from the same compiled libraries as the binary that it measures. Returns its path.
+pub fn beside_release(arch: Arch, package: &str) -> Result<PathBuf> {
+    run(release_command(arch, DebugInfo::LineTables)?.args(["--package", package, "--bin", package]))?;
+    Ok(binary(arch, "release").with_file_name(package))
+}
+
+fn release_command(arch: Arch, debug_info: DebugInfo) -> Result<Command> {
     let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
     cargo.args(["build", "--locked", "--release", "--timings", "--package", "meshctl", "--target", arch.triple()]);
     if let DebugInfo::LineTables = debug_info {
         cargo.args(["--config", r#"profile.release.debug="line-tables-only""#]);
     }
-    run(&mut cargo)?;
-    Ok(binary(arch, "release"))
+    Ok(cargo)
 }
 
 /// Where [`release`] puts its result.

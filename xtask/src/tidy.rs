@@ -130,7 +130,7 @@ const UNSAFE_ALLOWED: [&str; 5] =
     ["ebpf/abi/", "ebpf/programs/", "node-agent/bpf-loader/", "node-agent/syscalls/", "common/malloc/"];
 
 /// Beginnings of the paths of sources that may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 8] = [
+const PROTOBUF_ALLOWED: [&str; 9] = [
     "proto/wire/",
     "control/server",
     "control/api-core/",
@@ -138,6 +138,7 @@ const PROTOBUF_ALLOWED: [&str; 8] = [
     "control/http-api/",
     "node-agent/agent",
     "node-agent/resolver/",
+    "tests/fleet/",
     "tests/storage/",
 ];
 

@@ -9,6 +9,7 @@ mod compose;
 mod consul;
 mod containers;
 mod dns;
+mod election;
 mod federation;
 mod haproxy;
 mod jobs;
@@ -42,7 +43,7 @@ pub enum Benchmark {
     Consul,
     /// The built-in container runtime, beside Docker and Podman.
     Containers,
-    /// Writes, watches and restarts of three servers.
+    /// Writes, watches and restarts of three servers, and an election with 5,000 agents.
     Control,
     /// What the kernel's traffic counters cost a request.
     Counters,
@@ -115,7 +116,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
             with_programs().and_then(|()| ebpf::bench_object()).and_then(|()| programs("dev", &["bpf-loader"]))
         }
         Benchmark::Counters => with_programs().and_then(|()| programs("dev", &["bpf-loader"])),
-        Benchmark::Control => programs("release", &["server"]),
+        Benchmark::Control => control(parts),
         Benchmark::Ingress => {
             setup::ensure_installed(&INGRESS_PACKAGES)?;
             with_optimised_binary().and_then(|()| programs("release", &["ingress"]))
@@ -135,6 +136,18 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
     }?;
     figures::record_run(name, parts)?;
     Ok(if Report::load(name)?.missed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The election needs real processes, so it is no part of the servers' own program. That continues its report.
+fn control(parts: &[String]) -> Result<()> {
+    let others: Vec<String> = parts.iter().filter(|part| *part != election::PART).cloned().collect();
+    if parts.is_empty() || others.len() < parts.len() {
+        election::run()?.finish()?;
+    }
+    if parts.is_empty() || !others.is_empty() {
+        run_programs("control", "release", &["server"], &others)?;
+    }
+    Ok(())
 }
 
 /// For benchmarks that measure the real binary in a lab. It is the one that `cargo xtask dist` ships.

@@ -11,10 +11,26 @@ use std::process::Command;
 /// Directory for the worktree, for its compiled libraries, which other revisions use as well, and for finished binaries
 /// by commit.
 const DIRECTORY: &str = "target/upgrade";
-const BINARY: &str = "target/x86_64-unknown-linux-gnu/debug/meshctl";
+/// Relative to the worktree, and followed by the profile's directory.
+const OUTPUT: &str = "target/x86_64-unknown-linux-gnu";
+
+#[derive(Clone, Copy)]
+enum Profile {
+    Debug,
+    Release,
+}
 
 /// Returns the path of the binary. `earlier` is a version, a git revision, or the path of a binary.
 pub fn binary(earlier: &str) -> Result<String> {
+    find_or_build(earlier, Profile::Debug)
+}
+
+/// Like [`binary`], as the baseline of a benchmark.
+pub fn optimised(earlier: &str) -> Result<String> {
+    find_or_build(earlier, Profile::Release)
+}
+
+fn find_or_build(earlier: &str, profile: Profile) -> Result<String> {
     if Path::new(earlier).is_file() {
         return Ok(fs::canonicalize(earlier)?.to_string_lossy().into_owned());
     }
@@ -24,11 +40,14 @@ pub fn binary(earlier: &str) -> Result<String> {
             let versions: Vec<&str> = releases::earlier().into_iter().map(|(version, _)| version).collect();
             format!("{earlier} is not a git revision, a binary or an earlier version ({})", versions.join(", "))
         })?;
-    let kept = build::root().join(DIRECTORY).join(commit.trim());
+    let suffix = match profile {
+        Profile::Debug => "",
+        Profile::Release => "-release",
+    };
+    let kept = build::root().join(DIRECTORY).join(format!("{}{suffix}", commit.trim()));
     if !kept.exists() {
         let worktree = Worktree::of(commit.trim())?;
-        worktree.build()?;
-        fs::copy(worktree.0.join(BINARY), &kept).context("the earlier revision builds its binary elsewhere")?;
+        fs::copy(worktree.build(profile)?, &kept).context("failed to keep the earlier revision's binary")?;
     }
     Ok(kept.to_string_lossy().into_owned())
 }
@@ -47,15 +66,20 @@ impl Worktree {
         Ok(worktree)
     }
 
-    /// Builds with the revision's own toolchain and commands.
-    fn build(&self) -> Result<()> {
+    /// Builds with the revision's own toolchain and commands. Returns the path of the binary.
+    fn build(&self, profile: Profile) -> Result<PathBuf> {
         let mut cargo = Command::new("cargo");
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_of_this_build(&name.to_string_lossy())) {
             cargo.env_remove(name);
         }
-        run(cargo.current_dir(&self.0).args(["xtask", "build"]))?;
-        ensure!(self.0.join(BINARY).is_file(), "`cargo xtask build` made no {BINARY}");
-        Ok(())
+        let (flag, directory) = match profile {
+            Profile::Debug => (None, "debug"),
+            Profile::Release => (Some("--release"), "release"),
+        };
+        run(cargo.current_dir(&self.0).args(["xtask", "build"]).args(flag))?;
+        let binary = self.0.join(OUTPUT).join(directory).join("meshctl");
+        ensure!(binary.is_file(), "`cargo xtask build` made no {}", binary.display());
+        Ok(binary)
     }
 
     fn remove(&self) {

@@ -65,7 +65,9 @@ fn main() -> Result<(), bench_report::Error> {
     if let [part] = parts[..] {
         return measure(part);
     }
-    Report::remove(NAME)?;
+    if std::env::var_os(CONTINUE_ENV).is_none() {
+        Report::remove(NAME)?;
+    }
     for part in parts {
         let mut program = std::process::Command::new(std::env::current_exe().unwrap());
         let ended = program.arg(part).env(CONTINUE_ENV, "1").status().unwrap();

@@ -1,0 +1,124 @@
+//! Thousands of simulated agents against real servers, through an election. `cargo xtask bench control election` runs it on
+//! the machine of a real agent, and reads one JSON object from its output.
+//!
+//! ```text
+//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID
+//! ```
+
+mod agent;
+mod api;
+mod routing;
+
+use agent::{Agent, Fleet};
+use anyhow::{Context, Result, bail, ensure};
+use api::Api;
+use futures::{StreamExt, TryStreamExt, stream};
+use model::Health;
+use rustix::process::{Pid, Resource, Signal};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+const INSTANCES_PER_NODE: usize = 20;
+/// The sizes of services, each with the percentage of all instances that are in such services. The rest are the smallest.
+const SERVICE_SIZES: [(usize, usize); 4] = [(5000, 10), (500, 20), (50, 40), (10, 100)];
+/// Each instance changes so often on average.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// How long the cluster has only its steady changes before the election.
+const STEADY_TIME: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(900);
+const CALLS_AT_ONCE: usize = 8;
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [nodes, servers, join_token, api_token, leader] = &arguments[..] else {
+        bail!("usage: fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID");
+    };
+    let nodes: usize = nodes.parse()?;
+    let leader = Pid::from_raw(leader.parse()?).context("invalid process ID")?;
+    let api = Api { token: api_token.clone() };
+    let fleet = Arc::new(Fleet::new(servers.split(',').map(str::parse).collect::<Result<_, _>>()?));
+    let mut files = rustix::process::getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    rustix::process::setrlimit(Resource::Nofile, files)?;
+
+    // Build the cluster. Instances start only once all are placed, so that they reach the agents in few messages.
+    let joining = stream::iter(0..nodes).map(|number| Agent::join(&fleet, number, join_token));
+    let agents: Vec<Arc<Agent>> = joining.buffered(CALLS_AT_ONCE).try_collect().await?;
+    let instances = nodes * INSTANCES_PER_NODE;
+    let jobs = stream::iter(service_sizes(instances).into_iter().enumerate());
+    jobs.map(|(number, count)| api.run_job(number, count)).buffered(CALLS_AT_ONCE).try_collect::<()>().await?;
+    wait("the placements", || agents.iter().map(|agent| agent.allocations()).sum::<usize>() == instances).await?;
+    for agent in &agents {
+        agent.start_allocations();
+    }
+    wait("the instances", || fleet.instances.load(Relaxed) == instances).await?;
+    let started = fleet.newest_generation.load(Relaxed);
+    wait("the routing", || agents.iter().all(|agent| agent.reached(started).is_some())).await?;
+    api.wait_for_generation(started).await?;
+
+    let (failing, others) = agents.split_first().context("no agents")?;
+    tokio::spawn(change_steadily(others.to_vec(), CHANGE_INTERVAL / instances as u32));
+    for agent in &agents {
+        agent.prepare_digest();
+    }
+    sleep(STEADY_TIME).await;
+    wait("all nodes to be ready", || fleet.not_ready.load(Relaxed) == 0).await?;
+
+    // Kill the leader, and fail a check at the same moment.
+    fleet.begin_measurement(failing.allocation(0).context("the first agent has no allocation")?);
+    let killed_at = Instant::now();
+    rustix::process::kill_process(leader, Signal::KILL)?;
+    failing.set_health(0, Health::Critical);
+    wait("the failed check", || fleet.failed_at_generation.load(Relaxed) != u64::MAX).await?;
+    let reached = |agent: &Arc<Agent>| agent.reached(fleet.failed_at_generation.load(Relaxed));
+    wait("the last agent", || agents.iter().all(|agent| reached(agent).is_some())).await?;
+    let bytes = fleet.bytes.load(Relaxed);
+    let in_kernel_at = api.wait_for_generation(fleet.failed_at_generation.load(Relaxed)).await?;
+    let last_at = agents.iter().filter_map(reached).chain(in_kernel_at).max().context("no agents")?;
+
+    // A node could still be marked suspect.
+    sleep(STEADY_TIME).await;
+    ensure!(fleet.wrong_digests.load(Relaxed) == 0, "an agent's routing differs from the leader's");
+    let result = serde_json::json!({
+        "bytes": bytes,
+        "seconds": (last_at - killed_at).as_secs_f64(),
+        "suspects": fleet.suspects.lock().len(),
+        "sessions": fleet.sessions.load(Relaxed),
+    });
+    println!("{result}");
+    Ok(())
+}
+
+fn service_sizes(instances: usize) -> Vec<usize> {
+    let mut sizes = Vec::new();
+    let mut left = instances;
+    for (size, percent) in SERVICE_SIZES {
+        let count = (instances * percent / 100).min(left) / size;
+        sizes.extend(std::iter::repeat_n(size, count));
+        left -= count * size;
+    }
+    sizes
+}
+
+/// Lets one check after the other fail and pass again.
+async fn change_steadily(agents: Vec<Arc<Agent>>, interval: Duration) {
+    for agent in agents.iter().cycle() {
+        for health in [Health::Critical, Health::Passing] {
+            agent.set_health(0, health);
+            sleep(interval).await;
+        }
+    }
+}
+
+async fn wait(what: &str, is_done: impl Fn() -> bool) -> Result<()> {
+    let began = Instant::now();
+    while !is_done() {
+        ensure!(began.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        sleep(Duration::from_millis(100)).await;
+    }
+    eprintln!("  waited {:.1} s for {what}", began.elapsed().as_secs_f64());
+    Ok(())
+}
