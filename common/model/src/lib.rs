@@ -110,7 +110,7 @@ pub use role::Role;
 pub use routing::addresses::{AddressPool, AddressRange, Addresses, InvalidRange};
 pub use routing::journal::RoutingJournal;
 pub use routing::mapped_ipv6::MappedIpv6Prefix;
-pub use routing::node::{RoutedNode, StatusChange, overlay_address};
+pub use routing::node::{NodeChange, RoutedNode, overlay_address};
 pub use routing::scaling::{ServiceScaling, Standby};
 pub use routing::{
     RoutedAllocs, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,

@@ -127,7 +127,7 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
         }),
         overlay_address: None,
         endpoints: BTreeMap::new(),
-        neighbours: Arc::default(),
+        neighbours: Default::default(),
         routed: None,
     }
 }

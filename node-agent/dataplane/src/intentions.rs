@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use model::service::connect::ANY;
-use model::{AllocId, ConnectRules, EVERY_PORT, RoutedAlloc, RoutedAllocs, RoutedNodes, StatusChange, overlay_address};
+use model::{AllocId, ConnectRules, EVERY_PORT, NodeChange, RoutedAlloc, RoutedAllocs, RoutedNodes, overlay_address};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -84,9 +84,9 @@ impl Intentions {
 
     pub fn update(&mut self, snapshot: &Snapshot) -> Affected {
         let before = self.clone();
-        let same_nodes = StatusChange::between(&before.nodes, &snapshot.routing.nodes).is_some();
+        let node_changes = NodeChange::between(&before.nodes, &snapshot.routing.nodes);
         self.nodes = Arc::clone(&snapshot.routing.nodes);
-        if !same_nodes {
+        if node_changes.iter().any(|change| change.id == snapshot.node_id) {
             self.own = own_ranges(snapshot);
         }
         self.rules = snapshot.rules.clone();
@@ -94,7 +94,9 @@ impl Intentions {
 
         // The intentions and the nodes' blocks concern every protected port.
         let is_used = !self.allocs.is_empty() || !before.allocs.is_empty();
-        affected.all = self.rules != before.rules || (!same_nodes && is_used && before.of_nodes() != self.of_nodes());
+        let has_new_blocks = node_changes.iter().any(NodeChange::affects_addresses);
+        affected.all =
+            self.rules != before.rules || (has_new_blocks && is_used && before.of_nodes() != self.of_nodes());
 
         // So does an identity that appears or disappears, because any port may have a verdict for it.
         for address in &affected.addresses {

@@ -2,6 +2,7 @@
 //! neighbours.
 
 use crate::tags::KernelPort;
+use imbl::OrdMap;
 use ipnet::IpNet;
 use model::{AllocId, AllocatedPort, ConnectRules, NodeId, RoutingSnapshot, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,7 @@ pub struct Snapshot {
     /// Local allocations with a network namespace, by address.
     pub endpoints: BTreeMap<IpAddr, LocalEndpoint>,
     /// MAC address of the next hop towards each node, if known.
-    pub neighbours: Arc<BTreeMap<IpAddr, Mac>>,
+    pub neighbours: OrdMap<IpAddr, Mac>,
     /// Nodes whose allocations are reached by direct routes; `None` if all traffic uses tunnels.
     pub routed: Option<Arc<BTreeSet<IpAddr>>>,
 }

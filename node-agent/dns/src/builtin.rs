@@ -21,6 +21,11 @@ pub fn server_services(routing: &RoutingSnapshot, datacenter: &str) -> Vec<Arc<R
     [CONSUL, NOMAD].into_iter().filter_map(service).collect()
 }
 
+/// Whether a change of this node may change [`server_services`].
+pub fn may_be_server(routing: &RoutingSnapshot, node: &RoutedNode) -> bool {
+    routing.servers.addresses.iter().any(|(name, address)| node.name == *name || node.address == address.ip())
+}
+
 fn node_of<'a>(routing: &'a RoutingSnapshot, name: &str, address: SocketAddr) -> Option<&'a RoutedNode> {
     let named = routing.named_nodes().find(|node| node.name == name);
     named.or_else(|| routing.named_nodes().find(|node| node.address == address.ip()))

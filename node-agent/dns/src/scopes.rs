@@ -28,7 +28,8 @@ impl Scopes {
     }
 }
 
-fn recount(counts: &mut OrdMap<String, usize>, before: &BTreeSet<String>, now: &BTreeSet<String>) -> bool {
+/// Counts the names of `now` instead of those of `before`. Returns whether a name has appeared or disappeared.
+pub(crate) fn recount(counts: &mut OrdMap<String, usize>, before: &BTreeSet<String>, now: &BTreeSet<String>) -> bool {
     let mut has_changed = false;
     for added in now.difference(before) {
         has_changed |= !counts.contains_key(added);

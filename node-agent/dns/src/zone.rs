@@ -7,10 +7,11 @@ use crate::nodes::{NodeEntry, NodeKind, Nodes};
 use crate::reverse::ReverseIndex;
 use crate::scopes::Scopes;
 use hickory_proto::rr::Name;
+use imbl::ordmap::DiffItem;
 use model::discovery::prepared_query::{self, Pattern};
 use model::node::consul_node::{ID_KEY, consul_meta};
 use model::{
-    Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot, StatusChange,
+    Health, Instance, MappedIpv6Prefix, NodeChange, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot,
     namespace,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +38,7 @@ pub struct Zone {
     mixed_case_names: Arc<BTreeMap<String, String>>,
     pub(crate) reverse_index: ReverseIndex,
     pub(crate) aliases: Aliases,
-    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) nodes: Nodes,
     scopes: Scopes,
     /// See [`imports::namespaces`].
     imported_namespaces: Arc<BTreeSet<String>>,
@@ -75,7 +76,7 @@ impl Zone {
             mixed_case_names: Arc::default(),
             reverse_index: ReverseIndex::default(),
             aliases: Aliases::default(),
-            nodes: Arc::new(Nodes::of(&RoutingSnapshot::default(), &datacenter)),
+            nodes: Nodes::of(&RoutingSnapshot::default(), &datacenter),
             scopes: Scopes::default(),
             imported_namespaces: Arc::default(),
             redirected: Arc::default(),
@@ -105,18 +106,7 @@ impl Zone {
             let names = routing.services.keys().filter(|name| has_uppercase(name));
             self.mixed_case_names = Arc::new(names.map(|name| (lower(name), name.clone())).collect());
         }
-        let has_new_nodes = StatusChange::between(&self.routing.nodes, &routing.nodes)
-            .is_none_or(|changes| changes.iter().any(|change| self.depends_on_status_of(change.node)));
-        if has_new_nodes || self.routing.external_nodes != routing.external_nodes {
-            let before = std::mem::replace(&mut self.nodes, Arc::new(Nodes::of(routing, &self.datacenter)));
-            layout_changed |= before.datacenters != self.nodes.datacenters
-                || before.external_datacenters != self.nodes.external_datacenters
-                || before.consul_datacenters != self.nodes.consul_datacenters;
-        }
-        if has_new_nodes || self.routing.servers != routing.servers {
-            let before = std::mem::replace(&mut self.builtin, builtin::server_services(routing, &self.datacenter));
-            layout_changed |= before != self.builtin;
-        }
+        layout_changed |= self.update_nodes(routing);
         if self.routing.federation != routing.federation || self.routing.mesh.entries != routing.mesh.entries {
             self.imported_namespaces = Arc::new(imports::namespaces(routing));
             let before = std::mem::replace(&mut self.redirected, Arc::new(imports::redirected(routing)));
@@ -134,10 +124,26 @@ impl Zone {
         self.routing = routing.clone();
     }
 
-    /// Whether the node competes for its name, or is a server's machine.
-    fn depends_on_status_of(&self, node: &RoutedNode) -> bool {
-        let mut servers = self.builtin.iter().flat_map(|service| &service.instances);
-        self.nodes.shared_names.contains(&node.name) || servers.any(|server| server.node_id == node.id)
+    /// Updates the nodes' names and the servers' services. Returns whether the layout has changed.
+    fn update_nodes(&mut self, routing: &RoutingSnapshot) -> bool {
+        let changes = NodeChange::between(&self.routing.nodes, &routing.nodes);
+        let has_same_external = self.routing.external_nodes == routing.external_nodes;
+        let updated = if has_same_external { self.nodes.updated(&changes) } else { None };
+        let concerns_servers = updated.is_none()
+            || self.routing.servers != routing.servers
+            || changes.iter().flat_map(NodeChange::versions).any(|node| builtin::may_be_server(routing, node));
+
+        let nodes = updated.unwrap_or_else(|| Nodes::of(routing, &self.datacenter));
+        let mut layout_changed = !nodes.has_same_datacenters(&self.nodes)
+            || nodes.external_datacenters != self.nodes.external_datacenters
+            || nodes.consul_datacenters != self.nodes.consul_datacenters;
+        self.nodes = nodes;
+
+        if concerns_servers {
+            let before = std::mem::replace(&mut self.builtin, builtin::server_services(routing, &self.datacenter));
+            layout_changed |= before != self.builtin;
+        }
+        layout_changed
     }
 
     /// Answers for Consul's domain as well, with names in the domain that was asked.
@@ -231,7 +237,7 @@ impl Zone {
     }
 
     pub(crate) fn ends_a_node_name(&self, name: &str) -> bool {
-        self.nodes.name_endings.contains(name)
+        self.nodes.name_endings.contains_key(name)
     }
 
     /// `None` if the machine has no agent.
@@ -261,11 +267,11 @@ impl Zone {
 
     /// Names of nodes that were added, removed or changed.
     pub(crate) fn nodes_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
-        let new = &self.nodes.by_name;
-        let old = &before.nodes.by_name;
-        let names = || new.keys().chain(old.keys().filter(|name| !new.contains_key(*name)));
-        let names = (!Arc::ptr_eq(&self.nodes, &before.nodes)).then(names).into_iter().flatten();
-        names.filter(|name| new.get(*name) != old.get(*name)).map(String::as_str)
+        before.nodes.by_name.diff(&self.nodes.by_name).map(|change| match change {
+            DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => {
+                name.as_str()
+            }
+        })
     }
 
     /// Whether names are read and answered as in `before`, except for changes of services and nodes.
@@ -273,7 +279,7 @@ impl Zone {
         (&self.domain, &self.consul_domain, &self.datacenter)
             == (&before.domain, &before.consul_domain, &before.datacenter)
             && (self.server, self.routing.ipv6_prefix) == (before.server, before.routing.ipv6_prefix)
-            && self.nodes.datacenters == before.nodes.datacenters
+            && self.nodes.has_same_datacenters(&before.nodes)
             && self.redirected == before.redirected
     }
 
@@ -283,11 +289,11 @@ impl Zone {
     }
 
     pub(crate) fn datacenters(&self) -> impl Iterator<Item = &str> {
-        self.nodes.datacenters.iter().map(String::as_str)
+        self.nodes.datacenters.keys().map(String::as_str)
     }
 
     pub(crate) fn has_datacenter(&self, name: &str) -> bool {
-        self.nodes.datacenters.contains(name)
+        self.nodes.datacenters.contains_key(name)
     }
 
     /// Whether names may refer to the datacenter: it has agents, external nodes or instances.

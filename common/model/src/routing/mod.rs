@@ -20,7 +20,7 @@ use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
 use crate::routing::addresses::Addresses;
 use crate::routing::mapped_ipv6::MappedIpv6Prefix;
-use crate::routing::node::RoutedNode;
+use crate::routing::node::{NodeChange, RoutedNode};
 use crate::routing::scaling::ServiceScaling;
 use crate::service::instance::Instance;
 use imbl::OrdMap;
@@ -307,13 +307,15 @@ impl RoutingDelta {
 
 /// Changed nodes, and ids of removed ones. Both lists must be sorted by id.
 fn difference(older: &RoutedNodes, newer: &RoutedNodes) -> (Vec<RoutedNode>, Vec<NodeId>) {
-    if Arc::ptr_eq(older, newer) {
-        return (Vec::new(), Vec::new());
+    let mut changed = Vec::new();
+    let mut removed = Vec::new();
+    for change in NodeChange::between(older, newer) {
+        match change.new {
+            Some(node) => changed.push(node.clone()),
+            None => removed.push(change.id),
+        }
     }
-    let find = |list: &RoutedNodes, id: NodeId| list.binary_search_by_key(&id, |node| node.id).ok();
-    let changed = |node: &&Arc<RoutedNode>| find(older, node.id).is_none_or(|found| older[found] != **node);
-    let removed = older.iter().map(|node| node.id).filter(|id| find(newer, *id).is_none()).collect();
-    (newer.iter().filter(changed).map(|node| RoutedNode::clone(node)).collect(), removed)
+    (changed, removed)
 }
 
 fn by_alloc(instances: &[Arc<Instance>]) -> impl Iterator<Item = &[Arc<Instance>]> {
@@ -328,7 +330,8 @@ fn instances_of(instances: &[Arc<Instance>], id: AllocId) -> &[Arc<Instance>] {
 }
 
 fn merged(current: &RoutedNodes, changed: Vec<RoutedNode>, removed: &[NodeId]) -> RoutedNodes {
-    let mut nodes = current.to_vec();
+    let mut nodes = Vec::with_capacity(current.len() + changed.len());
+    nodes.extend_from_slice(current);
     for id in removed {
         if let Ok(position) = nodes.binary_search_by_key(id, |node| node.id) {
             nodes.remove(position);

@@ -5,7 +5,7 @@ use agent_core::datapath::TUNNEL_PORT;
 use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
 use model::node::topology::is_remote_endpoint;
-use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot, StatusChange};
+use model::{Instance, InstanceNetwork, NodeChange, NodeId, RoutedNode, RoutingSnapshot};
 use ordered::CollectMap;
 use route_tags::{Overrides, ServiceTags};
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,7 +89,8 @@ impl IngressState {
         }
         let old = &previous.routing;
         let new = &self.routing;
-        if StatusChange::between(&old.nodes, &new.nodes).is_none() || old.ipv6_prefix != new.ipv6_prefix {
+        let has_new_blocks = NodeChange::between(&old.nodes, &new.nodes).iter().any(NodeChange::affects_addresses);
+        if has_new_blocks || old.ipv6_prefix != new.ipv6_prefix {
             update.allocation_ranges =
                 Some(self.allocation_ranges()).filter(|ranges| *ranges != previous.allocation_ranges());
         }

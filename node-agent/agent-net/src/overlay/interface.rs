@@ -7,7 +7,7 @@ use agent_core::datapath::NetError;
 use bpf_loader::Datapath;
 use dataplane::MapImage;
 use ipnet::IpNet;
-use model::{AllocId, MappedIpv6Prefix, RoutedNode, overlay_address};
+use model::{AllocId, MappedIpv6Prefix, overlay_address};
 use netlink::{AllocIpv6, Attachment, Expected, KernelState, Network, NodeIpv6, OverlayLink};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,6 +26,8 @@ pub struct OverlayInterface {
     ipv6: Option<NodeIpv6>,
     /// What is routed into the link.
     routed: BTreeSet<IpNet>,
+    /// Blocks once more for each further node that has them. A route stays until the last such node is gone.
+    duplicates: Vec<IpNet>,
 }
 
 impl OverlayInterface {
@@ -45,7 +47,15 @@ impl OverlayInterface {
         // Until a server sends the routing, the maps say which blocks there are.
         let present = link.iter().flat_map(|link| kernel.routed_to(link.entry_ifindex));
         let routed = present.chain(dataplane::remote_blocks(image)).collect();
-        Ok(Self { link, blocks: dataplane::own_blocks(image), address: None, ipv6_prefix, ipv6: None, routed })
+        Ok(Self {
+            link,
+            blocks: dataplane::own_blocks(image),
+            address: None,
+            ipv6_prefix,
+            ipv6: None,
+            routed,
+            duplicates: Vec::new(),
+        })
     }
 
     pub fn address(&self) -> Option<IpAddr> {
@@ -130,7 +140,7 @@ impl OverlayInterface {
         if let Some(address) = self.address {
             network.add_overlay_address(address).await?;
         }
-        self.route(network, self.routed.clone()).await?;
+        self.write_routes(network).await?;
         if let Some(ipv6) = self.ipv6 {
             self.add_ipv6(network, &ipv6).await?;
         }
@@ -145,26 +155,41 @@ impl OverlayInterface {
     }
 
     /// Routes other nodes' blocks into the link, for the node's own processes.
-    pub async fn route(&mut self, network: &Network, blocks: BTreeSet<IpNet>) -> Result<(), NetError> {
-        self.routed = blocks;
+    pub async fn route(&mut self, network: &Network, blocks: Vec<IpNet>) -> Result<(), NetError> {
+        self.routed.clear();
+        self.duplicates.clear();
+        for block in blocks {
+            if !self.routed.insert(block) {
+                self.duplicates.push(block);
+            }
+        }
+        self.write_routes(network).await
+    }
+
+    async fn write_routes(&self, network: &Network) -> Result<(), NetError> {
         let (Some(link), Some(address)) = (&self.link, self.address) else { return Ok(()) };
         Ok(network.route_blocks(link, &self.routed, address).await?)
     }
 
-    /// Updates the routes of a node that has gone down or come up.
-    pub async fn route_node(&mut self, network: &Network, node: &RoutedNode) -> Result<(), NetError> {
+    /// Replaces the routed blocks of one node.
+    pub async fn reroute(&mut self, network: &Network, old: &[IpNet], new: &[IpNet]) -> Result<(), NetError> {
         let link = self.link.as_ref().zip(self.address);
-        for block in &node.blocks {
-            if node.status.is_reachable() {
-                self.routed.insert(*block);
-                if let Some((link, address)) = link {
-                    network.route_block(link, *block, address).await?;
-                }
-            } else {
-                self.routed.remove(block);
-                if let Some((link, _)) = link {
-                    network.unroute_block(link, *block).await?;
-                }
+        // Adding comes first, so that a block in both lists never lacks its route.
+        for block in new {
+            if !self.routed.insert(*block) {
+                self.duplicates.push(*block);
+            } else if let Some((link, address)) = link {
+                network.route_block(link, *block, address).await?;
+            }
+        }
+        for block in old {
+            if let Some(position) = self.duplicates.iter().position(|duplicate| duplicate == block) {
+                self.duplicates.swap_remove(position);
+                continue;
+            }
+            self.routed.remove(block);
+            if let Some((link, _)) = link {
+                network.unroute_block(link, *block).await?;
             }
         }
         Ok(())

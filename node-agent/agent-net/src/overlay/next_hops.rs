@@ -4,11 +4,11 @@
 //! address themselves. So the kernel is made to keep every next hop resolved that they need.
 
 use super::client_hops::ClientHops;
+use imbl::OrdMap;
 use netlink::{Mac, Neighbour, Network, NextHop};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use usertext::one_line;
@@ -24,11 +24,13 @@ const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
 pub struct NextHops {
     /// Next hops towards other nodes and, for packets to the outside, the default router.
     by_destination: BTreeMap<IpAddr, NextHop>,
+    /// Addresses that several nodes have, such as a machine and its replacement.
+    shared: BTreeSet<IpAddr>,
     /// Next hops of clients that replies were dropped for.
     clients: ClientHops,
     neighbours: BTreeMap<NextHop, Neighbour>,
     /// The MAC address of the next hop towards each node, as of the last read.
-    macs: Arc<BTreeMap<IpAddr, Mac>>,
+    macs: OrdMap<IpAddr, Mac>,
     read_at: Instant,
     /// The neighbour table, or a next hop, has changed since the table was last read.
     is_stale: bool,
@@ -38,9 +40,10 @@ impl Default for NextHops {
     fn default() -> Self {
         Self {
             by_destination: BTreeMap::new(),
+            shared: BTreeSet::new(),
             clients: ClientHops::default(),
             neighbours: BTreeMap::new(),
-            macs: Arc::default(),
+            macs: OrdMap::new(),
             read_at: Instant::now(),
             is_stale: false,
         }
@@ -53,7 +56,7 @@ impl NextHops {
     }
 
     /// The MAC address of the next hop towards each node.
-    pub fn macs(&self) -> &Arc<BTreeMap<IpAddr, Mac>> {
+    pub fn macs(&self) -> &OrdMap<IpAddr, Mac> {
         &self.macs
     }
 
@@ -92,19 +95,54 @@ impl NextHops {
     /// Keeps the next hops towards these nodes resolved, and no longer those towards others. Returns whether a
     /// node's MAC address has changed.
     pub async fn set_nodes(&mut self, network: &Network, nodes: &[IpAddr]) -> bool {
-        if let Err(error) = network.grow_neighbour_table(nodes.len()) {
-            tracing::warn!(
-                error = one_line(&error),
-                "failed to enlarge the neighbour table; packets to other nodes may be dropped"
-            );
-        }
+        grow_neighbour_table(network, nodes.len());
         self.release_others(network, nodes).await;
+        self.shared.clear();
+        let mut seen = HashSet::new();
         for node in nodes {
+            if !seen.insert(node) {
+                self.shared.insert(*node);
+            }
             if !self.by_destination.contains_key(node) {
                 self.resolve(network, *node).await;
             }
         }
         self.read(network).await
+    }
+
+    /// Like [`Self::set_nodes`], for one more node.
+    pub async fn add_node(&mut self, network: &Network, node: IpAddr) {
+        if self.by_destination.contains_key(&node) {
+            self.shared.insert(node);
+            return;
+        }
+        grow_neighbour_table(network, self.by_destination.len() + 1);
+
+        // A router that is in use needs no resolving, and so no reading of the whole neighbour table.
+        if let Ok(hop) = network.next_hop(node).await
+            && let Some(mac) = self.neighbours.get(&hop).and_then(|neighbour| neighbour.mac())
+            && self.is_managed(&hop)
+        {
+            self.by_destination.insert(node, hop);
+            self.macs.insert(node, mac);
+        } else {
+            self.resolve(network, node).await;
+        }
+    }
+
+    /// Like [`Self::set_nodes`], for one node less. Its address must not be [shared](Self::is_shared).
+    pub async fn remove_node(&mut self, network: &Network, node: IpAddr) {
+        self.macs.remove(&node);
+        if let Some(hop) = self.by_destination.remove(&node)
+            && !self.is_managed(&hop)
+        {
+            release(network, hop).await;
+        }
+    }
+
+    /// Whether the next hop towards this address may be needed for more than one node.
+    pub fn is_shared(&self, address: IpAddr) -> bool {
+        self.shared.contains(&address) || address == DEFAULT_ROUTE_PROBE
     }
 
     /// Lets the kernel forget next hops that none of these nodes needs.
@@ -117,9 +155,7 @@ impl NextHops {
             unused.remove(hop);
         }
         for hop in unused.into_iter().filter(|hop| !self.is_permanent(hop)) {
-            if let Err(error) = network.release(hop).await {
-                tracing::debug!(error = one_line(&error), "failed to release an unused next hop");
-            }
+            release(network, hop).await;
         }
     }
 
@@ -223,13 +259,28 @@ impl NextHops {
     fn on_read(&mut self, found: BTreeMap<NextHop, Neighbour>) -> bool {
         self.neighbours = with_last_known(found, &self.neighbours, self.by_destination.values());
         let mac = |hop| self.neighbours.get(hop)?.mac();
-        let macs = self.by_destination.iter().filter_map(|(address, hop)| Some((*address, mac(hop)?))).collect_map();
-        // An unchanged map keeps its address, by which the compiler recognizes it.
-        let has_changed = macs != *self.macs;
+        let macs = self.by_destination.iter().filter_map(|(address, hop)| Some((*address, mac(hop)?)));
+        // An unchanged map stays shared with the compiler's copy, so that the two need not be compared.
+        let has_changed = macs.clone().ne(self.macs.iter().map(|(address, mac)| (*address, *mac)));
         if has_changed {
-            self.macs = Arc::new(macs);
+            self.macs = macs.collect();
         }
         has_changed
+    }
+}
+
+fn grow_neighbour_table(network: &Network, next_hops: usize) {
+    if let Err(error) = network.grow_neighbour_table(next_hops) {
+        tracing::warn!(
+            error = one_line(&error),
+            "failed to enlarge the neighbour table; packets to other nodes may be dropped"
+        );
+    }
+}
+
+async fn release(network: &Network, hop: NextHop) {
+    if let Err(error) = network.release(hop).await {
+        tracing::debug!(error = one_line(&error), "failed to release an unused next hop");
     }
 }
 

@@ -612,7 +612,7 @@ impl Stack {
             uplink: self.uplink.get().map(|uplink| self.uplink_settings(uplink)).or_else(|| self.local_uplink()),
             overlay_address: self.overlay.address(),
             endpoints: self.allocs.endpoints(routing),
-            neighbours: Arc::clone(self.next_hops.macs()),
+            neighbours: self.next_hops.macs().clone(),
             routed: self.config.data_path.plain_routes.then(|| Arc::clone(&self.routed_nodes)),
         })
     }

@@ -7,11 +7,12 @@ use crate::overlay::source_check::{Origin, ipv4};
 use crate::uplink::Change;
 use agent_core::datapath::NetError;
 use ipnet::IpNet;
-use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot, StatusChange};
+use model::{NodeChange, RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
 use ordered::SharedSort;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 use usertext::one_line;
 
 impl Stack {
@@ -28,7 +29,8 @@ impl Stack {
 
         // Find out what has changed, and note it for the next compilation.
         let comparable = self.routing.as_ref().filter(|current| current.ipv6_prefix == routing.ipv6_prefix);
-        let statuses = comparable.and_then(|current| StatusChange::between(&current.nodes, &routing.nodes));
+        let old_nodes = comparable.map(|current| Arc::clone(&current.nodes));
+        let node_changes = old_nodes.as_ref().map(|old| NodeChange::between(old, &routing.nodes));
         let has_new_sleepers = self.routing.as_ref().is_some_and(|current| {
             current.services_changed(&routing).any(|(old, new)| old.and_then(waking_vip) != new.and_then(waking_vip))
         });
@@ -45,7 +47,7 @@ impl Stack {
         let changed = &mut self.publisher.changed;
         let affected = self.allocs.all().filter(|alloc| alloc.is_guarded_by_any(&changed.services));
         changed.endpoints.extend(affected.map(|alloc| alloc.address));
-        self.publisher.changed.nodes |= statuses.as_ref().is_none_or(|changes| !changes.is_empty());
+        self.publisher.changed.nodes |= node_changes.as_ref().is_none_or(|changes| !changes.is_empty());
         self.publisher.changed.intentions |= !self
             .routing
             .as_ref()
@@ -54,21 +56,21 @@ impl Stack {
         self.publisher.changed.intentions |= has_new_sites;
 
         // Update the kernel's routes and the names.
-        let has_new_nodes = match &statuses {
-            Some(changes) => !self.apply_statuses(changes).await,
+        let needs_all_nodes = match &node_changes {
+            Some(changes) => !self.apply_node_changes(changes).await,
             None => true,
         };
-        if has_new_nodes || has_new_sites {
+        if needs_all_nodes || has_new_sites {
             self.sync_unreachable_routes(&routing).await;
         }
-        if has_new_nodes {
+        if needs_all_nodes {
             self.on_nodes(&routing).await;
         } else if has_new_sleepers {
             self.route_overlay(&routing).await;
         }
         self.publish_zone();
         self.routing = Some(routing);
-        if has_new_nodes {
+        if needs_all_nodes {
             self.sync_plain_routes().await;
         } else if needs_new_probes {
             self.choose_probes();
@@ -76,30 +78,55 @@ impl Stack {
         self.reply_after_publish(reply, ());
     }
 
-    /// Updates the routes of nodes that have gone down or come up. Returns `false` if all nodes have to be looked at.
-    async fn apply_statuses(&mut self, changes: &[StatusChange<'_>]) -> bool {
-        for change in changes.iter().filter(|change| change.affects_reachability()) {
-            let node = change.node;
-            if node.id == self.config.node_id || !node.has_data_path() {
+    /// Updates the routes and next hops of changed nodes. Returns `false` if all nodes have to be looked at.
+    async fn apply_node_changes(&mut self, changes: &[NodeChange<'_>]) -> bool {
+        let mut has_new_address = false;
+        for change in changes {
+            let is_own = change.id == self.config.node_id;
+            let is_minor = change.is_status_only() && (is_own || !change.affects(|node| node.status.is_reachable()));
+            if is_minor || !change.versions().any(RoutedNode::has_data_path) {
                 continue;
             }
-            // These choose among all nodes that are up.
-            if self.config.data_path.plain_routes
-                || self.wireguard.depends_on(node)
-                || self.source_check.has_direct_services()
-            {
+            if is_own || self.affects_other_peers(change) {
                 return false;
             }
-            // Its next hop was not found when it joined.
-            if !self.next_hops.by_destination().contains_key(&node.address) {
+
+            let old_address = tunnel_address(change.old);
+            let new_address = tunnel_address(change.new);
+            if old_address != new_address {
+                if let Some(address) = old_address {
+                    self.next_hops.remove_node(&self.network, address).await;
+                }
+                if let Some(address) = new_address {
+                    self.next_hops.add_node(&self.network, address).await;
+                    has_new_address = true;
+                }
+            }
+            // No next hop has been found, now or when the node joined.
+            if new_address.is_some_and(|address| !self.next_hops.by_destination().contains_key(&address)) {
                 return false;
             }
-            if let Err(error) = self.overlay.route_node(&self.network, node).await {
+
+            let rerouted = self.overlay.reroute(&self.network, routed_blocks(change.old), routed_blocks(change.new));
+            if let Err(error) = rerouted.await {
                 tracing::debug!(error = one_line(&error), "failed to update a node's routes; will update all");
                 return false;
             }
         }
+        if has_new_address {
+            self.publisher.changed.nodes |= self.next_hops.catch_up(&self.network).await;
+        }
         true
+    }
+
+    fn affects_other_peers(&self, change: &NodeChange<'_>) -> bool {
+        // These features choose among all nodes that are up.
+        let chooses_peers = self.config.data_path.plain_routes
+            || self.source_check.has_direct_services()
+            || change.versions().any(|node| self.wireguard.depends_on(node));
+        let leaves_shared_address =
+            change.affects_addresses() && change.old.is_some_and(|node| self.next_hops.is_shared(node.address));
+        chooses_peers || leaves_shared_address || self.uplink.get().is_none()
     }
 
     /// Passes the names to the resolver, once it is known which of them may be revealed: the resolver
@@ -316,6 +343,14 @@ impl Stack {
             self.firewall.save_state(&self.network);
         }
     }
+}
+
+fn tunnel_address(node: Option<&RoutedNode>) -> Option<IpAddr> {
+    node.filter(|node| node.has_data_path()).map(|node| node.address)
+}
+
+fn routed_blocks(node: Option<&RoutedNode>) -> &[IpNet] {
+    node.filter(|node| node.status.is_reachable()).map_or(&[], |node| &node.blocks)
 }
 
 /// The virtual address of a service that scales to zero. A socket that waits for it keeps this destination, so its

@@ -560,6 +560,35 @@ async fn a_removed_overlay_address_is_restored() {
     wait_for("the address or the route to be restored", Limit::secs(10).without_pause(), || reach().is_ok());
 }
 
+#[tokio::test(flavor = "current_thread")]
+#[ignore = "needs root, ebpf, ip"]
+async fn routes_follow_nodes_that_join_and_leave_and_stay_for_a_replacement() {
+    let lab = NetStackLab::new();
+    let one = lab.start(1);
+    let all = lab.routing(1, Vec::new());
+    let peer = RoutedNode::clone(&all.nodes[1]);
+    let lost = RoutedNode { status: model::NodeStatus::Down, ..peer.clone() };
+    let replacement = RoutedNode { id: NodeId::from_random(u128::MAX), name: "n3".into(), ..peer.clone() };
+    let steps: [(&[&RoutedNode], bool); 7] = [
+        (&[], false),
+        (&[&peer], true),
+        (&[&peer, &replacement], true),
+        (&[&lost, &replacement], true),
+        (&[&replacement], true),
+        (&[], false),
+        (&[&lost], false),
+    ];
+    for (generation, (peers, is_routed)) in (1..).zip(steps) {
+        let nodes = [&*all.nodes[0]].iter().chain(peers).map(|node| Arc::new(RoutedNode::clone(node))).collect();
+        let routing = RoutingSnapshot { generation: Generation(generation), nodes, ..all.clone() };
+        one.set_routing(routing).await.expect("routed");
+        let route = within(&lab.netns("n1"), || UdpSocket::bind("10.64.1.1:0")?.connect("10.64.2.9:1"));
+        assert_eq!(route.is_ok(), is_routed, "step {generation}");
+        let test = if peers.is_empty() { "-z" } else { "-n" };
+        sh(&format!("test {test} \"$(ip -n {}n1 neighbour show 10.77.0.12 nud all | grep managed)\"", lab.prefix));
+    }
+}
+
 /// Network cards beneath a bridge merge segments before the program there sees them.
 #[tokio::test(flavor = "current_thread")]
 #[ignore = "needs root, ebpf, ip"]

@@ -6,8 +6,8 @@ use crate::snapshot::{Mac, Snapshot};
 use abi::Node;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use model::{NodeId, RoutedNode, RoutedNodes, StatusChange};
-use std::collections::{BTreeMap, BTreeSet};
+use model::{NodeChange, NodeId, RoutedNode, RoutedNodes};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Default)]
 pub(crate) struct Peers {
     by_id: OrdMap<NodeId, Peer>,
-    /// Whether this node has a zone; otherwise no node counts as near or far.
-    zoned: bool,
+    /// This node's zone. If it is empty, no node counts as near or far.
+    zone: Arc<str>,
     /// Whether nodes compete for an address, a block or the table's capacity, so that one's change may affect others.
     has_conflict: bool,
     // What the entries were made from.
     nodes: RoutedNodes,
-    neighbours: Arc<BTreeMap<IpAddr, Mac>>,
+    neighbours: OrdMap<IpAddr, Mac>,
     routed: Option<Arc<BTreeSet<IpAddr>>>,
 }
 
@@ -40,7 +40,7 @@ impl Peers {
         let ids = self.by_id.diff(&newer.by_id).map(|change| match change {
             DiffItem::Add(id, _) | DiffItem::Remove(id, _) | DiffItem::Update { new: (id, _), .. } => *id,
         });
-        (self.zoned == newer.zoned).then(|| ids.collect())
+        (self.zone.is_empty() == newer.zone.is_empty()).then(|| ids.collect())
     }
 
     pub fn index(&self, node: NodeId) -> Option<u32> {
@@ -56,30 +56,40 @@ impl Peers {
     }
 
     pub fn is_near(&self, node: NodeId) -> bool {
-        !self.zoned || self.by_id.get(&node).is_some_and(|peer| peer.near)
+        self.zone.is_empty() || self.by_id.get(&node).is_some_and(|peer| peer.near)
     }
 
-    /// The peers that have gone down or come up, if no other node's entries can differ from those in `image`.
-    fn lost_or_returned<'a>(&self, snapshot: &'a Snapshot, image: &MapImage) -> Option<Vec<&'a RoutedNode>> {
-        if self.has_conflict || self.neighbours != snapshot.neighbours || self.routed != snapshot.routed {
+    /// The entries that the changed nodes have in `image`. `None` if other nodes' entries may have to change, too.
+    fn entries_of(&self, changes: &[NodeChange<'_>], snapshot: &Snapshot, image: &MapImage) -> Option<MapImage> {
+        let concerns_own_node = changes.iter().any(|change| change.id == snapshot.node_id);
+        if self.has_conflict || concerns_own_node || self.routed != snapshot.routed {
             return None;
         }
 
-        let mut nodes = Vec::new();
-        for change in StatusChange::between(&self.nodes, &snapshot.routing.nodes)? {
-            let node = change.node;
-            if !change.affects_reachability() || !node.has_data_path() || node.id == snapshot.node_id {
+        let mut entries = MapImage::default();
+        for node in changes.iter().filter_map(|change| change.old) {
+            let Some(index) = self.index(node.id) else { continue };
+            let entry = image.nodes.get(&index)?;
+            entries.nodes.insert(index, *entry);
+            entries.node_by_addr.insert(entry.addr, index);
+            entries.blocks.extend(node.blocks.iter().flat_map(split_block).map(|block| (block, index)));
+        }
+
+        // A new entry must not take the address or a block of a node that stays.
+        for node in changes.iter().filter_map(|change| change.new) {
+            if !node.has_data_path() || !node.status.is_reachable() {
                 continue;
             }
-            let is_in_image = image.node_by_addr.contains_key(&be32(node.address)?)
-                || node.blocks.iter().flat_map(split_block).any(|block| image.blocks.contains_key(&block));
-            // Another node has taken its place while it was down.
-            if node.status.is_reachable() && is_in_image {
+            let addr = be32(node.address)?;
+            let takes_address = image.node_by_addr.contains_key(&addr) && !entries.node_by_addr.contains_key(&addr);
+            let mut blocks = node.blocks.iter().flat_map(split_block);
+            if takes_address
+                || blocks.any(|block| image.blocks.contains_key(&block) && !entries.blocks.contains_key(&block))
+            {
                 return None;
             }
-            nodes.push(node);
         }
-        Some(nodes)
+        Some(entries)
     }
 }
 
@@ -89,46 +99,63 @@ impl Compiler<'_> {
         let Snapshot { node_id, routing, neighbours, routed, .. } = self.snapshot;
         let own_zone = routing.nodes.iter().find(|node| node.id == *node_id).map_or("", |own| own.zone.as_str());
         self.peers = Peers {
-            zoned: !own_zone.is_empty(),
+            zone: own_zone.into(),
             nodes: Arc::clone(&routing.nodes),
-            neighbours: Arc::clone(neighbours),
+            neighbours: neighbours.clone(),
             routed: routed.clone(),
             ..Peers::default()
         };
         for node in routing.nodes.iter().filter(|node| node.has_data_path() || node.id == *node_id) {
-            self.add_peer(node, node.zone == own_zone);
+            self.add_peer(node);
         }
     }
 
     /// Adds the nodes that may differ from those in `self.peers`. Returns their entries in `current`.
     pub(super) fn update_nodes(&mut self, current: &MapImage) -> MapImage {
-        let mut old = MapImage::default();
-        let Some(changed) = self.peers.lost_or_returned(self.snapshot, current) else {
-            // More than statuses may have changed, so all entries are replaced.
+        let snapshot = self.snapshot;
+        let before = std::mem::replace(&mut self.peers.nodes, Arc::clone(&snapshot.routing.nodes));
+        let mut changes = NodeChange::between(&before, &snapshot.routing.nodes);
+        // This node counts as up, whatever its status is.
+        changes.retain(|change| change.id != snapshot.node_id || !change.is_status_only());
+        let Some(mut old) = self.peers.entries_of(&changes, snapshot, current) else {
             self.add_nodes();
-            old.nodes.clone_from(&current.nodes);
-            old.node_by_addr.clone_from(&current.node_by_addr);
-            old.blocks.clone_from(&current.blocks);
-            return old;
+            return MapImage {
+                nodes: current.nodes.clone(),
+                node_by_addr: current.node_by_addr.clone(),
+                blocks: current.blocks.clone(),
+                ..MapImage::default()
+            };
         };
 
-        // Replace only the entries of the nodes that have gone down or come up.
-        self.peers.nodes = Arc::clone(&self.snapshot.routing.nodes);
-        for node in changed {
-            if let Some(index) = self.peers.index(node.id)
-                && let Some(entry) = current.nodes.get(&index)
-            {
-                old.nodes.insert(index, *entry);
-                old.node_by_addr.insert(entry.addr, index);
-                old.blocks.extend(node.blocks.iter().flat_map(split_block).map(|block| (block, index)));
-            }
-            let near = self.peers.by_id.get(&node.id).is_some_and(|peer| peer.near);
-            self.add_peer(node, near);
+        for change in &changes {
+            self.peers.by_id.remove(&change.id);
         }
+        for node in changes.iter().filter_map(|change| change.new).filter(|node| node.has_data_path()) {
+            self.add_peer(node);
+        }
+        self.update_next_hops(current, &mut old);
         old
     }
 
-    fn add_peer(&mut self, node: &RoutedNode, near: bool) {
+    /// Adds the nodes of which only the next hop has changed, and adds their entries in `current` to `old`.
+    fn update_next_hops(&mut self, current: &MapImage, old: &mut MapImage) {
+        let before = std::mem::replace(&mut self.peers.neighbours, self.snapshot.neighbours.clone());
+        for change in before.diff(&self.snapshot.neighbours) {
+            let (address, dmac) = match change {
+                DiffItem::Add(address, mac) | DiffItem::Update { new: (address, mac), .. } => (address, *mac),
+                DiffItem::Remove(address, _) => (address, Mac::default()),
+            };
+            if let Some(index) = be32(*address).and_then(|addr| current.node_by_addr.get(&addr))
+                && !old.nodes.contains_key(index)
+                && let Some(entry) = current.nodes.get(index)
+            {
+                old.nodes.insert(*index, *entry);
+                self.image.nodes.insert(*index, Node { dmac, ..*entry });
+            }
+        }
+    }
+
+    fn add_peer(&mut self, node: &RoutedNode) {
         let is_up = node.status.is_reachable() || node.id == self.snapshot.node_id;
         let index = if is_up { self.add_node_entry(node) } else { None };
         self.peers.has_conflict |= is_up && index.is_none();
@@ -138,7 +165,7 @@ impl Compiler<'_> {
                 self.peers.has_conflict |= displaced.is_some();
             }
         }
-        self.peers.by_id.insert(node.id, Peer { index, is_up, near });
+        self.peers.by_id.insert(node.id, Peer { index, is_up, near: node.zone == *self.peers.zone });
     }
 
     fn add_node_entry(&mut self, node: &RoutedNode) -> Option<u32> {

@@ -20,7 +20,7 @@ use abi::{Be16, Be32, MeshPort, MeshPortKey, MeshRuleKey};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use model::federation::RoutedFederation;
-use model::{ConnectRules, NodeId, RoutedMesh, RoutedNodes, RoutedServices, RoutingSnapshot, StatusChange};
+use model::{ConnectRules, NodeChange, NodeId, RoutedMesh, RoutedNodes, RoutedServices, RoutingSnapshot};
 use ports::{Claim, Claims, NodeAddresses, Planner};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -94,6 +94,9 @@ pub struct MeshInput<'a> {
 pub struct MeshTables {
     image: MeshImage,
     claims: Claims,
+    /// The nodes that instances or allocations have been on since all claims were last made. Their claims depend on the
+    /// node's addresses.
+    occupied: BTreeSet<NodeId>,
     /// `None` until the first update.
     last: Option<LastInput>,
 }
@@ -106,7 +109,7 @@ struct LastInput {
     federation: RoutedFederation,
     layout: Arc<Layout>,
     redirected: OrdSet<String>,
-    addresses: Arc<BTreeMap<NodeId, NodeAddresses>>,
+    addresses: BTreeMap<NodeId, NodeAddresses>,
     rules: Option<Arc<ConnectRules>>,
     node_ports: Vec<RangeInclusive<u16>>,
 }
@@ -132,18 +135,26 @@ impl MeshTables {
             return ordered(diff(&before.ports, &BTreeMap::new()), diff(&before.rules, &BTreeMap::new()));
         }
 
-        // The nodes' addresses are reused if no more than their statuses have changed.
-        let last = self.last.take();
-        let addresses = match last.as_ref().filter(|last| StatusChange::between(&last.nodes, nodes).is_some()) {
-            Some(last) => Arc::clone(&last.addresses),
-            None => Arc::new(nodes.iter().map(|node| (node.id, NodeAddresses::of(node))).collect()),
-        };
+        // Old claims are removed by computing them again, which needs the same settings and addresses. A node that
+        // joins has no claims but its own yet, so it changes no others.
+        let mut last = self.last.take().filter(|last| last.has_same_settings(input));
+        let old_nodes = last.as_ref().map(|last| Arc::clone(&last.nodes)).unwrap_or_default();
+        let mut moved = NodeChange::between(&old_nodes, nodes);
+        moved.retain(NodeChange::affects_addresses);
+        let affects_others =
+            moved.iter().any(|change| change.id == input.node_id || self.occupied.contains(&change.id));
 
-        // Update the claims. Old claims are removed by computing them again, which needs the same settings.
+        let mut addresses = last.as_mut().map(|last| std::mem::take(&mut last.addresses)).unwrap_or_default();
+        for change in &moved {
+            addresses.remove(&change.id);
+        }
+        addresses.extend(moved.iter().filter_map(|change| Some((change.id, NodeAddresses::of(change.new?)))));
+
+        // Update the claims.
         let planner = Planner { input, nodes: &addresses };
-        let (touched, affects_rules) = match last.filter(|last| last.has_same_settings(input, &addresses)) {
+        let (touched, affects_rules) = match last.filter(|_| !affects_others) {
             Some(last) => {
-                let (touched, is_local) = self.update_claims(&planner, &last);
+                let (touched, is_local) = self.update_claims(&planner, &last, &moved);
                 (touched, is_local || last.rules != input.rules)
             }
             None => (self.replace_claims(&planner), true),
@@ -183,6 +194,9 @@ impl MeshTables {
         let of_services = routing.services.values().flat_map(|service| planner.of_service(service, redirected));
         let of_imports = routing.federation.imports.values().flat_map(|import| ports::of_import(import));
         let of_allocs = routing.mesh.allocs.values().flat_map(|alloc| planner.of_alloc(alloc));
+        let instances = routing.services.values().flat_map(|service| &service.instances);
+        self.occupied = instances.map(|instance| instance.node_id).collect();
+        self.occupied.extend(routing.mesh.allocs.values().map(|alloc| alloc.node_id));
         self.claims = Claims::default();
         for (prefix, claim) in planner.of_nodes().into_iter().chain(of_services).chain(of_allocs).chain(of_imports) {
             self.claims.add(prefix, claim);
@@ -191,12 +205,22 @@ impl MeshTables {
     }
 
     /// Returns the ports that may have changed, and whether anything on this node has.
-    fn update_claims(&mut self, planner: &Planner<'_>, last: &LastInput) -> (BTreeSet<PortPrefix>, bool) {
+    fn update_claims(
+        &mut self,
+        planner: &Planner<'_>,
+        last: &LastInput,
+        moved: &[NodeChange<'_>],
+    ) -> (BTreeSet<PortPrefix>, bool) {
         let routing = planner.input.routing;
         let redirected = &planner.input.sites.redirected;
         let mut removed: Vec<(PortPrefix, Claim)> = Vec::new();
         let mut added: Vec<(PortPrefix, Claim)> = Vec::new();
         let mut is_local = false;
+
+        for change in moved {
+            removed.extend(change.old.into_iter().flat_map(|node| planner.of_node(node)));
+            added.extend(change.new.into_iter().flat_map(|node| planner.of_node(node)));
+        }
 
         // A service's claims change with the service itself, and when it starts or stops using other sites.
         let mut names: BTreeSet<&String> =
@@ -211,6 +235,7 @@ impl MeshTables {
             }
             if let Some(new) = routing.services.get(name) {
                 added.extend(planner.of_service(new, redirected));
+                self.occupied.extend(new.instances.iter().map(|instance| instance.node_id));
             }
         }
 
@@ -223,6 +248,7 @@ impl MeshTables {
             is_local |= old.into_iter().chain(new).any(|alloc| alloc.node_id == planner.input.node_id);
             removed.extend(old.into_iter().flat_map(|alloc| planner.of_alloc(alloc)));
             added.extend(new.into_iter().flat_map(|alloc| planner.of_alloc(alloc)));
+            self.occupied.extend(new.map(|alloc| alloc.node_id));
         }
 
         let local = |claims: &[(PortPrefix, Claim)]| -> Vec<_> {
@@ -252,12 +278,11 @@ impl MeshTables {
 }
 
 impl LastInput {
-    fn has_same_settings(&self, input: &MeshInput<'_>, addresses: &Arc<BTreeMap<NodeId, NodeAddresses>>) -> bool {
+    fn has_same_settings(&self, input: &MeshInput<'_>) -> bool {
         let mesh = &input.routing.mesh;
         self.mesh.policy == mesh.policy
             && self.mesh.entries == mesh.entries
             && self.mesh.intentions == mesh.intentions
-            && self.addresses == *addresses
             && (Arc::ptr_eq(&self.layout, &input.sites.layout) || self.layout.far == input.sites.layout.far)
             && self.node_ports == input.node_ports
     }

@@ -103,7 +103,7 @@ impl Claims {
 }
 
 /// What the tables need of a node. It changes much less often than the node.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(super) struct NodeAddresses {
     address: IpAddr,
     blocks: Vec<IpNet>,
@@ -131,22 +131,24 @@ pub(super) fn of_import(import: &Import) -> Claimed {
 }
 
 impl Planner<'_> {
-    /// The cluster's mode covers all ports of all allocations. A node's own overlay address has the tunnels' port.
     pub fn of_nodes(&self) -> Claimed {
-        let stage = self.input.routing.mesh.policy.cluster_stage();
         let far = self.input.sites.layout.far_blocks().filter_map(block_prefix);
         let mut claims: Claimed = far.map(|block| (block, Claim::with(THROUGH_GATEWAYS))).collect();
-        if !stage.encrypts() {
-            return claims;
-        }
+        claims.extend(self.input.routing.nodes.iter().flat_map(|node| self.of_node(node)));
+        claims
+    }
 
-        for (id, node) in self.nodes {
-            let flags = self.flags_without_service(stage, *id) | PORT_WILDCARD;
-            let blocks = node.blocks.iter().copied().filter_map(block_prefix);
-            claims.extend(blocks.map(|block| (block, Claim::with(flags))));
-            if let Some(own) = overlay_address(&node.blocks).and_then(be32) {
-                claims.push((range_prefix(own, 32), Claim::exempt()));
-            }
+    /// The cluster's mode covers all ports of all allocations. A node's own overlay address has the tunnels' port.
+    pub fn of_node(&self, node: &RoutedNode) -> Claimed {
+        let stage = self.input.routing.mesh.policy.cluster_stage();
+        if !stage.encrypts() {
+            return Vec::new();
+        }
+        let flags = self.flags_without_service(stage, node.id) | PORT_WILDCARD;
+        let blocks = node.blocks.iter().copied().filter_map(block_prefix);
+        let mut claims: Claimed = blocks.map(|block| (block, Claim::with(flags))).collect();
+        if let Some(own) = overlay_address(&node.blocks).and_then(be32) {
+            claims.push((range_prefix(own, 32), Claim::exempt()));
         }
         claims
     }

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 use model::node::topology::GatewayRole;
-use model::{NodeId, NodeStatus, RoutedNodes};
+use model::{NodeChange, NodeId, NodeStatus, RoutedNodes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -54,6 +54,15 @@ impl Layout {
             }
         }
         if layout.far.is_empty() && layout.gateways.is_empty() { Self::default() } else { layout }
+    }
+
+    /// Whether a region with one network and no gateway still is one. Reads only the nodes that have changed.
+    pub(super) fn stays_default(own: NodeId, older: &RoutedNodes, newer: &RoutedNodes) -> bool {
+        let network = older.first().map_or("", |node| node.network());
+        NodeChange::between(older, newer).iter().all(|change| match change.new {
+            Some(node) => node.network() == network && node.gateway().is_none(),
+            None => change.id != own,
+        })
     }
 
     /// Whether any connection may take a gateway, so that every node needs its mesh proxy.

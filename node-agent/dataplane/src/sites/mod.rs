@@ -27,7 +27,7 @@ use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use model::federation::{Destination, RegionPlan, RoutedFederation};
 use model::node::topology::{SITE_KEY, is_remote_endpoint};
-use model::{Instance, NodeId, RoutedService, RoutedServices, RoutingSnapshot, StatusChange};
+use model::{Instance, NodeId, RoutedService, RoutedServices, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -123,8 +123,7 @@ impl Localizer {
 
         // Update the layout and the nodes of this network. An equal layout keeps its pointer, by which it is compared.
         let mut near = Arc::clone(&view.direct.nodes);
-        if *old_layout == Layout::default() && StatusChange::between(&before.nodes, &routing.nodes).is_some() {
-            // Statuses matter only where there are gateways or other networks.
+        if *old_layout == Layout::default() && Layout::stays_default(self.node_id, &before.nodes, &routing.nodes) {
             near = Arc::clone(&routing.nodes);
         } else if !Arc::ptr_eq(&before.nodes, &routing.nodes) {
             let layout = Layout::of(self.node_id, &routing.nodes);

@@ -285,7 +285,7 @@ fn exceptions_are_written_before_their_block_and_removed_after_it() {
 proptest! {
     #[test]
     fn updates_write_what_a_fresh_compilation_has(
-        steps in prop::collection::vec((0..6_u8, 1..=2_u8, 2..5_u8, prop::sample::select(vec!["a", "bb", "routed"])), 1..24),
+        steps in prop::collection::vec((0..9_u8, 1..=2_u8, 2..5_u8, prop::sample::select(vec!["a", "bb", "routed"])), 1..24),
     ) {
         let mut cluster = Cluster::new(&[of_service("a", MtlsStage::Strict)]);
         let mut tables = MeshTables::default();
@@ -297,6 +297,11 @@ proptest! {
                 2 => cluster.run(in_host_network(name, number, 20_000 + u16::from(host))),
                 3 => cluster.stop(one.alloc_id),
                 4 => cluster.intend(name, "a", number == 1),
+                5 => size::set_node(&mut cluster.routing, node(host).id, None),
+                6 | 7 => {
+                    let moved = RoutedNode { id: node(host).id, ..node(host + number - 1) };
+                    size::set_node(&mut cluster.routing, moved.id, Some(moved));
+                }
                 _ => {
                     let stage = [MtlsStage::Off, MtlsStage::Permissive, MtlsStage::Strict][usize::from(host) - 2];
                     Arc::make_mut(&mut cluster.routing.mesh.policy).stages.set(MeshScope::Cluster, Some(stage));

@@ -99,7 +99,7 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
         }),
         overlay_address: Some(ip("10.64.1.1")),
         endpoints: BTreeMap::new(),
-        neighbours: Arc::new(neighbours),
+        neighbours,
         routed: None,
     }
 }
@@ -1399,7 +1399,7 @@ fn local_allocation_changes_are_compiled_incrementally() {
     nodes_of(&mut snapshot)[1].status = NodeStatus::Down;
     let nodes = || Changes { nodes: true, ..Changes::default() };
     assert_eq!(follow(&snapshot, nodes()), 8, "two services lose an instance, and the node its entries");
-    Arc::make_mut(&mut snapshot.neighbours).insert(node(3).address, [9; 6]);
+    snapshot.neighbours.insert(node(3).address, [9; 6]);
     assert_eq!(follow(&snapshot, nodes()), 1);
 }
 

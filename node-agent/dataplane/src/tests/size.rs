@@ -43,12 +43,41 @@ fn any_change_gives_freed_slots_to_the_rings_that_wait() {
     assert_eq!(behind(current.image(), key("10.43.0.1", 80)).len(), 2);
 }
 
+/// A node that is missing joins. Of this node, which has the number 1, only the status changes.
+fn change_node(snapshot: &mut Snapshot, number: u8, kind: u8, value: u8) {
+    let statuses = [NodeStatus::Ready, NodeStatus::Suspect, NodeStatus::Disconnected, NodeStatus::Down];
+    let known = snapshot.routing.nodes.iter().find(|known| known.id == node(number).id);
+    let mut changed = known.map_or_else(|| node(number), |known| RoutedNode::clone(known));
+    match if number == 1 { 0 } else { kind } {
+        0 | 1 => changed.status = statuses[usize::from(value) % statuses.len()],
+        2 => changed.address = node(value).address,
+        3 => changed.blocks = node(value).blocks,
+        4 => changed.blocks.clear(),
+        5 => _ = snapshot.neighbours.insert(changed.address, [value; 6]),
+        6 => _ = snapshot.neighbours.remove(&changed.address),
+        _ => return set_node(&mut snapshot.routing, changed.id, None),
+    }
+    set_node(&mut snapshot.routing, changed.id, Some(changed));
+}
+
+pub(super) fn set_node(routing: &mut RoutingSnapshot, id: NodeId, node: Option<RoutedNode>) {
+    let base = routing.generation;
+    let nodes = Vec::from_iter(node);
+    assert!(routing.apply(model::RoutingDelta {
+        base,
+        generation: base,
+        nodes,
+        removed_nodes: vec![id],
+        ..Default::default()
+    }));
+}
+
 proptest! {
     /// Replaced machines share addresses and blocks with their successors.
     #[test]
-    fn changes_of_statuses_equal_a_full_compilation(
+    fn changes_of_nodes_equal_a_full_compilation(
         places in prop::collection::vec((2..12_u8, 2..12_u8), 4),
-        history in prop::collection::vec(prop::collection::vec((0..5_usize, 0..4_usize), 1..4), 1..12),
+        history in prop::collection::vec(prop::collection::vec((1..8_u8, 0..9_u8, 2..12_u8), 1..4), 1..12),
     ) {
         let others = (2..).zip(places).map(|(number, (address, block))| {
             RoutedNode { address: node(address).address, blocks: node(block).blocks, ..node(number) }
@@ -56,11 +85,10 @@ proptest! {
         let mut snapshot = snapshot([web(), vec![service("zeta", 2, vec![instance("zeta", 4, 9)])]].concat());
         snapshot.routing.nodes = [node(1)].into_iter().chain(others).map(Arc::new).collect();
         let mut current = fresh(&snapshot);
-        let statuses = [NodeStatus::Ready, NodeStatus::Suspect, NodeStatus::Disconnected, NodeStatus::Down];
         for step in history {
             snapshot.now = snapshot.now.plus(Duration::from_secs(1));
-            for (position, status) in step {
-                nodes_of(&mut snapshot)[position].status = statuses[status];
+            for (number, kind, value) in step {
+                change_node(&mut snapshot, number, kind, value);
             }
             let whole = compile(&snapshot, &current.indices);
             let changes = Changes { nodes: true, ..Changes::default() };

@@ -91,7 +91,7 @@ impl Wireguard {
         }
     }
 
-    /// Whether [`Self::set_nodes`] is due when this node goes down or comes up.
+    /// Whether [`Self::set_nodes`] is due when this node changes.
     pub fn depends_on(&self, node: &RoutedNode) -> bool {
         self.links.is_some() || peers::has_wireguard(node)
     }
