@@ -13,10 +13,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const OBJECTS: &str = "node-agent/bpf-loader/objects";
+const OBJECTS: &str = "node-agent/kernel/bpf-loader/objects";
 /// The programs that tests attach to a lab's links.
 const LAB_OBJECTS: &str = "tests/netns/objects";
-const RECORD: &str = "node-agent/bpf-loader/objects/built-from.txt";
+const RECORD: &str = "node-agent/kernel/bpf-loader/objects/built-from.txt";
 const PROGRAMS: &str = "ebpf/programs";
 const OBJCOPY: &str = "/usr/lib/llvm-22/bin/llvm-objcopy";
 const ADVICE: &str = "run `cargo xtask ebpf` and commit the result";

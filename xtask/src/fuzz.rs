@@ -12,13 +12,13 @@ use std::path::Path;
 /// The packages of fuzz targets.
 const PACKAGES: [&str; 8] = [
     "ebpf/packet/fuzz",
-    "control/server/fuzz",
-    "control/jobspec/fuzz",
-    "common/http-codec/fuzz",
-    "common/route-tags/fuzz",
-    "common/template/fuzz",
-    "node-agent/connect/fuzz",
-    "node-agent/dns/fuzz",
+    "control/process/server/fuzz",
+    "control/jobs/jobspec/fuzz",
+    "common/net/http-codec/fuzz",
+    "common/domain/route-tags/fuzz",
+    "common/languages/template/fuzz",
+    "node-agent/daemons/connect/fuzz",
+    "node-agent/daemons/dns/fuzz",
 ];
 /// Files that the tests of the wire format read. They are a start for the decoders' targets.
 const FIXTURES: &str = "proto/wire/tests/fixtures";

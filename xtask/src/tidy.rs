@@ -103,16 +103,16 @@ const LAYERS: [(&str, &[&str]); 4] = [
 
 /// Crates whose top-level modules must not import each other in a cycle.
 const ACYCLIC: [&str; 11] = [
-    "common/model",
-    "common/cluster-state",
-    "common/job-validation",
-    "control/api-core",
-    "control/http-api",
-    "control/server",
-    "control/server-core",
-    "control/server-workloads",
-    "node-agent/agent",
-    "node-agent/agent-core",
+    "common/domain/model",
+    "common/domain/cluster-state",
+    "common/domain/job-validation",
+    "control/api/api-core",
+    "control/api/http-api",
+    "control/process/server",
+    "control/process/server-core",
+    "control/process/server-workloads",
+    "node-agent/process/agent",
+    "node-agent/process/agent-core",
     "cli/base",
 ];
 
@@ -127,24 +127,33 @@ const BANNED: [(&str, &str); 3] = [
 ];
 
 /// Directories whose sources may contain `unsafe`.
-const UNSAFE_ALLOWED: [&str; 5] =
-    ["ebpf/abi/", "ebpf/programs/", "node-agent/bpf-loader/", "node-agent/syscalls/", "common/malloc/"];
+const UNSAFE_ALLOWED: [&str; 5] = [
+    "ebpf/abi/",
+    "ebpf/programs/",
+    "node-agent/kernel/bpf-loader/",
+    "node-agent/kernel/syscalls/",
+    "common/util/malloc/",
+];
 
 /// Beginnings of the paths of sources that may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 9] = [
+const PROTOBUF_ALLOWED: [&str; 13] = [
     "proto/wire/",
-    "control/server",
-    "control/api-core/",
-    "control/api-nomad/",
-    "control/http-api/",
-    "node-agent/agent",
-    "node-agent/resolver/",
+    "control/process/server",
+    "control/api/api-core/",
+    "control/api/api-nomad/",
+    "control/api/http-api/",
+    "node-agent/process/",
+    "node-agent/tasks/agent-",
+    "node-agent/network/agent-",
+    "node-agent/daemons/agent-",
+    "node-agent/volumes/agent-",
+    "node-agent/daemons/resolver/",
     "tests/fleet/",
     "tests/storage/",
 ];
 
 /// Beginnings of the paths of the servers' HTTP handlers.
-const HTTP_HANDLERS: [&str; 2] = ["control/api-", "control/http-api/"];
+const HTTP_HANDLERS: [&str; 2] = ["control/api/api-", "control/api/http-api/"];
 
 /// Functions that join a plain name with a namespace. HTTP handlers use the validated types of `identifiers.rs` instead.
 const JOINING_WORDS: [&str; 7] = [
@@ -344,7 +353,7 @@ fn source_violations(file: &Path, text: &str) -> Vec<String> {
 
 fn is_in_pure_crate(file: &Path) -> bool {
     let parts: Vec<_> = file.iter().map(|part| part.to_string_lossy()).collect();
-    parts.len() > 2 && parts[2] == "src" && PURE.contains(&parts[1].as_ref())
+    parts.windows(2).any(|pair| pair[1] == "src" && PURE.contains(&pair[0].as_ref()))
 }
 
 /// The lines before an inline test module, without comments, numbered from 1.
@@ -367,7 +376,7 @@ fn manifest_violations() -> Result<Vec<String>> {
             violations.push(format!("{file}: does not inherit the workspace's lints"));
         }
         let enables_user = text.lines().any(|line| line.starts_with("abi =") && line.contains("\"user\""));
-        if enables_user && file != "node-agent/bpf-loader/Cargo.toml" {
+        if enables_user && file != "node-agent/kernel/bpf-loader/Cargo.toml" {
             violations.push(format!("{file}: only bpf-loader may enable abi's feature `user`"));
         }
         // A crate may have a version of its own, and says why.
@@ -401,13 +410,14 @@ mod tests {
 
     #[test]
     fn the_control_plane_must_not_depend_on_node_crates() {
-        let edges = [("control/jobspec", "node-agent/template"), ("node-agent/template", "control/liveness")];
-        assert_eq!(layer_violations(&graph(&edges)), ["control/jobspec must not depend on node-agent/template"]);
+        let edges =
+            [("control/jobs/jobspec", "node-agent/template"), ("node-agent/template", "control/scheduling/liveness")];
+        assert_eq!(layer_violations(&graph(&edges)), ["control/jobs/jobspec must not depend on node-agent/template"]);
     }
 
     #[test]
     fn a_crate_over_the_line_limit_is_named() {
-        let crates = [("cli".into(), 20_001), ("common/model".into(), 20_000)];
+        let crates = [("cli".into(), 20_001), ("common/domain/model".into(), 20_000)];
         assert_eq!(size_violations(&crates), ["cli has 20001 product lines, over 20000: split it"]);
     }
 
@@ -427,15 +437,15 @@ mod tests {
     #[test]
     fn clock_in_a_pure_source_is_named_and_its_tests_are_free() {
         let text = "//! Owns it.\nfn f() { std::time::Instant::now(); }\n#[cfg(test)]\nmod tests { use std::fs; }\n";
-        let violations = source_violations(Path::new("control/scheduler/src/lib.rs"), text);
-        assert_eq!(violations, ["control/scheduler/src/lib.rs:2: a pure crate must not use `Instant::now`"]);
+        let violations = source_violations(Path::new("control/scheduling/scheduler/src/lib.rs"), text);
+        assert_eq!(violations, ["control/scheduling/scheduler/src/lib.rs:2: a pure crate must not use `Instant::now`"]);
     }
 
     #[test]
     fn only_validated_names_are_joined_with_namespaces() {
         let text = "//! Owns it.\nuse model::namespace::{DEFAULT, key};\nfn f() { JobId::new(a, b); }\n";
-        assert_eq!(source_violations(Path::new("control/api-nomad/src/jobs.rs"), text).len(), 2);
-        assert!(source_violations(Path::new("control/api-core/src/identifiers.rs"), text).is_empty());
+        assert_eq!(source_violations(Path::new("control/api/api-nomad/src/jobs.rs"), text).len(), 2);
+        assert!(source_violations(Path::new("control/api/api-core/src/identifiers.rs"), text).is_empty());
     }
 
     #[test]
@@ -449,7 +459,7 @@ mod tests {
     #[test]
     fn unsafe_outside_its_places_is_named() {
         let text = "//! Owns it.\nfn f() { unsafe { g() } }\n";
-        assert_eq!(source_violations(Path::new("control/server/src/lib.rs"), text).len(), 1);
-        assert!(source_violations(Path::new("node-agent/bpf-loader/src/sys.rs"), text).is_empty());
+        assert_eq!(source_violations(Path::new("control/process/server/src/lib.rs"), text).len(), 1);
+        assert!(source_violations(Path::new("node-agent/kernel/bpf-loader/src/sys.rs"), text).is_empty());
     }
 }

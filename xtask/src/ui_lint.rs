@@ -1,7 +1,7 @@
 //! `cargo xtask ui-lint`: type-checks, lints and unit-tests the JavaScript of the web interface, and checks that
 //! the vendored editor is what its package gives.
 //!
-//! The tools are pinned in control/ui/package-lock.json and installed into target/tools. Building meshctl needs none
+//! The tools are pinned in control/api/ui/package-lock.json and installed into target/tools. Building meshctl needs none
 //! of them.
 
 use crate::build::{self, root};
@@ -10,7 +10,7 @@ use anyhow::Result;
 use std::process::Command;
 
 pub fn run() -> Result<()> {
-    let ui = root().join("control/ui");
+    let ui = root().join("control/api/ui");
     let modules = setup::npm::install(&ui, "ui-lint", "TypeScript and ESLint")?;
     let tool = |name: &str| {
         let mut command = Command::new(modules.join(".bin").join(name));

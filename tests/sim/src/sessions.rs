@@ -1,4 +1,4 @@
-//! A server's sessions with agents, and the judge of nodes that it has while it leads, driven as `control/server` does.
+//! A server's sessions with agents, and the judge of nodes that it has while it leads, driven as `control/process/server` does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

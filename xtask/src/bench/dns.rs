@@ -1,4 +1,4 @@
-//! Measures DNS against Knot. All parts but one are node-agent/resolver/benches/dns.rs, where each
+//! Measures DNS against Knot. All parts but one are node-agent/daemons/resolver/benches/dns.rs, where each
 //! server has a core of its own.
 //!
 //! The part `kernel` is here: queries of an allocation for a service with two instances, answered by the kernel, by the

@@ -30,7 +30,7 @@ pub(super) fn collect(linked: &[Crate]) -> Result<String> {
     for (text, users) in texts {
         notices += &format!("\n=== {}\n\n{text}\n", Vec::from_iter(users).join(", "));
     }
-    let web = fs::read_to_string(root().join("control/ui/assets/licences.txt"))?;
+    let web = fs::read_to_string(root().join("control/api/ui/assets/licences.txt"))?;
     Ok(format!("{notices}\n=== The web interface\n\n{web}"))
 }
 

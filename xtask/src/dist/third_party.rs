@@ -16,7 +16,7 @@ pub struct Crate {
     pub manifest_path: PathBuf,
 }
 
-/// An npm package of which control/ui/assets has a copy.
+/// An npm package of which control/api/ui/assets has a copy.
 pub struct Script {
     pub name: &'static str,
     /// `None` if it comes bundled inside another package, which does not say.
@@ -69,7 +69,7 @@ mod tests {
     /// Each copy names its package and version in its first line, as in `// htm 3.1.1 (Apache-2.0) …`.
     #[test]
     fn the_list_of_scripts_has_the_versions_of_the_copies() {
-        let assets = root().join("control/ui/assets");
+        let assets = root().join("control/api/ui/assets");
         let files = [assets.join("vendor"), assets].into_iter().flat_map(|folder| fs::read_dir(folder).unwrap());
         let texts = files.filter_map(|file| fs::read_to_string(file.unwrap().path()).ok());
         let copied: BTreeSet<String> = texts

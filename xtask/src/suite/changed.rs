@@ -106,13 +106,13 @@ mod tests {
         let packages = [
             package("meshctl", "cli", &["commands"], &[]),
             package("commands", "cli/commands", &["jobspec"], &[]),
-            package("jobspec", "control/jobspec", &["model"], &["fixtures"]),
-            package("model", "common/model", &[], &[]),
+            package("jobspec", "control/jobs/jobspec", &["model"], &["fixtures"]),
+            package("model", "common/domain/model", &[], &[]),
             package("fixtures", "tests/fixtures", &[], &[]),
             package("netns", "tests/netns", &[], &[]),
         ];
         let sources = [
-            ("control/jobspec/src/tests.rs".into(), r#"read_dir("../../examples")"#.into()),
+            ("control/jobs/jobspec/src/tests.rs".into(), r#"read_dir("../../examples")"#.into()),
             ("cli/commands/src/init.rs".into(), r#"include_str!("../../../examples/web.hcl")"#.into()),
         ];
         let found = affected(&[file.into()], &packages, &sources);
@@ -121,14 +121,14 @@ mod tests {
 
     #[test]
     fn code_affects_its_dependents_and_the_labs_that_run_the_binary() {
-        check("control/jobspec/src/lib.rs", &["meshctl", "commands", "jobspec", "netns"]);
+        check("control/jobs/jobspec/src/lib.rs", &["meshctl", "commands", "jobspec", "netns"]);
         check("cli/commands/src/lib.rs", &["meshctl", "commands", "netns"]);
     }
 
     #[test]
     fn tests_and_their_libraries_do_not_affect_dependents() {
-        check("common/model/tests/codec.rs", &["model"]);
-        check("common/model/src/job/tests.rs", &["model"]);
+        check("common/domain/model/tests/codec.rs", &["model"]);
+        check("common/domain/model/src/job/tests.rs", &["model"]);
         check("tests/fixtures/src/lib.rs", &["jobspec", "fixtures"]);
     }
 

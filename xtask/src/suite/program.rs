@@ -180,16 +180,16 @@ mod tests {
         let message = |is_test: bool, executable: Value| {
             json!({
                 "reason": "compiler-artifact",
-                "manifest_path": "/w/control/broker/Cargo.toml",
-                "target": { "kind": ["test"], "src_path": "/w/control/broker/tests/model.rs" },
+                "manifest_path": "/w/control/scheduling/broker/Cargo.toml",
+                "target": { "kind": ["test"], "src_path": "/w/control/scheduling/broker/tests/model.rs" },
                 "profile": { "test": is_test },
                 "executable": executable,
             })
         };
         let program = Program {
             path: "/w/target/model-1".into(),
-            package: "/w/control/broker".into(),
-            source: "/w/control/broker/tests/model.rs".into(),
+            package: "/w/control/scheduling/broker".into(),
+            source: "/w/control/scheduling/broker/tests/model.rs".into(),
             is_unit_tests: false,
         };
         assert_eq!(Program::from_message(&message(true, json!("/w/target/model-1"))), Some(program));
