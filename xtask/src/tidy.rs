@@ -110,7 +110,7 @@ const ACYCLIC: [&str; 11] = [
     "control/api/http-api",
     "control/process/server",
     "control/process/server-core",
-    "control/process/server-workloads",
+    "control/process/server-subsystems",
     "node-agent/process/agent",
     "node-agent/process/agent-core",
     "cli/base",

@@ -11,7 +11,7 @@
 //! To change something, propose a command and wait for the result of applying it. To read, take the newest catalog,
 //! which is an immutable snapshot. Only the leader holds sessions of agents, schedules, and marks nodes down.
 //!
-//! The replica and authentication are in `server-core`, scheduling and sessions in `server-workloads`. Their modules
+//! The replica and authentication are in `server-core`, scheduling and sessions in `server-subsystems`. Their modules
 //! are re-exported here, so that the front ends depend on this crate alone.
 //!
 //! A module imports only from those listed after it:
@@ -52,4 +52,4 @@ pub use server_core::raft::ProposeError;
 pub use server_core::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
 pub use server_core::snapshot::{SnapshotSchedule, SnapshotStore};
 pub use server_core::{audit_log, auth, clock, raft, snapshot, state, stats, util};
-pub use server_workloads::{certificates, nodes, pushed_images, scheduling, traffic, volume_moves};
+pub use server_subsystems::{certificates, nodes, pushed_images, scheduling, traffic, volume_moves};

@@ -27,7 +27,7 @@ pub mod supervisor;
 mod task;
 mod users;
 
-pub use containers::{CredentialsError, EngineError, RegistryCredentials};
+pub use docker_client::{CredentialsError, EngineError, RegistryCredentials};
 pub use driver::builtin::{BuiltIn, BuiltInOptions, NAMED_VOLUMES_DIR};
 pub use driver::docker::{Docker, DockerOptions, clear_engine};
 pub use driver::env::{EnvInputs, task_env};

@@ -42,7 +42,7 @@ pub enum Error {
     #[error("access denied by {host} ({detail}); check the image's name and `auth`")]
     Denied { host: String, detail: String },
     #[error("failed to get the node's registry credentials (check `auth` in the agent's configuration)")]
-    Credentials(#[source] containers::CredentialsError),
+    Credentials(#[source] docker_client::CredentialsError),
     #[error("not found on {host} ({detail}); check the image's name and tag")]
     NotFound { host: String, detail: String },
     #[error(

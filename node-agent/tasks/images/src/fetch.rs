@@ -9,7 +9,7 @@ use crate::pull::{Destination, Staged, pull, resolve};
 use crate::pushed::{self, Origin};
 use crate::registry::{Repository, host_of, url_of};
 use crate::store::{Lease, PULLS, Store};
-use containers::{Auth, RegistryCredentials};
+use docker_client::{Auth, RegistryCredentials};
 use oci_spec::distribution::Reference;
 use std::fs::{self, File};
 use std::io;

@@ -5,7 +5,7 @@ use crate::error::Error;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use containers::Auth;
+use docker_client::Auth;
 use http_auth::ChallengeRef;
 use http_body_util::Full;
 use http_client::header::{

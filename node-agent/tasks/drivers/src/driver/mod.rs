@@ -18,7 +18,7 @@ use crate::task::spec::{
     self, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, SpecError, TaskSpec, VolumeBind,
 };
 use caps::Capability;
-use containers::{CredentialsError, EngineError};
+use docker_client::{CredentialsError, EngineError};
 use futures::future::BoxFuture;
 use model::interpolation::{Values, interpolate};
 use model::node::node_values;

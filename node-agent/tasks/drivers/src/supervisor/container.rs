@@ -17,8 +17,10 @@ use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, named_sign
 use crate::task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, now_ns};
 use crate::users::{self, Identity};
 use cgroups::{Cgroup, Hierarchies, PODMAN_PREFIX};
-use containers::{ContainerSpec, Engine, EngineError, Frames, ListedVolume, Mount, MountKind, Network, Output, Status};
 use daemon::complain;
+use docker_client::{
+    ContainerSpec, Engine, EngineError, Frames, ListedVolume, Mount, MountKind, Network, Output, Status,
+};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
@@ -314,8 +316,8 @@ pub(crate) async fn resize(container: &ContainerRef, limits: &Limits) -> Result<
     }
 }
 
-fn limits(limits: &Limits) -> containers::Limits {
-    containers::Limits {
+fn limits(limits: &Limits) -> docker_client::Limits {
+    docker_client::Limits {
         cpu_shares: limits.cpu_mhz.max(2),
         cpu_quota_us: limits.cpu_quota.map(|quota| quota.us),
         cpu_period_us: limits.cpu_quota.map(|quota| quota.period_us),

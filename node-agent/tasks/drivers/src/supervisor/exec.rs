@@ -9,7 +9,7 @@ use crate::task::exec::{ExecInput, ExecOutput, ExecRequest, read_input, receive_
 use crate::task::spec::{Isolation, SpecError, TaskSpec, parse_signal};
 use crate::task::state::ContainerRef;
 use crate::users::Identity;
-use containers::{Engine, EngineError, ExecOptions, ExecSession, Frames, Output};
+use docker_client::{Engine, EngineError, ExecOptions, ExecSession, Frames, Output};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::pty::{OpenptyResult, openpty};

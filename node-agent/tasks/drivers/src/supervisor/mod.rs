@@ -84,7 +84,7 @@ pub(crate) enum LaunchError {
         source: io::Error,
     },
     #[error(transparent)]
-    Engine(#[from] containers::EngineError),
+    Engine(#[from] docker_client::EngineError),
     #[error(transparent)]
     MountSource(#[from] crate::task::mount_source::MountSourceError),
     #[error("{0}")]

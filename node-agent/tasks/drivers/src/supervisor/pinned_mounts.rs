@@ -6,8 +6,8 @@
 //! of its own, and these are removed.
 
 use crate::task::spec::Directories;
-use containers::{ContainerSpec, MountKind};
 use daemon::complain;
+use docker_client::{ContainerSpec, MountKind};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -104,7 +104,7 @@ fn unmount_all(control: &Path) -> io::Result<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use containers::ListedVolume;
+    use docker_client::ListedVolume;
     use std::os::unix::fs::symlink;
 
     #[test]

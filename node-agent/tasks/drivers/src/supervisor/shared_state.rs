@@ -68,7 +68,7 @@ pub(crate) enum SignalError {
     #[error("failed to send the signal")]
     Process(#[source] nix::errno::Errno),
     #[error("failed to send the signal")]
-    Engine(#[source] containers::EngineError),
+    Engine(#[source] docker_client::EngineError),
     #[error("failed to start the thread that kills the task")]
     Thread(#[source] io::Error),
 }

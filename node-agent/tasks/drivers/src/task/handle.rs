@@ -89,7 +89,7 @@ pub enum HandleError {
     Container {
         control: PathBuf,
         #[source]
-        source: containers::EngineError,
+        source: docker_client::EngineError,
     },
     #[error("failed to update the resource limits of the task in {control}: {reason}")]
     Resize { control: PathBuf, reason: String },

@@ -1,6 +1,6 @@
 //! The part of a task's description that only containers of the built-in runtime have.
 
-use containers::{Published, Pull};
+use docker_client::{Published, Pull};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;

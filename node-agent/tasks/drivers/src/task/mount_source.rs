@@ -2,7 +2,7 @@
 //! planted there could expose any directory of the node.
 
 use crate::task::spec::Directories;
-use containers::{ContainerSpec, MountKind};
+use docker_client::{ContainerSpec, MountKind};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::{Mode, mkdirat};
@@ -103,7 +103,7 @@ fn step(dir: &OwnedFd, name: &Path) -> Result<OwnedFd, Errno> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use containers::ListedVolume;
+    use docker_client::ListedVolume;
     use std::fs;
     use std::os::unix::fs::symlink;
 

@@ -69,7 +69,7 @@ pub enum Isolation {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerTask {
-    pub container: containers::ContainerSpec,
+    pub container: docker_client::ContainerSpec,
     /// Contents that replace files of the image, by path.
     pub files: BTreeMap<String, String>,
 }
@@ -291,7 +291,7 @@ impl TaskSpec {
     /// The ports of a container that needs a network namespace of its own from the agent. `None` for all other tasks.
     pub fn published_ports(&self) -> Option<Vec<model::AllocatedPort>> {
         let NetworkKind::Own(ports) = &self.image()?.network else { return None };
-        let port = |port: &containers::Published| model::AllocatedPort {
+        let port = |port: &docker_client::Published| model::AllocatedPort {
             label: String::new(),
             host_port: port.host_port,
             to: port.to,

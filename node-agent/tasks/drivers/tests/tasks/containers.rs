@@ -363,7 +363,7 @@ fn a_tasks_network_goes_before_its_groups_and_volumes_are_paths_unless_a_driver_
         }
     };
     let plain = made(vec![("network_mode", text("host"))]);
-    assert!(matches!(plain.network, containers::Network::Host), "{:?}", plain.network);
+    assert!(matches!(plain.network, docker_client::Network::Host), "{:?}", plain.network);
     assert_eq!(Path::new(&plain.volumes[0].source), bench.dirs().local.join("data"));
     assert_eq!(made(vec![("volume_driver", text("local"))]).volumes[0].source, "data");
 }

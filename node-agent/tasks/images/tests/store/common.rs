@@ -1,6 +1,6 @@
 //! A store in a temporary directory.
 
-use containers::Auth;
+use docker_client::Auth;
 use images::{Fetched, RegistrySettings, Request, Settings, Store};
 use serde_json::json;
 use std::fs;

@@ -2,7 +2,7 @@
 
 use crate::common::{TestStore, image, login, request, texts};
 use crate::mock::{Answer, Registry, body, status};
-use containers::{Auth, RegistryCredentials};
+use docker_client::{Auth, RegistryCredentials};
 use images::{RegistrySettings, Request};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

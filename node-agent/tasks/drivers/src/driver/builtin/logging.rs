@@ -4,7 +4,7 @@ use crate::driver::PrepareError;
 use crate::driver::docker::config::ConfigReader;
 use crate::task::image::{LogForward, SyslogReceiver};
 use crate::task::spec::LogLimits;
-use containers::ContainerSpec;
+use docker_client::ContainerSpec;
 use std::collections::BTreeMap;
 
 /// By number, from 0. RFC 5424, section 6.2.1.

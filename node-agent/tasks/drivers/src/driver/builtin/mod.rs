@@ -96,7 +96,7 @@ impl BuiltIn {
     /// A request for an image with the node's credentials.
     pub fn request(&self, name: &str, timeout: Duration) -> Request {
         Request {
-            name: containers::image_name(name),
+            name: docker_client::image_name(name),
             node_credentials: self.restrictions.credentials.clone(),
             timeout,
             remove_unused_after: self.restrictions.image_unused,
@@ -234,7 +234,7 @@ impl Driver for BuiltIn {
         self.engine.disk_usage(node)
     }
 
-    fn release(&self, alloc: AllocId) -> BoxFuture<'_, Result<(), containers::EngineError>> {
+    fn release(&self, alloc: AllocId) -> BoxFuture<'_, Result<(), docker_client::EngineError>> {
         if self.restrictions.has_socket() { self.engine.release(alloc) } else { Box::pin(async { Ok(()) }) }
     }
 

@@ -7,7 +7,7 @@ use crate::driver::{PrepareError, task_spec};
 use crate::task::image::{DeviceFile, ImageMount, ImageRoot, MountSource, NetworkKind, NodeNamespaces, Privileges};
 use crate::task::spec::{Isolation, Limits, RootSpec, TaskSpec};
 use caps::Capability;
-use containers::{ContainerSpec, Device, ListedVolume, Mount, MountKind, Network};
+use docker_client::{ContainerSpec, Device, ListedVolume, Mount, MountKind, Network};
 use model::Plugin;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -5,7 +5,7 @@ use super::DockerOptions;
 use crate::driver::etc_files::{LOCAL_HOSTS, group_dns, hosts_file, requested_hostname, resolv_conf};
 use crate::driver::{CPU_PERIOD_US, Launch, PrepareError, cpu_quota, limits, resources};
 use crate::task::spec::{ContainerTask, CpuQuota, Directories, Limits, Sharing, VolumeBind};
-use containers::{
+use docker_client::{
     Auth, ContainerSpec, Device, Dns, Endpoint, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, LABEL_TASK, ListedVolume, Logging,
     Mount, MountKind, Network, Published, Pull, SandboxSpec, Ulimit, VolumeOptions, image_name, sandbox_name,
 };

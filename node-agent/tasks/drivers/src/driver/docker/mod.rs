@@ -10,7 +10,7 @@ use crate::supervisor::container::blocking;
 use crate::task::spec::{Isolation, TaskSpec};
 use cgroups::PODMAN_PREFIX;
 use config::{ConfigReader, MOUNT_POINTS};
-use containers::{
+use docker_client::{
     Auth, ContainerSpec, Engine, EngineError, LABEL_ALLOC, RegistryCredentials, clear_locks, collect_images,
     sandbox_name,
 };
@@ -100,8 +100,8 @@ impl DockerOptions {
     /// only adds to them, or it would leave no ordinary image running.
     fn default_capabilities(&self) -> Vec<&'static str> {
         let listed: Vec<&str> =
-            containers::CAPABILITIES.into_iter().filter(|name| self.allows_capability(name)).collect();
-        if listed.is_empty() { containers::CAPABILITIES.to_vec() } else { listed }
+            docker_client::CAPABILITIES.into_iter().filter(|name| self.allows_capability(name)).collect();
+        if listed.is_empty() { docker_client::CAPABILITIES.to_vec() } else { listed }
     }
 
     fn allows_device(&self, path: &str) -> bool {
@@ -128,7 +128,7 @@ impl Docker {
         Self { plugin, options, info: Arc::default() }
     }
 
-    fn version(&self) -> Result<containers::Version, EngineError> {
+    fn version(&self) -> Result<docker_client::Version, EngineError> {
         let socket = self.options.socket.clone();
         blocking(async move { Ok(Engine::open(&socket).await?.version) })
     }
