@@ -5,7 +5,6 @@ use crate::setup::{self, Package};
 use crate::suite::{Selection, Speed};
 use crate::{differential, ebpf, figures, suite, tidy, ui_lint, workspace};
 use anyhow::Result;
-use netns::stress::StressTest;
 use std::process::Command;
 
 const RUFF: &str = "0.17.8";
@@ -90,13 +89,6 @@ pub fn soak(seconds: u64, arguments: &[String]) -> Result<()> {
 /// Runs the simulator with deliberate bugs.
 pub fn mutations() -> Result<()> {
     run(cargo().args(SIM).arg("mutations"))
-}
-
-pub fn torture_path(kills: u32, packets: u32) -> Result<()> {
-    setup::run()?;
-    build::meshctl()?;
-    println!("{}", StressTest { packets, connections: 200, kills, migrate_each: 1, changes: 10 * kills }.run()?);
-    Ok(())
 }
 
 pub fn fix() -> Result<()> {

@@ -21,7 +21,6 @@ mod screenshots;
 mod setup;
 mod suite;
 mod tidy;
-mod torture;
 mod ui_lint;
 mod upgrade;
 mod vm;
@@ -178,36 +177,10 @@ enum Command {
         arguments: Vec<String>,
     },
     /// Overlap random operations and faults on a cluster with PostgreSQL, Redis and nginx, and check the guarantees.
-    Chaos {
-        /// Chooses the operations [default: a new one]
-        #[arg(long)]
-        seed: Option<u64>,
-        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=1440))]
-        minutes: u64,
-        /// Test the servers and agents of this version, git revision or binary.
-        #[arg(long)]
-        revision: Option<String>,
-    },
+    /// A subcommand concentrates on one part instead.
+    Chaos(chaos::Arguments),
     /// Run servers with deliberate bugs, and show how soon the simulator detects each one.
     Mutations,
-    /// Kill, stop, cut off, fill and damage real servers while clients write.
-    Torture {
-        #[arg(long, default_value = "50")]
-        kills: usize,
-    },
-    /// Kill an agent again and again while allocations of every kind start, change and stop.
-    TortureAgent {
-        #[arg(long, default_value_t = 200)]
-        kills: u32,
-    },
-    /// Kill agents, replace tables and change backends under load: no packet may be lost, no connection may move.
-    TorturePath {
-        #[arg(long, default_value_t = 100)]
-        kills: u32,
-        /// Datagrams and answers per second.
-        #[arg(long, default_value_t = 50_000)]
-        packets: u32,
-    },
     /// Upgrade a running cluster of an earlier revision to this one while clients use it: nothing may restart or fail.
     /// Then roll it back.
     Upgrade {
@@ -263,11 +236,8 @@ fn main() -> Result<ExitCode> {
         Command::Figures { name } => name.map_or_else(figures::update, figures::update_one),
         Command::Screenshots => screenshots::run(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
-        Command::Chaos { seed, minutes, revision } => chaos::run(seed, minutes, revision.as_deref()),
+        Command::Chaos(arguments) => chaos::run(&arguments),
         Command::Mutations => ci::mutations(),
-        Command::Torture { kills } => torture::run(kills),
-        Command::TortureAgent { kills } => torture::agent::run(kills),
-        Command::TorturePath { kills, packets } => ci::torture_path(kills, packets),
         Command::Upgrade { revision, first } => upgrade::run(&revision, first),
         Command::Tidy => ci::tidy(),
         Command::Weight => weight::run(),

@@ -7,7 +7,7 @@ use netns::traffic::kv_writes::Writes;
 use netns::wait_for;
 use std::time::{Duration, Instant};
 
-/// An outage this long is a fault on any machine. The demo prints what it measured; `cargo xtask torture` has targets.
+/// An outage this long is a fault on any machine. The demo prints what it measured; `cargo xtask chaos servers` has targets.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
 /// An even number, so that the last job has been stopped.

@@ -1,4 +1,4 @@
-//! A short form of `cargo xtask torture-path`.
+//! A short form of `cargo xtask chaos datapath`.
 
 use anyhow::Result;
 use netns::stress::StressTest;

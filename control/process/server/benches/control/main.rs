@@ -2,7 +2,7 @@
 //! with fsync and mTLS. For comparison, the bare disk and a bare mTLS service are measured in the same run.
 //!
 //! `cargo xtask bench control writes` runs only that part; see [`PARTS`] for the others. What a lost leader or its
-//! disk costs takes real processes: `cargo xtask torture` measures that.
+//! disk costs takes real processes: `cargo xtask chaos servers` measures that.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
 

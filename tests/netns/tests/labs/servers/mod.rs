@@ -1,4 +1,4 @@
-//! A short form of `cargo xtask torture`: while clients write, a server comes and goes, one leader is stopped and one
+//! A short form of `cargo xtask chaos servers`: while clients write, a server comes and goes, one leader is stopped and one
 //! is killed.
 
 mod consul_reads;
@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Generous, as other tests run at the same time. The simulator and the torture have the real limits.
+/// Generous, as other tests run at the same time. The simulator and `chaos` have the real limits.
 const GAP_MAX: Duration = Duration::from_secs(10);
 const REFUSED: &str = "meshctl_rpc_refused_total";
 

@@ -1,14 +1,12 @@
 //! Real servers under steady writes, with all the failures that operators fear. Each step reports the longest
 //! time without an acknowledged write, and checks that no acknowledged write was lost or took effect twice.
 
-pub(crate) mod agent;
 mod rack;
 
 use crate::progress::step;
-use crate::{build, setup};
 use anyhow::{Context, Result, ensure};
 use netns::traffic::kv_writes::Writes;
-use netns::{Cluster, ClusterOptions, Lab, wait_for};
+use netns::{Cluster, ClusterOptions, wait_for};
 use nix::sys::signal::Signal;
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -27,41 +25,38 @@ const FREEZABLE: &str = "mkdir -p $0 && truncate -s 256m $0.disk && mkfs.ext4 -q
                          exec \"$@\"";
 
 pub fn run(kills: usize) -> Result<()> {
-    setup::run()?;
-    build::meshctl()?;
-    Lab::reap_dead()?;
-    let mut torture = Torture::of(3)?;
-    step(&format!("kill -9 the leader, {kills} times"), || torture.kill_leaders(kills))?;
-    step("stop the leader's process for 5 s, and let it go on", || torture.pause_leader())?;
-    step("cut the leader off together with its clients", || torture.cut_off_leader())?;
-    step("fill the leader's disk, and make room again", || torture.fill_disk())?;
-    step("hang the leader's disk for 5 s", || torture.hang_disk())?;
-    step("flip bits in a server's log", || torture.damage_log())?;
-    let missed = torture.end();
-    let mut torture = Torture::of(5)?;
-    step("of five servers, kill two at once, the leader among them", || torture.kill_two())?;
-    let mut missed = missed + torture.end();
+    let mut scenario = Scenario::of(3)?;
+    step(&format!("kill -9 the leader, {kills} times"), || scenario.kill_leaders(kills))?;
+    step("stop the leader's process for 5 s, and let it go on", || scenario.pause_leader())?;
+    step("cut the leader off together with its clients", || scenario.cut_off_leader())?;
+    step("fill the leader's disk, and make room again", || scenario.fill_disk())?;
+    step("hang the leader's disk for 5 s", || scenario.hang_disk())?;
+    step("flip bits in a server's log", || scenario.damage_log())?;
+    let missed = scenario.end();
+    let mut scenario = Scenario::of(5)?;
+    step("of five servers, kill two at once, the leader among them", || scenario.kill_two())?;
+    let mut missed = missed + scenario.end();
     step("cut off the leader and a node at once", || {
         let (output, kept) = rack::lose_rack()?;
         missed += u32::from(!kept);
         Ok(output)
     })?;
-    ensure!(missed == 0, "{missed} bars were missed");
+    ensure!(missed == 0, "{missed} limits were exceeded");
     Ok(())
 }
 
-struct Torture {
+struct Scenario {
     cluster: Cluster,
     /// How many limits were exceeded.
     missed: Cell<u32>,
 }
 
-impl Torture {
-    fn of(servers: usize) -> Result<Torture> {
+impl Scenario {
+    fn of(servers: usize) -> Result<Scenario> {
         let mut cluster = Cluster::create("hurt", ClusterOptions { servers, nodes: 0 })?;
         step(&format!("{servers} servers"), || cluster.start_servers().map(|()| String::new()))?;
         cluster.meshctl(&["operator", "autopilot", "set-config", "-server-stabilization-time", "1s"])?;
-        Ok(Torture { cluster, missed: Cell::new(0) })
+        Ok(Scenario { cluster, missed: Cell::new(0) })
     }
 
     fn kill_leaders(&mut self, kills: usize) -> Result<String> {
@@ -87,12 +82,12 @@ impl Torture {
     }
 
     fn pause_leader(&mut self) -> Result<String> {
-        self.lose_leader("pause", LONGEST_MAX, |torture, leader| {
-            let process = torture.cluster.servers[leader].process.as_ref().context("the leader does not run")?;
+        self.lose_leader("pause", LONGEST_MAX, |scenario, leader| {
+            let process = scenario.cluster.servers[leader].process.as_ref().context("the leader does not run")?;
             process.signal(Signal::SIGSTOP)?;
-            Ok(Box::new(|torture: &Torture, leader: usize| {
+            Ok(Box::new(|scenario: &Scenario, leader: usize| {
                 std::thread::sleep(Duration::from_secs(4));
-                let process = torture.cluster.servers[leader].process.as_ref().context("it does not run")?;
+                let process = scenario.cluster.servers[leader].process.as_ref().context("it does not run")?;
                 process.signal(Signal::SIGCONT)
             }))
         })
@@ -100,20 +95,20 @@ impl Torture {
 
     /// The clients on the leader's own machine keep writing, and must be told nothing that the others do not know.
     fn cut_off_leader(&mut self) -> Result<String> {
-        let output = self.lose_leader("cut", LONGEST_MAX, |torture, leader| {
-            let machine = &torture.cluster.servers[leader].machine;
-            let its_own = Writes::start([&torture.cluster.servers[leader]], "cut-off")?;
+        let output = self.lose_leader("cut", LONGEST_MAX, |scenario, leader| {
+            let machine = &scenario.cluster.servers[leader].machine;
+            let its_own = Writes::start([&scenario.cluster.servers[leader]], "cut-off")?;
             wait_for("its own clients to write", TIMEOUT, || Ok((its_own.acknowledged() > 10).then_some(())))?;
-            torture.cluster.disconnect(machine)?;
+            scenario.cluster.disconnect(machine)?;
             let before = its_own.acknowledged();
-            Ok(Box::new(move |torture: &Torture, leader: usize| {
+            Ok(Box::new(move |scenario: &Scenario, leader: usize| {
                 std::thread::sleep(Duration::from_secs(4));
                 let since = its_own.acknowledged() - before;
                 // One answer may have been on its way.
                 ensure!(since <= 1, "the leader acknowledged {since} writes while it was cut off");
-                torture.cluster.reconnect(&torture.cluster.servers[leader].machine)?;
-                torture.wait_until_caught_up(leader)?;
-                its_own.check(&torture.cluster).map(drop)
+                scenario.cluster.reconnect(&scenario.cluster.servers[leader].machine)?;
+                scenario.wait_until_caught_up(leader)?;
+                its_own.check(&scenario.cluster).map(drop)
             }))
         })?;
         Ok(format!("{output}\nits own clients were promised nothing meanwhile"))
@@ -158,9 +153,9 @@ impl Torture {
         wait_for("the server with a disk of its own to lead", TIMEOUT, || {
             Ok((self.cluster.leader()? == own).then_some(()))
         })?;
-        let output = self.lose_leader(name, DISK_MAX, |torture, leader| {
-            let give_back = lose(torture.inside(leader)?)?;
-            Ok(Box::new(move |_: &Torture, _: usize| give_back()))
+        let output = self.lose_leader(name, DISK_MAX, |scenario, leader| {
+            let give_back = lose(scenario.inside(leader)?)?;
+            Ok(Box::new(move |_: &Scenario, _: usize| give_back()))
         })?;
         self.cluster.meshctl(&["operator", "raft", "remove-peer", "-peer-address", &address])?;
         self.cluster.servers[own].process = None;
@@ -223,7 +218,7 @@ impl Torture {
         &mut self,
         name: &str,
         longest: Duration,
-        lose: impl FnOnce(&Torture, usize) -> Result<Box<dyn FnOnce(&Torture, usize) -> Result<()>>>,
+        lose: impl FnOnce(&Scenario, usize) -> Result<Box<dyn FnOnce(&Scenario, usize) -> Result<()>>>,
     ) -> Result<String> {
         let leader = self.cluster.leader()?;
         // The leader's own clients would be lost with it.

@@ -3,11 +3,10 @@
 //! same processes; and nothing may be left of others: processes, cgroups, namespaces, interfaces, mounts,
 //! containers, files.
 
-use crate::{build, setup};
 use anyhow::{Context, Result, ensure};
 use netns::docker::{Engine, IMAGE};
 use netns::tasks::{self, Tasks};
-use netns::{Cluster, ClusterOptions, Lab, wait_for};
+use netns::{Cluster, ClusterOptions, wait_for};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,9 +20,6 @@ const CHANGING: usize = 6;
 const COUNT: usize = 5;
 
 pub fn run(kills: u32) -> Result<()> {
-    setup::run()?;
-    build::meshctl()?;
-    Lab::reap_dead()?;
     let engine = Engine::start()?;
     // The second node runs nothing. It tells the servers that the first one is alive, although that one's agent
     // never is for long.
@@ -31,21 +27,21 @@ pub fn run(kills: u32) -> Result<()> {
     cluster.agent_flags = vec!["--raw-exec".into(), "--docker-socket".into(), engine.socket().display().to_string()];
     cluster.start_servers()?;
     cluster.start_agents()?;
-    let mut torture =
-        Torture { cluster, engine, random: u64::from(std::process::id()), wanted: BTreeMap::new(), version: 0 };
-    println!("seed {}", torture.random);
-    let done = torture.inject_faults(kills).and_then(|()| torture.end());
+    let mut scenario =
+        Scenario { cluster, engine, random: u64::from(std::process::id()), wanted: BTreeMap::new(), version: 0 };
+    println!("seed {}", scenario.random);
+    let done = scenario.inject_faults(kills).and_then(|()| scenario.end());
     match &done {
-        Ok(()) => torture.cluster.lab.passed(),
-        Err(_) => eprintln!("{}", torture.cluster.logs()),
+        Ok(()) => scenario.cluster.lab.passed(),
+        Err(_) => eprintln!("{}", scenario.cluster.logs()),
     }
-    let Torture { cluster, engine, .. } = torture;
+    let Scenario { cluster, engine, .. } = scenario;
     drop(cluster);
     engine.stop()?;
     done
 }
 
-struct Torture {
+struct Scenario {
     cluster: Cluster,
     engine: Engine,
     random: u64,
@@ -54,7 +50,7 @@ struct Torture {
     version: u32,
 }
 
-impl Torture {
+impl Scenario {
     fn inject_faults(&mut self, kills: u32) -> Result<()> {
         (0..STEADY).try_for_each(|number| self.register(&format!("steady-{number}"), number))?;
         (0..CHANGING).try_for_each(|number| self.register(&format!("restless-{number}"), number))?;
