@@ -9,7 +9,7 @@ use cli_base::output::{Reply, key_values, map_table, table};
 use cli_base::page::Page;
 use cli_base::program::Program;
 use cli_base::{lookup, spec_file};
-use cli_workloads::job::status::status_text;
+use cli_workloads::job::fields::status_text;
 use document::Reader;
 use nomad_api::replies::NodePool;
 use nomad_api::{JobListStub, NodeListStub};

@@ -1,11 +1,10 @@
 //! `meshctl dev -example`: runs the example job and sends a first request through the ingress.
 
-use super::example_server::fetch;
+use super::example_client::{fetch, send};
 use super::{Cluster, hints, print_status};
 use anyhow::{Context, Result, anyhow, ensure};
 use consul_api::ServiceEntry;
-use http_client::blocking::{Body, Client};
-use http_client::{Method, Request};
+use http_client::Method;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -26,7 +25,6 @@ const TCP_PORT: u16 = 8081;
 
 /// Generous, for emulated machines.
 const READY_TIMEOUT: Duration = Duration::from_secs(180);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Fails if the job's tasks, which run as `nobody`, may not execute this binary. Its directory does not matter.
@@ -76,14 +74,6 @@ pub async fn run(cluster: &Cluster<'_>) -> Result<()> {
         client = hints::client(options.http),
     ));
     Ok(())
-}
-
-/// Sends a request without a proxy, as all of the example's addresses are on this machine. Returns the response's body.
-pub fn send(method: Method, url: &str, body: impl Into<Body>) -> Result<String> {
-    let request = Request::builder().method(method).uri(url).body(body.into())?;
-    let response = Client { timeout: Some(REQUEST_TIMEOUT), ..Client::default() }.send(request)?;
-    ensure!(response.status().is_success(), "unexpected status {}", response.status());
-    Ok(response.into_body().text()?)
 }
 
 fn register(url: &str, source: &str) -> Result<()> {

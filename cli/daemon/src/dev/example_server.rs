@@ -1,9 +1,9 @@
 //! `meshctl example-server`: the program of the example jobs, so that they need nothing but this binary.
 
-use super::example::send;
+use super::example_client::fetch;
 use anyhow::{Context, Result};
 use axum::Router;
-use axum::http::{Method, StatusCode};
+use axum::http::StatusCode;
 use axum::routing::get;
 use clap::Args;
 use cli_base::client::env_var;
@@ -47,11 +47,6 @@ async fn respond(upstream: Option<String>) -> (StatusCode, String) {
         Ok(body) => (StatusCode::OK, format!("{} called {url} and got: {body}", instance())),
         Err(error) => (StatusCode::BAD_GATEWAY, format!("{} failed to call {url}: {error:#}\n", instance())),
     }
-}
-
-/// Uses a new connection each time, so that successive requests show the load balancing.
-pub(super) async fn fetch(url: String) -> Result<String> {
-    tokio::task::spawn_blocking(move || send(Method::GET, &url, ())).await?
 }
 
 /// Such as `web[0] (allocation 1a2b3c4d)`.

@@ -3,6 +3,7 @@
 
 mod data_dir;
 mod example;
+mod example_client;
 pub mod example_server;
 mod hints;
 mod https;

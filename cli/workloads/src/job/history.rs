@@ -1,8 +1,8 @@
 //! `meshctl job history` and `job tag`: a job's versions, and their tags.
 
+use super::fields::submit_date;
 use super::job_path;
 use super::plan::render_diff;
-use super::status::submit_date;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use cli_base::client::{Endpoint, encode, with_query};

@@ -3,6 +3,7 @@
 mod action;
 mod autoscaling;
 mod dispatch;
+pub mod fields;
 pub mod file;
 mod history;
 pub(crate) mod logs;

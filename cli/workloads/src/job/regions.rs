@@ -1,5 +1,6 @@
 //! A multiregion job in all of its regions: the table of `job status`, and the monitor of `job run`.
 
+use super::fields::status_text;
 use crate::health::Progress;
 use anyhow::Result;
 use cli_base::client::{Endpoint, encode};
@@ -37,7 +38,7 @@ pub(super) fn table(regions: &[JobRegionStatus]) -> String {
     let mut rows =
         vec![row(["Region", "Status", "Version", "Healthy", "Taken Over", "Rollout", "Deployment", "Description"])];
     for region in regions {
-        let status = super::status::status_text(&region.status, region.stop);
+        let status = status_text(&region.status, region.stop);
         if !region.error.is_empty() {
             rows.push(cells![region.region, status, "-", "-", "-", "-", "-", region.error].into());
             continue;

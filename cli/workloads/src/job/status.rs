@@ -1,5 +1,6 @@
 //! `meshctl job status`, `allocs` and `inspect`.
 
+use super::fields::{status_text, submit_date};
 use super::{job_path, regions};
 use crate::alloc::status::alloc_table;
 use crate::{deployment, eval, health, placement};
@@ -85,15 +86,6 @@ pub(crate) fn inspect_source(endpoint: &Endpoint, id: &str, version: Option<u64>
         submission.variable_flags.iter().for_each(|(name, value)| println!("{name} = {}", json!(value)));
     }
     Ok(())
-}
-
-/// A job's status, and whether it was stopped: its allocations may take a while to finish.
-pub fn status_text(status: &str, is_stopped: bool) -> String {
-    match status {
-        _ if !is_stopped => status.to_owned(),
-        "dead" => "dead (stopped)".to_owned(),
-        _ => format!("{status} (stopping)"),
-    }
 }
 
 /// The job's state and causes, if the server has them.
@@ -215,10 +207,6 @@ fn describe(job: &Job, summary: &JobSummary, health: Option<&JobHealth>) -> Stri
 
 fn state_text(JobHealth { state, healthy, desired, .. }: &JobHealth) -> String {
     if healthy < desired { format!("{state} ({healthy} of {desired} allocations healthy)") } else { state.clone() }
-}
-
-pub(super) fn submit_date(job: &Job) -> String {
-    time(job.submit_time.and_then(|nanos| u64::try_from(nanos).ok()).unwrap_or(0))
 }
 
 /// The jobs that a periodic or parameterized job has launched.
