@@ -7,7 +7,7 @@
 //! id       = region:name server:name generation:u64       name = length:u8 bytes
 //! ```
 
-use crate::swim::{Id, ServerName};
+use crate::identity::{Id, ServerName};
 use crate::{Violation, is_name};
 use bytes::{Buf, BufMut, TryGetError};
 use foca::{Header, Member, Message, State};

@@ -5,8 +5,8 @@
 //! that a region has claimed is replaced by its next advertisement or ends with its link.
 
 use crate::Violation;
+use crate::identity::ServerName;
 use crate::record::{Advertisement, HOPS_MAX, Liveness, ROUTES_MAX, Region, Route, Server};
-use crate::swim::ServerName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -13,6 +13,7 @@
 mod codec;
 mod directory;
 mod flaps;
+mod identity;
 mod record;
 mod swim;
 #[cfg(test)]
@@ -20,8 +21,9 @@ mod tests;
 
 pub use directory::{DirectLink, Directory, Problem};
 pub use flaps::Flaps;
+pub use identity::ServerName;
 pub use record::{Advertisement, DATACENTERS_MAX, Liveness, Region, Route, SERVERS_MAX, Server};
-pub use swim::{Packet, ServerName, Swim};
+pub use swim::{Packet, Swim};
 
 /// Why a message of a linked region was dropped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,6 +5,7 @@
 
 use crate::Violation;
 use crate::codec::{Codec, Datagram};
+use crate::identity::{Id, ServerName};
 use foca::{Config, Foca, Member, Message, NoCustomBroadcast, Notification, PeriodicParams, State, Timer};
 use rand_foca::SeedableRng;
 use rand_foca::rngs::Xoshiro256PlusPlus;
@@ -29,14 +30,6 @@ const PACKET_BYTES_MAX: usize = 1400;
 /// From one region. Nine servers that all gossip send about a third of it.
 const PACKETS_PER_SECOND_MAX: u32 = 200;
 const MEMBERS_PER_REGION_MAX: usize = 32;
-/// How many renewals back an identity is recognized as outdated.
-const GENERATIONS_COMPARED: u64 = 1 << 16;
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServerName {
-    pub region: String,
-    pub server: String,
-}
 
 /// A datagram to send. It may be lost.
 #[derive(Clone, Debug)]
@@ -54,13 +47,6 @@ pub struct Swim {
     /// For each region, the current second and the datagrams received in it.
     received: BTreeMap<String, (u64, u32)>,
     announce_at: Duration,
-}
-
-/// A server until it restarts or is declared down. The generation starts at random, so it needs no clock or disk.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Id {
-    pub name: Arc<ServerName>,
-    pub generation: u64,
 }
 
 /// What foca has asked for.
@@ -209,23 +195,6 @@ impl Swim {
     fn apply(&mut self, updates: Vec<Member<Id>>) {
         // It fails only if a member cannot be encoded.
         let _ = self.foca.apply_many(updates.into_iter(), true, &mut self.effects);
-    }
-}
-
-impl foca::Identity for Id {
-    type Addr = Arc<ServerName>;
-
-    fn renew(&self) -> Option<Self> {
-        Some(Self { name: Arc::clone(&self.name), generation: self.generation.wrapping_add(1) })
-    }
-
-    fn addr(&self) -> Arc<ServerName> {
-        Arc::clone(&self.name)
-    }
-
-    /// After a restart neither wins, and foca then takes the one that it has just received.
-    fn win_addr_conflict(&self, other: &Self) -> bool {
-        (1..=GENERATIONS_COMPARED).contains(&self.generation.wrapping_sub(other.generation))
     }
 }
 

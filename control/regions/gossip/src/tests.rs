@@ -1,7 +1,7 @@
 //! Single servers against members that misbehave. `tests/sim` has whole federations.
 
 use crate::codec::Datagram;
-use crate::swim::Id;
+use crate::identity::Id;
 use crate::*;
 use foca::{Header, Member, Message};
 use std::collections::BTreeSet;
