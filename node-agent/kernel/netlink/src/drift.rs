@@ -3,10 +3,11 @@
 //! The functions that create these objects also put them back, because they accept whatever exists already. Only
 //! [`Network::restore_link`] has to come first.
 
-use crate::alloc::veth::{Attached, Attachment, output_interface};
+use crate::address::address_of;
+use crate::alloc::veth::{Attached, Attachment};
 use crate::error::Error;
-use crate::neighbours::route_address;
-use crate::node::{LOOPBACK, address_of};
+use crate::node::LOOPBACK;
+use crate::route::{output_interface, route_address};
 use crate::{Mac, Neighbour, Network, NextHop, NodeIpv6, OverlayLink, WireguardLinks, link_mac, link_mtu, link_name};
 use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv6Net};

@@ -2,9 +2,10 @@
 //! every address, route and neighbour is added beside an IPv4 one. Link-local addresses, neighbour
 //! solicitation and router advertisements are not used.
 
-use crate::alloc::veth::{set_neighbour, with_mtu};
 use crate::error::{Error, unless_exists};
+use crate::neighbours::set_neighbour;
 use crate::node::sysctl;
+use crate::route::with_mtu;
 use crate::{Mac, Network, OverlayLink};
 use ipnet::Ipv6Net;
 use rtnetlink::packet_route::address::AddressHeaderFlags;

@@ -12,6 +12,7 @@
 //! Nothing is stored here. Each function accepts what exists already, so that it also adopts an earlier agent's work and
 //! repairs what another program has changed.
 
+mod address;
 mod alloc;
 mod drift;
 mod error;
@@ -22,6 +23,7 @@ mod neighbours;
 mod node;
 mod overlay;
 mod pool_addresses;
+mod route;
 mod sysctl_drift;
 #[cfg(test)]
 mod tests;

@@ -1,19 +1,19 @@
 //! Next hops and their MAC addresses. The programs cannot resolve addresses themselves. So the agent
 //! makes the kernel resolve and keep the ones they need.
 
-use crate::alloc::veth::output_interface;
 use crate::error::{Error, is_errno};
 use crate::node::sysctl;
+use crate::route::{output_interface, route_address};
 use crate::{Mac, Network};
 use futures::TryStreamExt;
 use nix::errno::Errno;
 use ordered::CollectMap;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
+use rtnetlink::{Handle, RouteMessageBuilder};
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -125,14 +125,6 @@ fn next_hop_of(route: &RouteMessage, address: IpAddr) -> Option<NextHop> {
     Some(NextHop { ifindex, address: gateway.unwrap_or(address) })
 }
 
-pub(crate) fn route_address(address: &RouteAddress) -> Option<IpAddr> {
-    match address {
-        RouteAddress::Inet(address) => Some(IpAddr::V4(*address)),
-        RouteAddress::Inet6(address) => Some(IpAddr::V6(*address)),
-        _ => None,
-    }
-}
-
 fn hop_of(message: &NeighbourMessage) -> Option<NextHop> {
     let address = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some(IpAddr::V4(*address)),
@@ -166,6 +158,11 @@ const NEIGHBOURS_KEPT: usize = 128;
 fn thresholds(count: usize) -> [(&'static str, usize); 3] {
     let larger = 1 + count / NEIGHBOURS_KEPT;
     [("gc_thresh1", NEIGHBOURS_KEPT * larger), ("gc_thresh2", 512 * larger), ("gc_thresh3", 1_024 * larger)]
+}
+
+pub(crate) async fn set_neighbour(handle: &Handle, ifindex: u32, address: IpAddr, mac: Mac) -> Result<(), Error> {
+    let neighbour = handle.neighbours().add(ifindex, address).link_layer_address(&mac).replace();
+    neighbour.execute().await.map_err(Error::netlink(format!("set the neighbour {address}")))
 }
 
 #[cfg(test)]

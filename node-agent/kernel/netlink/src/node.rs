@@ -1,8 +1,7 @@
 //! The node's own network namespace: overlay address, uplink and kernel parameters.
 
-use crate::alloc::veth::v4;
+use crate::address::{address_of, is_from_pool, v4};
 use crate::error::{Error, unless_exists};
-use crate::pool_addresses::is_from_pool;
 use crate::{Mac, Network, link_mac, link_mtu};
 use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
@@ -94,16 +93,6 @@ fn is_stable(message: &AddressMessage) -> bool {
     use AddressHeaderFlags as Flags;
     let transient = Flags::Secondary | Flags::Deprecated | Flags::Tentative;
     message.header.family != AddressFamily::Inet6 || !message.header.flags.intersects(transient)
-}
-
-/// The interface's own address. If it was set with a peer's, as for a point-to-point link, `Address` is the peer's.
-pub(crate) fn address_of(message: &AddressMessage) -> Option<IpAddr> {
-    let found = message.attributes.iter().filter_map(|attribute| match attribute {
-        AddressAttribute::Local(address) => Some((true, *address)),
-        AddressAttribute::Address(address) => Some((false, *address)),
-        _ => None,
-    });
-    found.max_by_key(|(is_local, _)| *is_local).map(|(_, address)| address)
 }
 
 fn ends_with(address: IpAddr, end: IpAddr) -> bool {

@@ -2,8 +2,9 @@
 //! for a routing daemon. Both stay while no agent runs.
 
 use crate::Network;
+use crate::address::{ADDRESS_METRIC, address_of, is_from_pool};
 use crate::error::Error;
-use crate::node::{LOOPBACK, address_of};
+use crate::node::LOOPBACK;
 use futures::TryStreamExt;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
@@ -14,8 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-/// The metric by which our addresses are recognized. It has no effect, because they have no prefix route.
-pub(crate) const ADDRESS_METRIC: u32 = 0x6d63;
 /// The protocol number by which our routes are recognized, also in the daemons' configurations.
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(109);
 const LOCAL_TABLE: u32 = 255;
@@ -155,10 +154,6 @@ impl PoolRoute {
             }
         }
     }
-}
-
-pub(crate) fn is_from_pool(address: &AddressMessage) -> bool {
-    address.attributes.contains(&AddressAttribute::RoutePriority(ADDRESS_METRIC))
 }
 
 fn prefix_len(address: IpAddr) -> u8 {

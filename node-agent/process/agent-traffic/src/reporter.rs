@@ -1,6 +1,6 @@
 //! Sends reports to the server that has this node's session. Each gets one attempt.
 
-use super::TrafficTotals;
+use super::totals::{Delivery, TrafficTotals};
 use agent_core::cluster::SessionStatus;
 use agent_core::cluster::client::ServerClient;
 use std::net::SocketAddr;
@@ -15,33 +15,6 @@ use wire::pb::traffic_client::TrafficClient;
 const SEND_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a server of an older release is left alone. It may be upgraded at the same address.
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
-
-/// What became of a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Delivery {
-    Sent,
-    NoSession,
-    /// The server is of a release that takes no reports.
-    Unsupported,
-    /// The server was too slow, or has refused it.
-    Failed,
-    /// The agent was held up, so the report would have covered too long a time.
-    Late,
-}
-
-impl Delivery {
-    pub const ALL: [Self; 5] = [Self::Sent, Self::NoSession, Self::Unsupported, Self::Failed, Self::Late];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Sent => "sent",
-            Self::NoSession => "no_session",
-            Self::Unsupported => "unsupported",
-            Self::Failed => "failed",
-            Self::Late => "late",
-        }
-    }
-}
 
 pub async fn run(
     mut reports: mpsc::Receiver<Report>,

@@ -2,7 +2,6 @@
 
 use super::observation::{Connections, Observation};
 use super::refusals::{RecentRefusal, Refusals};
-use super::reporter::Delivery;
 use metrics::{Family, Labels};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -18,6 +17,33 @@ const SERIES_MAX: usize = 1024;
 const RETENTION: Duration = Duration::from_secs(3600);
 /// The upper bounds of the metrics' buckets, as powers of two of microseconds. The shared histogram has them too.
 const BOUNDS_LOG2: [u32; 9] = [8, 10, 12, 14, 16, 18, 20, 22, 24];
+
+/// What became of a report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Delivery {
+    Sent,
+    NoSession,
+    /// The server is of a release that takes no reports.
+    Unsupported,
+    /// The server was too slow, or has refused it.
+    Failed,
+    /// The agent was held up, so the report would have covered too long a time.
+    Late,
+}
+
+impl Delivery {
+    pub const ALL: [Self; 5] = [Self::Sent, Self::NoSession, Self::Unsupported, Self::Failed, Self::Late];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Sent => "sent",
+            Self::NoSession => "no_session",
+            Self::Unsupported => "unsupported",
+            Self::Failed => "failed",
+            Self::Late => "late",
+        }
+    }
+}
 
 /// A handle; clones share the totals.
 #[derive(Clone, Debug, Default)]

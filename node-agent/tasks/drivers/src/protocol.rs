@@ -6,10 +6,10 @@
 //! the connection. So the agent finds a common version and does not use newer requests. A supervisor is
 //! as old as its task, which may be several upgrades older than the agent.
 
-use crate::task::exec::ExecRequest;
 use crate::task::state::{ExitStatus, State};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
@@ -49,6 +49,16 @@ pub enum Request {
     Forget,
     /// Runs an additional command in the task. After `Done`, the connection carries its streams.
     Exec(ExecRequest),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExecRequest {
+    /// Command line. The program is searched for like the task's own.
+    pub argv: Vec<String>,
+    /// Use a terminal instead of three pipes.
+    pub tty: bool,
+    /// Additional environment variables, which override the task's own.
+    pub env: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,15 +1,18 @@
 //! Creates an allocation's network: namespace, veth pair, addresses, routes and neighbours. Every step
 //! accepts an existing result, so that repeating it completes what a crash has interrupted.
 
+use crate::address::v4;
 use crate::error::{Error, is_errno, unless_exists};
 use crate::ipv6::{self, AllocIpv6};
+use crate::neighbours::set_neighbour;
+use crate::route::{output_interface, route_address, with_mtu};
 use crate::{CONTAINER_MARK, INNER_LINK, Mac, Network, alloc::netns, link_alias, link_mac, link_name, open_handle};
 use futures::TryStreamExt;
 use model::AllocId;
 use nix::errno::Errno;
 use ordered::CollectMap;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteScope};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -337,12 +340,6 @@ impl PeerConfig {
     }
 }
 
-/// Limits the size of packets on a route.
-pub(crate) fn with_mtu(mut route: RouteMessage, mtu: u32) -> RouteMessage {
-    route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
-    route
-}
-
 /// Enables IPv6 on a link, or disables it if only IPv4 is used.
 fn set_ipv6(link: &str, enabled: bool) -> Result<(), Error> {
     if enabled {
@@ -350,11 +347,6 @@ fn set_ipv6(link: &str, enabled: bool) -> Result<(), Error> {
     }
     crate::node::disable_ipv6(link);
     Ok(())
-}
-
-pub(crate) async fn set_neighbour(handle: &Handle, ifindex: u32, address: IpAddr, mac: Mac) -> Result<(), Error> {
-    let neighbour = handle.neighbours().add(ifindex, address).link_layer_address(&mac).replace();
-    neighbour.execute().await.map_err(Error::netlink(format!("set the neighbour {address}")))
 }
 
 pub(crate) async fn find_link(handle: &Handle, name: &str) -> Result<Option<LinkMessage>, Error> {
@@ -375,23 +367,9 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
-pub(crate) fn v4(address: IpAddr) -> Result<Ipv4Addr, Error> {
-    match address {
-        IpAddr::V4(address) => Ok(address),
-        IpAddr::V6(_) => Err(Error::Ipv6Unsupported(address)),
-    }
-}
-
-pub(crate) fn output_interface(attributes: &[RouteAttribute]) -> Option<u32> {
-    attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(index) => Some(*index),
-        _ => None,
-    })
-}
-
 fn destination(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => crate::neighbours::route_address(address),
+        RouteAttribute::Destination(address) => route_address(address),
         _ => None,
     })
 }

@@ -6,9 +6,10 @@
 //! node's socket ─ route to a remote block ─> mc<node>mesh0 ═ mc<node>mesh1 ─ program ─> tunnel
 //! ```
 
-use crate::alloc::veth::{output_interface, v4, with_mtu};
+use crate::address::v4;
 use crate::error::Error;
 use crate::node::{disable_ipv6, forward_from};
+use crate::route::{output_interface, route_address, with_mtu};
 use crate::{Network, unless_exists};
 use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net};
@@ -144,7 +145,7 @@ pub(super) fn v4_block(block: &IpNet) -> Option<Ipv4Net> {
 
 pub(crate) fn destination(route: &RouteMessage) -> Option<Ipv4Net> {
     let address = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => crate::neighbours::route_address(address),
+        RouteAttribute::Destination(address) => route_address(address),
         _ => None,
     });
     Ipv4Net::new(v4(address?).ok()?, route.header.destination_prefix_length).ok()

@@ -6,7 +6,7 @@
 
 use crate::error::Error;
 use crate::overlay::link::destination;
-use crate::{Network, alloc::veth::v4};
+use crate::{Network, address::v4};
 use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net};
 use ordered::CollectMap;

@@ -10,7 +10,6 @@ use model::{
 };
 use nix::ifaddrs::getifaddrs;
 use nix::sched::{CpuSet, sched_getaffinity};
-use nix::sys::socket::SockaddrStorage;
 use nix::sys::statvfs::{Statvfs, statvfs};
 use nix::unistd::Pid;
 use ordered::CollectMap;
@@ -195,16 +194,9 @@ fn network_attributes(uplink: &str) -> Vec<(String, String)> {
 /// The interface's addresses as a list for `set_contains` constraints.
 fn addresses_of(interface: &str) -> String {
     let all = getifaddrs().into_iter().flatten().filter(|entry| entry.interface_name == interface);
-    let addresses: BTreeSet<IpAddr> = all.filter_map(|entry| routable_address(&entry.address?)).collect();
+    let addresses: BTreeSet<IpAddr> =
+        all.filter_map(|entry| host_networks::routable_address(&entry.address?)).collect();
     addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",")
-}
-
-/// The address, unless it is link-local.
-pub fn routable_address(address: &SockaddrStorage) -> Option<IpAddr> {
-    let ipv4 = address.as_sockaddr_in().map(|address| address.ip()).filter(|address| !address.is_link_local());
-    let ipv6 = address.as_sockaddr_in6().map(|address| address.ip());
-    let ipv6 = ipv6.filter(|address| !address.is_unicast_link_local());
-    ipv4.map(IpAddr::V4).or(ipv6.map(IpAddr::V6))
 }
 
 /// The first value with this key in a table such as `/proc/cpuinfo`.

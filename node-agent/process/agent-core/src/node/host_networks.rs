@@ -2,11 +2,11 @@
 //! `host_network`.
 
 use crate::config::{AgentConfig, NetworkRule};
-use crate::node::fingerprint::routable_address;
 use ipnet::IpNet;
 use model::{HostNetwork, NodePorts};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
 use ordered::CollectMap;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -105,6 +105,14 @@ fn found(address: Ipv4Addr, name: &str) -> Option<BoundAddress> {
 fn interface_of(name: &str) -> Option<&str> {
     let (interface, label) = name.split_once(':').unwrap_or((name, ""));
     (!interface.starts_with(OVERLAY_PREFIX) && !label.starts_with(OVERLAY_PREFIX)).then_some(interface)
+}
+
+/// The address, unless it is link-local.
+pub fn routable_address(address: &SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = address.as_sockaddr_in().map(|address| address.ip()).filter(|address| !address.is_link_local());
+    let ipv6 = address.as_sockaddr_in6().map(|address| address.ip());
+    let ipv6 = ipv6.filter(|address| !address.is_unicast_link_local());
+    ipv4.map(IpAddr::V4).or(ipv6.map(IpAddr::V6))
 }
 
 #[cfg(test)]

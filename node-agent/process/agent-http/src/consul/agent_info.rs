@@ -1,6 +1,6 @@
 //! What the agent reports about itself in Consul's API: `agent/self` and its log.
 
-use super::membership::ask_servers;
+use super::ask_servers;
 use crate::params::HttpResult;
 use crate::{ApiState, json_body};
 use agent_core::config::AgentConfig;

@@ -1,14 +1,14 @@
 //! Joining and leaving through Consul's API, and what a node answers about its cluster before it has one.
 
+use super::PREFIX;
 use super::agent_info::own_member;
-use super::{PREFIX, forward_to_servers};
 use crate::params::{HttpResult, QueryParams};
 use crate::status::{RPC_PORT, check_server, with_port};
 use crate::{ApiState, json_body};
 use agent_core::config::JoinRequest;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use http_util::HttpError;
 use std::time::Duration;
@@ -70,16 +70,6 @@ pub async fn deregister(agent: &ApiState) {
     if timeout(DEREGISTRATION_TIMEOUT, request).await != Ok(Some(StatusCode::OK)) {
         tracing::warn!("failed to deregister this node; it will be listed as failed");
     }
-}
-
-/// Sends a request with the method and the token of a client's request to another path of the servers.
-pub(super) async fn ask_servers(agent: &ApiState, request: Request, path: &'static str) -> Response {
-    let (mut parts, _) = request.into_parts();
-    let token = http_util::take_token(&mut parts);
-    parts.uri = Uri::from_static(path);
-    parts.headers.clear();
-    token.iter().for_each(|token| http_util::set_token(&mut parts, token));
-    forward_to_servers(State(agent.clone()), Request::from_parts(parts, Body::empty())).await
 }
 
 /// The answer to a request that is not to be forwarded, such as those that Consul answers before it has a cluster.

@@ -14,6 +14,7 @@ pub(super) mod services;
 use super::{ApiState, audit_trail, authz, in_request_span, json_body, routes};
 use agent_core::node::host_stats;
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::{from_fn, from_fn_with_state, map_request};
@@ -129,6 +130,16 @@ async fn forward_to_servers(State(agent): State<ApiState>, request: Request) -> 
     let mut response = try_forward(&agent, request).await.into_response();
     *response.status_mut() = retryable_status(response.status());
     response
+}
+
+/// Sends a request with the method and the token of a client's request to another path of the servers.
+async fn ask_servers(agent: &ApiState, request: Request, path: &'static str) -> Response {
+    let (mut parts, _) = request.into_parts();
+    let token = http_util::take_token(&mut parts);
+    parts.uri = Uri::from_static(path);
+    parts.headers.clear();
+    token.iter().for_each(|token| http_util::set_token(&mut parts, token));
+    forward_to_servers(State(agent.clone()), Request::from_parts(parts, Body::empty())).await
 }
 
 async fn try_forward(agent: &ApiState, request: Request) -> Result<Response, HttpError> {

@@ -1,6 +1,7 @@
 //! Evaluates the facts. Pure functions, so that every message shown to users can be tested.
 
 use super::facts::{Disk, Facts, Port, Uplink};
+use super::finding::{Finding, Level};
 use super::xdp;
 use agent_net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::Nic;
@@ -17,40 +18,6 @@ const DISK_FREE_MB_MIN: u64 = 1024;
 const CLOCK_ERROR_MAX: Duration = Duration::from_secs(1);
 /// Latency above which a server counts as far away; consensus waits for it with every write.
 const SERVER_LATENCY_MAX: Duration = Duration::from_millis(50);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
-    Good,
-    /// Something optional is missing, or could not be checked.
-    Unavailable,
-    /// The node works, but worse than it could.
-    Warning,
-    /// A node does not work like this.
-    Problem,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    pub check: String,
-    pub level: Level,
-    pub found: String,
-    /// What to do; empty if all is well.
-    pub advice: String,
-}
-
-impl Finding {
-    pub(super) fn good(check: &str, found: impl Into<String>) -> Self {
-        Self { check: check.to_owned(), level: Level::Good, found: found.into(), advice: String::new() }
-    }
-
-    pub(super) fn warning(check: &str, found: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { check: check.to_owned(), level: Level::Warning, found: found.into(), advice: advice.into() }
-    }
-
-    fn problem(check: &str, found: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { level: Level::Problem, ..Self::warning(check, found, advice) }
-    }
-}
 
 pub fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = vec![privileges(facts), kernel(facts), jit(facts), bpffs(facts), cgroups(facts), clock(facts)];

@@ -4,8 +4,10 @@
 
 mod evaluate;
 mod facts;
+mod finding;
 mod port_owner;
 mod xdp;
 
-pub use evaluate::{Finding, Level, evaluate};
+pub use evaluate::evaluate;
 pub use facts::{Facts, gather};
+pub use finding::{Finding, Level};

@@ -1,7 +1,7 @@
 //! Evaluates whether the uplink's driver runs XDP natively, and what would make it.
 
-use super::evaluate::Finding;
 use super::facts::Uplink;
+use super::finding::Finding;
 use agent_net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::{NativeXdpTrial, Nic, XdpMode};
 use usertext::one_line;

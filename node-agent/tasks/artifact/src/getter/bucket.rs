@@ -5,23 +5,15 @@ use crate::{
     ArtifactError, Fetched, Policy, Staging, archive,
     getter::{gcs, s3},
 };
-use artifact_source::bucket::{AccessKey, Api, Credentials, ESCAPED, Location};
+use artifact_source::bucket::{AccessKey, Api, Credentials, Location};
 use artifact_source::redacted;
 use cloud::AwsCredentials;
-use percent_encoding::utf8_percent_encode;
 
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 /// The limit of both S3 and Cloud Storage.
 const KEY_BYTES_MAX: usize = 1024;
 /// Stores may answer with pages that are empty; a full one has 1,000 objects.
 const PAGES_MAX: usize = 1000;
-
-/// One page of a listing.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Page {
-    pub keys: Vec<String>,
-    pub next: Option<String>,
-}
 
 /// Fetches the object with the location's key. If there is none and `may_be_directory`, the key is tried as a prefix.
 pub async fn get(
@@ -65,12 +57,6 @@ pub fn object_url(location: &Location, key: &str) -> String {
         Api::S3 => s3::object_url(&location.bucket, key, location.version.as_deref()),
         Api::Gcs => gcs::object_url(&location.bucket, key, location.version.as_deref()),
     }
-}
-
-/// Fields as a query, in their order.
-pub fn query<'a>(fields: impl IntoIterator<Item = (&'a str, Option<&'a str>)>) -> String {
-    let field = |(name, value): (&str, Option<&str>)| Some(format!("{name}={}", utf8_percent_encode(value?, &ESCAPED)));
-    fields.into_iter().filter_map(field).collect::<Vec<_>>().join("&")
 }
 
 struct Session<'a> {

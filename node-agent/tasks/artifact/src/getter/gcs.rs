@@ -1,6 +1,6 @@
 //! Requests and listings of Google Cloud Storage's JSON API.
 
-use crate::getter::bucket::{Page, query};
+use crate::getter::listing::{Page, query};
 use artifact_source::bucket::ESCAPED;
 use percent_encoding::utf8_percent_encode;
 use serde_json::Value;

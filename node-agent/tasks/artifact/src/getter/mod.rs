@@ -4,4 +4,5 @@ pub(crate) mod bucket;
 pub(crate) mod gcs;
 pub(crate) mod git;
 pub(crate) mod http;
+mod listing;
 pub(crate) mod s3;

@@ -1,6 +1,6 @@
 //! Requests and listings of S3 and of stores with its interface.
 
-use crate::getter::bucket::{Page, query};
+use crate::getter::listing::{Page, query};
 use artifact_source::bucket::ESCAPED;
 use percent_encoding::{AsciiSet, utf8_percent_encode};
 use roxmltree::Document;

@@ -21,7 +21,6 @@ pub(crate) mod volume_seed;
 use crate::init::rootfs::RootError;
 use crate::init::seccomp::Profile;
 use crate::protocol::{read_frame, write_frame};
-use crate::supervisor::exec::JoinRequest;
 use crate::task::spec::{Isolation, RootSpec, TaskSpec, VolumeBind};
 use crate::users::Identity;
 use caps::{CapSet, Capability, CapsHashSet};
@@ -86,6 +85,19 @@ pub(crate) struct InitRequest {
     /// For `enter`: the task is isolated except for the network.
     #[serde(default)]
     pub in_nodes_network: bool,
+}
+
+/// Input of `task-init join`, which deletes the file after reading it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct JoinRequest {
+    pub spec: TaskSpec,
+    pub identity: Option<Identity>,
+    pub cgroup: Cgroup,
+    /// A process of the task whose namespaces the command enters. It is already in the pid namespace.
+    pub beside: Option<i32>,
+    /// Whether standard input is a terminal, which becomes the controlling one.
+    #[serde(default)]
+    pub tty: bool,
 }
 
 /// Messages to the supervisor. `enter` sends none if it succeeds: its end of the socket closes when the

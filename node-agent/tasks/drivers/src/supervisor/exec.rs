@@ -1,11 +1,12 @@
 //! `alloc exec` on the supervisor's side. For process tasks, the command gets the task's namespaces and cgroup; for
 //! containers, the engine runs it.
 
-use crate::init::JOIN;
+use crate::init::{JOIN, JoinRequest};
+use crate::protocol::ExecRequest;
 use crate::supervisor::container::{self, Running};
 use crate::supervisor::shared_state::{STACK, SharedState, Target};
 use crate::supervisor::{identity, init_program};
-use crate::task::exec::{ExecInput, ExecOutput, ExecRequest, read_input, receive_input, send_output, write_output};
+use crate::task::exec::{ExecInput, ExecOutput, read_input, receive_input, send_output, write_output};
 use crate::task::spec::{Isolation, SpecError, TaskSpec, parse_signal};
 use crate::task::state::ContainerRef;
 use crate::users::Identity;
@@ -19,7 +20,6 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::{Pid, Uid, fchown};
 use parking_lot::Mutex;
 use rustix::termios::{Winsize, tcsetwinsize};
-use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,19 +44,6 @@ const PIPE_BUF: usize = 4096;
 /// How long to wait for the exit code of a command in a container.
 const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Input of `task-init join`, which deletes the file after reading it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct JoinRequest {
-    pub spec: TaskSpec,
-    pub identity: Option<Identity>,
-    pub cgroup: cgroups::Cgroup,
-    /// A process of the task whose namespaces the command enters. It is already in the pid namespace.
-    pub beside: Option<i32>,
-    /// Whether standard input is a terminal, which becomes the controlling one.
-    #[serde(default)]
-    pub tty: bool,
-}
 
 /// A started command, and how to handle its connection.
 pub(crate) enum StartedExec {

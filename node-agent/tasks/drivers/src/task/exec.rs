@@ -3,26 +3,14 @@
 //! After the supervisor's `Done`, the connection carries packets instead of requests: a 32-bit
 //! big-endian length, a kind, and that many bytes. Closing the connection kills the command.
 
-use crate::protocol::Request;
+use crate::protocol::{ExecRequest, Request};
 use crate::task::handle::{HandleError, TaskHandle};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
 /// Largest packet; the length is checked before memory is allocated.
 const PACKET_BYTES_MAX: usize = 1 << 20;
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExecRequest {
-    /// Command line. The program is searched for like the task's own.
-    pub argv: Vec<String>,
-    /// Use a terminal instead of three pipes.
-    pub tty: bool,
-    /// Additional environment variables, which override the task's own.
-    pub env: BTreeMap<String, String>,
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExecInput {

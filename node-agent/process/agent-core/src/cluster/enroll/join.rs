@@ -2,6 +2,7 @@
 //! request.
 
 use super::EnrollError;
+use super::failure::{JoinFailure, classify_contact_error};
 use super::secret::request_token;
 use crate::cluster::discovery::ServerDiscovery;
 use crate::config::JoinConfig;
@@ -10,7 +11,7 @@ use crate::util::grpc;
 use cluster_state::FEATURE_LEVEL;
 use futures::future::{join_all, select_ok};
 use model::{NodeId, Role};
-use pki::{Credentials, FirstContactError, KeyAndRequest, SERVER_NAME, Token};
+use pki::{Credentials, KeyAndRequest, SERVER_NAME, Token};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -29,17 +30,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a start may spend on finding out whether the servers belong to a new cluster.
 const REPLACEMENT_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Why an attempt to join through one server failed.
-pub(super) enum JoinFailure {
-    /// A retry, or another server, may succeed.
-    Transient(String),
-    /// The server belongs to another cluster than the token; other servers may belong to the right one.
-    OtherCluster(FirstContactError),
-    /// The server and this node share no secret; other servers may.
-    Denied(EnrollError),
-    Fatal(EnrollError),
-}
 
 /// Joins the cluster with the configured token or secret. Returns the accepting server and the new certificate. `former` are the
 /// node's previous credentials, if it had any.
@@ -171,14 +161,6 @@ async fn is_admitted_only_elsewhere(config: &JoinConfig, credentials: &Credentia
     }
     let tokens = servers.iter().map(|server| Box::pin(request_token(config, *server)));
     select_ok(tokens).await.is_ok_and(|(token, _)| !credentials.ca_digests().contains(&token.ca_digest))
-}
-
-pub(super) fn classify_contact_error(error: FirstContactError) -> JoinFailure {
-    match error {
-        FirstContactError::UnknownCa { .. } => JoinFailure::OtherCluster(error),
-        // An overloaded server aborts handshakes.
-        transient => JoinFailure::Transient(transient.to_string()),
-    }
 }
 
 /// Distinguishes transient from permanent errors by the status code.

@@ -4,6 +4,7 @@
 //! Later starts use the stored certificate. A running agent renews it at half of its lifetime. If it has expired
 //! because the node or the servers were down, the servers recognize the node by the certificate's key.
 
+mod failure;
 mod join;
 mod secret;
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! because the token decides which cluster this node then trusts.
 
 use super::EnrollError;
-use super::join::{JoinFailure, classify_contact_error};
+use super::failure::{JoinFailure, classify_contact_error};
 use crate::config::JoinConfig;
 use crate::util::grpc;
 use http_util::host::is_own_address;

@@ -1,6 +1,6 @@
 //! Tests of enrollment, and a server of another cluster for the tests of other modules.
 
-use super::join::{JoinFailure, classify_contact_error};
+use super::failure::{JoinFailure, classify_contact_error};
 use super::*;
 use crate::fixtures::credentials;
 use crate::node::data_dir::CertificateFiles;
