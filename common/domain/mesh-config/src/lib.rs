@@ -25,7 +25,7 @@ mod subset;
 #[cfg(test)]
 mod tests;
 
-pub use chain::{Chain, ChainIds, ChainOptions, ChainReply, ChainRequest, Retry, Route, Split, Target, WEIGHT_TOTAL};
+pub use chain::{Chain, ChainIds, ChainOptions, ChainReply, ChainRequest, Route, Split, Target};
 pub use entry::Entry;
 pub use error::{ChainError, EntryError, GraphError};
 pub use kind::Kind;
@@ -38,4 +38,6 @@ pub use spec::gateways::{IngressGateway, IngressListener, IngressService, Linked
 pub use spec::headers::HeaderModifiers;
 pub use spec::intentions::SourceIntention;
 pub use spec::resolver::{HashKey, HashPolicy, LoadBalancer, Policy};
+pub use spec::router::Retry;
+pub use spec::splitter::WEIGHT_TOTAL;
 pub use subset::Subset;

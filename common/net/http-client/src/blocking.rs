@@ -3,7 +3,7 @@
 
 use crate::error::within;
 use crate::request::next_chunk;
-use crate::transport::{authority, host_and_port};
+use crate::url::{authority, host_and_port};
 use crate::{Error, Io, Proxies, Tls, USER_AGENT, basic_authorization, connect, exchange, handshake};
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};

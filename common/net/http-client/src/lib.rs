@@ -17,14 +17,15 @@ mod request;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod url;
 
 pub use error::Error;
 pub use hyper::body::Incoming;
 pub use hyper::{Method, Request, Response, StatusCode, Uri, header};
 pub use proxy::{Proxies, basic_authorization};
-pub use request::{RESPONSE_TIMEOUT, exchange, read_body, send, send_with_timeout, send_with_tls};
+pub use request::{exchange, read_body, send, send_with_timeout, send_with_tls};
 pub use rustls::pki_types::ServerName;
-pub use transport::{Io, Tls, connect, handshake, open};
+pub use transport::{Io, RESPONSE_TIMEOUT, Tls, connect, handshake, open};
 
 /// The value of `User-Agent`.
 pub const USER_AGENT: &str = concat!("meshctl/", env!("CARGO_PKG_VERSION"));

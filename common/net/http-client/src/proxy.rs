@@ -1,7 +1,7 @@
 //! HTTP proxies from `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, chosen by the rules of Go's standard library.
 
 use crate::Error;
-use crate::transport::host_and_port;
+use crate::url::host_and_port;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;

@@ -2,8 +2,9 @@
 
 use crate::error::within;
 use crate::proxy::Proxy;
-use crate::transport::{authority, dial_proxy, host_and_port};
-use crate::{Error, Io, Proxies, Tls, connect, handshake};
+use crate::transport::dial_proxy;
+use crate::url::{authority, host_and_port};
+use crate::{Error, Io, Proxies, RESPONSE_TIMEOUT, Tls, connect, handshake};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
@@ -12,9 +13,6 @@ use hyper::header::{HeaderValue, PROXY_AUTHORIZATION};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use std::time::Duration;
-
-/// Default time limit for sending a request and receiving the head of its response.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 

@@ -1,7 +1,7 @@
 //! Requests to scripted servers on loopback.
 
 use crate::blocking::{Body, Client};
-use crate::transport::host_and_port;
+use crate::url::host_and_port;
 use crate::{Error, Proxies, Request, connect, exchange, read_body};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::thread::JoinHandle;

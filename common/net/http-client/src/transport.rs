@@ -2,8 +2,7 @@
 
 use crate::error::within;
 use crate::proxy::Proxy;
-use crate::{Error, Proxies, RESPONSE_TIMEOUT};
-use hyper::Uri;
+use crate::{Error, Proxies};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::io;
@@ -15,6 +14,9 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
+
+/// Default time limit for sending a request and receiving the head of its response.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The head start of each address before the next one.
@@ -107,26 +109,6 @@ fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let (preferred, others): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|it| it.is_ipv4() == first_is_ipv4);
     let rounds = 0..preferred.len().max(others.len());
     rounds.flat_map(|round| [preferred.get(round), others.get(round)]).flatten().copied().collect()
-}
-
-/// `host[:port]`, without credentials.
-pub(crate) fn authority(uri: &Uri) -> &str {
-    uri.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
-}
-
-/// Where to connect for a URL. Other schemes and invalid ports are rejected, not replaced by defaults.
-pub(crate) fn host_and_port(uri: &Uri) -> Result<(String, u16), Error> {
-    let default = match uri.scheme_str() {
-        Some("https") => 443,
-        Some("http") => 80,
-        _ => return Err(Error::InvalidUrl("expected http:// or https://")),
-    };
-    let host = uri.host().filter(|host| !host.is_empty()).ok_or(Error::InvalidUrl("it has no host"))?;
-    let port = match authority(uri).strip_prefix(host) {
-        Some("" | ":") => default,
-        _ => uri.port_u16().ok_or(Error::InvalidUrl("expected a port from 0 to 65535"))?,
-    };
-    Ok((host.trim_matches(['[', ']']).to_owned(), port))
 }
 
 #[cfg(test)]

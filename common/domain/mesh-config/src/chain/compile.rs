@@ -1,6 +1,6 @@
 //! Follows a service's router, splitters, redirects and failovers to its targets, within bounds of depth and size.
 
-use super::{ChainOptions, Split, Target, WEIGHT_TOTAL};
+use super::{ChainOptions, Split, Target};
 use crate::error::ChainError;
 use crate::kind::Kind;
 use crate::protocol::Protocol;
@@ -8,7 +8,7 @@ use crate::set::ConfigEntries;
 use crate::spec::Reference;
 use crate::spec::resolver::Resolver;
 use crate::spec::router::RouteSpec;
-use crate::spec::splitter::Splitter;
+use crate::spec::splitter::{Splitter, WEIGHT_TOTAL};
 use crate::subset::Subset;
 use model::namespace::split;
 use std::collections::BTreeMap;

@@ -11,7 +11,7 @@ use crate::request::{HttpMatch, Request, normalize, replace_prefix};
 use crate::set::ConfigEntries;
 use crate::spec::headers::HeaderModifiers;
 use crate::spec::resolver::LoadBalancer;
-use crate::spec::router::RouteSpec;
+use crate::spec::router::{Retry, RouteSpec};
 use crate::subset::{self, Subset};
 use compile::{Compiled, Next};
 use model::{Health, Instance, NodeId};
@@ -19,9 +19,6 @@ pub use reply::{ChainIds, ChainReply, ChainRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Weights are in hundredths of a percent.
-pub const WEIGHT_TOTAL: u32 = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChainOptions {
@@ -61,23 +58,12 @@ pub struct Route {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
-    /// Of [`WEIGHT_TOTAL`]. Nested splits are rounded, so the sum may differ slightly.
+    /// Of [`crate::WEIGHT_TOTAL`]. Nested splits are rounded, so the sum may differ slightly.
     pub weight: u32,
     /// An index into [`Chain::targets`].
     pub target: usize,
     pub request_headers: HeaderModifiers,
     pub response_headers: HeaderModifiers,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Retry {
-    /// Tries after the first one; 0 if the route configures none.
-    pub attempts: u32,
-    pub on_connect_failure: bool,
-    pub on_reset: bool,
-    /// Sorted.
-    pub on_statuses: Vec<u16>,
-    pub on_grpc_statuses: Vec<u8>,
 }
 
 /// Some instances of a service.

@@ -2,11 +2,10 @@
 
 use super::headers::HeaderModifiers;
 use super::{Reference, or_default};
-use crate::chain::Retry;
 use crate::duration;
 use crate::error::{EntryError, each, require};
 use crate::request::HttpMatch;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -48,6 +47,17 @@ pub(crate) struct Destination {
     retry_on_status_codes: Vec<u16>,
     pub request_headers: HeaderModifiers,
     pub response_headers: HeaderModifiers,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retry {
+    /// Tries after the first one; 0 if the route configures none.
+    pub attempts: u32,
+    pub on_connect_failure: bool,
+    pub on_reset: bool,
+    /// Sorted.
+    pub on_statuses: Vec<u16>,
+    pub on_grpc_statuses: Vec<u8>,
 }
 
 impl Router {

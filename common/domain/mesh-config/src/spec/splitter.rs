@@ -2,11 +2,13 @@
 
 use super::Reference;
 use super::headers::HeaderModifiers;
-use crate::chain::WEIGHT_TOTAL;
 use crate::error::{EntryError, each, require};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeSet;
+
+/// Weights are in hundredths of a percent.
+pub const WEIGHT_TOTAL: u32 = 10_000;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -1,6 +1,6 @@
 //! Parses Go's literals: numbers and escape sequences.
 
-use crate::syntax::lex::Token;
+use crate::syntax::token::Token;
 
 /// Parses a number in Go's notation for constants.
 pub fn literal(text: &str) -> Option<Token> {

@@ -1,7 +1,8 @@
 //! Parses tokens into a tree, with the grammar of Go's `text/template/parse/parse.go`.
 
 use crate::functions::{self, Function};
-use crate::syntax::lex::{SpannedToken, Token, lex};
+use crate::syntax::lex::lex;
+use crate::syntax::token::{SpannedToken, Token};
 use crate::{Delimiters, ParseError, SOURCE_BYTES_MAX, Template};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

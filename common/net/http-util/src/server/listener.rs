@@ -1,12 +1,11 @@
 //! The sockets and the accept loop of the HTTP APIs of servers and agents.
 
-use crate::auth::origin::AnyHost;
+use crate::server::connection_info::{ConnectionInfo, Endpoints};
 use crate::server::connections::ConnectionSlot;
 use crate::server::tls::{Tls, Transport, begins_http2, chose_http2};
 use crate::server::unix_socket::BoundSocket;
 use crate::tunnel::forward::{serve_http1, serve_http2};
 use crate::{ConnectionLimiter, ListenerOptions, UnixPeer};
-use axum::http::Extensions;
 use axum::{Extension, Router};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -23,17 +22,6 @@ use tokio::time::interval;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// How often the files with the certificate are checked for changes.
 const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Both ends of the TCP connection on which a request arrived. An extension of the request.
-#[derive(Clone, Copy, Debug)]
-pub struct Endpoints {
-    pub client: SocketAddr,
-    pub server: SocketAddr,
-}
-
-/// Marks a request that came from another address than loopback without TLS; see [`ListenerOptions::allow_insecure`].
-#[derive(Clone, Copy, Debug)]
-pub struct InsecureRemote;
 
 #[derive(Debug, thiserror::Error)]
 #[error("failed to listen on {address}")]
@@ -140,24 +128,6 @@ impl Listener {
 pub fn covers(bound: SocketAddr, address: SocketAddr) -> bool {
     let is_wildcard = bound.ip().is_unspecified() && (bound.is_ipv6() || address.is_ipv4());
     bound.port() == address.port() && (is_wildcard || bound.ip() == address.ip())
-}
-
-/// What the requests of a connection learn about it.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct ConnectionInfo {
-    endpoints: Option<Endpoints>,
-    unix_peer: Option<UnixPeer>,
-    is_insecure_remote: bool,
-    accepts_any_host: bool,
-}
-
-impl ConnectionInfo {
-    pub(crate) fn add_to(self, extensions: &mut Extensions) {
-        self.endpoints.map(|endpoints| extensions.insert(endpoints));
-        self.unix_peer.map(|peer| extensions.insert(peer));
-        self.is_insecure_remote.then(|| extensions.insert(InsecureRemote));
-        self.accepts_any_host.then(|| extensions.insert(AnyHost));
-    }
 }
 
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod body_timeout;
 pub(crate) mod compression;
+pub(crate) mod connection_info;
 pub(crate) mod connections;
 pub(crate) mod escape_ids;
 pub(crate) mod listener;

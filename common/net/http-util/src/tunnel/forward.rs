@@ -1,8 +1,8 @@
 //! HTTP over a byte stream: [`forward`] is the client side, [`serve_connection`] the server side.
 
 use crate::server::body_timeout::MinRateBody;
+use crate::server::connection_info::ConnectionInfo;
 use crate::server::connections::{ConnectionSlot, GuardedBody};
-use crate::server::listener::ConnectionInfo;
 use crate::tunnel::early_response::EarlyResponse;
 use crate::{
     HttpError, Revocation,
