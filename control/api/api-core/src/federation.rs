@@ -44,8 +44,9 @@ pub async fn forward(state: &ServerState, region: &str, prefix: &str, request: R
 
     // A local token is useless in the other region, which could replay it here.
     let is_replica = state.acl_replication().is_replica(region);
-    let is_local = |token: &String| state.callers().is_local_secret(&state.snapshot(), token, region, is_replica);
-    if let Some(token) = token.filter(|token| !is_local(token)) {
+    if let Some(token) = token
+        && !state.callers().is_local_secret(&state.snapshot(), &token, region, is_replica)
+    {
         http_util::set_token(&mut parts, &token);
     }
 

@@ -58,7 +58,9 @@ pub async fn prepare(state: &ServerState, request: Request) -> Result<(bool, Req
     // Keep a copy of the token for the other regions, and leave it in the request for this region's authorization.
     if spans_regions {
         let token = http_util::take_token(&mut parts);
-        token.iter().for_each(|token| http_util::set_token(&mut parts, token));
+        if let Some(token) = &token {
+            http_util::set_token(&mut parts, token);
+        }
         parts.extensions.insert(RegionClient { token, is_from_region });
     }
     Ok((spans_regions, Request::from_parts(parts, content)))
@@ -91,7 +93,9 @@ impl RegionClient {
         // origin.
         let request = axum::http::Request::builder().method(method).uri(target).body(Body::from(content));
         let (mut parts, content) = request.map_err(|error| HttpError::bad_request(error.to_string()))?.into_parts();
-        self.token.iter().for_each(|token| http_util::set_token(&mut parts, token));
+        if let Some(token) = &self.token {
+            http_util::set_token(&mut parts, token);
+        }
         if self.is_from_region {
             parts.extensions.insert(FromRegion);
         }

@@ -124,21 +124,23 @@ impl NewSecret {
 impl Expiration {
     /// `ttl` is a duration, or a number of nanoseconds. Go's zero time counts as none.
     pub fn parse(ttl: Option<&Value>, time: Option<&str>) -> Result<Self, ExpirationError> {
-        let parse_ttl = |value: &Value| match value {
-            Value::String(text) if text.is_empty() => Some(Duration::ZERO),
-            Value::String(text) => parse_duration(text),
-            value => value.as_u64().map(Duration::from_nanos),
-        };
-        let parse_time = |text: &str| {
-            let nanos = text.parse::<jiff::Timestamp>().ok()?.as_nanosecond();
+        let mut expiration = Self { ttl: Duration::ZERO, time: None };
+        if let Some(value) = ttl {
+            let parsed = match value {
+                Value::String(text) if text.is_empty() => Some(Duration::ZERO),
+                Value::String(text) => parse_duration(text),
+                value => value.as_u64().map(Duration::from_nanos),
+            };
+            expiration.ttl = parsed.ok_or_else(|| ExpirationError::Ttl(value.to_string()))?;
+        }
+        if let Some(text) = time.filter(|text| !text.is_empty() && !text.starts_with("0001-01-01T")) {
+            let parsed: jiff::Timestamp = text.parse().map_err(|_| ExpirationError::Time(text.to_owned()))?;
             // A timestamp of 0 means "never", so a time up to 1970 becomes 1 and is later refused as being in the past.
-            u64::try_from(nanos.max(1)).ok().map(Timestamp)
-        };
-
-        let ttl = ttl.map(|value| parse_ttl(value).ok_or_else(|| ExpirationError::Ttl(value.to_string())));
-        let time = time.filter(|text| !text.is_empty() && !text.starts_with("0001-01-01T"));
-        let time = time.map(|text| parse_time(text).ok_or_else(|| ExpirationError::Time(text.to_owned())));
-        Ok(Self { ttl: ttl.transpose()?.unwrap_or_default(), time: time.transpose()? })
+            let nanos =
+                u64::try_from(parsed.as_nanosecond().max(1)).map_err(|_| ExpirationError::Time(text.to_owned()))?;
+            expiration.time = Some(Timestamp(nanos));
+        }
+        Ok(expiration)
     }
 
     /// When a token that is created now expires. A time wins over a TTL.

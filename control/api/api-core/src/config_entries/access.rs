@@ -76,7 +76,10 @@ pub fn require_write(state: &ServerState, options: &QueryOptions, entry: &Entry)
     if matches!(entry.kind(), Kind::IngressGateway | Kind::TerminatingGateway) {
         return Ok(());
     }
-    entry.related_services().iter().try_for_each(|other| require(state, options, (entry.kind(), other), Verb::Read))
+    for other in &entry.related_services() {
+        require(state, options, (entry.kind(), other), Verb::Read)?;
+    }
+    Ok(())
 }
 
 /// Whether the caller may read the intentions that have this service as their destination.

@@ -65,7 +65,9 @@ pub fn list(catalog: &Catalog, kind: Kind, is_wanted: impl Fn(&str) -> bool) -> 
 
     // The intentions with one destination form one entry.
     let mut by_destination: BTreeMap<&str, Vec<&Intention>> = BTreeMap::new();
-    catalog.mesh().intentions().for_each(|one| by_destination.entry(&one.destination).or_default().push(one));
+    for intention in catalog.mesh().intentions() {
+        by_destination.entry(&intention.destination).or_default().push(intention);
+    }
     let wanted = by_destination.iter().filter(|(destination, _)| is_wanted(destination));
     wanted.map(|(destination, intentions)| of_intentions(catalog, destination, intentions)).collect()
 }

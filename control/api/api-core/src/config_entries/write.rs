@@ -114,9 +114,13 @@ fn plan_store(catalog: &Catalog, entry: &Entry, cas: Option<Index>) -> Result<Pl
     }
 
     // The catalog assigns the indexes.
-    let (created_at_index, modified_at_index) = Default::default();
-    let stored =
-        ConfigEntry { kind: kind.to_string(), name: key.to_owned(), body, created_at_index, modified_at_index };
+    let stored = ConfigEntry {
+        kind: kind.to_string(),
+        name: key.to_owned(),
+        body,
+        created_at_index: Index(0),
+        modified_at_index: Index(0),
+    };
     Ok(Plan::Propose(ConfigChange { set: vec![stored], intentions, ..ConfigChange::default() }))
 }
 
@@ -192,9 +196,16 @@ fn to_intention(source: SourceIntention, destination: &str) -> Intention {
     let created_at = Timestamp::NEVER;
     let updated_at = Timestamp::NEVER;
     let details = Some(IntentionDetails { id, meta, permissions, created_at, updated_at });
-    let (created_at_index, modified_at_index) = Default::default();
     let destination = destination.to_owned();
-    Intention { source, destination, allow, description, details, created_at_index, modified_at_index }
+    Intention {
+        source,
+        destination,
+        allow,
+        description,
+        details,
+        created_at_index: Index(0),
+        modified_at_index: Index(0),
+    }
 }
 
 fn is_outdated(catalog: &Catalog, kind: Kind, key: &str, cas: Option<Index>) -> Result<bool, HttpError> {

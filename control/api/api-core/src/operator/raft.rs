@@ -52,14 +52,13 @@ pub async fn requested_server(state: &ServerState, options: &QueryOptions) -> Re
         "id" => value.parse() == Ok(server.id.0) || value == consul_id(&catalog, &server.id.to_string()),
         _ => server.rpc_address.to_string() == value,
     };
-    let missing = || {
-        let status = if state.compatibility_mode() { StatusCode::INTERNAL_SERVER_ERROR } else { status };
-        let text =
-            format!("{key} {value:?} was not found in the Raft configuration; see `meshctl operator raft list-peers`");
-        HttpError::new(status, text)
-    };
-    let found = catalog.cluster().servers().find(is_wanted).map(|server| Some(server.id));
-    found.ok_or_else(missing)
+    if let Some(server) = catalog.cluster().servers().find(is_wanted) {
+        return Ok(Some(server.id));
+    }
+    let status = if state.compatibility_mode() { StatusCode::INTERNAL_SERVER_ERROR } else { status };
+    let text =
+        format!("{key} {value:?} was not found in the Raft configuration; see `meshctl operator raft list-peers`");
+    Err(HttpError::new(status, text))
 }
 
 /// The ID of the node that has the server's name, by which Consul's clients match the two. Without such a node, it is

@@ -92,9 +92,11 @@ impl FromRequestParts<Arc<ServerState>> for QueryOptions {
         // Writes are neither filtered nor blocked: a write takes effect whatever the filter selects, and tokens are
         // rechecked only while reads block.
         if parts.method != Method::GET {
+            options.index = 0;
             // This route is a read that has a body only to name jobs.
-            let filter = options.filter.take().filter(|_| parts.uri.path() == "/v1/jobs/statuses");
-            (options.filter, options.index) = (filter, 0);
+            if parts.uri.path() != "/v1/jobs/statuses" {
+                options.filter = None;
+            }
         }
         Ok(options)
     }
@@ -109,26 +111,27 @@ impl QueryOptions {
             }
         }
 
-        let index = match parameters.get("index").filter(|text| !text.is_empty()) {
+        let non_empty = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
+        let index = match non_empty("index") {
             Some(text) => text.parse().map_err(|_| HttpError::bad_request(format!("Invalid index `{text}`")))?,
             None => 0,
         };
-        let wait = match parameters.get("wait").filter(|text| !text.is_empty()) {
+        let wait = match non_empty("wait") {
             Some(text) => parse_duration(text).ok_or_else(|| {
                 HttpError::bad_request(format!("Invalid wait time `{text}`: expected a duration such as 30s"))
             })?,
             None => WAIT_DEFAULT,
         };
         let stale = parameters.is_set("stale");
-
         let pretty = parameters.is_set("pretty");
-        let non_empty = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
         let namespace = NamespaceName::parse(non_empty("namespace").map_or("", String::as_str))?;
         let filter = non_empty("filter").map(|text| Filter::parse(text)).transpose()?;
-        let invalid =
-            |text: &str| HttpError::bad_request(format!("invalid per_page `{text}`: expected a non-negative integer"));
-        let per_page = non_empty("per_page").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
-        let per_page = per_page.filter(|rows| *rows > 0);
+        let per_page = match non_empty("per_page") {
+            Some(text) => text.parse().map_err(|_| {
+                HttpError::bad_request(format!("invalid per_page `{text}`: expected a non-negative integer"))
+            })?,
+            None => 0,
+        };
 
         Ok(Self {
             index,
@@ -138,7 +141,7 @@ impl QueryOptions {
             compatibility_mode: false,
             caller,
             filter,
-            per_page,
+            per_page: (per_page > 0).then_some(per_page),
             namespace,
             parameters,
         })
