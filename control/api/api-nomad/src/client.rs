@@ -77,11 +77,17 @@ pub(crate) async fn routes(State(state): AppState, options: QueryOptions, mut re
 fn hide_alloc_ids(report: &mut Value, caller: &Caller) {
     for service in items(report, "services") {
         let (namespace, _) = namespace::split(service["name"].as_str().unwrap_or_default());
-        if !caller.may(Permission::Namespace { namespace, capability: Capability::ReadJob }) {
-            items(service, "backends").filter_map(|backend| backend.get_mut("alloc_id")).for_each(|id| *id = "".into());
-            for (list, field) in [("backends", "reason"), ("http", "options")] {
-                items(service, list).filter_map(Value::as_object_mut).for_each(|item| drop(item.remove(field)));
+        if caller.may(Permission::Namespace { namespace, capability: Capability::ReadJob }) {
+            continue;
+        }
+        for backend in items(service, "backends").filter_map(Value::as_object_mut) {
+            if let Some(id) = backend.get_mut("alloc_id") {
+                *id = "".into();
             }
+            backend.remove("reason");
+        }
+        for route in items(service, "http").filter_map(Value::as_object_mut) {
+            route.remove("options");
         }
     }
 }

@@ -177,22 +177,21 @@ fn apply_health(
     healthy: Vec<AllocId>,
     unhealthy: Vec<AllocId>,
 ) -> Result<(), HttpError> {
-    let is_in_deployment =
-        |id: &AllocId| catalog.allocs().get(*id).is_some_and(|alloc| alloc.health_in(deployment.id).is_some());
-    if let Some(unrelated) = healthy.iter().chain(&unhealthy).find(|id| !is_in_deployment(id)) {
-        let unknown = if catalog.allocs().get(*unrelated).is_none() {
-            format!("unknown alloc \"{unrelated}\": ")
-        } else {
-            String::new()
+    for id in healthy.iter().chain(&unhealthy) {
+        let prefix = match catalog.allocs().get(*id) {
+            Some(alloc) if alloc.health_in(deployment.id).is_some() => continue,
+            Some(_) => String::new(),
+            None => format!("unknown alloc \"{id}\": "),
         };
-        let text = format!("{unknown}alloc {unrelated} is not part of deployment {}", deployment.id);
+        let text = format!("{prefix}alloc {id} is not part of deployment {}", deployment.id);
         return Err(HttpError::bad_request(text));
     }
     if !unhealthy.is_empty() {
         update.status = Some(DeploymentStatus::Failed);
         update.status_description = scheduler::UNHEALTHY.to_owned();
     }
-    (update.healthy, update.unhealthy) = (healthy, unhealthy);
+    update.healthy = healthy;
+    update.unhealthy = unhealthy;
     Ok(())
 }
 

@@ -44,18 +44,18 @@ pub(crate) fn node_stubs<'a>(
     let is_visible = |node: &&Arc<Node>| {
         node.runs_tasks() && options.may(Permission::Resource { kind: Kind::Node, name: &node.name, verb: Verb::Read })
     };
-    let stub = |node: &Arc<Node>| {
-        let mut stub = nomad_api::NodeListStub::from(node.as_ref()).with_reason(catalog.nodes().status_reason(node.id));
-        if options.compatibility_mode {
-            stub.describe_as_nomad(node);
-        }
-        let stub = if options.is_true("resources") { stub.with_resources(node) } else { stub };
-        if options.is_true("os") { stub.with_os(node) } else { stub }
-    };
-    Ok(apply_filter(filter, nodes.filter(is_visible), |node| to_node(catalog, node, options.compatibility_mode))?
-        .into_iter()
-        .map(stub)
-        .collect())
+    let nodes =
+        apply_filter(filter, nodes.filter(is_visible), |node| to_node(catalog, node, options.compatibility_mode))?;
+    Ok(nodes.into_iter().map(|node| node_stub(catalog, options, node)).collect())
+}
+
+fn node_stub(catalog: &Catalog, options: &QueryOptions, node: &Node) -> nomad_api::NodeListStub {
+    let mut stub = nomad_api::NodeListStub::from(node).with_reason(catalog.nodes().status_reason(node.id));
+    if options.compatibility_mode {
+        stub.describe_as_nomad(node);
+    }
+    let stub = if options.is_true("resources") { stub.with_resources(node) } else { stub };
+    if options.is_true("os") { stub.with_os(node) } else { stub }
 }
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {

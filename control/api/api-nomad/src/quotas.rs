@@ -44,7 +44,9 @@ pub(crate) async fn usage(State(state): AppState, Path(name): Path<String>, opti
 /// Converts a quota. Its limit names this region, because clients compare that with their own specification.
 fn to_spec(quota: &Quota, region: &str) -> nomad_api::QuotaSpec {
     let mut spec = nomad_api::QuotaSpec::from(quota);
-    spec.limits.iter_mut().flatten().for_each(|limit| limit.region = Some(region.to_owned()));
+    for limit in spec.limits.iter_mut().flatten() {
+        limit.region = Some(region.to_owned());
+    }
     spec
 }
 

@@ -79,8 +79,8 @@ struct FuzzyRequest {
 pub(crate) async fn fuzzy(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let FuzzyRequest { text, context } = read_body(&body)?;
     let limits = state.config().search;
-    if text.chars().count() < limits.term_length_min {
-        let length = text.chars().count();
+    let length = text.chars().count();
+    if length < limits.term_length_min {
         return Err(invalid(
             &options,
             format!("fuzzy search query must be at least {} characters, got {length}", limits.term_length_min),
@@ -107,8 +107,9 @@ pub(crate) async fn fuzzy(State(state): AppState, options: QueryOptions, body: R
         if options.compatibility_mode {
             found.by_kind.entry(kind).or_default();
         }
-        let ids = visible.ids_with_prefix(kind, &text).take(limits.results_max + 1);
-        ids.for_each(|id| found.add(kind, (0, 0), id, Vec::new()));
+        for id in visible.ids_with_prefix(kind, &text).take(limits.results_max + 1) {
+            found.add(kind, (0, 0), id, Vec::new());
+        }
     }
 
     // Every kind that was searched gets an entry in `Truncations`, even one without matches.
@@ -261,7 +262,11 @@ impl<'a> VisibleCatalog<'a> {
     /// Offers all named objects of a kind, with the scope in which clients find them.
     fn offer(&'a self, kind: &'static str, found: &mut FuzzyMatches) {
         match kind {
-            "jobs" => self.jobs().for_each(|job| offer_job(job, found)),
+            "jobs" => {
+                for job in self.jobs() {
+                    offer_job(job, found);
+                }
+            }
             "allocs" => {
                 for alloc in self.catalog.allocs().iter() {
                     let namespace = alloc.job_id().namespace();
@@ -271,22 +276,27 @@ impl<'a> VisibleCatalog<'a> {
                 }
             }
             "nodes" => {
-                for node in self
-                    .catalog
-                    .nodes()
-                    .iter()
-                    .filter(|node| node.runs_tasks() && self.can_read(Kind::Node, &node.name))
-                {
-                    found.offer("nodes", &node.name, &[&node.id.to_string()]);
+                for node in self.catalog.nodes().iter() {
+                    if node.runs_tasks() && self.can_read(Kind::Node, &node.name) {
+                        found.offer("nodes", &node.name, &[&node.id.to_string()]);
+                    }
                 }
             }
-            "node_pools" => self.names(kind).into_iter().for_each(|pool| found.offer("node_pools", pool, &[pool])),
+            "node_pools" => {
+                for pool in self.names(kind) {
+                    found.offer("node_pools", pool, &[pool]);
+                }
+            }
             "vars" => {
                 for variable in self.catalog.store().variables().filter(|variable| self.can_list(variable)) {
                     found.offer(kind, &variable.path, &[&variable.namespace, &variable.path]);
                 }
             }
-            _ => self.ids_with_prefix(kind, "").for_each(|name| found.offer(kind, &name, &[])),
+            _ => {
+                for name in self.ids_with_prefix(kind, "") {
+                    found.offer(kind, &name, &[]);
+                }
+            }
         }
     }
 }

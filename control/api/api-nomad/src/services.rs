@@ -27,8 +27,10 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
         let placeholders = catalog.all_placeholders(state.datacenter());
         let mut all: BTreeMap<&str, Services<'_>> = BTreeMap::new();
-        let is_listed = |instance: &&Instance| !(options.compatibility_mode && is_of_the_cluster(instance));
-        for instance in catalog.services().instances().chain(&placeholders).filter(is_registered).filter(is_listed) {
+        for instance in catalog.services().instances().chain(&placeholders).filter(is_registered) {
+            if options.compatibility_mode && is_of_the_cluster(instance) {
+                continue;
+            }
             let (namespace, name) = namespace::split(&instance.service);
             let permission = Permission::Service { namespace, name: &instance.service, verb: Verb::Read };
             if (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission) {
@@ -45,18 +47,19 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
         }
 
         // Filter the services. A namespace that has none left is omitted, unless it is the requested one.
-        let stub = |(name, (tags, worst)): (&str, (BTreeSet<String>, Health))| nomad_api::ServiceStub {
-            service_name: name.to_owned(),
-            tags: tags.into_iter().collect(),
-            mesh_status: worst.as_str().to_owned(),
-        };
-        let namespace_stub = |(namespace, services): (&str, Services<'_>)| {
-            let services = apply_filter(filter.as_ref(), services.into_iter().map(stub), Clone::clone)?;
-            Ok(nomad_api::ServiceRegistrationListStub { namespace: namespace.to_owned(), services })
-        };
-        let listed = all.into_iter().map(namespace_stub).collect::<Result<Vec<_>, HttpError>>()?;
-        let is_requested = |entry: &nomad_api::ServiceRegistrationListStub| entry.namespace == options.namespace();
-        Ok(listed.into_iter().filter(|entry| !entry.services.is_empty() || is_requested(entry)).collect::<Vec<_>>())
+        let mut listed = Vec::new();
+        for (namespace, services) in all {
+            let stubs = services.into_iter().map(|(name, (tags, worst))| nomad_api::ServiceStub {
+                service_name: name.to_owned(),
+                tags: tags.into_iter().collect(),
+                mesh_status: worst.as_str().to_owned(),
+            });
+            let services = apply_filter(filter.as_ref(), stubs, Clone::clone)?;
+            if !services.is_empty() || namespace == options.namespace() {
+                listed.push(nomad_api::ServiceRegistrationListStub { namespace: namespace.to_owned(), services });
+            }
+        }
+        Ok(listed)
     })
     .await
 }
@@ -77,7 +80,9 @@ pub(crate) async fn read(State(state): AppState, Path(name): Path<Name>, options
     let placeholders = catalog.placeholders(&name, state.datacenter());
     let mut instances: Vec<&Instance> = catalog.services().instances_of(&name).filter(is_registered).collect();
     instances.extend(&placeholders);
-    choice.iter().for_each(|choice| choice.apply(&mut instances));
+    if let Some(choice) = &choice {
+        choice.apply(&mut instances);
+    }
     Ok(json_response(&state, &options, catalog.services().modify_index(&name), &registrations(instances)))
 }
 

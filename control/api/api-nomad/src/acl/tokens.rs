@@ -139,16 +139,18 @@ pub(crate) async fn create(
     let catalog = state.snapshot();
 
     // Nomad has one operation for both routes.
-    let is_same =
-        |token: &&Arc<AclToken>| body.secret.is_empty() || pki::sha256(body.secret.as_bytes()) == token.digest;
-    if let Some(existing) = find_token(&catalog, &body.accessor).filter(is_same).filter(|_| options.compatibility_mode)
+    if options.compatibility_mode
+        && let Some(existing) = find_token(&catalog, &body.accessor)
+        && (body.secret.is_empty() || pki::sha256(body.secret.as_bytes()) == existing.digest)
     {
         return change(&state, &caller_secret, &options, existing, body).await;
     }
 
     let is_management = body.is_management(None)?;
     let expiration = body.expiration()?;
-    if let Some(region) = catalog.acl().authoritative_region().filter(|_| body.global == Some(true)) {
+    if body.global == Some(true)
+        && let Some(region) = catalog.acl().authoritative_region()
+    {
         let next = format!("create it there with -region {region}, or create a local token");
         return Err(invalid("token", &format!("global tokens are copied from the authoritative region; {next}")));
     }
@@ -179,12 +181,8 @@ pub(crate) async fn create(
     audit.new_token(accessor);
     let index = state.propose(Command::ChangeAcl(AclChange::AddToken(token))).await?.index;
     let catalog = state.snapshot();
-    Ok(json_response(
-        &state,
-        &options,
-        index,
-        &to_nomad_token(&catalog, committed_token(&catalog, accessor)?, &secret.text),
-    ))
+    let reply = to_nomad_token(&catalog, committed_token(&catalog, accessor)?, &secret.text);
+    Ok(json_response(&state, &options, index, &reply))
 }
 
 pub(crate) async fn update(
@@ -282,13 +280,16 @@ impl TokenBody {
 
 /// Resolves links to roles, by id or by name.
 fn resolve_roles(catalog: &Catalog, links: Vec<RoleLink>) -> Result<BTreeSet<RoleId>, HttpError> {
-    let find = |RoleLink { id, name }| {
+    let mut ids = BTreeSet::new();
+    for RoleLink { id, name } in links {
         let is_match = |role: &&Arc<AclRole>| if id.is_empty() { role.name == name } else { role.id.to_string() == id };
-        let wanted = if id.is_empty() { &name } else { &id };
-        let missing = || HttpError::bad_request(format!("cannot find role {wanted}; create it first"));
-        catalog.acl().roles().find(is_match).map(|role| role.id).ok_or_else(missing)
-    };
-    links.into_iter().map(find).collect()
+        let Some(role) = catalog.acl().roles().find(is_match) else {
+            let wanted = if id.is_empty() { &name } else { &id };
+            return Err(HttpError::bad_request(format!("cannot find role {wanted}; create it first")));
+        };
+        ids.insert(role.id);
+    }
+    Ok(ids)
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(accessor): Path<String>, options: QueryOptions) -> ApiResult {

@@ -67,8 +67,10 @@ fn select(catalog: &Catalog, options: &QueryOptions) -> Result<Vec<nomad_api::Ev
 
 pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
     // With only a prefix of the id, wait for the whole table.
-    let rows = |id: Uuid| [id, blocked_eval_id(EvalId(id)).0].map(Topic::Row).into();
-    let topics = id.parse().map_or_else(|_| vec![Topic::Table(Table::Evals)], rows);
+    let topics = match id.parse::<Uuid>() {
+        Ok(id) => vec![Topic::Row(id), Topic::Row(blocked_eval_id(EvalId(id)).0)],
+        Err(_) => vec![Topic::Table(Table::Evals)],
+    };
     let index = |catalog: &Catalog| {
         find_eval(catalog, &id).map_or_else(|_| catalog.table_index(Table::Evals), |eval| eval.modified_at_index)
     };
@@ -146,11 +148,9 @@ pub(crate) fn with_job_fields(
     // The remaining fields need the job, which may have been purged.
     let Some(job) = catalog.jobs().get(&eval.job_id) else { return converted };
     converted.kind = job.kind.as_str().to_owned();
-    converted
-        .failed_tg_allocs
-        .iter_mut()
-        .flatten()
-        .for_each(|(group, metric)| add_context(catalog, job, group, metric));
+    for (group, metric) in converted.failed_tg_allocs.iter_mut().flatten() {
+        add_context(catalog, job, group, metric);
+    }
     // As in Nomad, a complete evaluation lists every group, with 0 if none of its allocations is queued.
     if is_compatible && converted.status == EvalStatus::Complete.as_str() && !job.stopped {
         for group in &job.groups {
@@ -159,8 +159,9 @@ pub(crate) fn with_job_fields(
     }
 
     // Scaling creates its evaluation with the trigger of a registration. Only the job's scaling events tell them apart.
-    let is_scaling = || catalog.jobs().scaling_events(&job.id).iter().any(|event| event.eval_id == Some(eval.id));
-    if converted.previous_eval.is_empty() && is_scaling() {
+    if converted.previous_eval.is_empty()
+        && catalog.jobs().scaling_events(&job.id).iter().any(|event| event.eval_id == Some(eval.id))
+    {
         converted.triggered_by = "job-scaling".to_owned();
     }
     converted

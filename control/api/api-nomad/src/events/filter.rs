@@ -124,12 +124,12 @@ impl Filter {
             )));
         }
         let permission = |topic: &str| topic_permission(topic, &self.namespace);
-        // Any caller may subscribe to namespaces, and gets events for those in which it has a capability.
-        let is_open = |topic: &str| topic == "*" || topic == NAMESPACE;
-        if let Some((topic, _)) =
-            self.topics.iter().find(|(topic, _)| !is_open(topic) && !caller.may(permission(topic)))
-        {
-            return Err(permission_denied(caller, &permission(topic).to_string()));
+        for (topic, _) in &self.topics {
+            // Any caller may subscribe to namespaces, and gets events for those in which it has a capability.
+            let is_open = topic == "*" || topic == NAMESPACE;
+            if !is_open && !caller.may(permission(topic)) {
+                return Err(permission_denied(caller, &permission(topic).to_string()));
+            }
         }
 
         // The rest concerns only a request for all topics. It needs no change if the caller may read all of Nomad's.
@@ -145,15 +145,16 @@ impl Filter {
         }
 
         // Otherwise replace `*` with the permitted topics, each with the key that `*` had.
-        let all = std::mem::take(&mut self.topics);
-        let all = if all.is_empty() { vec![("*".to_owned(), "*".to_owned())] } else { all };
-        self.topics = all
-            .into_iter()
-            .flat_map(|(topic, key)| match topic.as_str() {
-                "*" => allowed.iter().map(|topic| ((*topic).to_owned(), key.clone())).collect(),
-                _ => vec![(topic, key)],
-            })
-            .collect();
+        if self.topics.is_empty() {
+            self.topics.push(("*".to_owned(), "*".to_owned()));
+        }
+        for (topic, key) in std::mem::take(&mut self.topics) {
+            if topic == "*" {
+                self.topics.extend(allowed.iter().map(|topic| ((*topic).to_owned(), key.clone())));
+            } else {
+                self.topics.push((topic, key));
+            }
+        }
         Ok(())
     }
 

@@ -65,12 +65,9 @@ fn events_of(change: &Change, views: &AllocViews<'_>) -> Vec<Event> {
     match change {
         Change::Job(row) => single_event(row, |job| job_event(row, job, latest)),
         Change::Evaluation(row) => {
-            let evals = row
-                .after
-                .as_ref()
-                .or(row.before.as_ref())
-                .map(|eval| crate::evaluations::to_evaluations_as(latest, eval, is_compatible));
-            evals.into_iter().flatten().map(evaluation_event).collect()
+            let Some(eval) = row.after.as_ref().or(row.before.as_ref()) else { return Vec::new() };
+            let evals = crate::evaluations::to_evaluations_as(latest, eval, is_compatible);
+            evals.into_iter().map(evaluation_event).collect()
         }
         Change::Deployment(row) => single_event(row, |deployment| Event {
             topic,

@@ -38,7 +38,9 @@ pub(crate) async fn open(
 ) -> Result<Response, HttpError> {
     let is_compatible = state.compatibility_mode();
     if is_compatible {
-        pairs.iter().filter(|(name, _)| name == "topic").try_for_each(|(_, topic)| check_topic_syntax(topic))?;
+        for (_, topic) in pairs.iter().filter(|(name, _)| name == "topic") {
+            check_topic_syntax(topic)?;
+        }
     }
     let mut request = StreamRequest::parse(&pairs)?;
     if is_compatible {
@@ -80,7 +82,10 @@ impl StreamRequest {
                 ("namespace", name) => request.filter.namespace = name.to_owned(),
                 ("index", value) => request.index = index(value)?,
                 ("after", "") => request.reports_index = true,
-                ("after", value) => (request.after, request.reports_index) = (Some(index(value)?), true),
+                ("after", value) => {
+                    request.after = Some(index(value)?);
+                    request.reports_index = true;
+                }
                 (name, value) => {
                     return Err(HttpError::bad_request(format!(
                         "unknown parameter `{name}={value}`: expected topic=TOPIC or topic=TOPIC:KEY, \
@@ -117,8 +122,9 @@ impl StreamRequest {
 
         // Nomad's API must not be a way around Consul's ACLs.
         let is_consuls = |(topic, _): &&(String, String)| ["Key", "Session", "Intention"].contains(&topic.as_str());
-        let consuls = self.filter.topics.iter().find(is_consuls);
-        if let Some((topic, _)) = consuls.filter(|_| state.acl_enforcement().hides_consul_data_from(caller)) {
+        if let Some((topic, _)) = self.filter.topics.iter().find(is_consuls)
+            && state.acl_enforcement().hides_consul_data_from(caller)
+        {
             return Err(HttpError::forbidden(format!(
                 "Permission denied: topic `{topic}` is subject to Consul's ACLs; use a blocking query of Consul's API"
             )));

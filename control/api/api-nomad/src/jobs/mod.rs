@@ -82,7 +82,11 @@ pub(crate) async fn versions(State(state): AppState, Path(id): Path<Name>, optio
         let versions: Vec<nomad_api::Job> =
             catalog.jobs().versions(&job.id).iter().map(|job| to_job(catalog, job)).collect();
         let mut diffs = tags::diffs(catalog, &options, &job.id, &versions)?;
-        diffs.iter_mut().flatten().filter(|_| options.compatibility_mode).for_each(plan::flatten_maps);
+        if options.compatibility_mode {
+            for diff in diffs.iter_mut().flatten() {
+                plan::flatten_maps(diff);
+            }
+        }
 
         let index = job_index(catalog, &job.id, &[Table::Jobs]);
         let versions = catalog
@@ -411,10 +415,13 @@ async fn deregister_here(
     id: &Name,
     peer: Option<&str>,
 ) -> Result<nomad_api::JobDeregisterResponse, HttpError> {
-    let invalid = |text: &str| HttpError::bad_request(format!("invalid eval_priority `{text}`: expected an integer"));
-    let requested: Option<i64> =
-        options.get("eval_priority").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
-    let priority = eval_priority(requested.unwrap_or(0))?;
+    let requested: i64 = match options.get("eval_priority") {
+        Some(text) => text
+            .parse()
+            .map_err(|_| HttpError::bad_request(format!("invalid eval_priority `{text}`: expected an integer")))?,
+        None => 0,
+    };
+    let priority = eval_priority(requested)?;
 
     // In compatibility mode, stopping an unknown job succeeds.
     state.read_barrier().await?;

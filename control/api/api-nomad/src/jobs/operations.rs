@@ -220,16 +220,15 @@ pub(crate) async fn revert(
             return Err(HttpError::bad_request(format!("can't revert to current version: {}", job.version)));
         }
 
-        // The version is registered anew, with the source that it was submitted with.
-        let version = catalog.jobs().versions(&job.id).iter().find(|job| job.version == request.job_version);
-        let missing = || {
-            HttpError::not_found(format!(
-                "{}; see `meshctl job history`",
-                unknown_version(&options, &id, request.job_version)
-            ))
+        let Some(version) = catalog.jobs().versions(&job.id).iter().find(|job| job.version == request.job_version)
+        else {
+            let problem = unknown_version(&options, &id, request.job_version);
+            return Err(HttpError::not_found(format!("{problem}; see `meshctl job history`")));
         };
+
+        // The version is registered anew, with the source that it was submitted with.
         let source = catalog.jobs().source(&job.id, request.job_version).cloned();
-        version.map(|job| Job { source, stopped: false, ..Job::clone(job) }).ok_or_else(missing)
+        Ok(Job { source, stopped: false, ..Job::clone(version) })
     })
     .await
 }
@@ -250,8 +249,10 @@ async fn change_job(
         (derive(&catalog, job).map_err(|error| rejected(options, error))?, index)
     };
 
-    let only_here = || format!("This changes the multiregion job only in region `{}`.", state.region());
-    let warnings = job.multiregion.is_some().then(only_here).into_iter().collect();
+    let mut warnings = Vec::new();
+    if job.multiregion.is_some() {
+        warnings.push(format!("This changes the multiregion job only in region `{}`.", state.region()));
+    }
     let response =
         propose_job(state, options, Registration { job, enforce_index: index, priority: None, warnings }).await?;
     Ok(json_response(state, options, model::Index(response.index), &response))

@@ -52,9 +52,15 @@ fn validated(request: &JobsParseRequest, inputs: &Inputs) -> Result<Value, Parse
     if !request.canonicalize {
         // A file that is valid as a job has no key that the conversion refuses.
         let written = jobspec::parse_to_json("job", &request.job_hcl, inputs).unwrap_or_default();
-        let is_unset =
-            |field: &&str| !written.contains_key(*field) && (*field != "Namespace" || inputs.namespace == DEFAULT);
-        CLIENT_DEFAULTS.into_iter().filter(is_unset).chain(SET_BY_SERVERS).for_each(|field| job[field] = Value::Null);
+        for field in CLIENT_DEFAULTS {
+            let is_set = written.contains_key(field) || (field == "Namespace" && inputs.namespace != DEFAULT);
+            if !is_set {
+                job[field] = Value::Null;
+            }
+        }
+        for field in SET_BY_SERVERS {
+            job[field] = Value::Null;
+        }
     }
     Ok(job)
 }

@@ -138,19 +138,22 @@ fn created_evals(catalog: &Catalog, eval: &Evaluation, plan: &Plan, is_compatibl
 
 /// Nomad shows the entries of `Meta` and `Env` as fields such as `Meta[key]`.
 pub(super) fn flatten_maps(diff: &mut nomad_api::JobDiff) {
-    let flatten = |fields: &mut Vec<nomad_api::FieldDiff>, objects: &mut Vec<nomad_api::ObjectDiff>| {
-        for map in objects.extract_if(.., |object| ["Meta", "Env"].contains(&object.name.as_str())) {
-            for field in map.fields {
-                fields.push(nomad_api::FieldDiff { name: format!("{}[{}]", map.name, field.name), ..field });
-            }
-        }
-        fields.shared_sort_by(|a, b| a.name.cmp(&b.name));
-    };
-    flatten(&mut diff.fields, &mut diff.objects);
+    move_maps_to_fields(&mut diff.objects, &mut diff.fields);
     for group in &mut diff.task_groups {
-        flatten(&mut group.fields, &mut group.objects);
-        group.tasks.iter_mut().for_each(|task| flatten(&mut task.fields, &mut task.objects));
+        move_maps_to_fields(&mut group.objects, &mut group.fields);
+        for task in &mut group.tasks {
+            move_maps_to_fields(&mut task.objects, &mut task.fields);
+        }
     }
+}
+
+fn move_maps_to_fields(objects: &mut Vec<nomad_api::ObjectDiff>, fields: &mut Vec<nomad_api::FieldDiff>) {
+    for map in objects.extract_if(.., |object| ["Meta", "Env"].contains(&object.name.as_str())) {
+        for field in map.fields {
+            fields.push(nomad_api::FieldDiff { name: format!("{}[{}]", map.name, field.name), ..field });
+        }
+    }
+    fields.shared_sort_by(|a, b| a.name.cmp(&b.name));
 }
 
 /// The allocations of other jobs that would be preempted.

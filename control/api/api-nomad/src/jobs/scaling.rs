@@ -64,12 +64,11 @@ pub(crate) async fn scale(
     let eval_id = if has_count { eval.id.to_string() } else { String::new() };
     let applied = state.propose(Command::ScaleJob { job_id: job.id.clone(), event, eval }).await;
     // Nomad's texts for these do not begin with the job's name.
-    let index = applied
-        .map_err(|error| match error {
-            ProposeError::Refused(Refusal::JobInvalid { reason, .. }) => HttpError::bad_request(reason),
-            _ => error.into(),
-        })?
-        .index;
+    let index = match applied {
+        Ok(applied) => applied.index,
+        Err(ProposeError::Refused(Refusal::JobInvalid { reason, .. })) => return Err(HttpError::bad_request(reason)),
+        Err(error) => return Err(error.into()),
+    };
 
     let response = nomad_api::JobRegisterResponse {
         eval_create_index: if eval_id.is_empty() { 0 } else { index.0 },
@@ -95,10 +94,6 @@ fn to_scaling_event(job: &Job, request: nomad_api::JobScaleRequest) -> Result<Sc
         )));
     }
 
-    let count = |count: i64| {
-        let problem = if count < 0 { "can't be negative" } else { "is too large" };
-        u32::try_from(count).map_err(|_| HttpError::bad_request(format!("scaling action count {problem}: {count}")))
-    };
     let count = match (request.count, request.error) {
         (Some(_), true) => {
             return Err(HttpError::bad_request("scaling action should not contain count if error is true"));
@@ -106,7 +101,7 @@ fn to_scaling_event(job: &Job, request: nomad_api::JobScaleRequest) -> Result<Sc
         (None, false) if request.message.is_empty() && request.meta.is_none() => {
             return Err(HttpError::bad_request("either Count or Message must be specified"));
         }
-        (wanted, _) => wanted.map(count).transpose()?,
+        (wanted, _) => wanted.map(checked_count).transpose()?,
     };
 
     let meta = request.meta.map(|meta| Value::Object(meta).to_string()).unwrap_or_default();
@@ -128,6 +123,11 @@ fn to_scaling_event(job: &Job, request: nomad_api::JobScaleRequest) -> Result<Sc
     })
 }
 
+fn checked_count(count: i64) -> Result<u32, HttpError> {
+    let problem = if count < 0 { "can't be negative" } else { "is too large" };
+    u32::try_from(count).map_err(|_| HttpError::bad_request(format!("scaling action count {problem}: {count}")))
+}
+
 /// Sets the counts of a job to those it currently has. Returns the index at which the job was last changed.
 pub(super) fn keep_counts(catalog: &Catalog, job: &mut Job) -> Index {
     let Some(existing) = catalog.jobs().get(&job.id) else { return Index(0) };
@@ -142,9 +142,11 @@ pub(super) fn keep_counts(catalog: &Catalog, job: &mut Job) -> Index {
 pub(super) fn keep_resources(catalog: &Catalog, job: &mut Job) -> Index {
     let Some(existing) = catalog.jobs().get(&job.id) else { return Index(0) };
     for group in &mut job.groups {
-        for before in existing.group(&group.name).into_iter().flat_map(|existing| &existing.tasks) {
-            let same = group.tasks.iter_mut().filter(|task| task.name == before.name);
-            same.for_each(|task| task.resources = before.resources);
+        let Some(existing_group) = existing.group(&group.name) else { continue };
+        for before in &existing_group.tasks {
+            for task in group.tasks.iter_mut().filter(|task| task.name == before.name) {
+                task.resources = before.resources;
+            }
         }
     }
     catalog.jobs().indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
@@ -209,12 +211,14 @@ fn to_api_event(event: &ScalingEvent) -> replies::ScalingEvent {
 pub(crate) async fn policies(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Jobs], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadScaling)?;
-        let is_for_job = |policy: &Policy<'_>| options.get("job").is_none_or(|id| policy.job.id.name() == id);
         // Nomad's community edition lists only the policies of groups, and its autoscaler expects no others.
-        let has_type = |policy: &Policy<'_>| policy.kind.starts_with(options.get("type").unwrap_or(HORIZONTAL));
-        let visible = all_policies(catalog).filter(|policy| scope.contains(policy.job.id.namespace()));
-        let listed =
-            visible.filter(|policy| has_type(policy) && is_for_job(policy) && options.matches_prefix(&policy.id()));
+        let kind = options.get("type").unwrap_or(HORIZONTAL);
+        let listed = all_policies(catalog).filter(|policy| {
+            scope.contains(policy.job.id.namespace())
+                && policy.kind.starts_with(kind)
+                && options.get("job").is_none_or(|id| policy.job.id.name() == id)
+                && options.matches_prefix(&policy.id())
+        });
         Ok(listed.map(|policy| policy.stub(catalog)).collect::<Vec<_>>())
     })
     .await

@@ -16,7 +16,6 @@ use model::{Allocation, Job, JobId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 /// The body of a request for certain jobs. Without a body, all jobs are listed.
 #[derive(Deserialize, Default)]
@@ -46,14 +45,13 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions, body
     let [first, second, third] = JOB_TABLES;
     blocking_query(&state, &options, &[first, second, third, Table::Deployments], |catalog| {
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
-        let is_requested = |job: &&Arc<Job>| {
-            (requested.is_empty() || requested.contains(&job.id)) && (with_children || job.parent.is_none())
-        };
-        let is_visible = |job: &&Arc<Job>| scope.contains(job.id.namespace()) && options.matches_prefix(job.id.name());
-        let jobs =
-            apply_filter(filter.as_ref(), catalog.jobs().iter().filter(is_visible).filter(is_requested), |job| {
-                to_job(catalog, job)
-            })?;
+        let jobs = catalog
+            .jobs()
+            .iter()
+            .filter(|job| scope.contains(job.id.namespace()) && options.matches_prefix(job.id.name()))
+            .filter(|job| requested.is_empty() || requested.contains(&job.id))
+            .filter(|job| with_children || job.parent.is_none());
+        let jobs = apply_filter(filter.as_ref(), jobs, |job| to_job(catalog, job))?;
         Ok::<_, HttpError>(jobs.into_iter().map(|job| job_status(catalog, job)).collect::<Vec<_>>())
     })
     .await

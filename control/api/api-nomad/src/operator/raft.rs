@@ -13,7 +13,9 @@ use server::cluster::members::nomad_name;
 pub(crate) async fn configuration(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Servers], |catalog| {
         let mut configuration = raft::configuration(&state, catalog);
-        configuration.servers.iter_mut().for_each(|server| server.node = nomad_name(state.config(), &server.node));
+        for server in &mut configuration.servers {
+            server.node = nomad_name(state.config(), &server.node);
+        }
         Ok(configuration)
     })
     .await

@@ -92,12 +92,13 @@ fn merge(mut settings: SchedulerSettings, body: &ConfigurationRequest) -> Result
         ));
     }
 
-    let preemption = body.preemption_config.as_ref();
     let set = |field: &mut bool, value: Option<bool>| *field = value.unwrap_or(*field);
-    set(&mut settings.preemption.system, preemption.and_then(|preemption| preemption.system_scheduler_enabled));
-    set(&mut settings.preemption.sysbatch, preemption.and_then(|preemption| preemption.sysbatch_scheduler_enabled));
-    set(&mut settings.preemption.batch, preemption.and_then(|preemption| preemption.batch_scheduler_enabled));
-    set(&mut settings.preemption.service, preemption.and_then(|preemption| preemption.service_scheduler_enabled));
+    if let Some(preemption) = &body.preemption_config {
+        set(&mut settings.preemption.system, preemption.system_scheduler_enabled);
+        set(&mut settings.preemption.sysbatch, preemption.sysbatch_scheduler_enabled);
+        set(&mut settings.preemption.batch, preemption.batch_scheduler_enabled);
+        set(&mut settings.preemption.service, preemption.service_scheduler_enabled);
+    }
     set(&mut settings.memory_oversubscription, body.memory_oversubscription_enabled);
     set(&mut settings.rejects_jobs, body.reject_job_registration);
     set(&mut settings.is_paused, body.pause_eval_broker);

@@ -54,9 +54,8 @@ pub(crate) async fn revert(State(state): AppState, Path(path): Path<Name>, optio
 
 fn require_read_and_write(options: &QueryOptions, path: &str) -> Result<(), HttpError> {
     let namespace = options.namespace();
-    [Verb::Read, Verb::Write]
-        .into_iter()
-        .try_for_each(|verb| options.require(Permission::Variable { namespace, path, verb }))
+    options.require(Permission::Variable { namespace, path, verb: Verb::Read })?;
+    options.require(Permission::Variable { namespace, path, verb: Verb::Write })
 }
 
 fn find<'a>(catalog: &'a Catalog, options: &QueryOptions, path: &Name) -> Result<&'a Arc<Variable>, HttpError> {

@@ -210,23 +210,12 @@ async fn listing(
         .map_err(|reason| HttpError::bad_request(format!("invalid volume name: {reason}")))?;
     let of_policy =
         volumes.iter().find_map(|volume| volume.record()?.spec.backup.as_ref()).map(|policy| policy.store.as_str());
-    let store = Some(store).filter(|store| !store.is_empty()).or(of_policy);
+    let store = if store.is_empty() { of_policy } else { Some(store) };
 
     // A store may be a directory that only one node has, so the volume's own node is asked if it can be.
     let on_node = |volume: &&Volume<'_>| node.is_empty() || node_name(catalog, volume.node_id()) == node;
     let own_nodes = volumes.iter().filter(on_node).map(|volume| volume.node_id());
-    let has_store = |id: &NodeId| {
-        check_node(catalog, *id).is_ok_and(|node| match store {
-            Some(store) => node.attributes.contains_key(&store_attribute(store)),
-            None => node.attributes.keys().any(|key| key.starts_with(&store_attribute(""))),
-        })
-    };
-    let reader = own_nodes.chain(catalog.nodes().iter().map(|node| node.id)).find(has_store).ok_or_else(|| {
-        let store = store.unwrap_or(DEFAULT_STORE);
-        HttpError::bad_request(format!(
-            "no ready node has the backup store {store:?}; add `backup_store` to the nodes' configuration"
-        ))
-    })?;
+    let reader = node_with_store(catalog, own_nodes, store)?;
 
     // The backups of static volumes belong to no namespace, and need a permission of their own. If no volume of this
     // name exists any more, it may have been of either kind.
@@ -248,13 +237,36 @@ async fn listing(
     let sources: BTreeSet<String> = volumes.iter().filter(on_node).map(|volume| source_id(*volume)).collect();
     if !node.is_empty() {
         // A volume that is there now may have moved, and one that is gone is known only by its backups.
-        let is_meant = |backup: &VolumeBackup| {
-            if sources.is_empty() { backup.node_name == node } else { sources.contains(&backup.source_id) }
-        };
-        backups.retain(|listed| is_meant(&listed.backup));
+        if sources.is_empty() {
+            backups.retain(|listed| listed.backup.node_name == node);
+        } else {
+            backups.retain(|listed| sources.contains(&listed.backup.source_id));
+        }
     }
     backups.sort_by_key(|listed| listed.backup.time);
     Ok(Listing { name: name.to_owned(), backups, existing: sources })
+}
+
+/// Finds a ready node that has the backup store or, if none is named, any store.
+fn node_with_store(
+    catalog: &Catalog,
+    preferred: impl Iterator<Item = NodeId>,
+    store: Option<&str>,
+) -> Result<NodeId, HttpError> {
+    for id in preferred.chain(catalog.nodes().iter().map(|node| node.id)) {
+        let Ok(node) = check_node(catalog, id) else { continue };
+        let has_store = match store {
+            Some(store) => node.attributes.contains_key(&store_attribute(store)),
+            None => node.attributes.keys().any(|key| key.starts_with(&store_attribute(""))),
+        };
+        if has_store {
+            return Ok(id);
+        }
+    }
+    let store = store.unwrap_or(DEFAULT_STORE);
+    Err(HttpError::bad_request(format!(
+        "no ready node has the backup store {store:?}; add `backup_store` to the nodes' configuration"
+    )))
 }
 
 impl Listing {

@@ -238,7 +238,9 @@ fn updated_volume(
     let existing = catalog.volumes().host_volume(id).filter(|volume| volume.namespace == namespace);
     let existing = existing.ok_or_else(|| refuse("it does not exist; remove the ID to create a volume"))?;
     let before = &existing.spec;
-    if node_id.is_some_and(|node| node != existing.node_id) || ![&before.node_pool, ""].contains(&&*spec.node_pool) {
+    let changes_node = node_id.is_some_and(|node| node != existing.node_id);
+    let changes_pool = !spec.node_pool.is_empty() && spec.node_pool != before.node_pool;
+    if changes_node || changes_pool {
         return Err(refuse("its node and node pool cannot be changed"));
     }
 
@@ -247,7 +249,8 @@ fn updated_volume(
     let plugin = if spec.plugin.is_empty() { before.plugin.clone() } else { spec.plugin.clone() };
     let mut spec = operation.applicable(HostVolumeSpec { plugin, node_pool: before.node_pool.clone(), ..spec })?;
     if operation == Operation::Create {
-        (spec.path, spec.capacity) = (before.path.clone(), before.capacity);
+        spec.path = before.path.clone();
+        spec.capacity = before.capacity;
     }
     if spec.capacity_max > 0 && spec.capacity_max < spec.capacity {
         return Err(refuse(&format!("capacity_max is less than its capacity of {} bytes", spec.capacity)));
@@ -268,13 +271,16 @@ fn updated_volume(
 fn choose_node<'a>(catalog: &'a Catalog, spec: &HostVolumeSpec) -> Result<&'a Arc<Node>, HttpError> {
     // Count the reasons for excluding nodes, for the error if none is left.
     let mut excluded: BTreeMap<String, usize> = BTreeMap::new();
-    let is_suitable = |node: &&Arc<Node>| {
-        let is_eligible = || (!node.is_schedulable()).then(|| "not eligible".to_owned());
-        let Some(reason) = unsuitable(catalog, node, spec).or_else(is_eligible) else { return true };
-        *excluded.entry(reason).or_default() += 1;
-        false
-    };
-    let chosen = catalog.nodes().iter().filter(is_suitable).min_by_key(|node| node.inventory.dynamic_volumes.len());
+    let mut suitable = Vec::new();
+    for node in catalog.nodes().iter() {
+        match unsuitable(catalog, node, spec) {
+            Some(reason) => *excluded.entry(reason).or_default() += 1,
+            None if !node.is_schedulable() => *excluded.entry("not eligible".to_owned()).or_default() += 1,
+            None => suitable.push(node),
+        }
+    }
+
+    let chosen = suitable.into_iter().min_by_key(|node| node.inventory.dynamic_volumes.len());
     chosen.ok_or_else(|| {
         let reasons: String =
             excluded.iter().map(|(reason, nodes)| format!("\n* {nodes} excluded: {reason}")).collect();

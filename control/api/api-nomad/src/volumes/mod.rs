@@ -207,8 +207,8 @@ pub(crate) async fn detach(State(state): AppState, Path(id): Path<Name>, options
 }
 
 fn parse_spec(options: &QueryOptions, id: &Name, body: &[u8]) -> Result<VolumeSpec, HttpError> {
-    let VolumeBody { mut volumes } = read_body(body)?;
-    let (Some(volume), true) = (volumes.pop(), volumes.is_empty()) else {
+    let VolumeBody { volumes } = read_body(body)?;
+    let Ok([volume]) = <[_; 1]>::try_from(volumes) else {
         return Err(invalid(options, "missing volume definition: Volumes must contain exactly one volume"));
     };
     if volume.namespace.as_deref().is_some_and(|name| !name.is_empty() && name != options.namespace()) {

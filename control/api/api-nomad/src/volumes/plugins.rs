@@ -37,14 +37,17 @@ impl<'a> Plugin<'a> {
 
     pub fn of(catalog: &'a Catalog, id: &str) -> Plugin<'a> {
         let mut plugin = Plugin::default();
-        let nodes = catalog.nodes().iter().filter(|node| node.status.is_reachable());
-        let local = nodes.filter_map(|node| Some((node, node.inventory.plugins.get(id)?)));
-        local.for_each(|(node, local)| plugin.add(node, local));
+        for node in catalog.nodes().iter().filter(|node| node.status.is_reachable()) {
+            if let Some(local) = node.inventory.plugins.get(id) {
+                plugin.add(node, local);
+            }
+        }
         plugin
     }
 
     fn add(&mut self, node: &'a Node, local: &'a CsiPlugin) {
-        (self.provider, self.version) = (&local.provider, &local.version);
+        self.provider = &local.provider;
+        self.version = &local.version;
         self.nodes.extend(local.node.as_ref().map(|part| (node, part)));
         self.controllers.extend(local.controller.map(|part| (node, part)));
     }

@@ -121,9 +121,11 @@ impl Submission<'_> {
             }
         }
 
+        for region in &rollout.skipped {
+            warnings.push(format!("Region `{region}` is down and keeps its version; submit the job again later."));
+        }
+
         // Several regions may give the same warning, so show each line once.
-        let skipped = |region| format!("Region `{region}` is down and keeps its version; submit the job again later.");
-        warnings.extend(rollout.skipped.iter().map(skipped));
         let mut seen = std::collections::BTreeSet::new();
         warnings.retain(|line| seen.insert(line.clone()));
         Ok(JobRegisterResponse { warnings: warnings.join("\n"), rollout_id: rollout.id.clone(), ..response })
