@@ -206,43 +206,70 @@ pub(crate) fn authorize_change(
     catalog: &Catalog,
     change: &ExternalChange,
 ) -> Result<(), HttpError> {
-    // Replacing or removing a check needs the permission for its present owner: its service, or its node if it has no
-    // service.
-    let write_node = |name: &str| options.require(Permission::Resource { kind: Kind::Node, name, verb: Verb::Write });
-    let write_service = |name: &str| require_service(options, name, Verb::Write);
-    // The catalog rejects a check of an unknown service.
-    let write_instance = |node: &str, id: &str| registered_service(catalog, node, id).map_or(Ok(()), write_service);
-    let write_check = |node: &str, id: &str| match catalog
-        .registrations()
-        .external_check(node, id)
-        .map(|existing| existing.service_id.as_str())
-    {
-        Some("") => write_node(node),
-        Some(service) => write_instance(node, service),
-        None => Ok(()),
-    };
-
     match change {
         ExternalChange::Register(external) => {
-            external.catalog_entry.iter().try_for_each(|entry| write_instance(&entry.node, &entry.id))?;
-            // A proxy also needs the permission for the service that it stands in front of.
-            let verbatim = external.catalog_entry.as_ref().and_then(|entry| entry.verbatim.as_ref());
-            let proxied = verbatim.and_then(|given| consul_api::ServiceExtras::decode(&given.extras).proxied_service());
-            proxied.iter().chain([&external.service]).try_for_each(|name| require_service(options, name, Verb::Write))
+            if let Some(entry) = &external.catalog_entry {
+                require_instance(options, catalog, &entry.node, &entry.id, Verb::Write)?;
+                // A proxy also needs the permission for the service that it stands in front of.
+                if let Some(verbatim) = &entry.verbatim
+                    && let Some(proxied) = consul_api::ServiceExtras::decode(&verbatim.extras).proxied_service()
+                {
+                    require_service(options, &proxied, Verb::Write)?;
+                }
+            }
+            require_service(options, &external.service, Verb::Write)
         }
         ExternalChange::Deregister { id } => {
-            catalog.services().instances_of_alloc(*id).iter().try_for_each(|existing| write_service(&existing.service))
-        }
-        ExternalChange::SetNode(ExternalNode { name, .. }) | ExternalChange::RemoveNode { name } => write_node(name),
-        ExternalChange::SetCheck(check) => {
-            write_check(&check.node, &check.check.id)?;
-            match check.service_id.as_str() {
-                "" => write_node(&check.node),
-                id => write_instance(&check.node, id),
+            for existing in catalog.services().instances_of_alloc(*id) {
+                require_service(options, &existing.service, Verb::Write)?;
             }
+            Ok(())
         }
-        ExternalChange::RemoveCheck { node, id } => write_check(node, id),
+        ExternalChange::SetNode(ExternalNode { name, .. }) | ExternalChange::RemoveNode { name } => {
+            require_node(options, name, Verb::Write)
+        }
+        ExternalChange::SetCheck(check) => {
+            // The check that it replaces may have another owner.
+            if let Some(existing) = catalog.registrations().external_check(&check.node, &check.check.id) {
+                require_check_owner(options, catalog, &check.node, &existing.service_id)?;
+            }
+            require_check_owner(options, catalog, &check.node, &check.service_id)
+        }
+        ExternalChange::RemoveCheck { node, id } => match catalog.registrations().external_check(node, id) {
+            Some(existing) => require_check_owner(options, catalog, node, &existing.service_id),
+            None => Ok(()),
+        },
     }
+}
+
+/// Requires write permission for a check's service, or for its node if it has no service.
+fn require_check_owner(
+    options: &QueryOptions,
+    catalog: &Catalog,
+    node: &str,
+    service_id: &str,
+) -> Result<(), HttpError> {
+    match service_id {
+        "" => require_node(options, node, Verb::Write),
+        // An unknown service passes here, but the catalog rejects a check of one.
+        id => require_instance(options, catalog, node, id, Verb::Write),
+    }
+}
+
+/// Requires the permission for the service that is registered under `id`, if there is one.
+fn require_instance(
+    options: &QueryOptions,
+    catalog: &Catalog,
+    node: &str,
+    id: &str,
+    verb: Verb,
+) -> Result<(), HttpError> {
+    let Some(name) = registered_service(catalog, node, id) else { return Ok(()) };
+    require_service(options, name, verb)
+}
+
+fn require_node(options: &QueryOptions, name: &str, verb: Verb) -> Result<(), HttpError> {
+    options.require(Permission::Resource { kind: Kind::Node, name, verb })
 }
 
 fn require_service(options: &QueryOptions, name: &str, verb: Verb) -> Result<(), HttpError> {
@@ -251,22 +278,23 @@ fn require_service(options: &QueryOptions, name: &str, verb: Verb) -> Result<(),
 
 /// Checks whether the caller may read the record.
 pub(crate) fn authorize_read(options: &QueryOptions, catalog: &Catalog, id: &ExternalId) -> Result<(), HttpError> {
-    let service = |node: &str, id: &str| {
-        registered_service(catalog, node, id).map_or(Ok(()), |name| require_service(options, name, Verb::Read))
-    };
-
     // Every record needs the permission for its node. A service, and a check of one, also need that for the service.
     let (ExternalId::Node { name: node } | ExternalId::Service { node, .. } | ExternalId::Check { node, .. }) = id;
-    options.require(Permission::Resource { kind: Kind::Node, name: node, verb: Verb::Read })?;
+    require_node(options, node, Verb::Read)?;
     match id {
         ExternalId::Node { .. } => Ok(()),
-        ExternalId::Service { node, id } => service(node, id),
+        ExternalId::Service { node, id } => require_instance(options, catalog, node, id, Verb::Read),
         ExternalId::Check { node, id } => {
-            let of_agent =
-                catalog.nodes().named(node).into_iter().flat_map(|node| catalog.registrations().node_services(node.id));
-            let mut owners = of_agent.filter(|owner| owner.checks.iter().any(|check| check.id == *id));
-            owners.try_for_each(|owner| require_service(options, &owner.service, Verb::Read))?;
-            catalog.registrations().external_check(node, id).map_or(Ok(()), |check| service(node, &check.service_id))
+            // The check may be registered through the node's agent, or through the catalog.
+            if let Some(agent) = catalog.nodes().named(node) {
+                for owner in catalog.registrations().node_services(agent.id) {
+                    if owner.checks.iter().any(|check| check.id == *id) {
+                        require_service(options, &owner.service, Verb::Read)?;
+                    }
+                }
+            }
+            let Some(check) = catalog.registrations().external_check(node, id) else { return Ok(()) };
+            require_instance(options, catalog, node, &check.service_id, Verb::Read)
         }
     }
 }

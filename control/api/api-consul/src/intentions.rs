@@ -142,8 +142,10 @@ pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: Req
 
     // An intention that is replaced keeps its id.
     state.read_barrier().await?;
-    if let Some(existing) = state.snapshot().mesh().intention(&intention.source, &intention.destination) {
-        intention.details.iter_mut().for_each(|details| details.id = id_of(existing));
+    if let Some(existing) = state.snapshot().mesh().intention(&intention.source, &intention.destination)
+        && let Some(details) = &mut intention.details
+    {
+        details.id = id_of(existing);
     }
 
     let index = propose(&state, &options, IntentionChange::Set(intention), cas(&options)?).await?;
@@ -159,7 +161,9 @@ pub(crate) async fn update_by_id(
     let body = decode(&options, &body)?;
     let mut intention = from_request(&state, &options, services_of(&options, &body)?, body)?;
     let existing = find_writable(&state, &options, &id, "modify").await?;
-    intention.details.iter_mut().for_each(|details| details.id = id_of(&existing));
+    if let Some(details) = &mut intention.details {
+        details.id = id_of(&existing);
+    }
 
     // Intentions are stored by source and destination, so a change of either has to remove the old record.
     let source = existing.source.clone();
@@ -258,8 +262,15 @@ fn from_request(
     let created_at = Timestamp::NEVER;
     let updated_at = Timestamp::NEVER;
     let details = has_details.then_some(IntentionDetails { id, meta, permissions, created_at, updated_at });
-    let (created_at_index, modified_at_index) = Default::default();
-    let intention = Intention { source, destination, allow, description, details, created_at_index, modified_at_index };
+    let intention = Intention {
+        source,
+        destination,
+        allow,
+        description,
+        details,
+        created_at_index: Index::default(),
+        modified_at_index: Index::default(),
+    };
     intention.check().map_err(|reason| refuse(reason.as_str()))?;
     Ok(intention)
 }

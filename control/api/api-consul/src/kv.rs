@@ -94,7 +94,8 @@ async fn list(state: &ServerState, prefix: &str, options: &QueryOptions) -> ApiR
 fn empty_not_found(state: &ServerState, options: &QueryOptions, index: Index) -> ApiResult {
     let mut response = write_json(state, options, index, &())?;
     response.headers_mut().remove(header::CONTENT_TYPE);
-    (*response.status_mut(), *response.body_mut()) = (StatusCode::NOT_FOUND, Body::empty());
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    *response.body_mut() = Body::empty();
     Ok(with_index(response, index))
 }
 

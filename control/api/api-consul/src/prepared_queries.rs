@@ -314,21 +314,24 @@ pub(crate) async fn execute(
     let params = params.near_by_default(&query.near);
 
     // Collect the datacenters for a failover: this cluster's, and then those of other regions.
-    let own: Vec<String> = datacenters::all(&catalog, state.datacenter()).into_iter().map(str::to_owned).collect();
+    let mut others: Vec<String> =
+        datacenters::all(&catalog, state.datacenter()).into_iter().map(str::to_owned).collect();
     // A request from another region is not forwarded again.
-    let mut linked = if from_region.is_none() { state.regions().datacenters() } else { Default::default() };
     if from_region.is_none() {
-        linked.extend(
-            catalog.regions().imports().regions.values().flat_map(|record| record.profile.datacenters.iter().cloned()),
-        );
+        let mut linked = state.regions().datacenters();
+        for record in catalog.regions().imports().regions.values() {
+            linked.extend(record.profile.datacenters.iter().cloned());
+        }
+        others.extend(linked);
     }
-    let others: Vec<String> = own.iter().cloned().chain(linked).collect();
 
     // The search starts in the datacenter that the request names. If it names none, a query with a failover starts in
     // that of the client's node, and any other covers the whole cluster. Another region's instances come from its
     // exports if it exports the service, and otherwise from a request to it.
-    let of_servers = || datacenters::consul_name(&catalog, state.datacenter());
-    let client = params.client_node(&catalog).map_or_else(of_servers, |node| node.consul_datacenter());
+    let client = match params.client_node(&catalog) {
+        Some(node) => node.consul_datacenter(),
+        None => datacenters::consul_name(&catalog, state.datacenter()),
+    };
     let mut nodes = Vec::new();
     let mut failovers = 0;
     let mut found_in = client;
@@ -343,7 +346,8 @@ pub(crate) async fn execute(
             },
         };
         if !nodes.is_empty() {
-            (failovers, found_in) = (number, datacenter.unwrap_or(client));
+            failovers = number;
+            found_in = datacenter.unwrap_or(client);
             break;
         }
     }

@@ -22,7 +22,9 @@ pub(crate) async fn register(State(state): AppState, options: QueryOptions, body
     let node: CatalogNodeRequest = decode(&body)?;
     let request: CatalogRegistration = decode(&body)?;
     if state.compatibility_mode() {
-        request.check.iter().chain(&request.checks).try_for_each(check_durations)?;
+        for check in request.check.iter().chain(&request.checks) {
+            check_durations(check)?;
+        }
     }
     let index = try_register(&state, &options, node, request).await.map_err(|error| as_server_error(&state, error))?;
     Ok(json_response(&state, &options, index, &true))
@@ -53,11 +55,15 @@ async fn try_register(
             }
         }
         None => {
-            changes.extend(state.compatibility_mode().then(|| renamed(&catalog, &node)).flatten());
+            if state.compatibility_mode() {
+                changes.extend(renamed(&catalog, &node));
+            }
             changes.push(set_node(node.clone())?);
         }
     }
-    changes.extend(request.service.map(|service| set_service(service, &node, &catalog)).transpose()?);
+    if let Some(service) = request.service {
+        changes.push(set_service(service, &node, &catalog)?);
+    }
     for check in request.check.into_iter().chain(request.checks) {
         changes.push(set_check(check, &node.node)?);
     }
@@ -68,7 +74,9 @@ async fn try_register(
     if changes.len() == unchecked {
         return Ok(catalog.index());
     }
-    changes.iter().skip(unchecked).try_for_each(|change| authorize_change(options, &catalog, change))?;
+    for change in changes.iter().skip(unchecked) {
+        authorize_change(options, &catalog, change)?;
+    }
 
     let Some(command) = command(changes) else { return Ok(catalog.index()) };
     match state.propose(command).await {

@@ -90,7 +90,9 @@ fn parse_session(
     let provided: Vec<&Vec<String>> = [&body.checks, &body.node_checks].into_iter().flatten().collect();
     let service_checks: BTreeSet<String> = body.service_checks.iter().map(|check| check.id.clone()).collect();
     let mut checks: BTreeSet<String> = provided.iter().copied().flatten().chain(&service_checks).cloned().collect();
-    checks.extend(provided.is_empty().then(|| NODE_CHECK_ID.to_owned()));
+    if provided.is_empty() {
+        checks.insert(NODE_CHECK_ID.to_owned());
+    }
     // A session created without this check does not end with its node, because its client may still be working there
     // while the node counts as down. On an external node, it is a check like any other.
     let is_tied = external_node.is_none() && checks.remove(NODE_CHECK_ID);
@@ -139,24 +141,27 @@ fn catalog_record_with_checks(catalog: &Catalog, node: NodeId, checks: &BTreeSet
 
 /// Says in Consul's words what the catalog would refuse.
 fn check_checks(catalog: &Catalog, session: &LockSession) -> Result<(), HttpError> {
-    // A check may be registered through the catalog, or through the agent for the node or for one of its services.
-    let find = |id: &str| -> Option<&NodeCheck> {
-        if let Some(node) = &session.details.external_node
-            && let Some(external) = catalog.registrations().external_check(node, id)
-        {
-            return Some(&external.check);
+    for id in &session.checks {
+        let Some(check) = find_check(catalog, session, id) else {
+            return Err(HttpError::bad_request(format!("Missing check '{id}' registration at the session's node")));
+        };
+        if check.health == Health::Critical {
+            return Err(HttpError::bad_request(format!("Check '{id}' is in critical state; retry when it passes")));
         }
-        let of_services = catalog.registrations().node_services(session.node_id?).flat_map(|service| &service.checks);
-        catalog.registrations().node_checks(session.node_id?).iter().chain(of_services).find(|check| check.id == id)
-    };
+    }
+    Ok(())
+}
 
-    session.checks.iter().try_for_each(|id| match find(id).map(|check| check.health) {
-        None => Err(HttpError::bad_request(format!("Missing check '{id}' registration at the session's node"))),
-        Some(Health::Critical) => {
-            Err(HttpError::bad_request(format!("Check '{id}' is in critical state; retry when it passes")))
-        }
-        Some(Health::Passing | Health::Warning) => Ok(()),
-    })
+/// A check may be registered through the catalog, or through the agent for the node or for one of its services.
+fn find_check<'a>(catalog: &'a Catalog, session: &LockSession, id: &str) -> Option<&'a NodeCheck> {
+    if let Some(node) = &session.details.external_node
+        && let Some(external) = catalog.registrations().external_check(node, id)
+    {
+        return Some(&external.check);
+    }
+    let node_id = session.node_id?;
+    let of_services = catalog.registrations().node_services(node_id).flat_map(|service| &service.checks);
+    catalog.registrations().node_checks(node_id).iter().chain(of_services).find(|check| check.id == id)
 }
 
 fn parse_ttl(text: &str, min: Duration) -> Result<Option<Duration>, HttpError> {

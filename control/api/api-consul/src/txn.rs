@@ -47,14 +47,15 @@ pub(crate) async fn run(State(state): State<Arc<ServerState>>, options: QueryOpt
     let steps = match parser.authorized_steps(&options, operations) {
         Ok(steps) => steps,
         Err(failures) => {
-            let errors = failures.into_iter().map(|(op_index, error)| {
-                match as_failed_operation(&error).filter(|_| parser.style == Style::Consul) {
-                    Some(what) => Ok(TxnError { op_index, what }),
-                    None => Err(error),
+            let mut errors = Vec::new();
+            for (op_index, error) in failures {
+                match as_failed_operation(&error) {
+                    Some(what) if parser.style == Style::Consul => errors.push(TxnError { op_index, what }),
+                    _ => return Err(error),
                 }
-            });
-            let errors = Some(errors.collect::<Result<_, _>>()?);
-            let response = TxnResponse { results: None, errors, meta: Some(query_meta(&state, &options)) };
+            }
+            let response =
+                TxnResponse { results: None, errors: Some(errors), meta: Some(query_meta(&state, &options)) };
             return Ok((StatusCode::CONFLICT, axum::Json(response)).into_response());
         }
     };

@@ -61,9 +61,12 @@ pub(crate) async fn bootstrap(
     // already, and must be a process on a server's machine.
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    let done_at = Some(catalog.acl().consul_bootstrapped_at()).filter(|index| *index != Index(0));
-    let owned_since = || owned_since(&state, &catalog).filter(|_| !request.has_management_token());
-    if let Some(index) = done_at.or_else(owned_since) {
+    let closed_at = match catalog.acl().consul_bootstrapped_at() {
+        Index(0) if request.has_management_token() => None,
+        Index(0) => owned_since(&state, &catalog),
+        index => Some(index),
+    };
+    if let Some(index) = closed_at {
         return Err(HttpError::forbidden(format!(
             "Permission denied: ACL bootstrap no longer allowed (reset index: {index}); to get another management \
              token, set `acl.tokens.initial_management` on a server and restart it"
@@ -284,16 +287,11 @@ pub(crate) async fn list(
     }
 
     let is_wanted = |token: &&Arc<ConsulToken>| {
-        let mut identities = token.grants.identities.iter();
-        let is_service = |kind: &IdentityKind| match kind {
-            IdentityKind::Template(name) => name == acl::PolicyTemplate::SERVICE.name,
-            kind => *kind == IdentityKind::Service,
-        };
         method.is_none_or(|name| token.login.as_ref().is_some_and(|login| login.auth_method == name))
             && !token.has_expired(clock::now())
             && policy.is_none_or(|id| token.grants.policies.iter().any(|linked| linked.to_string() == id))
             && role.is_none_or(|id| token.roles.iter().any(|linked| linked.to_string() == id))
-            && service.is_none_or(|name| identities.any(|one| is_service(&one.kind) && one.name == name))
+            && service.is_none_or(|name| has_service_identity(token, name))
     };
 
     blocking_query(&state, &options, &[Table::Access], |catalog| {
@@ -302,6 +300,13 @@ pub(crate) async fn list(
         Ok(catalog.acl().consul_tokens().filter(is_wanted).map(view).collect::<Vec<_>>())
     })
     .await
+}
+
+fn has_service_identity(token: &ConsulToken, service: &str) -> bool {
+    token.grants.identities.iter().filter(|identity| identity.name == service).any(|identity| match &identity.kind {
+        IdentityKind::Template(name) => name == acl::PolicyTemplate::SERVICE.name,
+        kind => *kind == IdentityKind::Service,
+    })
 }
 
 /// As in Consul, an expired token counts as deleted.

@@ -46,13 +46,14 @@ pub(crate) async fn roots(State(state): AppState, ConsulParams { options, .. }: 
 fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
     let trust_domain = trust_domain(catalog);
     let index = catalog.table_index(Table::Cluster).0;
-    let to_root = |(position, authority): (usize, &CertificateAuthority)| {
+    let mut roots = Vec::new();
+    for (position, authority) in catalog.cluster().service_authorities().enumerate() {
         let der = &authority.certificate_der;
         let details =
             CertificateDetails::of(der).map_err(|error| HttpError::internal(format!("invalid CA: {error}")))?;
         // The first authority is the one that signs. The cross-signed certificate links it to the previous one.
         let cross = catalog.cluster().cross_certificate_der().filter(|_| position == 0);
-        Ok(CaRoot {
+        roots.push(CaRoot {
             id: colon_hex(&pki::sha256(der)[..ROOT_ID_BYTES]),
             name: details.common_name,
             // The lowest 48 bits, which every JSON parser reads exactly.
@@ -68,11 +69,9 @@ fn to_roots(catalog: &Catalog) -> Result<CaRoots, HttpError> {
             private_key_bits: KEY_BITS,
             create_index: index,
             modify_index: index,
-        })
-    };
+        });
+    }
 
-    let roots: Vec<CaRoot> =
-        catalog.cluster().service_authorities().enumerate().map(to_root).collect::<Result<_, HttpError>>()?;
     let active_root_id = roots.first().map(|root| root.id.clone()).unwrap_or_default();
     Ok(CaRoots { active_root_id, trust_domain, roots })
 }

@@ -44,66 +44,70 @@ pub(crate) async fn ingress_health(
     let entries = config_entries::load(&catalog);
     let is_readable =
         params.options.may(Permission::Service { namespace: namespace::split(&name).0, name: &name, verb: Verb::Read });
-    let leads_there = |gateway: &&str| {
-        let is_wanted = |row: &GatewayService| row.port.is_some() && row.service.name == name;
-        is_readable && services_of(&catalog, &entries, gateway).iter().any(is_wanted)
-    };
-    let gateways = entries.ingress_gateways().map(|(gateway, _)| gateway).filter(leads_there);
+    let mut instances = Vec::new();
+    if is_readable {
+        for (gateway, _) in entries.ingress_gateways() {
+            let services = services_of(&catalog, &entries, gateway);
+            if services.iter().any(|row| row.port.is_some() && row.service.name == name) {
+                instances.extend(of_service(&catalog, gateway, state.datacenter()));
+            }
+        }
+    }
 
-    let instances = gateways.flat_map(|gateway| of_service(&catalog, gateway, state.datacenter()));
-    let rows = service_entries(&params, &selected(&catalog, &params, instances));
+    let rows = service_entries(&params, &selected(&catalog, &params, instances.into_iter()));
     Ok(json_response(&state, &params.options, index(&catalog), &rows))
 }
 
 fn services_of(catalog: &Catalog, entries: &ConfigEntries, gateway: &str) -> Vec<GatewayService> {
-    // A wildcard yields a row for each service with instances in its namespace, except for the gateway itself.
-    let rows = |kind: GatewayKind, written: &str| {
-        let (of_namespace, name) = namespace::split(written);
-        let is_covered = |key: &&str| namespace::split(key).0 == of_namespace && *key != gateway;
-        let keys: BTreeSet<&str> = if name == ANY {
-            catalog.services().instances().map(|instance| instance.service.as_str()).filter(is_covered).collect()
-        } else {
-            [written].into()
-        };
-        let row = |key: &str| GatewayService {
-            gateway: ServiceName { name: gateway.to_owned() },
-            service: ServiceName { name: key.to_owned() },
-            gateway_kind: kind.consul_kind().to_owned(),
-            from_wildcard: name == ANY,
-            ..GatewayService::default()
-        };
-        keys.into_iter().map(row).collect::<Vec<_>>()
-    };
-
     // An ingress gateway has rows for each listener. A wildcard there covers only services that speak HTTP.
     let mut all = Vec::new();
     for listener in entries.ingress_gateway(gateway).into_iter().flat_map(|entry| &entry.listeners) {
         for service in &listener.services {
-            let is_served = |row: &GatewayService| !row.from_wildcard || entries.protocol(&row.service.name).is_http();
-            all.extend(rows(GatewayKind::Ingress, &service.service).into_iter().filter(is_served).map(|row| {
-                GatewayService {
-                    port: Some(listener.port),
-                    protocol: Some(listener.protocol.as_str().to_owned()),
-                    hosts: service.hosts.clone(),
-                    ..row
+            for mut row in expand(catalog, gateway, GatewayKind::Ingress, &service.service) {
+                if row.from_wildcard && !entries.protocol(&row.service.name).is_http() {
+                    continue;
                 }
-            }));
+                row.port = Some(listener.port);
+                row.protocol = Some(listener.protocol.as_str().to_owned());
+                row.hosts = service.hosts.clone();
+                all.push(row);
+            }
         }
     }
 
     // A terminating gateway has one row for each service: a link by name takes precedence over a wildcard.
     let Some(entry) = entries.terminating_gateway(gateway) else { return all };
     for linked in &entry.services {
-        let is_decisive = |row: &GatewayService| entry.link(&row.service.name) == Some(linked);
-        all.extend(rows(GatewayKind::Terminating, &linked.service).into_iter().filter(is_decisive).map(|row| {
-            GatewayService {
-                ca_file: linked.ca_file.clone(),
-                cert_file: linked.cert_file.clone(),
-                key_file: linked.key_file.clone(),
-                sni: linked.sni.clone(),
-                ..row
+        for mut row in expand(catalog, gateway, GatewayKind::Terminating, &linked.service) {
+            if entry.link(&row.service.name) != Some(linked) {
+                continue;
             }
-        }));
+            row.ca_file = linked.ca_file.clone();
+            row.cert_file = linked.cert_file.clone();
+            row.key_file = linked.key_file.clone();
+            row.sni = linked.sni.clone();
+            all.push(row);
+        }
     }
     all
+}
+
+/// The rows for a service as a gateway's entry names it. A wildcard yields a row for each service with instances in its
+/// namespace, except for the gateway itself.
+fn expand(catalog: &Catalog, gateway: &str, kind: GatewayKind, written: &str) -> Vec<GatewayService> {
+    let (of_namespace, name) = namespace::split(written);
+    let keys: BTreeSet<&str> = if name == ANY {
+        let all = catalog.services().instances().map(|instance| instance.service.as_str());
+        all.filter(|key| namespace::split(key).0 == of_namespace && *key != gateway).collect()
+    } else {
+        [written].into()
+    };
+    let rows = keys.into_iter().map(|key| GatewayService {
+        gateway: ServiceName { name: gateway.to_owned() },
+        service: ServiceName { name: key.to_owned() },
+        gateway_kind: kind.consul_kind().to_owned(),
+        from_wildcard: name == ANY,
+        ..GatewayService::default()
+    });
+    rows.collect()
 }

@@ -146,22 +146,28 @@ impl<'a> Listing<'a> {
 
     /// Finds a node by its name, its id or a unique prefix of that, if the caller may see it.
     pub fn find_host(&self, wanted: &str) -> Option<Host<'a>> {
+        self.resolve_host(wanted).filter(|host| self.params.matches_host(host))
+    }
+
+    fn resolve_host(&self, wanted: &str) -> Option<Host<'a>> {
         let catalog = self.catalog;
         let by_id = || catalog.nodes().get(NodeId(wanted.parse().ok()?));
-        let with_agent = catalog.nodes().named(wanted).or_else(by_id).map(|node| Host::Node(node));
-        let exact =
-            with_agent.or_else(|| catalog.registrations().external_node(wanted).map(|node| Host::ExternalNode(node)));
+        if let Some(node) = catalog.nodes().named(wanted).or_else(by_id) {
+            return Some(Host::Node(node));
+        }
+        if let Some(node) = catalog.registrations().external_node(wanted) {
+            return Some(Host::ExternalNode(node));
+        }
 
         // Without an exact match, accept the name in another case, and then a prefix that only one node's id has.
-        let similar = || {
-            let hosts = self.hosts();
-            let prefix = wanted.to_ascii_lowercase();
-            let mut by_prefix =
-                hosts.iter().filter(|host| prefix.len() >= ID_PREFIX_MIN && host.id().starts_with(&prefix));
-            let by_name = hosts.iter().find(|host| host.name().eq_ignore_ascii_case(wanted));
-            by_name.or_else(|| by_prefix.next().filter(|_| by_prefix.next().is_none())).copied()
-        };
-        exact.or_else(similar).filter(|host| self.params.matches_host(host))
+        let hosts = self.hosts();
+        if let Some(host) = hosts.iter().find(|host| host.name().eq_ignore_ascii_case(wanted)) {
+            return Some(*host);
+        }
+        let prefix = wanted.to_ascii_lowercase();
+        let mut by_prefix = hosts.iter().filter(|host| prefix.len() >= ID_PREFIX_MIN && host.id().starts_with(&prefix));
+        let first = by_prefix.next()?;
+        by_prefix.next().is_none().then_some(*first)
     }
 
     /// The instances on all matching nodes.

@@ -49,7 +49,9 @@ pub(crate) async fn state(State(state): AppState, request: OperatorRequest) -> A
 
 async fn assess(state: &ServerState) -> Result<AutopilotHealth, HttpError> {
     let mut health = autopilot::health(state).await?;
-    health.servers.iter_mut().for_each(|server| server.version = consul_version(state, &server.version).to_owned());
+    for server in &mut health.servers {
+        server.version = consul_version(state, &server.version).to_owned();
+    }
 
     if state.compatibility_mode() {
         let catalog = state.snapshot();

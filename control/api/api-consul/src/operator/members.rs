@@ -60,8 +60,8 @@ async fn list_servers(state: &ServerState, request: &OperatorRequest) -> ApiResu
 pub(crate) async fn describe_caller(State(state): AppState, request: OperatorRequest) -> ApiResult {
     let node = request.node.ok_or_else(|| HttpError::not_found("the node has not registered yet"))?;
     let catalog = state.snapshot();
-    let count =
-        |is_alive: bool| catalog.nodes().iter_named().filter(|node| node.status.is_reachable() == is_alive).count();
+    let members = catalog.nodes().iter_named().count();
+    let failed = catalog.nodes().iter_named().filter(|node| !node.status.is_reachable()).count();
     let server = server_of(&state, &catalog, &node);
 
     let mut stats = json!({
@@ -73,8 +73,8 @@ pub(crate) async fn describe_caller(State(state): AppState, request: OperatorReq
             "leader_addr": state.leader_address().map(|address| address.to_string()).unwrap_or_default(),
         },
         "serf_lan": {
-            "members": (count(true) + count(false)).to_string(),
-            "failed": count(false).to_string(),
+            "members": members.to_string(),
+            "failed": failed.to_string(),
             "left": catalog.nodes().left(clock::now()).count().to_string(),
             "encrypted": "true",
         },
@@ -83,10 +83,13 @@ pub(crate) async fn describe_caller(State(state): AppState, request: OperatorReq
     // The request may have reached another server than the node's own.
     if server.is_some_and(|server| server.id == state.id()) {
         stats["raft"] = raft_stats(&state);
-    } else if let Some(hello) = async { state.membership().hello_of(server?.id).await }.await {
+    } else if let Some(server) = server
+        && let Some(hello) = state.membership().hello_of(server.id).await
+    {
         let role = if state.leader().is_some_and(|leader| leader.0 == hello.id) { "Leader" } else { "Follower" };
         let mut raft = raft_stats(&state);
-        (raft["state"], raft["applied_index"]) = (role.into(), hello.applied.to_string().into());
+        raft["state"] = role.into();
+        raft["applied_index"] = hello.applied.to_string().into();
         stats["raft"] = raft;
     }
 
