@@ -96,9 +96,12 @@ fn merge(catalog: &Catalog, address: IpAddr, pool: &AddressPool, nodes: &[&str],
         // A holder knows the names in its reason best.
         let is_holder = status.holders.iter().any(|holder| holder == node);
         if status.since > merged.since || (status.since == merged.since && is_holder) {
-            (merged.reason, merged.since) = (status.reason.clone(), status.since);
+            merged.reason = status.reason.clone();
+            merged.since = status.since;
         }
-        status.problems.iter().for_each(|problem| problems.entry(problem).or_default().push(node));
+        for problem in &status.problems {
+            problems.entry(problem).or_default().push(node);
+        }
     }
     merged.holders.sort();
     merged.holders.dedup();

@@ -35,18 +35,16 @@ pub(crate) async fn jobs(State(state): AppState, options: QueryOptions) -> ApiRe
     let with_children = options.is_true_by_default("include_children")?;
 
     // Listing a job takes `list-jobs`, but the cause of its failure is shown only with `read-job`.
-    let listed: Vec<(Arc<Job>, bool)> = {
-        let scope = options.namespace_scope(&catalog, Capability::ListJobs)?;
-        let is_listed = |job: &&Arc<Job>| {
-            (with_children || job.parent.is_none())
-                && scope.contains(job.id.namespace())
-                && options.matches_prefix(job.id.name())
-        };
-        let may_read = |job: &Job| {
-            options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
-        };
-        catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect()
-    };
+    let scope = options.namespace_scope(&catalog, Capability::ListJobs)?;
+    let mut listed = Vec::new();
+    for job in catalog.jobs().iter() {
+        let namespace = job.id.namespace();
+        if (with_children || job.parent.is_none()) && scope.contains(namespace) && options.matches_prefix(job.id.name())
+        {
+            let may_read = options.may(Permission::Namespace { namespace, capability: Capability::ReadJob });
+            listed.push((Arc::clone(job), may_read));
+        }
+    }
 
     let index = catalog.index();
     let now = clock::now();

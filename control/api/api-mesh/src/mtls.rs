@@ -28,7 +28,8 @@ pub(crate) async fn status(State(state): AppState, options: QueryOptions) -> Api
     // A node that the caller may not read stays in the list, but without its name and reason.
     for problem in status.waiting.iter_mut().chain(&mut status.problems) {
         if !options.may(Permission::Resource { kind: Kind::Node, name: &problem.node, verb: Verb::Read }) {
-            (problem.node, problem.reason) = (String::new(), "a node that this token may not read".to_owned());
+            problem.node = String::new();
+            problem.reason = "a node that this token may not read".to_owned();
         }
     }
     Ok(json_response(&state, &options, Index(status.index), &status))
@@ -87,14 +88,15 @@ fn describe(catalog: &Catalog, rollout: &RolloutStatus) -> MeshStatus {
     let stage_max = rollout.scopes.iter().map(|one| one.stage).max().unwrap_or_default();
 
     // The nodes that hold up the rollout are listed apart from those that only have a problem.
-    let problems = |is_awaited: bool| {
-        let nodes = rollout.nodes.iter().filter(|node| node.hold.is_some() == is_awaited);
-        let mut found: Vec<_> =
-            nodes.filter_map(|node| problem(catalog.nodes().get(node.id)?, node, stage_max)).collect();
-        found.shared_sort_by(|a, b| a.node.cmp(&b.node));
-        found
-    };
-    let waiting = problems(true);
+    let mut waiting = Vec::new();
+    let mut problems = Vec::new();
+    for status in &rollout.nodes {
+        let Some(node) = catalog.nodes().get(status.id) else { continue };
+        let list = if status.hold.is_some() { &mut waiting } else { &mut problems };
+        list.extend(problem(node, status, stage_max));
+    }
+    waiting.shared_sort_by(|a, b| a.node.cmp(&b.node));
+    problems.shared_sort_by(|a, b| a.node.cmp(&b.node));
 
     MeshStatus {
         index: catalog.index().0,
@@ -103,7 +105,7 @@ fn describe(catalog: &Catalog, rollout: &RolloutStatus) -> MeshStatus {
         audit: settings.audit.iter().map(|(scope, audit)| ScopeAudit { scope: (&scope).into(), audit }).collect(),
         closes_revoked: settings.closes_revoked,
         waiting,
-        problems: problems(false),
+        problems,
         plain_connections: rollout.nodes.iter().fold(0, |sum, node| sum.saturating_add(node.plain_connections)),
     }
 }

@@ -68,25 +68,25 @@ pub(super) fn of_instance(
     state: InstanceState,
     job_time: Option<Timestamp>,
 ) -> String {
-    let of_alloc = || {
-        job_health::why_unhealthy(catalog, catalog.allocs().get(instance.alloc_id)?, instance.service_name(), job_time?)
-    };
-    let of_check = || {
-        let worst = failing_checks(catalog, instance).into_iter().max_by_key(|check| check.status == "critical")?;
-        // The output of a node's check is not the service's to read.
-        let is_of_node = worst.service_id.is_empty();
-        Some(if is_of_node {
-            FailingChecks::describe(&[worst.name])
-        } else {
-            job_health::describe_check(&worst.name, &worst.output)
-        })
-    };
     match state {
-        InstanceState::Critical | InstanceState::Warning => {
-            of_alloc().or_else(of_check).unwrap_or_else(|| FailingChecks::describe(&[]))
-        }
+        InstanceState::Critical | InstanceState::Warning => why_unhealthy(catalog, instance, job_time),
         InstanceState::Active if instance.weight == 0 => "its weight is 0".to_owned(),
         InstanceState::Active | InstanceState::Draining | InstanceState::Static => String::new(),
+    }
+}
+
+fn why_unhealthy(catalog: &Catalog, instance: &Instance, job_time: Option<Timestamp>) -> String {
+    if let Some(now) = job_time
+        && let Some(alloc) = catalog.allocs().get(instance.alloc_id)
+        && let Some(reason) = job_health::why_unhealthy(catalog, alloc, instance.service_name(), now)
+    {
+        return reason;
+    }
+    match failing_checks(catalog, instance).into_iter().max_by_key(|check| check.status == "critical") {
+        // The output of a node's check is not the service's to read.
+        Some(worst) if worst.service_id.is_empty() => FailingChecks::describe(&[worst.name]),
+        Some(worst) => job_health::describe_check(&worst.name, &worst.output),
+        None => FailingChecks::describe(&[]),
     }
 }
 
@@ -145,21 +145,17 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
 pub(crate) async fn answer_node(State(state): AppState) -> ApiResult {
     let catalog = state.snapshot();
     let list = move || {
-        let describe = |instance: &Instance| {
+        let mut failing = Vec::new();
+        for instance in catalog.services().instances().filter(|instance| instance.health == Health::Critical) {
             let critical = failing_checks(&catalog, instance).into_iter().filter(|check| check.status == "critical");
-            FailingChecks {
+            failing.push(FailingChecks {
                 service: instance.service.clone(),
                 alloc_id: instance.alloc_id.to_string(),
                 port: instance.port,
                 checks: critical.map(|check| check.name).collect(),
-            }
-        };
-        catalog
-            .services()
-            .instances()
-            .filter(|instance| instance.health == Health::Critical)
-            .map(describe)
-            .collect::<Vec<_>>()
+            });
+        }
+        failing
     };
     Ok(Json(offload::ROUTES.run(list).await?).into_response())
 }

@@ -12,23 +12,24 @@ pub(super) fn why_plain(
     instances: &[&Instance],
     policy: &MeshPolicy,
 ) -> String {
-    let of_tcp = || {
-        let is_external = |one: &&Instance| one.network == InstanceNetwork::External;
-        match policy.stage(service) {
+    let mut causes = Vec::new();
+    if traffic.transports.contains(&Transport::Plain) {
+        let has_external = instances.iter().any(|instance| instance.network == InstanceNetwork::External);
+        causes.push(match policy.stage(service) {
             _ if caller == Some(&Caller::Outside) => "clients outside the cluster use a port of the kernel",
             MtlsStage::Off => "the service's mode is off; see `meshctl mesh mode`",
             MtlsStage::Accepting => "the mode is being switched; see `meshctl mesh status`",
-            _ if instances.iter().any(is_external) => "an instance is outside the cluster",
+            _ if has_external => "an instance is outside the cluster",
             MtlsStage::Permissive if !policy.plain_nodes.is_empty() => {
                 "a node takes no tunnels, or connections are from before the switch; see `meshctl mesh status`"
             }
             _ => "connections are from before the switch, or use a published port",
-        }
-    };
-    let has = |transport| traffic.transports.contains(&transport);
-    let causes =
-        [has(Transport::Plain).then(of_tcp), has(Transport::PlainUdp).then_some("the mesh does not carry UDP")];
-    causes.into_iter().flatten().collect::<Vec<_>>().join("; ")
+        });
+    }
+    if traffic.transports.contains(&Transport::PlainUdp) {
+        causes.push("the mesh does not carry UDP");
+    }
+    causes.join("; ")
 }
 
 #[cfg(test)]

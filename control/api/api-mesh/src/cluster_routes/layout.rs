@@ -127,22 +127,22 @@ impl<'a> Topology<'a> {
 
         // The ingress's table has only the instances that get traffic. To show the others, build a second table for
         // their services as if all instances were healthy.
-        let keys_of = |is_wanted: &dyn Fn(&RouteSummary, &str) -> bool| -> BTreeSet<&str> {
-            let pairs = summaries.iter().flat_map(|route| route.services.iter().map(move |key| (route, key.as_str())));
-            pairs.filter(|(route, key)| is_wanted(route, key)).map(|(_, key)| key).collect()
-        };
-        let ailing = keys_of(&|_, key| self.instances_of(key).any(|one| !one.is_active()));
+        let routed = summaries.iter().flat_map(|route| &route.services).map(String::as_str);
+        let ailing: BTreeSet<&str> = routed.filter(|key| self.instances_of(key).any(|one| !one.is_active())).collect();
         let potential = self.potential_targets(ailing.into_iter(), self.overrides);
 
         // A third table, without the overrides, tells which targets an override has added or changed.
-        let overridden = keys_of(&|route, _| !route.overrides.is_empty());
+        let with_overrides = summaries.iter().filter(|route| !route.overrides.is_empty());
+        let overridden: BTreeSet<&str> = with_overrides.flat_map(|route| &route.services).map(String::as_str).collect();
         let original = self.potential_targets(overridden.into_iter(), &Overrides::default());
 
-        let route = |summary: RouteSummary| {
-            let [potential, original] = [&potential, &original].map(|by_route| by_route.get(&summary.route));
-            self.ingress_route(summary, potential.map_or(&[], Vec::as_slice), original.map_or(&[], Vec::as_slice))
-        };
-        summaries.into_iter().map(route).collect()
+        let mut routes = Vec::with_capacity(summaries.len());
+        for summary in summaries {
+            let potential = potential.get(&summary.route).map(Vec::as_slice).unwrap_or_default();
+            let original = original.get(&summary.route).map(Vec::as_slice).unwrap_or_default();
+            routes.push(self.ingress_route(summary, potential, original));
+        }
+        routes
     }
 
     fn ingress_route(
@@ -151,21 +151,21 @@ impl<'a> Topology<'a> {
         potential: &[TargetSummary],
         original: &[TargetSummary],
     ) -> RouteLayout<'a> {
-        let RouteSummary { route, services, targets, redirects, overrides, .. } = summary;
+        let RouteSummary { route, services, mut targets, redirects, overrides, .. } = summary;
 
         // The members are the present targets, followed with a share of 0 by the instances that are out.
+        for target in potential {
+            if self.instance(&target.service, target.address).is_some_and(|instance| !instance.is_active()) {
+                targets.push(TargetSummary { share: 0.0, ..target.clone() });
+            }
+        }
         let original: HashSet<_> = original.iter().map(|one| (&*one.service, one.address, &*one.options)).collect();
-        let is_out = |one: &&TargetSummary| self.instance(&one.service, one.address).is_some_and(|it| !it.is_active());
-        let out = potential.iter().filter(is_out).map(|target| TargetSummary { share: 0.0, ..target.clone() });
-        let member = |TargetSummary { service, address, share, options, .. }| Member {
-            instance: self.instance(&service, address),
-            is_overridden: !overrides.is_empty() && !original.contains(&(&*service, address, &*options)),
-            service,
-            address,
-            share,
-            options,
-        };
-        let members = targets.into_iter().chain(out).map(member).collect();
+        let mut members = Vec::with_capacity(targets.len());
+        for TargetSummary { service, address, share, options, .. } in targets {
+            let instance = self.instance(&service, address);
+            let is_overridden = !overrides.is_empty() && !original.contains(&(&*service, address, &*options));
+            members.push(Member { instance, is_overridden, service, address, share, options });
+        }
 
         let is_passthrough = route.starts_with("tls://") || route.starts_with("tcp://");
         let redirect =
@@ -234,6 +234,10 @@ fn port<'a>(
 }
 
 fn vips<'a>(service: &'a RoutedService, ipv6_prefix: Option<MappedIpv6Prefix>) -> Vec<RouteLayout<'a>> {
+    if service.vip.is_unspecified() {
+        return Vec::new();
+    }
+
     // A declared port has a route even while it has no instances.
     let mut ports: BTreeMap<KernelPort, Vec<&Instance>> = BTreeMap::new();
     for declared in &service.ports {
@@ -246,7 +250,8 @@ fn vips<'a>(service: &'a RoutedService, ipv6_prefix: Option<MappedIpv6Prefix>) -
         }
     }
 
-    let route = |(KernelPort { port, proto }, instances): (KernelPort, Vec<&'a Instance>)| {
+    let mut routes = Vec::new();
+    for (KernelPort { port, proto }, instances) in ports {
         let port = if port == EVERY_PORT { "any".to_owned() } else { port.to_string() };
         // The IPv4 address does not lead to instances that listen on IPv6 only.
         let is_ipv6_only = !instances.is_empty() && instances.iter().all(|one| !one.balancing.families.has_ipv4());
@@ -254,15 +259,15 @@ fn vips<'a>(service: &'a RoutedService, ipv6_prefix: Option<MappedIpv6Prefix>) -
             (IpAddr::V4(vip), Some(prefix)) if is_ipv6_only => prefix.map(vip).into(),
             _ => service.vip,
         };
-        RouteLayout {
+        routes.push(RouteLayout {
             kind: RouteKind::Vip,
             name: format!("{}:{port}/{}", host(address), proto.as_str()),
             services: vec![service.name.clone()],
             members: balanced(&instances),
             ..RouteLayout::default()
-        }
-    };
-    ports.into_iter().filter(|_| !service.vip.is_unspecified()).map(route).collect()
+        });
+    }
+    routes
 }
 
 /// The kernel balances among the active instances, or if there is none, among those that only drain.
@@ -287,7 +292,8 @@ fn balanced<'a>(instances: &[&'a Instance]) -> Vec<Member<'a>> {
 fn healed(service: &RoutedService) -> RoutedService {
     let mut service = service.clone();
     for instance in service.instances.iter_mut().filter(|instance| !instance.is_active()).map(Arc::make_mut) {
-        (instance.health, instance.draining) = (Health::Passing, false);
+        instance.health = Health::Passing;
+        instance.draining = false;
     }
     service
 }
@@ -318,7 +324,9 @@ fn requested_ports<'a>(
             layout.add_problem(&service.name, warning);
         }
 
-        routes.into_iter().for_each(|route| requested.entry(route).or_default().push(instance));
+        for route in routes {
+            requested.entry(route).or_default().push(instance);
+        }
     }
     requested
 }

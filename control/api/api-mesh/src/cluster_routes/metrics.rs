@@ -29,7 +29,9 @@ impl Measured {
             SeriesKey::Path(path) => Some(path.clone()),
             _ => None,
         });
-        paths.into_iter().for_each(|(path, total)| measured.add(path, &total));
+        for (path, total) in paths {
+            measured.add(path, &total);
+        }
         for ((service, alloc_id), total) in view.by_instance(window) {
             measured.services.entry(service).or_default().by_instance.insert(alloc_id, total);
         }
@@ -60,7 +62,9 @@ impl Measured {
         let totals = services.iter().filter_map(|service| self.services.get(service.as_str()));
         let mut totals = totals.filter_map(|totals| route.map_or(totals.of_vip.as_ref(), |it| totals.by_route.get(it)));
         let mut sum = totals.next()?.clone();
-        totals.for_each(|total| sum.add(total));
+        for total in totals {
+            sum.add(total);
+        }
         Some(sum.metrics())
     }
 

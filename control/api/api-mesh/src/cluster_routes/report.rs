@@ -84,26 +84,27 @@ pub(super) fn build(
     let keys = reporter.topology.service_keys().into_iter();
     let keys = keys.filter(|key| is_wanted(key) && (selection.route.is_none() || routed.contains(key)));
     let mut remote = super::remote::shares(routing);
-    let service = |key| {
+    let mut services = Vec::new();
+    for key in keys {
         let mut problems = layout.problems.remove(key).unwrap_or_default();
         let Remote { shares, problem } = remote.remove(key).unwrap_or_default();
         problems.extend(problem);
-        Service { remote: shares, ..reporter.service(key, problems) }
-    };
-    let services = keys.map(service).collect();
+        services.push(Service { remote: shares, ..reporter.service(key, problems) });
+    }
 
-    let route = |layout| {
-        let mut route = reporter.route(layout);
+    let mut routes = Vec::new();
+    for route_layout in layout.routes {
+        let mut route = reporter.route(route_layout);
         route.targets.truncate(selection.targets_max.unwrap_or(usize::MAX));
-        route
-    };
+        routes.push(route);
+    }
 
     // The routes reflect all overrides, but the text of an override is shown only to those who may read its key.
     let readable = super::overrides(sources.catalog, |key| reporter.may_read_key(key));
     let line = |OverrideLine { key, line, command }| Override { key, line, command };
     ClusterRoutes {
         generation: routing.generation.0,
-        routes: layout.routes.into_iter().map(route).collect(),
+        routes,
         services,
         overrides: readable.lines().iter().cloned().map(line).collect(),
         problems: readable.problems,
@@ -190,9 +191,13 @@ impl<'a> Reporter<'a> {
         let instances: Vec<&Instance> = self.topology.instances_of(key).collect();
 
         // Find the instances that get no traffic. If that is all of them, their reasons are the service's cause.
-        let states = instances.iter().map(|instance| (self.state_and_reason(instance), instance.weight));
-        let out = states.filter(|((state, _), weight)| !state.is_serving() || *weight == 0).map(|(state, _)| state);
-        let out: Vec<(InstanceState, String)> = out.collect();
+        let mut out = Vec::new();
+        for instance in &instances {
+            let (state, reason) = self.state_and_reason(instance);
+            if !state.is_serving() || instance.weight == 0 {
+                out.push((state, reason));
+            }
+        }
         let why_out = why_unserved(out.iter().map(|(state, reason)| (state.as_str(), reason.as_str())));
         let active = instances.len() - out.len();
         let routed = self.topology.service(key);
@@ -262,7 +267,8 @@ impl<'a> Reporter<'a> {
         }
 
         let is_guarded = instances.iter().any(|one| one.connect_port.is_some() || enforces_intentions(&one.meta));
-        let edge = |(caller, total): (Option<&traffic::Caller>, Total)| {
+        let mut edges = Vec::new();
+        for (caller, total) in by_peer {
             let traffic = total.metrics();
             // Nodes of release 0.1.0 refuse without reporting it.
             let is_refused = traffic.counters.connections_failed > 0 && (is_guarded || traffic.counters.denied > 0);
@@ -276,11 +282,10 @@ impl<'a> Reporter<'a> {
             let failing = causes::is_failing(&traffic);
             let cause = failing.then(|| causes::of_edge(&traffic, &Destination { denial, ..*destination }));
             let caller = caller.map_or_else(Peer::hidden, Peer::of_caller);
-            Edge { caller, failing, cause: cause.unwrap_or_default(), plain_cause, traffic }
-        };
+            edges.push(Edge { caller, failing, cause: cause.unwrap_or_default(), plain_cause, traffic });
+        }
 
         // Failing edges come first, and then the busiest.
-        let mut edges: Vec<Edge> = by_peer.into_iter().map(edge).collect();
         edges.shared_sort_by(|a, b| b.failing.cmp(&a.failing).then(b.traffic.rate.total_cmp(&a.traffic.rate)));
         edges
     }

@@ -56,7 +56,9 @@ pub(crate) async fn explain(
 
 fn parse(query: &UrlTraceQuery) -> Result<UrlRequest, UrlError> {
     let mut request = UrlRequest::parse(&query.url)?;
-    query.headers.lines().try_for_each(|line| request.add_header(line))?;
+    for line in query.headers.lines() {
+        request.add_header(line)?;
+    }
     request.client = query.client;
     Ok(request)
 }

@@ -22,11 +22,14 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
 
     // The cause of a failure is shown only for jobs that the caller may read, and not merely list.
     let with_children = options.get("search").is_some();
-    let is_listed = |job: &&Arc<Job>| (with_children || job.parent.is_none()) && scope.contains(job.id.namespace());
-    let may_read = |job: &Job| {
-        options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
-    };
-    let jobs: Vec<_> = catalog.jobs().iter().filter(is_listed).map(|job| (Arc::clone(job), may_read(job))).collect();
+    let mut jobs = Vec::new();
+    for job in catalog.jobs().iter() {
+        let namespace = job.id.namespace();
+        if (with_children || job.parent.is_none()) && scope.contains(namespace) {
+            let may_read = options.may(Permission::Namespace { namespace, capability: Capability::ReadJob });
+            jobs.push((Arc::clone(job), may_read));
+        }
+    }
 
     // The list is counted and sorted by state, so every job is assessed, and not only those of the page.
     let index = max_index(&catalog, &JOB_TABLES);
@@ -34,12 +37,13 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     let view = state.traffic().view();
     let list = move || {
         let recent = crate::health::recent_requests(&view, |_| true);
-        let assess = |(job, may_read): (Arc<Job>, bool)| {
+        let mut assessed = Vec::with_capacity(jobs.len());
+        for (job, may_read) in jobs {
             let JobHealth { state, desired, healthy, causes } = job_health(&catalog, &job, &recent, now);
             let cause = causes.first().filter(|_| may_read).map(|cause| cause.message.clone()).unwrap_or_default();
-            Assessed { job, state, desired, healthy, cause }
-        };
-        query.select(jobs.into_iter().map(assess).collect(), Row::new)
+            assessed.push(Assessed { job, state, desired, healthy, cause });
+        }
+        query.select(assessed, Row::new)
     };
     respond(&state, &options, index, list).await
 }

@@ -106,7 +106,9 @@ impl Attempt {
 
         // The seed yields the OIDC nonce and the PKCE verifier.
         let mut seed = [0; 32];
-        seed.chunks_mut(16).for_each(|half| half.copy_from_slice(&clock::random_bits().to_be_bytes()));
+        for half in seed.chunks_mut(16) {
+            half.copy_from_slice(&clock::random_bits().to_be_bytes());
+        }
         let mut flow = Flow::begin(&method, &self.body.redirect_uri, &self.body.client_nonce, seed, clock::now())
             .map_err(refused)?;
         flow.meta = self.meta(api)?;

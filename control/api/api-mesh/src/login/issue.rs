@@ -176,7 +176,9 @@ fn consul_token(
     for Binding { kind, name, variable } in bindings {
         let mut add = |kind, name, datacenters| {
             let identity = ConsulIdentity { kind, name, datacenters };
-            grants.identities.extend(identity_rules(&identity).is_some().then_some(identity));
+            if identity_rules(&identity).is_some() {
+                grants.identities.push(identity);
+            }
         };
         match kind {
             BindType::Service => add(IdentityKind::Service, name, Vec::new()),
@@ -190,7 +192,10 @@ fn consul_token(
         }
     }
 
-    (!roles.is_empty() || grants != Grants::default()).then(|| ConsulToken {
+    if roles.is_empty() && grants == Grants::default() {
+        return None;
+    }
+    Some(ConsulToken {
         accessor: new.accessor,
         digest: new.secret.stored.digest,
         sealed_secret: new.secret.stored.sealed.clone(),

@@ -55,12 +55,6 @@ pub(crate) async fn read(State(state): State<Arc<ServerState>>, options: QueryOp
     let readings = state.replica().timings().read();
     // Nomad's dashboards select by this label. It would make every series a new one for those made for meshctl.
     let host = options.compatibility_mode.then(|| state.name());
-    let with_host = |mut families: Vec<Family>| {
-        if let Some(host) = host {
-            families.iter_mut().for_each(|family| family.add_label("nomad.", "host", host));
-        }
-        families
-    };
 
     // The counters and timings of operations are families for Prometheus, but have lists of their own in Nomad's JSON.
     match options.get("format") {
@@ -68,19 +62,28 @@ pub(crate) async fn read(State(state): State<Arc<ServerState>>, options: QueryOp
             families.extend(readings.iter().flat_map(operations::to_families));
             let names = Names::from_query(options.get("names"), options.compatibility_mode);
             let names = names.map_err(|error| HttpError::bad_request(error.to_string()))?;
-            let text = metrics::encode(names.apply(with_host(families)));
+            let text = metrics::encode(names.apply(with_host_label(families, host)));
             Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
         }
         Some(other) => {
             Err(HttpError::bad_request(format!("invalid format `{other}`: expected prometheus, or none for JSON")))
         }
         None => {
-            let mut body = to_json(with_host(families), clock::now());
+            let mut body = to_json(with_host_label(families, host), clock::now());
             body["Counters"] = operations::to_json(&readings, Kind::Counter, host);
             body["Samples"] = operations::to_json(&readings, Kind::Timing, host);
             Ok(json_response(&state, &options, catalog.index(), &body))
         }
     }
+}
+
+fn with_host_label(mut families: Vec<Family>, host: Option<&str>) -> Vec<Family> {
+    if let Some(host) = host {
+        for family in &mut families {
+            family.add_label("nomad.", "host", host);
+        }
+    }
+    families
 }
 
 /// Nomad's JSON format. All values are counts, indices or timestamps, and so are written as integers.

@@ -37,7 +37,7 @@ pub(super) fn build(view: &View, access: &Access, service: Option<&str>, window:
     edges.truncate(limit);
 
     // A service's node shows all traffic to it, including that of omitted edges. A region's node sums its listed edges.
-    let peers: BTreeSet<Peer> = edges.iter().flat_map(|((from, to), _)| [from.clone(), to.clone()]).collect();
+    let mut peers: BTreeSet<Peer> = edges.iter().flat_map(|((from, to), _)| [from.clone(), to.clone()]).collect();
     let mut incoming = view.group(Family::Paths, window, |key| match key {
         SeriesKey::Path(path) => Some(Peer::of_service(&path.service)).filter(|peer| peers.contains(peer)),
         _ => None,
@@ -47,7 +47,6 @@ pub(super) fn build(view: &View, access: &Access, service: Option<&str>, window:
     }
 
     // If the ingress is on the map, add the edge that leads to it.
-    let mut peers = peers;
     let outside = Peer::of_caller(&Caller::Outside);
     let ingress = Peer::of_caller(&Caller::Ingress);
     if peers.contains(&ingress) {
@@ -56,19 +55,17 @@ pub(super) fn build(view: &View, access: &Access, service: Option<&str>, window:
         edges.push(((outside, ingress), from_outside));
     }
 
-    let to_node = |peer| MapNode { traffic: incoming.get(&peer).map(Total::metrics).unwrap_or_default(), peer };
-    let to_edge = |((from, to), edge): ((Peer, Peer), Edge)| MapEdge {
+    let nodes = peers.into_iter().map(|peer| {
+        let traffic = incoming.get(&peer).map(Total::metrics).unwrap_or_default();
+        MapNode { peer, traffic }
+    });
+    let edges = edges.into_iter().map(|((from, to), edge)| MapEdge {
         from: from.id,
         to: to.id,
         sources: edge.sources.into_iter().collect(),
         traffic: edge.total.metrics(),
-    };
-    ServiceMap {
-        window_seconds: window.as_secs(),
-        nodes: peers.into_iter().map(to_node).collect(),
-        edges: edges.into_iter().map(to_edge).collect(),
-        omitted,
-    }
+    });
+    ServiceMap { window_seconds: window.as_secs(), nodes: nodes.collect(), edges: edges.collect(), omitted }
 }
 
 fn edges(view: &View, access: &Access, service: Option<&str>, window: Duration) -> Vec<((Peer, Peer), Edge)> {

@@ -57,23 +57,25 @@ impl Scope {
         options.check_namespace(catalog)?;
 
         let service = name(options, "service")?.map(|name| options.key(&name));
-        service.iter().try_for_each(|key| options.require(service_permission(key)))?;
+        if let Some(key) = &service {
+            options.require(service_permission(key))?;
+        }
 
-        let text = |parameter| options.get(parameter).map(str::to_owned);
+        let route = options.get("route").map(str::to_owned);
+        let caller = options.get("caller").map(str::to_owned);
         let alloc = id::<AllocId>(options, "alloc")?;
         let node = id::<NodeId>(options, "node")?;
-        match (service, text("route"), text("caller"), alloc, name(options, "job")?, node) {
+        let job = name(options, "job")?;
+        match (service, route, caller, alloc, job, node) {
             (None, None, None, None, None, None) => Ok(Self::Cluster),
             (Some(service), None, None, None, None, None) => Ok(Self::Service(service)),
             (service, Some(route), None, None, None, None) => Ok(Self::Route { route, service }),
             (Some(service), None, Some(caller), None, None, None) => Self::edge(caller, service),
             (Some(service), None, None, Some(alloc), None, None) => Ok(Self::Instance { service, alloc }),
             (None, None, None, Some(id), None, None) => {
-                catalog
-                    .allocs()
-                    .get(id)
-                    .iter()
-                    .try_for_each(|alloc| options.require(job_permission(alloc.job_id().namespace())))?;
+                if let Some(alloc) = catalog.allocs().get(id) {
+                    options.require(job_permission(alloc.job_id().namespace()))?;
+                }
                 Ok(Self::Alloc(id))
             }
             (None, None, None, None, Some(job), None) => {

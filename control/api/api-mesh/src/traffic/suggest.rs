@@ -67,7 +67,8 @@ pub(super) fn build(view: &View, catalog: &Catalog, query: &Query<'_>) -> Intent
             _ if source.kind == PeerKind::Hidden => Need::Unnamed,
             need => need,
         };
-        listed.entry((service, source)).or_insert((need, Counters::default())).1.add(counters);
+        let (_, total) = listed.entry((service, source)).or_insert((need, Counters::default()));
+        total.add(counters);
     }
 
     // Sort the entries into the reply's lists, and say for each whether its destination enforces intentions already.
@@ -116,14 +117,18 @@ fn is_valid_name(key: &str) -> bool {
 impl<'a> Rules<'a> {
     fn new(catalog: &'a Catalog) -> Self {
         let mut by_alloc = BTreeMap::<AllocId, Vec<&str>>::new();
-        catalog.services().instances().for_each(|one| by_alloc.entry(one.alloc_id).or_default().push(&one.service));
+        for instance in catalog.services().instances() {
+            by_alloc.entry(instance.alloc_id).or_default().push(&instance.service);
+        }
         Self::of(catalog.mesh().intentions().map(AsRef::as_ref), by_alloc.into_values())
     }
 
     fn of(intentions: impl Iterator<Item = &'a Intention>, allocs: impl Iterator<Item = Vec<&'a str>>) -> Self {
         let mut groups = HashMap::<&str, BTreeSet<Vec<&str>>>::new();
         for services in allocs {
-            services.iter().for_each(|service| _ = groups.entry(service).or_default().insert(services.clone()));
+            for service in &services {
+                groups.entry(service).or_default().insert(services.clone());
+            }
         }
         Self { intentions: intentions.map(|one| ((&*one.source, &*one.destination), one)).collect(), groups }
     }
@@ -146,7 +151,7 @@ impl<'a> Rules<'a> {
         match self.deciding(source, destination) {
             // A plain intention would open every path.
             Some(one) if one.permissions().is_some() => {
-                if [counters.denied, counters.would_deny] == [0; 2] {
+                if counters.denied == 0 && counters.would_deny == 0 {
                     Need::Covered
                 } else {
                     Need::Denied
