@@ -194,7 +194,9 @@ impl Trail {
             }
             (None, _) => {}
         }
-        self.via.into_iter().for_each(|via| add_via(&self.state, via, &mut entry));
+        if let Some(via) = self.via {
+            add_via(&self.state, via, &mut entry);
+        }
         entry
     }
 
@@ -226,7 +228,9 @@ impl Drop for Trail {
 pub(super) fn refuse(state: &Arc<ServerState>, mut request: Request, error: HttpError) -> Response {
     let target = request.uri().path().strip_prefix(CONSUL_PREFIX).and_then(|path| path.parse().ok());
     let port = if target.is_some() { Port::Consul } else { Port::Nomad };
-    target.into_iter().for_each(|target| *request.uri_mut() = target);
+    if let Some(target) = target {
+        *request.uri_mut() = target;
+    }
     Trail::begin(state, port, &mut request).reject(&error);
     error.into_response()
 }

@@ -157,8 +157,13 @@ pub(super) async fn authorize(
     identifiers::check_path(request.uri().path())?;
     let (mut parts, body) = request.into_parts();
     let secret = http_util::take_token(&mut parts);
+
+    // Find the route, and what it requires. A route that no table lists requires a management token.
     let matched = parts.extensions.get::<MatchedPath>().cloned();
-    let path = matched.as_ref().map_or_else(|| Cow::Owned(parts.uri.path().to_owned()), |path| path.as_str().into());
+    let path = match &matched {
+        Some(pattern) => Cow::Borrowed(pattern.as_str()),
+        None => Cow::Owned(parts.uri.path().to_owned()),
+    };
     let (api, route) = match port {
         Port::Nomad => routes::locate_on_main(&path),
         Port::Consul => (Api::Consul, path.strip_prefix(CONSUL_PREFIX).unwrap_or(&path).into()),
@@ -174,14 +179,20 @@ pub(super) async fn authorize(
     if matches!(requirement, Requirement::Namespace(_) | Requirement::BodyNamespace(_) | Requirement::Variable(_)) {
         trail.namespace = Namespace::Requested;
     }
-    // Without a route, the fallback handler responds.
+
+    // Where no ACLs guard the route, only tasks are checked. Without a route, the fallback handler responds.
     if matched.is_none() || !as_task && !is_guarded(enforcement, api, requirement) {
         let caller = if enforcement.is_enabled(api) { Caller::anonymous() } else { Caller::unrestricted() };
-        parts.extensions.insert(Arc::clone(trail.caller.insert(Arc::new(caller))));
+        let caller = Arc::new(caller);
+        trail.caller = Some(Arc::clone(&caller));
+        parts.extensions.insert(caller);
         return Ok((Request::from_parts(parts, body), None));
     }
+
+    // Identify the caller.
     let is_public = state.compatibility_mode() && WITHOUT_TOKEN.iter().any(|area| route.starts_with(area));
-    let secret = secret.filter(|_| as_task || !is_public || requirement != Requirement::Open);
+    let ignores_token = is_public && requirement == Requirement::Open && !as_task;
+    let secret = if ignores_token { None } else { secret };
     let node = receiving_node(&state, &parts, requirement);
     let mut access = AccessRequest::from_parts(&mut parts, &route, requirement, node).await;
     if state.compatibility_mode() {
@@ -191,8 +202,12 @@ pub(super) async fn authorize(
     let callers = authorization.callers().await?;
     trail.caller = Some(Arc::clone(&callers.own));
     if let Some(ForwardedBy(node_id)) = parts.extensions.get() {
-        callers.all().try_for_each(|caller| check_origin(&authorization.state.snapshot(), caller, *node_id))?;
+        for caller in callers.all() {
+            check_origin(&authorization.state.snapshot(), caller, *node_id)?;
+        }
     }
+
+    // Check the permission. The audit trail gets the namespace first, so that a denial is recorded with it.
     authorization.find_job().await?;
     if authorization.access.has_owning_job()
         && let Some(job) = authorization.access.job(&authorization.state.snapshot())
@@ -200,6 +215,7 @@ pub(super) async fn authorize(
         trail.namespace = Namespace::Of(job.namespace().into());
     }
     authorization.check(&callers)?;
+
     parts.extensions.insert(Arc::clone(&callers.own));
     if is_acl_route {
         parts.extensions.insert(CallerSecret(authorization.secret.clone()));

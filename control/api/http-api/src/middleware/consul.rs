@@ -50,17 +50,17 @@ async fn check_parameters(State(state): AppState, request: Request, next: Next) 
     }
     let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or(Query(Vec::new()));
     let value = |wanted: &str| pairs.iter().rfind(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
-    if value("stale").and(value("consistent")).is_some() {
+    if value("stale").is_some() && value("consistent").is_some() {
         return Err(HttpError::bad_request("Cannot specify ?stale with ?consistent, conflicting semantics."));
     }
-    let is_known = |name: &str| {
-        datacenters::is_known(&state.snapshot(), state.datacenter(), name)
-            || state.regions().datacenters().contains(name)
-    };
-    match value("dc").filter(|name| !name.is_empty() && !is_known(name)) {
-        Some(unknown) => Err(datacenters::no_path(unknown)),
-        None => Ok(next.run(request).await),
+    if let Some(name) = value("dc")
+        && !name.is_empty()
+        && !datacenters::is_known(&state.snapshot(), state.datacenter(), name)
+        && !state.regions().datacenters().contains(name)
+    {
+        return Err(datacenters::no_path(name));
     }
+    Ok(next.run(request).await)
 }
 
 async fn method_not_allowed(State(state): AppState, method: Method, uri: Uri) -> HttpError {

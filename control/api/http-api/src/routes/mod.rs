@@ -22,7 +22,6 @@ use server::ServerState;
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock};
-use unsupported::UnsupportedRoute;
 
 /// Replaces `/v1` in those of Consul's paths that mean something else on the server's HTTP port.
 const CONSUL_ON_MAIN: &str = "/v1/mesh/consul";
@@ -55,14 +54,20 @@ fn all_routes() -> impl Iterator<Item = &'static Route> {
 /// may be empty. `*` stands for one path segment, and `**` for any number of them.
 pub fn routes() -> Vec<(String, Option<&'static str>)> {
     let mut seen = HashSet::new();
-    let known = all_routes().filter(|route| seen.insert(key_of(route))).map(|route| {
-        let (method, path) = key_of(route);
-        (format!("{method} {path}"), (route.requirement == Requirement::Unsupported).then_some(""))
-    });
-    let patterns = |api: &'static str, routes: &'static [UnsupportedRoute]| {
-        routes.iter().map(move |(path, hint)| (format!("{path} ({api}'s API)"), Some(*hint)))
-    };
-    known.chain(patterns("Nomad", &unsupported::NOMAD)).chain(patterns("Consul", &unsupported::CONSUL)).collect()
+    let mut routes = Vec::new();
+    for route in all_routes() {
+        if seen.insert(key_of(route)) {
+            let (method, path) = key_of(route);
+            let hint = (route.requirement == Requirement::Unsupported).then_some("");
+            routes.push((format!("{method} {path}"), hint));
+        }
+    }
+    for (api, patterns) in [("Nomad", unsupported::NOMAD.as_slice()), ("Consul", unsupported::CONSUL.as_slice())] {
+        for (path, hint) in patterns {
+            routes.push((format!("{path} ({api}'s API)"), Some(*hint)));
+        }
+    }
+    routes
 }
 
 /// Builds a router with the routes of these surfaces. The caller adds fallbacks and authorization.
