@@ -35,7 +35,10 @@ struct SyslogWorker {
 impl Exports {
     pub fn new(settings: &config::Audit, server: &str) -> Self {
         let mut exports = Self::default();
-        for (name, sink) in settings.exports.clone().into_iter().filter(|_| settings.enabled) {
+        if !settings.enabled {
+            return exports;
+        }
+        for (name, sink) in settings.exports.clone() {
             match sink {
                 LogSink::Otlp(settings) => {
                     let resource = vec![("service.name", APP_NAME.into()), ("host.name", server.into())];

@@ -51,6 +51,8 @@ impl LogFiles {
             begun_at: None,
             has_expired_files: true,
         };
+
+        // The log is continued only if this key has signed the header of one of its files.
         let rotated = rotated_files(path)?;
         let newest_first: Vec<&Path> =
             [path].into_iter().chain(rotated.iter().rev().map(|(_, path)| &**path)).collect();
@@ -59,6 +61,8 @@ impl LogFiles {
             set_aside(&newest_first)?;
             return Ok(files);
         };
+
+        // Resume after the last complete line, which is in a rotated file if the active one has none.
         files.size = remove_partial_line(path)?;
         files.chain.head =
             newest_first.iter().find_map(|path| last_head(path).transpose()).transpose()?.unwrap_or_default();
@@ -84,17 +88,26 @@ impl LogFiles {
             let before = self.chain.head;
             let mut count = 0;
             lines.clear();
+
+            // A new file begins with a header. It names the oldest file that is kept, and so accounts for deletions.
             if self.begun_at.is_none() {
                 let kept_from = self.settings.rotated_max.map_or(1, |max| self.number.saturating_sub(max));
                 self.oldest = self.oldest.max(kept_from);
                 self.chain.append_header(time, self.number, self.oldest, &mut lines);
             }
+
+            // Take at least one entry, even if the file has no room left, so that the loop advances.
             let room = usize::try_from(self.settings.rotate_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
             while let Some((time, entry)) = entries.next_if(|_| count == 0 || lines.len() < room.min(WRITE_BYTES)) {
                 self.chain.append(time, entry, &mut lines);
                 count += 1;
             }
-            self.write(&lines).inspect_err(|_| self.chain.head = before)?;
+
+            if let Err(error) = self.write(&lines) {
+                // The next line must chain to the last one that is in the file.
+                self.chain.head = before;
+                return Err(error);
+            }
             self.begun_at.get_or_insert(time);
             on_written(count, &lines);
             self.delete_expired()?;
@@ -104,7 +117,9 @@ impl LogFiles {
 
     /// Returns the last line, which is then on disk.
     pub fn sync(&mut self) -> io::Result<Head> {
-        self.active.iter().try_for_each(File::sync_data)?;
+        if let Some(file) = &self.active {
+            file.sync_data()?;
+        }
         Ok(self.chain.head)
     }
 
@@ -125,7 +140,9 @@ impl LogFiles {
             let _ = file.set_len(size);
         }
         self.active = Some(file);
-        written.map(|()| self.size = size + lines.len() as u64)
+        written?;
+        self.size = size + lines.len() as u64;
+        Ok(())
     }
 
     /// The file at the path, and its size. It is opened again if an editor has replaced it, or it was deleted.
@@ -154,7 +171,10 @@ impl LogFiles {
         }
         self.sync()?;
         unless_missing(fs::rename(&self.path, with_suffix(&self.path, &format!("{:06}", self.number))))?;
-        (self.active, self.size, self.begun_at, self.has_expired_files) = (None, 0, None, true);
+        self.active = None;
+        self.size = 0;
+        self.begun_at = None;
+        self.has_expired_files = true;
         self.number = self.number.saturating_add(1);
         Ok(())
     }
@@ -165,7 +185,9 @@ impl LogFiles {
             return Ok(());
         }
         for (_, path) in rotated_files(&self.path)?.into_iter().filter(|(number, _)| *number < self.oldest) {
-            self.active.iter().try_for_each(File::sync_data)?;
+            if let Some(file) = &self.active {
+                file.sync_data()?;
+            }
             unless_missing(fs::remove_file(path))?;
         }
         Ok(())
@@ -198,8 +220,11 @@ fn rotated_files(path: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     for entry in fs::read_dir(directory_of(path))? {
         let candidate = entry?.path();
         let digits = candidate.extension().and_then(|digits| digits.to_str()).filter(|digits| digits.len() >= 6);
-        let number = digits.and_then(|digits| digits.parse::<u64>().ok());
-        files.extend(number.filter(|_| candidate.file_stem() == path.file_name()).map(|number| (number, candidate)));
+        if let Some(number) = digits.and_then(|digits| digits.parse::<u64>().ok())
+            && candidate.file_stem() == path.file_name()
+        {
+            files.push((number, candidate));
+        }
     }
     files.sort();
     Ok(files)
@@ -223,11 +248,11 @@ fn remove_partial_line(path: &Path) -> io::Result<u64> {
     let mut end = size;
     while end > 0 {
         let start = end.saturating_sub(LINE_BYTES_MAX as u64);
-        let line_end = read_range(&file, start, end)?.iter().rposition(|byte| *byte == b'\n');
-        end = line_end.map_or(start, |at| start + at as u64 + 1);
-        if line_end.is_some() {
+        if let Some(at) = read_range(&file, start, end)?.iter().rposition(|byte| *byte == b'\n') {
+            end = start + at as u64 + 1;
             break;
         }
+        end = start;
     }
     if end < size {
         tracing::warn!(path = %path.display(), bytes = size - end, "removed an incomplete line from the audit log");

@@ -220,7 +220,9 @@ impl AuditLog {
         for (limit, result) in
             limits.iter_mut().zip([AuditOutcome::Refused, AuditOutcome::Failed, AuditOutcome::Unknown])
         {
-            limit.take_summaries(now, result).into_iter().for_each(|entry| self.record(entry));
+            for entry in limit.take_summaries(now, result) {
+                self.record(entry);
+            }
         }
     }
 
@@ -239,6 +241,7 @@ impl AuditLog {
     }
 
     fn flush(&self, writer: &mut Writer) {
+        // Write without the queue's lock, and sync only if somebody waits for that.
         let (batch, waiters, lost) = self.queue.lock().take();
         let mut written = 0;
         let result = writer.open(self).and_then(|files| {
@@ -251,11 +254,15 @@ impl AuditLog {
         if written > 0 {
             self.on_written.notify_one();
         }
+
+        // Log only the beginning and the end of an outage.
         let mut queue = self.queue.lock();
         match result {
             Ok(()) if written == 0 => {}
             Ok(()) => {
-                waiters.into_iter().for_each(|waiter| _ = waiter.send(()));
+                for waiter in waiters {
+                    let _ = waiter.send(());
+                }
                 if std::mem::take(&mut queue.is_failing) {
                     tracing::info!(lost, "the audit log is written again");
                 }

@@ -98,6 +98,8 @@ impl WorkloadKeys {
     ) -> Result<pb::IdentifyReply, Status> {
         self.replica.read_barrier().await?;
         let signer = self.signer().await.map_err(|error| Status::unavailable(ErrorChain(&error).to_string()))?;
+
+        // Find the task and the identity that it asks for. A native service's identity takes precedence.
         let catalog = self.replica.snapshot();
         let alloc = live_alloc(&catalog, node_id, &request.alloc_id)?;
         let task = alloc.task_group().and_then(|group| group.tasks.iter().find(|task| task.name == request.task));
@@ -113,6 +115,7 @@ impl WorkloadKeys {
                 task.name, request.identity
             ))
         })?;
+
         let bearer =
             Bearer { alloc, task, node: catalog.nodes().get(node_id).map(AsRef::as_ref), config: &self.config };
         let claims = bearer.claims(&identity, &extra, clock::now(), &AccessorId::from_random(clock::random_bits()));
@@ -242,6 +245,8 @@ impl Bearer<'_> {
             "nomad_allocation_id": alloc.id.to_string(),
             "nomad_task": task.name,
         });
+
+        // The remaining claims are left out if they have no value.
         let audience = match identity.audience.as_slice() {
             // Nomad's clients leave the audience to the servers.
             [] if identity.name == WorkloadIdentity::DEFAULT => json!(WorkloadIdentity::DEFAULT_AUDIENCE),

@@ -41,7 +41,8 @@ impl Read for ChunkReader<'_> {
         while let Some((first, rest)) = self.chunks.split_first() {
             let left = &first[self.offset..];
             if left.is_empty() {
-                (self.chunks, self.offset) = (rest, 0);
+                self.chunks = rest;
+                self.offset = 0;
                 continue;
             }
             let count = left.len().min(into.len());

@@ -224,7 +224,8 @@ async fn wait_until_reachable(peers: Weak<Peers>, id: ServerId) {
         let Some(peers) = peers.upgrade().filter(|peers| !peers.was_removed(id)) else { return };
         if peers.ping(peers.dedicated_client(id)).await {
             peers.lost.lock().remove(&id);
-            return tracing::info!(server = id.0, "peer server is reachable again");
+            tracing::info!(server = id.0, "peer server is reachable again");
+            return;
         }
     }
 }

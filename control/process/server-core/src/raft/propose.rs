@@ -74,14 +74,18 @@ impl Replica {
         let command = command.attributed_to(super::current_author().filter(|_| records_authors));
         let feature_level = command.feature_level();
         self.require_feature_level(feature_level).await?;
+
+        // Every attempt sends the same bytes, by which this server and the leader recognize the command.
         let pending = self.pending.register(clock::now());
         let envelope = Envelope { proposed_at: pending.proposed_at, feature_level, command };
         let bytes = Arc::new(wire::command::encode(&envelope));
         check_size(&envelope.command, bytes.len())?;
         pending.set_encoding(&bytes);
+
         let time_limit = propose_timeout(&envelope.command);
         let waits_for_room_until = Instant::now() + time_limit;
         let mut deadline = waits_for_room_until;
+        // Whether an earlier attempt may have taken effect.
         let mut uncertain = false;
         loop {
             let tried_leader = self.leader();
@@ -94,7 +98,9 @@ impl Replica {
                 }
                 Err(failure) => failure,
             };
-            let unsent = match failure {
+
+            // Decide whether to try again, and what to report if there is no time left for that.
+            let last_error = match failure {
                 AttemptError::Final(ProposeError::Overloaded)
                     if housekeeping::is_current() && Instant::now() < waits_for_room_until =>
                 {
@@ -109,6 +115,7 @@ impl Replica {
                     return Err(final_error(uncertain, ProposeError::DiskFullWithoutLeader));
                 }
                 AttemptError::NotSent(error) => error,
+                // The command may be in the log, so find out what became of it before sending it again.
                 AttemptError::Unknown | AttemptError::TimedOut => match self
                     .status_of(&envelope.command, &pending)
                     .await
@@ -122,7 +129,7 @@ impl Replica {
                 },
             };
             if Instant::now() >= deadline {
-                return Err(final_error(uncertain, unsent));
+                return Err(final_error(uncertain, last_error));
             }
             // If the leader that was asked is still leading, retry only after a delay.
             let _ = tokio::time::timeout(RETRY_DELAY, self.when_other_leader(tried_leader)).await;
@@ -213,7 +220,9 @@ impl Replica {
             Some(id) if id == self.id => {
                 // Without other servers to take over, a command waits for the disk for as long as that hangs.
                 let proposed = timeout_at(deadline, self.propose_local(envelope, bytes.to_vec())).await;
-                proposed.map_err(|_| AttemptError::TimedOut)?.map_err(local_attempt_error)?.1
+                let proposed = proposed.map_err(|_| AttemptError::TimedOut)?;
+                let (_index, response) = proposed.map_err(local_attempt_error)?;
+                response
             }
             Some(id) => self.forward(id, bytes, deadline).await?,
             None => return Err(AttemptError::NotSent(ProposeError::NoLeader)),

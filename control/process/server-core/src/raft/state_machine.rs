@@ -36,15 +36,15 @@ impl CatalogMachine {
     pub fn new(halt: Halt) -> (Self, StateHandles) {
         let (catalog, newest) = watch::channel(Catalog::default());
         let events = Events::new();
-        let waits = Arc::<Watches>::default();
-        let sent = Arc::<PendingProposals>::default();
+        let watches = Arc::<Watches>::default();
+        let pending = Arc::<PendingProposals>::default();
         let handles = StateHandles {
             catalog: newest,
             events: Arc::clone(&events),
-            watches: Arc::clone(&waits),
-            pending: Arc::clone(&sent),
+            watches: Arc::clone(&watches),
+            pending: Arc::clone(&pending),
         };
-        (Self { catalog, events, watches: waits, pending: sent, halt }, handles)
+        (Self { catalog, events, watches, pending, halt }, handles)
     }
 
     /// The whole state, as if the given later index had been applied.
@@ -67,6 +67,8 @@ impl StateMachine for CatalogMachine {
                 return Vec::new();
             }
         };
+
+        // Publish the new state first, so that whoever is woken finds it.
         let (next, outcome) = self.catalog.borrow().applied(Index(index), &envelope);
         let before = self.catalog.send_replace(next);
         let after = self.catalog.borrow();

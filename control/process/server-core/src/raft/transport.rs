@@ -122,10 +122,12 @@ impl Transport for RaftTransport {
     /// Queues the message, or drops it if the peer's queue is full.
     fn send(&self, to: u64, message: Vec<u8>) {
         if consensus::is_snapshot(&message) {
-            return self.send_snapshot(to, message);
+            self.send_snapshot(to, message);
+            return;
         }
         if is_too_large(message.len()) {
-            return self.reject_oversized(to, message.len());
+            self.reject_oversized(to, message.len());
+            return;
         }
         let key = (to, if consensus::is_leadership_message(&message) { Purpose::Leadership } else { Purpose::Calls });
         let mut queues = self.queues.lock();

@@ -37,6 +37,7 @@ pub fn write(snapshot: &SnapshotFile, taken_at_ms: u64, to: impl Write) -> io::R
         hex::encode(pki::sha256(meta.as_bytes())),
         hex::encode(snapshot.digest)
     );
+
     let mut to = GzEncoder::new(to, Compression::fast());
     let mut append = |name: &str, bytes: u64, content: &dyn Fn(&mut dyn Write) -> io::Result<()>| {
         let mut header = tar::Header::new_gnu();
@@ -48,11 +49,14 @@ pub fn write(snapshot: &SnapshotFile, taken_at_ms: u64, to: impl Write) -> io::R
         header.set_cksum();
         to.write_all(header.as_bytes())?;
         content(&mut to)?;
+        // Tar pads each file to whole blocks.
         io::copy(&mut io::repeat(0).take(bytes.next_multiple_of(BLOCK_BYTES) - bytes), &mut to)
     };
     append("meta.json", meta.len() as u64, &|to| to.write_all(meta.as_bytes()))?;
     append(STATE, snapshot.bytes(), &|to| snapshot.write(to))?;
     append("SHA256SUMS", sums.len() as u64, &|to| to.write_all(sums.as_bytes()))?;
+
+    // Two blocks of zeros end a tar archive.
     to.write_all(&[0; 2 * BLOCK_BYTES as usize])?;
     to.finish()?.flush()
 }

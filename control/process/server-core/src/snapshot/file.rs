@@ -158,6 +158,8 @@ pub(super) fn read_plain(
         return Err(SnapshotError::NotASnapshot);
     }
     digest.update(&magic);
+
+    // The metadata is one line of JSON, and tells the length of the state that follows.
     let mut line = Vec::new();
     from.by_ref().take(META_BYTES_MAX).read_until(b'\n', &mut line)?;
     digest.update(&line);
@@ -165,6 +167,8 @@ pub(super) fn read_plain(
         Some((b'\n', meta)) => serde_json::from_slice(meta).map_err(|error| SnapshotError::Meta(error.to_string()))?,
         _ => return Err(SnapshotError::Meta("missing end of line".to_owned())),
     };
+
+    // The chunks are passed on unverified, because the checksum comes last.
     let mut left = meta.bytes;
     while left > 0 {
         let mut chunk = vec![0; left.min(CHUNK_BYTES as u64) as usize];
@@ -173,6 +177,7 @@ pub(super) fn read_plain(
         left -= chunk.len() as u64;
         on_chunk(chunk)?;
     }
+
     let mut expected = [0; DIGEST_BYTES];
     from.read_exact(&mut expected)?;
     if digest.finish() == expected && from.fill_buf()?.is_empty() { Ok(meta) } else { Err(SnapshotError::Checksum) }

@@ -71,7 +71,9 @@ impl Watches {
         let mut waiting = self.lock();
         waiting.last += 1;
         let number = waiting.last;
-        topics.iter().for_each(|topic| waiting.insert(number, topic, &notify));
+        for topic in &topics {
+            waiting.insert(number, topic, &notify);
+        }
         drop(waiting);
         Watch { watches: Arc::clone(self), number, topics, notify }
     }
@@ -81,15 +83,22 @@ impl Watches {
     pub fn wake(&self, older: &Catalog, newer: &Catalog, batch: Option<&Batch>) {
         let waiting = self.lock();
         if newer.restored_at() != older.restored_at() {
-            return waiting.wake_all();
+            waiting.wake_all();
+            return;
         }
-        newer.tables_since(older).for_each(|table| waiting.wake(&Topic::Table(table)));
+
+        // Some topics follow from a comparison of the two states.
+        for table in newer.tables_since(older) {
+            waiting.wake(&Topic::Table(table));
+        }
         if newer.routing_generation() != older.routing_generation() {
             waiting.wake(&Topic::Routing);
         }
         if newer.services().checks_index() != older.services().checks_index() {
             waiting.wake(&Topic::Checks);
         }
+
+        // Many rows may share a topic, so these topics are collected first and woken once.
         let mut services = BTreeSet::new();
         let mut nodes = BTreeSet::new();
         let mut jobs = BTreeSet::new();
@@ -103,18 +112,28 @@ impl Watches {
                 Change::Allocation(row) => {
                     nodes.extend(before_and_after(row).map(|alloc| alloc.node_id));
                     assigned.extend(node_to_notify(row));
-                    before_and_after(row).take(1).for_each(|alloc| waiting.wake_row(alloc.id.0));
+                    if let Some(alloc) = before_and_after(row).next() {
+                        waiting.wake_row(alloc.id.0);
+                    }
                     jobs.extend(before_and_after(row).map(|alloc| alloc.job_id()));
                 }
                 Change::Evaluation(row) => {
-                    before_and_after(row).take(1).for_each(|eval| waiting.wake_row(eval.id.0));
+                    if let Some(eval) = before_and_after(row).next() {
+                        waiting.wake_row(eval.id.0);
+                    }
                     jobs.extend(before_and_after(row).map(|eval| &eval.job_id));
                 }
                 Change::Deployment(row) => {
-                    before_and_after(row).take(1).for_each(|deployment| waiting.wake_row(deployment.id.0));
+                    if let Some(deployment) = before_and_after(row).next() {
+                        waiting.wake_row(deployment.id.0);
+                    }
                     jobs.extend(before_and_after(row).map(|deployment| &deployment.job_id));
                 }
-                Change::Node(row) => before_and_after(row).take(1).for_each(|node| waiting.wake_row(node.id.0)),
+                Change::Node(row) => {
+                    if let Some(node) = before_and_after(row).next() {
+                        waiting.wake_row(node.id.0);
+                    }
+                }
                 Change::Job(row) => jobs.extend(before_and_after(row).map(|job| &job.id)),
                 // These are watched by table.
                 Change::Variable(_) | Change::Session(_) | Change::Namespace(_) | Change::Quota(_) => {}
@@ -127,14 +146,24 @@ impl Watches {
                 Change::Intention(_) | Change::Server(_) | Change::Region(_) => {}
             }
         }
+
         waiting.wake_keys(keys);
-        nodes.into_iter().for_each(|id| waiting.wake(&Topic::AllocsOf(id)));
-        assigned.into_iter().for_each(|id| waiting.wake(&Topic::AssignmentsOf(id)));
+        for id in nodes {
+            waiting.wake(&Topic::AllocsOf(id));
+        }
+        for id in assigned {
+            waiting.wake(&Topic::AssignmentsOf(id));
+        }
+        // A change of a child job also concerns its parent. A job that was just removed is only in the older state.
         let parents =
             jobs.iter().filter_map(|id| newer.jobs().get(id).or_else(|| older.jobs().get(id))?.parent.as_ref());
         let concerned: BTreeSet<&JobId> = parents.chain(jobs.iter().copied()).collect();
-        concerned.into_iter().for_each(|id| waiting.wake(&Topic::Job(id.clone())));
-        services.into_iter().for_each(|name| waiting.wake(&Topic::service(name)));
+        for id in concerned {
+            waiting.wake(&Topic::Job(id.clone()));
+        }
+        for name in services {
+            waiting.wake(&Topic::service(name));
+        }
     }
 
     /// Wakes all watches, because the state was replaced.
@@ -158,26 +187,32 @@ impl Registry {
     }
 
     fn remove(&mut self, number: u64, topic: &Topic) {
-        let was_last = |watchers: &mut Watchers| {
-            watchers.remove(&number);
-            watchers.is_empty()
+        let watchers = match topic {
+            Topic::Keys(prefix) => self.by_prefix.get_mut(prefix),
+            Topic::Row(id) => self.by_row.get_mut(id),
+            topic => self.by_topic.get_mut(topic),
         };
-        match topic {
-            Topic::Keys(prefix) if self.by_prefix.get_mut(prefix).is_some_and(was_last) => {
-                self.by_prefix.remove(prefix);
-            }
-            Topic::Row(id) if self.by_row.get_mut(id).is_some_and(was_last) => drop(self.by_row.remove(id)),
-            topic if self.by_topic.get_mut(topic).is_some_and(was_last) => drop(self.by_topic.remove(topic)),
-            _ => {}
+        let Some(watchers) = watchers else { return };
+        watchers.remove(&number);
+        if watchers.is_empty() {
+            match topic {
+                Topic::Keys(prefix) => self.by_prefix.remove(prefix),
+                Topic::Row(id) => self.by_row.remove(id),
+                topic => self.by_topic.remove(topic),
+            };
         }
     }
 
     fn wake(&self, topic: &Topic) {
-        self.by_topic.get(topic).into_iter().for_each(notify_all);
+        if let Some(watchers) = self.by_topic.get(topic) {
+            notify_all(watchers);
+        }
     }
 
     fn wake_row(&self, id: Uuid) {
-        self.by_row.get(&id).into_iter().for_each(notify_all);
+        if let Some(watchers) = self.by_row.get(&id) {
+            notify_all(watchers);
+        }
     }
 
     /// Wakes watches for the prefixes of the changed keys. One command may change a million keys, and there may be
@@ -186,27 +221,32 @@ impl Registry {
     fn wake_keys(&self, mut keys: Vec<&str>) {
         if self.by_prefix.len() < keys.iter().map(|key| key.len()).sum() {
             keys.sort_unstable();
-            let begins_one = |prefix: &str| {
-                let first = keys.partition_point(|key| *key < prefix);
-                keys.get(first).is_some_and(|key| key.starts_with(prefix))
-            };
-            self.by_prefix
-                .iter()
-                .filter(|(prefix, _)| begins_one(prefix))
-                .for_each(|(_, watchers)| notify_all(watchers));
+            for (prefix, watchers) in &self.by_prefix {
+                // If any key has the prefix, the first one that does not sort before the prefix has it.
+                let first = keys.partition_point(|key| *key < prefix.as_str());
+                if keys.get(first).is_some_and(|key| key.starts_with(prefix)) {
+                    notify_all(watchers);
+                }
+            }
         } else {
             let prefixes = keys.iter().flat_map(|key| (0..=key.len()).filter_map(|end| key.get(..end)));
-            prefixes.filter_map(|prefix| self.by_prefix.get(prefix)).for_each(notify_all);
+            for watchers in prefixes.filter_map(|prefix| self.by_prefix.get(prefix)) {
+                notify_all(watchers);
+            }
         }
     }
 
     fn wake_all(&self) {
-        self.by_topic.values().chain(self.by_prefix.values()).chain(self.by_row.values()).for_each(notify_all);
+        for watchers in self.by_topic.values().chain(self.by_prefix.values()).chain(self.by_row.values()) {
+            notify_all(watchers);
+        }
     }
 }
 
 fn notify_all(watchers: &Watchers) {
-    watchers.values().for_each(|notify| notify.notify_one());
+    for notify in watchers.values() {
+        notify.notify_one();
+    }
 }
 
 impl Watch {
@@ -219,7 +259,9 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut waiting = self.watches.lock();
-        self.topics.iter().for_each(|topic| waiting.remove(self.number, topic));
+        for topic in &self.topics {
+            waiting.remove(self.number, topic);
+        }
     }
 }
 

@@ -112,7 +112,10 @@ impl Timings {
             }
         };
         let mut readings: Vec<Reading> = self.series.lock().iter().map(reading).collect();
-        readings.iter_mut().for_each(|reading| reading.recent.shared_sort_by(f64::total_cmp));
+        // Sort only after the lock is released.
+        for reading in &mut readings {
+            reading.recent.shared_sort_by(f64::total_cmp);
+        }
         readings
     }
 }

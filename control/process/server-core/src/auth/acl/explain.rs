@@ -45,6 +45,8 @@ impl Callers {
             rule: None,
             sources: Vec::new(),
         };
+
+        // First come the cases that no rule decides, and that therefore name no rule or source.
         if !self.enforcement(catalog).is_enabled(api) && caller.task().is_none() {
             return verdict(true, "access control is off for this API");
         }
@@ -62,6 +64,7 @@ impl Callers {
         if is_allowed && !explanation.reason.allows() {
             return verdict(is_allowed, "every task may do this");
         }
+
         let sources = explanation.policies.iter().filter_map(|at| source_of(catalog, &caller.principal, &rules, *at));
         let sources = sources.collect();
         let reason = describe(explanation.reason, &caller.principal, permission);

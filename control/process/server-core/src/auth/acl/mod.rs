@@ -183,7 +183,9 @@ impl Callers {
             is_set_up: watch::Sender::new(false),
             cache: Mutex::default(),
         };
-        http.into_iter().for_each(|address| callers.publish_root_key(address));
+        if let Some(address) = http {
+            callers.publish_root_key(address);
+        }
         callers
     }
 

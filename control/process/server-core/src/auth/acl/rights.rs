@@ -115,7 +115,11 @@ impl Rules {
         }
         let mut rights = if self.allows_by_default { Acl::default().allowing_by_default() } else { Acl::default() };
         match self.parsed() {
-            Ok(parts) => parts.into_iter().for_each(|part| rights.add(part)),
+            Ok(parts) => {
+                for part in parts {
+                    rights.add(part);
+                }
+            }
             Err(error) => {
                 tracing::error!(%error, "failed to parse an ACL policy; its tokens are denied everything");
                 return Acl::default();
