@@ -98,11 +98,13 @@ impl Autoscaling {
             let _reset = ResetOnDrop(&self);
             let mut next_tick = Instant::now();
             loop {
+                // Check the clock too: with a wake always pending, the timeout would never fire.
                 let is_tick =
                     timeout_at(next_tick, self.has_wakes.notified()).await.is_err() || next_tick <= Instant::now();
                 if is_tick {
                     next_tick = Instant::now() + TICK;
                 }
+
                 let catalog = self.replica.snapshot();
                 if catalog.jobs().autoscaled().next().is_none() {
                     self.reset();

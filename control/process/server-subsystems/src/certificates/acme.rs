@@ -91,6 +91,8 @@ impl AcmeIssuer {
         let builder = Account::builder_with_http(Box::new(AcmeHttp::new(ca_file.as_deref())?));
         let mailto = email.as_ref().map(|email| format!("mailto:{email}"));
         let contact: Vec<&str> = mailto.iter().map(String::as_str).collect();
+
+        // Stored credentials count only for the same CA. A changed email address updates the account.
         let Stored { index, value: stored } = self.store.get(&account_path());
         let known = serde_json::from_str(item(&stored, "credentials")).ok();
         let (account, credentials) = match known.filter(|_| item(&stored, "directory") == directory) {
@@ -109,6 +111,7 @@ impl AcmeIssuer {
                 (account, serde_json::to_string(&credentials).map_err(instant_acme::Error::Json)?)
             }
         };
+
         let email = email.as_deref().unwrap_or_default();
         let stored = items([("directory", directory), ("email", email), ("credentials", &credentials)]);
         self.store.put(&account_path(), &stored, index).await?;

@@ -42,13 +42,20 @@ impl Selection {
         let has_ingress = routed.owners.values().any(|(_, is_http)| *is_http);
         let named = self.included.domains.iter().filter(|_| has_ingress);
         let of_routes = routed.owners.iter().filter(|(_, (_, is_http))| *is_http).map(|(host, _)| host);
-        let is_wanted = |host: &&String| {
-            let owner = routed.owners.get(*host).map_or(DEFAULT, |(owner, _)| owner);
-            let is_excluded = self.excluded.as_ref().is_some_and(|other| other.includes(host));
-            self.included.includes(host) && !is_excluded && !supplied.covers(owner, host)
-        };
+
+        let mut wanted = Vec::new();
         let mut seen = BTreeSet::new();
-        named.chain(of_routes).filter(is_wanted).filter(|host| seen.insert(*host)).cloned().collect()
+        for host in named.chain(of_routes) {
+            let owner = routed.owners.get(host).map_or(DEFAULT, |(owner, _)| owner);
+            let is_excluded = self.excluded.as_ref().is_some_and(|other| other.includes(host));
+            if !self.included.includes(host) || is_excluded || supplied.covers(owner, host) {
+                continue;
+            }
+            if seen.insert(host) {
+                wanted.push(host.clone());
+            }
+        }
+        wanted
     }
 }
 
@@ -63,7 +70,9 @@ impl RoutedHosts {
         for name in names {
             let service = routing.services.get(name).map(|service| &**service);
             for tags in ServiceTags::of(name, service, &overrides, None).iter() {
-                tags.tags.keys().for_each(|tag| hosts.add(name, tag));
+                for tag in tags.tags.keys() {
+                    hosts.add(name, tag);
+                }
             }
         }
         hosts
@@ -77,7 +86,8 @@ impl RoutedHosts {
         let host = route.host.split(':').next().unwrap_or_default();
         let (owner, has_http) = self.owners.entry(host.to_owned()).or_insert_with(|| (namespace.to_owned(), false));
         if (namespace != DEFAULT, namespace) < (owner != DEFAULT, owner.as_str()) {
-            (*owner, *has_http) = (namespace.to_owned(), false);
+            *owner = namespace.to_owned();
+            *has_http = false;
         }
         *has_http |= is_http && owner == namespace;
     }

@@ -36,7 +36,9 @@ async fn set_statuses_batched(
     catalog: &Catalog,
     changes: &[NodeStatusChange],
 ) -> Result<(), ProposeError> {
-    changes.iter().for_each(|change| log_change(catalog, change));
+    for change in changes {
+        log_change(catalog, change);
+    }
     let affected = changes.iter().filter(|change| needs_evals(catalog, change)).map(|change| change.id);
     let evals = evals::for_nodes(catalog, affected, EvalTrigger::NodeUpdate);
     let result = replica.propose(Command::SetNodeStatuses { changes: changes.to_vec(), evals }).await;

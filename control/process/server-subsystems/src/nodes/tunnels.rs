@@ -90,8 +90,10 @@ impl Registry {
     /// Returns the requester of the tunnel, if it was requested from this node.
     fn claim(&self, node_id: NodeId, id: u64) -> Option<oneshot::Sender<DuplexStream>> {
         let mut waiting = self.lock();
-        let is_meant = waiting.get(&id).is_some_and(|waiting| waiting.node_id == node_id);
-        is_meant.then(|| waiting.remove(&id)).flatten().map(|waiting| waiting.arrived)
+        if waiting.get(&id)?.node_id != node_id {
+            return None;
+        }
+        Some(waiting.remove(&id)?.arrived)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Waiting>> {

@@ -107,6 +107,8 @@ impl VolumeManager {
             None if here.has_controller => return Err(no_controller(plugin)),
             _ => return Ok(BTreeMap::new()),
         };
+
+        // Record the attachment first, so that the catalog knows of it even if the controller's answer is lost.
         if !volume.attached.contains_key(&node_id) {
             let change = VolumeChange::Attach { id: volume.id.clone(), node_id, node_name: here.name.clone() };
             self.replica.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?;

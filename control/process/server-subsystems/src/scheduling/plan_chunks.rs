@@ -56,7 +56,9 @@ fn front<T>(items: &mut Vec<T>, capacity: &mut usize) -> Vec<T> {
 
 /// Removes the node names from the plan's placements; the catalog fills them in.
 pub(super) fn without_names(mut plan: Plan) -> Plan {
-    plan.placements.iter_mut().for_each(|alloc| alloc.node_name.clear());
+    for alloc in &mut plan.placements {
+        alloc.node_name.clear();
+    }
     plan
 }
 

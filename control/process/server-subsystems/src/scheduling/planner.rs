@@ -115,7 +115,8 @@ impl Planner {
     /// that to the leader, which learns of them with its next response.
     pub(super) fn announce_capacity(self: &Arc<Self>, nodes: BTreeSet<NodeId>) {
         if self.broker.is_none() {
-            return self.released().extend(nodes);
+            self.released().extend(nodes);
+            return;
         }
         self.wake_blocked(&nodes);
         // Plans made in the meantime found these resources taken. Announce them once more when
@@ -140,7 +141,9 @@ impl Planner {
         let view = self.view();
         let freed: Vec<Capacity> = nodes.iter().filter_map(|node| view.capacity_of(*node)).collect();
         let Some(mut broker) = self.broker() else { return };
-        freed.into_iter().for_each(|capacity| broker.reservation_released(capacity));
+        for capacity in freed {
+            broker.reservation_released(capacity);
+        }
         if broker.has_ready() {
             self.wake();
         }
@@ -163,20 +166,24 @@ impl Planner {
     }
 
     fn follow(&self, view: &mut View, broker: Option<&mut Broker>, newest: Catalog) {
+        // A restore replaces the whole state, so the view and the broker start over.
         if newest.restored_at() != view.catalog.restored_at() {
             *view = View::of(newest, self.scheduler.compatibility_mode);
             let Some(broker) = broker else { return };
             *broker = Broker::new(Config::DEFAULT, self.scheduler.replica.status().borrow().term, view.catalog.index());
-            return observe_all(broker, &self.clock, view);
+            observe_all(broker, &self.clock, view);
+            return;
         }
+
         let older = view.catalog.clone();
         let changes = newest.changes_since(&older);
         view.follow(newest, &changes);
+
+        // Tell the broker what may unblock evaluations, and which evaluations have changed.
         let Some(broker) = broker else { return };
-        view.catalog
-            .namespaces()
-            .quotas_freed_since(older.namespaces())
-            .for_each(|(name, index)| broker.quota_changed(name, index));
+        for (name, index) in view.catalog.namespaces().quotas_freed_since(older.namespaces()) {
+            broker.quota_changed(name, index);
+        }
         let index = view.catalog.index();
         for change in &changes {
             if let Some(capacity) = view.capacity_in(change) {
@@ -268,11 +275,14 @@ impl Planner {
         if self.paused.load(Ordering::Acquire) {
             return None;
         }
+
+        // The catalog is needed only if the caller declines some kinds of jobs. Anyone may plan a job that is gone.
         let is_selective =
             [JobKind::Service, JobKind::Batch, JobKind::System, JobKind::Sysbatch].map(&plans).contains(&false);
         let catalog = is_selective.then(|| self.scheduler.replica.snapshot());
         let accepts =
             |id: &JobId| catalog.as_ref().and_then(|catalog| catalog.jobs().get(id)).is_none_or(|job| plans(job.kind));
+
         let mut broker = self.broker()?;
         let delivery = broker.dequeue_if(self.clock.now(), accepts);
         if delivery.is_some() && broker.has_ready() {
@@ -292,15 +302,15 @@ impl Planner {
     }
 
     pub(super) fn nack(&self, delivery: &Delivery) {
+        let Some(mut broker) = self.broker() else { return };
         // The broker may have given up this delivery already; then there is nothing to requeue.
-        let _ = self.broker().map(|mut broker| broker.nack(delivery.eval_id, delivery.token, self.clock.now()));
+        let _ = broker.nack(delivery.eval_id, delivery.token, self.clock.now());
     }
 
     /// Extends the delivery's deadline. Returns whether the delivery is still valid.
     pub(super) fn extend(&self, delivery: &Delivery) -> bool {
-        let extended =
-            self.broker().map(|mut broker| broker.extend(delivery.eval_id, delivery.token, self.clock.now()));
-        extended.is_some_and(|extended| extended.is_ok())
+        let Some(mut broker) = self.broker() else { return false };
+        broker.extend(delivery.eval_id, delivery.token, self.clock.now()).is_ok()
     }
 
     pub(super) fn failed(&self) -> Vec<Evaluation> {
@@ -351,15 +361,19 @@ impl Planner {
 }
 
 fn observe_all(broker: &mut Broker, clock: &SteadyClock, view: &View) {
-    view.catalog.evals().iter().for_each(|eval| observe(broker, clock, view, eval));
+    for eval in view.catalog.evals().iter() {
+        observe(broker, clock, view, eval);
+    }
 }
 
 fn observe(broker: &mut Broker, clock: &SteadyClock, view: &View, eval: &Evaluation) {
     let now = clock.now();
     let interest = || view.interest(eval);
     if eval.status != EvalStatus::Pending || eval.wait_until == Timestamp::NEVER {
-        return broker.observe(eval, now, interest);
+        broker.observe(eval, now, interest);
+        return;
     }
+    // The evaluation has a time of the wall clock, but the broker runs on the steady clock.
     let wait_until = now.plus(broker::remaining_delay(eval, clock::now()));
     broker.observe(&Evaluation { wait_until, ..eval.clone() }, now, interest);
 }

@@ -46,6 +46,7 @@ pub fn run(replica: Arc<Replica>, delay: Duration) -> BoxFuture<'static, ()> {
                     }
                 }
                 _ => {
+                    // Nothing more is moved until another node joins.
                     tracker.joined_at = None;
                     if !moves.is_empty() {
                         let allocations = moves.len();
@@ -65,7 +66,8 @@ impl Tracker {
     fn is_due(&mut self, catalog: &Catalog, delay: Duration) -> bool {
         let nodes = placeable(catalog);
         if !nodes.is_subset(&self.nodes) {
-            (self.joined_at, self.in_progress) = (Some(Instant::now()), BTreeSet::new());
+            self.joined_at = Some(Instant::now());
+            self.in_progress = BTreeSet::new();
         }
         self.nodes = nodes;
         let leaves = |id: &AllocId| {

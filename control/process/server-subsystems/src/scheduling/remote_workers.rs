@@ -80,7 +80,8 @@ async fn serve(
             }
         };
         let Some(response) = (if sent.is_ok() { response.await } else { None }) else {
-            return planner.nack(&delivery);
+            planner.nack(&delivery);
+            return;
         };
         match (response.still_blocked_at, response.concluded) {
             (Some(index), _) => planner.ack(&delivery, EvalOutcome::StillBlocked(Index(index))),
@@ -133,6 +134,7 @@ async fn run_worker(scheduler: &Arc<Scheduler>, shared: &SharedPlanner) {
 }
 
 async fn work_for_leader(scheduler: &Arc<Scheduler>, leader: ServerId, shared: &SharedPlanner) -> Result<(), Status> {
+    // The worker opens the call, so the leader's requests arrive as the call's response stream.
     let mut client = scheduler
         .replica
         .peers()
@@ -143,11 +145,13 @@ async fn work_for_leader(scheduler: &Arc<Scheduler>, leader: ServerId, shared: &
     let kinds = scheduler.kinds().names().join(",").parse().expect("the names are ASCII");
     request.metadata_mut().insert(KINDS_KEY, kinds);
     let mut requests = client.help(request).await?.into_inner();
+
     let mut planner: Option<Arc<Planner>> = None;
     loop {
         let wanted = match tokio::time::timeout(IDLE_MAX, requests.message()).await {
             Ok(wanted) => wanted?,
             Err(_) => {
+                // An idle worker lets go of its view, which keeps old states in memory.
                 planner = None;
                 continue;
             }
@@ -155,6 +159,8 @@ async fn work_for_leader(scheduler: &Arc<Scheduler>, leader: ServerId, shared: &
         let Some(wanted) = wanted else { return Ok(()) };
         let id = wanted.eval_id.as_slice().try_into().map(|bytes| EvalId(uuid::Uuid::from_bytes(bytes)));
         let id = id.map_err(|_| Status::invalid_argument("eval_id: not a valid UUID"))?;
+
+        // Plan only from a state that has reached the index that the leader asks for.
         let planner = match &planner {
             Some(planner) => planner,
             None => planner.insert(open(scheduler, shared).await?),

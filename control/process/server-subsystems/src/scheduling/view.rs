@@ -34,7 +34,9 @@ impl View {
     pub(super) fn of(catalog: Catalog, drains_without_capacity: bool) -> Self {
         let state = state_of(&catalog);
         let mut classes = Classes::default();
-        catalog.nodes().iter().filter(|node| node.runs_tasks()).for_each(|node| classes.set(node.id, Some(node)));
+        for node in catalog.nodes().iter().filter(|node| node.runs_tasks()) {
+            classes.set(node.id, Some(node));
+        }
         Self { catalog, state, classes, drains_without_capacity }
     }
 
@@ -125,7 +127,9 @@ impl View {
 
     /// Reserves resources for a plan in progress, so that other plans do not use them.
     pub(super) fn reserve(&mut self, placements: &[Arc<Allocation>]) {
-        placements.iter().for_each(|alloc| self.state.change_alloc(None, Some(alloc)));
+        for alloc in placements {
+            self.state.change_alloc(None, Some(alloc));
+        }
     }
 
     /// Resets placements that were not applied, or not as planned, to what the catalog says.
@@ -173,11 +177,14 @@ impl View {
             .filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run)
             .map(|alloc| (alloc.node_id, alloc.group.as_str()))
             .collect();
-        let wants = |node: &&Arc<Node>| {
-            let lacks = |group: &&&TaskGroup| !held.contains(&(node.id, group.name.as_str()));
-            groups.iter().filter(lacks).any(|group| scheduler::may_run(job, group, node))
-        };
-        self.catalog.nodes().iter().filter(wants).map(|node| node.id).collect()
+        let mut nodes = BTreeSet::new();
+        for node in self.catalog.nodes().iter() {
+            let mut missing = groups.iter().filter(|group| !held.contains(&(node.id, group.name.as_str())));
+            if missing.any(|group| scheduler::may_run(job, group, node)) {
+                nodes.insert(node.id);
+            }
+        }
+        nodes
     }
 }
 
@@ -281,9 +288,11 @@ impl Classes {
 fn class_of(node: &Node) -> Class {
     let mut hasher = DefaultHasher::new();
     (&node.datacenter, &node.pool, &node.class).hash(&mut hasher);
-    let shared = |(key, _): &(&String, &String)| !key.starts_with("unique.");
-    node.attributes.iter().filter(shared).for_each(|pair| pair.hash(&mut hasher));
-    node.meta.iter().filter(shared).for_each(|pair| pair.hash(&mut hasher));
+    for (key, value) in node.attributes.iter().chain(node.meta.iter()) {
+        if !key.starts_with("unique.") {
+            (key, value).hash(&mut hasher);
+        }
+    }
     for (name, driver) in &node.drivers {
         (name, driver.detected, driver.healthy).hash(&mut hasher);
     }

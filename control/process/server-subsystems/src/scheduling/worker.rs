@@ -74,6 +74,7 @@ pub(super) async fn process(
 ) -> Option<broker::EvalOutcome> {
     let mut attempts = 0;
     loop {
+        // The caller's permit lasts for one plan. Later attempts wait for a thread like any other evaluation.
         let free = match thread.take() {
             Some(thread) => Some(thread),
             None => planner.thread().await,
@@ -87,6 +88,8 @@ pub(super) async fn process(
         if changes_nothing(&planned) {
             return Some(broker::EvalOutcome::StillBlocked(planned.plan.snapshot_index));
         }
+
+        // Propose the plan. If work remains, bring the view up to date, so that the next plan sees what happened.
         let eval = Arc::clone(&planned.eval);
         let attempts_max = if planned.job_ends { ATTEMPTS_MAX_BATCH } else { ATTEMPTS_MAX };
         match submit(planner, planned).await {
@@ -99,14 +102,18 @@ pub(super) async fn process(
                 }
             }
             PlanOutcome::Covered if eval.id == id => return Some(broker::EvalOutcome::Completed),
+            // Another evaluation of the job was planned in place of `id`, which may still be open.
             PlanOutcome::Covered => planner.sync_to(eval.modified_at_index.next()).await,
             PlanOutcome::Failed(reason) => return fail(planner, id, &eval, Failure::Refused(reason)).await,
             PlanOutcome::Unknown => return None,
             PlanOutcome::Conflict { progress, seen } => {
-                attempts = if progress { 0 } else { attempts };
+                if progress {
+                    attempts = 0;
+                }
                 planner.sync_to(seen).await;
             }
         }
+
         attempts += 1;
         if attempts >= attempts_max {
             return fail(planner, id, &eval, Failure::Conflicts).await;
@@ -153,11 +160,11 @@ async fn plan(planner: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) 
 /// Whether a blocked evaluation stays blocked for the same reasons. That is not worth a log entry.
 fn changes_nothing(planned: &Planned) -> bool {
     let Planned { eval, plan, .. } = planned;
-    let same_reasons = || {
-        let of = |failures: &BTreeMap<String, PlacementFailure>| failures.values().map(reasons).collect::<Vec<_>>();
-        eval.queued == plan.queued && of(&eval.failures) == of(&plan.failures)
-    };
-    eval.status == EvalStatus::Blocked && plan.is_noop() && plan.follow_up_at.is_none() && same_reasons()
+    eval.status == EvalStatus::Blocked
+        && plan.is_noop()
+        && plan.follow_up_at.is_none()
+        && eval.queued == plan.queued
+        && eval.failures.values().map(reasons).eq(plan.failures.values().map(reasons))
 }
 
 /// The reasons for a placement failure, without the numbers of nodes.
@@ -186,6 +193,7 @@ async fn submit(planner: &Arc<Planner>, planned: Planned) -> PlanOutcome {
 }
 
 async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (PlanOutcome, BTreeSet<AllocId>) {
+    // The next chunk is at the end, so that one that proves too large can be replaced by its parts.
     let mut queue: Vec<Plan> = plan_chunks::split(plan, plan_chunks::CHANGES_MAX);
     queue.reverse();
     let mut applied = Index::default();
@@ -200,6 +208,7 @@ async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (PlanOutco
             Ok(Applied { index, dropped, .. }) => {
                 tracing::info!(eval = %eval.id, job = %eval.job_id, dropped = dropped.len(), "plan was only partially applied; will retry");
                 progress |= dropped.len() < changes;
+                // The remaining chunks are not sent, so their reservations must be released too.
                 let unsent = queue.iter().flat_map(|chunk| &chunk.placements).map(|alloc| alloc.id);
                 let dropped = dropped.into_iter().chain(unsent).collect();
                 return (PlanOutcome::Conflict { progress, seen: index }, dropped);

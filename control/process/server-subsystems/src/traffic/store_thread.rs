@@ -39,8 +39,13 @@ impl StoreThread {
     pub async fn run(&self) -> io::Result<()> {
         let Some((mut store, jobs)) = self.unstarted.lock().take() else { return Ok(()) };
         let _stop = StopOnDrop(&self.jobs);
-        run_in_background("traffic", move || in_batches(&jobs).map_while(|job| job).for_each(|job| job(&mut store)))
-            .await
+        run_in_background("traffic", move || {
+            for job in in_batches(&jobs) {
+                let Some(job) = job else { break };
+                job(&mut store);
+            }
+        })
+        .await
     }
 
     pub fn send(&self, job: impl FnOnce(&mut Store) + Send + 'static) {

@@ -31,6 +31,8 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
     if !node.is_drained() {
         return None;
     }
+
+    // A volume that moves, or is meant to, is described by how far its move has got.
     let volume = catalog.volumes().host_volume_named(node.id, name);
     if let Some(volume) = volume {
         if let Some(to) = volume.incoming_node() {
@@ -51,6 +53,7 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
         }
     }
 
+    // Any other volume holds up the drain only through an allocation that is tied to it.
     let drain = node.drain?;
     let mut staying =
         catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);

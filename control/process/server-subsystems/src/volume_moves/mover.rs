@@ -73,6 +73,7 @@ impl<'a> Mover<'a> {
             return Ok(true);
         }
 
+        // Until the switch, the state of the old node decides the next step.
         let call = match (&current.cancel_reason, current.stage) {
             (Some(_), _) => MoveCall::Cancel,
             (None, MoveStage::Stopping) => MoveCall::Finish,
@@ -98,6 +99,7 @@ impl<'a> Mover<'a> {
             }
             Next::Wait => return self.check_target_answers(current).await.map(|()| false),
         };
+
         if let MoveStep::Cancel { reason, .. } = &step {
             tracing::warn!(volume = volume.spec.name, reason, "failed to move a host volume");
         }

@@ -33,7 +33,7 @@ pub fn choose_target(catalog: &Catalog, volume: &DynamicVolume) -> Result<NodeId
     for node in candidates {
         match check_target(catalog, volume, node.id) {
             Ok(()) => return Ok(node.id),
-            Err(reason) => drop(first_reason.get_or_insert(reason)),
+            Err(reason) => first_reason = first_reason.or(Some(reason)),
         }
     }
     Err(first_reason

@@ -109,12 +109,15 @@ impl<'a> ServiceCommitter<'a> {
         let mut invalid = BTreeSet::new();
         all.services = all.services.into_iter().map(|service| catalog.admit_node_service(service)).collect();
         all.services.retain(|service| {
-            let checked = catalog.check_node_service(node, service);
-            checked.map_err(|reason| invalid.insert((service.id.clone(), reason.to_string()))).is_ok()
+            let Err(reason) = catalog.check_node_service(node, service) else { return true };
+            invalid.insert((service.id.clone(), reason.to_string()));
+            false
         });
         invalid.extend(remove_invalid(&mut all.checks));
         // The agent repeats its list; each reason is logged once.
-        invalid.difference(&self.skipped).for_each(|(id, reason)| log_invalid(node, id, reason));
+        for (id, reason) in invalid.difference(&self.skipped) {
+            log_invalid(node, id, reason);
+        }
         self.skipped = invalid;
         all
     }
@@ -171,18 +174,26 @@ pub(super) fn is_transient(error: &ProposeError) -> bool {
 fn valid_changes(catalog: &Catalog, node: &Node, pending: PendingServices) -> RegistrationChanges {
     let mut changes = RegistrationChanges::default();
     for (id, service) in pending.services {
-        let is_valid = |service: &NodeService| {
-            catalog.check_node_service(node, service).map_err(|reason| log_invalid(node, &id, reason.as_str())).is_ok()
-        };
-        match service.map(|service| catalog.admit_node_service(service)).filter(is_valid) {
-            service
-                if service.as_ref() == catalog.registrations().node_service_by_id(node.id, &id).map(AsRef::as_ref) => {}
+        let mut service = service.map(|service| catalog.admit_node_service(service));
+        if let Some(admitted) = &service
+            && let Err(reason) = catalog.check_node_service(node, admitted)
+        {
+            log_invalid(node, &id, reason.as_str());
+            service = None;
+        }
+        let stored = catalog.registrations().node_service_by_id(node.id, &id).map(AsRef::as_ref);
+        if service.as_ref() == stored {
+            continue;
+        }
+        match service {
             Some(service) => changes.services.push(service),
             None => changes.removed.push(id),
         }
     }
     if let Some(mut checks) = pending.checks {
-        remove_invalid(&mut checks).iter().for_each(|(id, reason)| log_invalid(node, id, reason));
+        for (id, reason) in &remove_invalid(&mut checks) {
+            log_invalid(node, id, reason);
+        }
         changes.checks = Some(checks).filter(|checks| checks != catalog.registrations().node_checks(node.id));
     }
     changes

@@ -200,18 +200,24 @@ impl Session {
         if let Some(reason) = reason_to_end(&context.replica.catalog().borrow(), self.node_id, self.epoch) {
             return Err(reason);
         }
+
         let message_bytes = wire::session::encoded_len(&message);
-        let message = decode(message, context).map_err(|error| {
-            context.rejections.count(Rejection::Malformed);
-            SessionEnd::Decode(error)
-        });
-        match message? {
+        let message = match decode(message, context) {
+            Ok(message) => message,
+            Err(error) => {
+                context.rejections.count(Rejection::Malformed);
+                return Err(SessionEnd::Decode(error));
+            }
+        };
+
+        match message {
             AgentMessage::Heartbeat { applied_routing: None, .. } => {}
             AgentMessage::Heartbeat { applied_routing: Some(applied), mut mesh, pressure } => {
                 let current = context.replica.catalog().borrow().routing_generation();
                 let now = Instant::now();
-                mesh.iter_mut()
-                    .for_each(|report| report.problem = report.problem.chars().take(PROBLEM_CHARS_MAX).collect());
+                if let Some(report) = &mut mesh {
+                    report.problem = report.problem.chars().take(PROBLEM_CHARS_MAX).collect();
+                }
                 context.sessions.with(self.node_id, self.serial, |registration| {
                     registration.routing.on_heartbeat(applied, current, now);
                     registration.pressure = Some(pressure);
@@ -240,15 +246,17 @@ impl Session {
             AgentMessage::Hello(_) => return Err(SessionEnd::SecondHello),
             AgentMessage::Allocs(updates) => {
                 let catalog = context.replica.snapshot();
-                let is_its_own = |update: &AllocUpdate| {
-                    let node_id = catalog.allocs().get(update.alloc_id).map(|alloc| alloc.node_id);
-                    if node_id.is_some_and(|node_id| node_id != self.node_id) {
-                        context.rejections.count(Rejection::Denied);
+                inbox.change(|pending| {
+                    for update in updates {
+                        // A node may report only on its own allocations.
+                        let Some(alloc) = catalog.allocs().get(update.alloc_id) else { continue };
+                        if alloc.node_id == self.node_id {
+                            pending.allocs.insert(update.alloc_id, update);
+                        } else {
+                            context.rejections.count(Rejection::Denied);
+                        }
                     }
-                    node_id == Some(self.node_id)
-                };
-                let known = updates.into_iter().filter(is_its_own);
-                inbox.change(|pending| pending.allocs.extend(known.map(|update| (update.alloc_id, update))));
+                });
             }
             AgentMessage::Services(all) => inbox.change(|pending| pending.services.on_list(all)),
             AgentMessage::ServiceChanges(changes) => {
