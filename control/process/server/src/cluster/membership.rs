@@ -451,10 +451,8 @@ pub(crate) async fn watch_for_removal(membership: Arc<Membership>, removed: watc
 
         // Ask the other servers. Only the known ones have a vote; those found by `retry_join` can only cause a warning.
         let (removed_by, unknown_servers) = tokio::join!(poll_known(&membership), poll_retry_join(&membership));
-        if removed_by.removed + unknown_servers > 0
-            && !removed_by.is_majority()
-            && !std::mem::replace(&mut has_warned, true)
-        {
+        if removed_by.removed + unknown_servers > 0 && !removed_by.is_majority() && !has_warned {
+            has_warned = true;
             let RemovalVotes { removed: some, total: of } = removed_by;
             tracing::warn!(
                 some,
@@ -470,7 +468,8 @@ pub(crate) async fn watch_for_removal(membership: Arc<Membership>, removed: watc
             if let Err(error) = membership.data_dir.mark_removed(was_active(Instant::now(), had_leader_at)) {
                 tracing::warn!(%error, "failed to record the removal in the data directory");
             }
-            return drop(removed.send_replace(Some(REMOVED.to_owned())));
+            removed.send_replace(Some(REMOVED.to_owned()));
+            return;
         }
     }
 }

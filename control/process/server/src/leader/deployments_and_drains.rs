@@ -194,13 +194,21 @@ impl LastEval {
 /// Whether allocations were added or ended for jobs that this job's constraints refer to. Matters if this job runs on
 /// every node permanently or is still waiting for placement.
 fn companions_changed(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
-    let waits = || catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
-    let changed = |alloc: &Arc<Allocation>| {
+    let is_affected =
+        job.kind == JobKind::System || catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
+    if !is_affected {
+        return false;
+    }
+    scheduler::referenced_jobs(job).iter().any(|id| {
+        allocs_added_or_ended(catalog, id, last_eval)
+            || catalog.jobs().children(id).any(|child| allocs_added_or_ended(catalog, &child.id, last_eval))
+    })
+}
+
+fn allocs_added_or_ended(catalog: &Catalog, id: &JobId, last_eval: LastEval) -> bool {
+    catalog.allocs().of_job(id).any(|alloc| {
         last_eval.is_newer(alloc.created_at_index) || (!alloc.is_live() && last_eval.is_newer(alloc.modified_at_index))
-    };
-    let of_job = |id: &JobId| catalog.allocs().of_job(id).any(changed);
-    let changed = |id: &JobId| of_job(id) || catalog.jobs().children(id).any(|child| of_job(&child.id));
-    (job.kind == JobKind::System || waits()) && scheduler::referenced_jobs(job).iter().any(changed)
+    })
 }
 
 /// Whether a new or returning node lacks the system job or its newest version. Sysbatch jobs are only for the nodes
@@ -222,14 +230,19 @@ fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time:
     });
     // A large job may have thousands of allocations on these nodes, and each of them shows the same.
     let draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = draining.collect_map();
+    if draining.is_empty() {
+        return false;
+    }
 
     let is_newer = |alloc: &Arc<Allocation>| last_eval.is_newer(alloc.modified_at_index);
-    let changed =
-        |node: &Node| last_eval.is_newer(node.modified_at_index) || catalog.allocs().of_node(node.id).any(is_newer);
-    let due = |drain: Drain| time.ahead.is_due(&drain, time.now) && !time.ahead.is_due(&drain, last_eval.created_at);
-    !draining.is_empty()
-        && (catalog.allocs().of_job(&job.id).any(is_newer)
-            || draining.into_values().any(|(node, drain)| changed(node) || due(drain)))
+    if catalog.allocs().of_job(&job.id).any(is_newer) {
+        return true;
+    }
+    draining.into_values().any(|(node, drain)| {
+        last_eval.is_newer(node.modified_at_index)
+            || catalog.allocs().of_node(node.id).any(is_newer)
+            || (time.ahead.is_due(&drain, time.now) && !time.ahead.is_due(&drain, last_eval.created_at))
+    })
 }
 
 #[cfg(test)]

@@ -159,7 +159,8 @@ impl Listener {
         let Some((permit, evicted)) = permit.and_then(|permit| Some((permit, self.idle.try_acquire(address.ip())?)))
         else {
             self.rejections.count(Rejection::TooManyHandshakes);
-            return self.warn(Some(address), "dropped an RPC connection: too many handshakes in progress");
+            self.warn(Some(address), "dropped an RPC connection: too many handshakes in progress");
+            return;
         };
 
         let tls = Arc::clone(&self.tls);
@@ -455,9 +456,11 @@ impl SlotQueue {
 /// The oldest slot of a peer that has many more than `newcomer`.
 fn oldest_of_greedy_peer(slots: &VecDeque<Slot>, newcomer: IpAddr) -> Option<usize> {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-    slots.iter().for_each(|permit| *counts.entry(permit.peer).or_default() += 1);
+    for slot in slots {
+        *counts.entry(slot.peer).or_default() += 1;
+    }
     let own = counts.get(&newcomer).copied().unwrap_or(0);
-    slots.iter().position(|permit| counts[&permit.peer] > own + IMBALANCE_MAX)
+    slots.iter().position(|slot| counts[&slot.peer] > own + IMBALANCE_MAX)
 }
 
 #[cfg(test)]

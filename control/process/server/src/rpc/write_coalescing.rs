@@ -45,7 +45,8 @@ impl WriteCoalescer {
     /// Resolves when the connection may write.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.phase == Phase::Idle {
-            (self.phase, self.written) = (Phase::Yielding, 0);
+            self.phase = Phase::Yielding;
+            self.written = 0;
             // The runtime remembers whom to wake when nothing else is ready, even if the future is gone. The
             // connection's own waker would not do, as every response wakes it.
             let signal = Waker::from(Arc::clone(&self.signal));

@@ -113,7 +113,9 @@ struct StopOnCancel(Option<consensus::Raft>);
 
 impl Drop for StopOnCancel {
     fn drop(&mut self) {
-        self.0.iter().for_each(consensus::Raft::shutdown);
+        if let Some(raft) = &self.0 {
+            raft.shutdown();
+        }
     }
 }
 

@@ -218,7 +218,8 @@ impl AclReplication {
             self.set_error(format!("objects in conflict: {}; see `meshctl region list`", conflicts.len()));
         }
         let mut status = self.status.lock();
-        (status.is_running, status.index) = (true, index);
+        status.is_running = true;
+        status.index = index;
     }
 
     fn set_error(&self, problem: String) {
@@ -227,7 +228,8 @@ impl AclReplication {
         if status.last_error.as_ref().is_none_or(|(at, known)| *known != problem || Some(*at) < status.last_success) {
             tracing::warn!(problem, "failed to replicate ACLs");
         }
-        (status.is_running, status.last_error) = (false, Some((clock::now(), problem)));
+        status.is_running = false;
+        status.last_error = Some((clock::now(), problem));
     }
 }
 

@@ -49,32 +49,32 @@ impl RemoteRegion {
         let hello = hello.ok_or_else(|| invalid("hello"))?;
         let servers: Result<Vec<SocketAddr>, _> = hello.servers.iter().map(|text| text.parse()).collect();
         let servers = servers.map_err(|_| invalid("list of servers"))?;
-        let is_certificate = |der: &Vec<u8>| der.len() <= CERTIFICATE_BYTES_MAX && pki::valid_until(der).is_ok();
-        let fits = |pem: &Option<String>| pem.as_ref().is_none_or(|pem| pem.len() <= CERTIFICATE_BYTES_MAX);
-        match () {
-            () if !is_valid_name(&hello.region) => Err(invalid("name")),
-            () if !(1..=SERVERS_MAX).contains(&servers.len()) => Err(invalid("list of servers")),
-            () if !(1..=AUTHORITIES_MAX).contains(&hello.authorities.len())
-                || !hello.authorities.iter().all(is_certificate) =>
-            {
-                Err(invalid("certificate authority"))
-            }
-            () if !fits(&hello.certificate_pem) => Err(invalid("certificate")),
-            () if hello.datacenters.len() > DATACENTERS_MAX
-                || !hello.datacenters.iter().all(|name| is_valid_name(name)) =>
-            {
-                Err(invalid("list of datacenters"))
-            }
-            () => Ok(Self {
-                region: hello.region,
-                authorities_der: hello.authorities,
-                servers,
-                csr_pem: hello.csr_pem,
-                certificate_pem: hello.certificate_pem,
-                datacenters: hello.datacenters.into_iter().collect(),
-                clock_ms: hello.clock_ms,
-            }),
+        if !is_valid_name(&hello.region) {
+            return Err(invalid("name"));
         }
+        if !(1..=SERVERS_MAX).contains(&servers.len()) {
+            return Err(invalid("list of servers"));
+        }
+        let is_certificate = |der: &Vec<u8>| der.len() <= CERTIFICATE_BYTES_MAX && pki::valid_until(der).is_ok();
+        if !(1..=AUTHORITIES_MAX).contains(&hello.authorities.len()) || !hello.authorities.iter().all(is_certificate) {
+            return Err(invalid("certificate authority"));
+        }
+        if hello.certificate_pem.as_ref().is_some_and(|pem| pem.len() > CERTIFICATE_BYTES_MAX) {
+            return Err(invalid("certificate"));
+        }
+        if hello.datacenters.len() > DATACENTERS_MAX || !hello.datacenters.iter().all(|name| is_valid_name(name)) {
+            return Err(invalid("list of datacenters"));
+        }
+
+        Ok(Self {
+            region: hello.region,
+            authorities_der: hello.authorities,
+            servers,
+            csr_pem: hello.csr_pem,
+            certificate_pem: hello.certificate_pem,
+            datacenters: hello.datacenters.into_iter().collect(),
+            clock_ms: hello.clock_ms,
+        })
     }
 
     /// The link with this hello applied.

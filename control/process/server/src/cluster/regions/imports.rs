@@ -81,10 +81,9 @@ impl Regions {
         loop {
             let catalog = self.replica.snapshot();
             if catalog.feature_level() >= features::REGION_SERVICES {
-                catalog
-                    .regions()
-                    .links()
-                    .for_each(|link| tasks.run(link.id, Arc::clone(&self).follow_until_removed(link.id)));
+                for link in catalog.regions().links() {
+                    tasks.run(link.id, Arc::clone(&self).follow_until_removed(link.id));
+                }
             }
             drop(catalog);
             changes.changed().await;

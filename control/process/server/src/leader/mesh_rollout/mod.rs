@@ -59,7 +59,8 @@ pub(crate) async fn run(replica: &Replica, sessions: &Sessions, default_mode: Op
         // The config entries are parsed again only when they have changed.
         let catalog = replica.snapshot();
         if stored != *catalog.mesh().config_entries() {
-            (stored, entries) = (model::StoredEntries::clone(catalog.mesh().config_entries()), read_entries(&catalog));
+            stored = model::StoredEntries::clone(catalog.mesh().config_entries());
+            entries = read_entries(&catalog);
         }
 
         let modes = only_modes(&modes::requested(&catalog, &entries));
