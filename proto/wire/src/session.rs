@@ -12,7 +12,7 @@
 //! separate connection for one.
 
 use crate::convert::node::pressure;
-use crate::convert::scalar::FromUuid;
+use crate::convert::scalar::UuidType;
 use crate::convert::{
     ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, decoded, digest, from_alloc_set, list,
     optional, present, required, span, to_alloc_set, to_digest, to_span, to_uuid, uuid,
@@ -378,7 +378,7 @@ fn from_delta(delta: pb::AllocationsDelta) -> Result<ServerMessage> {
     })
 }
 
-fn uuids<T: FromUuid>(ids: &[Vec<u8>], field: &str) -> Result<Vec<T>> {
+fn uuids<T: UuidType>(ids: &[Vec<u8>], field: &str) -> Result<Vec<T>> {
     ids.iter().map(|id| uuid(id, field)).collect()
 }
 

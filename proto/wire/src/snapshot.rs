@@ -3,7 +3,7 @@
 use crate::convert::scalar::{ip, to_ip};
 use crate::convert::{
     ConvertError, ConvertErrorKind, FieldContext, ReadTables as Shared, ToModel, ToPb, all, enum_pairs, enumeration,
-    from_alloc_part, list, optional, present, required, shared_list, to_alloc_parts, to_alloc_set, to_uuid, uuid,
+    from_alloc_part, list, message, optional, present, shared_list, to_alloc_parts, to_alloc_set, to_uuid, uuid,
 };
 use crate::pb;
 use cluster_state::RecoveryHold;
@@ -278,25 +278,7 @@ impl ToModel<CatalogImage> for pb::Snapshot {
     }
 }
 
-impl ToPb<pb::BootstrapRecord> for BootstrapRecord {
-    fn to_pb(&self) -> pb::BootstrapRecord {
-        pb::BootstrapRecord {
-            authority: Some(self.authority.to_pb()),
-            alloc_range: Some(self.alloc_range.to_pb()),
-            vip_range: Some(self.vip_range.to_pb()),
-        }
-    }
-}
-
-impl ToModel<BootstrapRecord> for pb::BootstrapRecord {
-    fn to_model(self) -> crate::convert::Result<BootstrapRecord> {
-        Ok(BootstrapRecord {
-            authority: required(self.authority, "authority")?,
-            alloc_range: required(self.alloc_range, "alloc_range")?,
-            vip_range: required(self.vip_range, "vip_range")?,
-        })
-    }
-}
+message! { BootstrapRecord = pb::BootstrapRecord { authority, alloc_range, vip_range } }
 
 enum_pairs!(RecoveryHold, pb::RecoveryHold, AwaitsNodes, AwaitsUser);
 

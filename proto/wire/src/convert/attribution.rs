@@ -1,7 +1,6 @@
 //! Conversions of the records of who changed a job, a drain or a variable.
 
-use crate::convert::scalar::time;
-use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, optional, shared_list, to_uuid, uuid};
+use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, message};
 use crate::pb;
 use cluster_state::job::history::{JobAction, JobChange};
 use cluster_state::store::variable_history::{VariableHistory, VariableVersion};
@@ -45,86 +44,13 @@ impl ToModel<Arc<Actor>> for pb::Actor {
     }
 }
 
-impl ToPb<pb::JobChange> for JobChange {
-    fn to_pb(&self) -> pb::JobChange {
-        pb::JobChange {
-            at: self.at.0,
-            action: self.action.to_pb().into(),
-            version: self.version,
-            deployment: self.deployment.map(|id| to_uuid(id.0)),
-            author: self.author.as_ref().map(ToPb::to_pb),
-        }
-    }
-}
+message! { JobChange = pb::JobChange { at, action, version, deployment, author } }
 
-impl ToModel<JobChange> for pb::JobChange {
-    fn to_model(self) -> Result<JobChange> {
-        Ok(JobChange {
-            at: time(self.at),
-            action: enumeration::<pb::JobAction, _>(self.action, "action")?,
-            version: self.version,
-            deployment: self.deployment.map(|id| uuid(&id, "deployment")).transpose()?,
-            author: optional(self.author, "author")?,
-        })
-    }
-}
+message! { DrainAuthors = pb::DrainAuthors { started_by, updated_by } }
 
-impl ToPb<pb::DrainAuthors> for DrainAuthors {
-    fn to_pb(&self) -> pb::DrainAuthors {
-        pb::DrainAuthors {
-            started_by: self.started_by.as_ref().map(ToPb::to_pb),
-            updated_by: self.updated_by.as_ref().map(ToPb::to_pb),
-        }
-    }
-}
+message! { VariableHistory = pb::VariableHistory { version, author, earlier } }
 
-impl ToModel<DrainAuthors> for pb::DrainAuthors {
-    fn to_model(self) -> Result<DrainAuthors> {
-        Ok(DrainAuthors {
-            started_by: optional(self.started_by, "started_by")?,
-            updated_by: optional(self.updated_by, "updated_by")?,
-        })
-    }
-}
-
-impl ToPb<pb::VariableHistory> for VariableHistory {
-    fn to_pb(&self) -> pb::VariableHistory {
-        let author = self.author.as_ref().map(ToPb::to_pb);
-        pb::VariableHistory { version: self.version, author, earlier: all(&self.earlier) }
-    }
-}
-
-impl ToModel<VariableHistory> for pb::VariableHistory {
-    fn to_model(self) -> Result<VariableHistory> {
-        Ok(VariableHistory {
-            version: self.version,
-            author: optional(self.author, "author")?,
-            earlier: shared_list(self.earlier, "earlier")?,
-        })
-    }
-}
-
-impl ToPb<pb::VariableVersion> for VariableVersion {
-    fn to_pb(&self) -> pb::VariableVersion {
-        pb::VariableVersion {
-            version: self.version,
-            sealed: self.sealed.clone(),
-            written_at: self.written_at.0,
-            author: self.author.as_ref().map(ToPb::to_pb),
-        }
-    }
-}
-
-impl ToModel<VariableVersion> for pb::VariableVersion {
-    fn to_model(self) -> Result<VariableVersion> {
-        Ok(VariableVersion {
-            version: self.version,
-            sealed: self.sealed,
-            written_at: time(self.written_at),
-            author: optional(self.author, "author")?,
-        })
-    }
-}
+message! { VariableVersion = pb::VariableVersion { version, sealed, written_at, author } }
 
 #[cfg(test)]
 mod tests {

@@ -1,12 +1,14 @@
 //! Conversions between `pb` and `model`, one module per area.
 //!
 //! All use two small traits. Encoding ([`ToPb`]) cannot fail. Decoding ([`ToModel`]) can fail anywhere, and
-//! [`ConvertError`] says where and why.
+//! [`ConvertError`] says where and why. Where a type is stored field for field, [`message`] generates both.
 
 mod attribution;
 pub(crate) mod cluster;
 mod command;
+pub(crate) mod field;
 pub(crate) mod job;
+mod macros;
 pub(crate) mod node;
 pub(crate) mod scalar;
 pub(crate) mod scheduling;
@@ -19,8 +21,9 @@ use std::fmt;
 use std::sync::Arc;
 use thiserror::Error;
 
-pub(crate) use scalar::{digest, ip, port, socket_addr, span, span_or_zero, to_digest, to_endpoint, to_ip, to_span};
-pub(crate) use scalar::{to_span_unless_zero, to_uuid, uuid};
+pub(crate) use macros::{enum_field, enum_pairs, message, oneof};
+pub(crate) use scalar::{digest, ip, port, span, to_digest, to_ip, to_span};
+pub(crate) use scalar::{to_uuid, uuid};
 pub(crate) use scheduling::alloc::{ReadTables, from_alloc_part, from_alloc_set, to_alloc_parts, to_alloc_set};
 
 /// Why a message cannot be converted to a value of the model.
@@ -84,7 +87,13 @@ impl ConvertError {
         Self { path: field.to_owned(), kind: problem }
     }
 
-    fn within(mut self, outer: &str) -> Self {
+    /// Adds a position in a list, or a key of a map.
+    fn within_item(self, key: &dyn fmt::Debug) -> Self {
+        self.within(&format!("[{key:?}]"))
+    }
+
+    #[cold]
+    pub(crate) fn within(mut self, outer: &str) -> Self {
         let separator = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
         self.path = format!("{outer}{separator}{}", self.path);
         self
@@ -185,28 +194,3 @@ pub(crate) fn all<M: ToPb<P>, P>(values: &[M]) -> Vec<P> {
 pub(crate) fn all_by_name<M: ToPb<P>, P>(values: &BTreeMap<String, M>) -> BTreeMap<String, P> {
     values.iter().map(|(name, value)| (name.clone(), value.to_pb())).collect_map()
 }
-
-/// Defines the conversions between a model enum and its protobuf counterpart.
-macro_rules! enum_pairs {
-    ($model:ty, $pb:ty, $($variant:ident),+ $(,)?) => {
-        impl $crate::convert::ToPb<$pb> for $model {
-            fn to_pb(&self) -> $pb {
-                match self {
-                    $(Self::$variant => <$pb>::$variant,)+
-                }
-            }
-        }
-
-        impl $crate::convert::ToModel<$model> for $pb {
-            fn to_model(self) -> $crate::convert::Result<$model> {
-                match self {
-                    $(Self::$variant => Ok(<$model>::$variant),)+
-                    Self::Unspecified => {
-                        Err($crate::convert::ConvertError::new("", $crate::convert::ConvertErrorKind::UnknownEnum(0)))
-                    }
-                }
-            }
-        }
-    };
-}
-pub(crate) use enum_pairs;

@@ -1,6 +1,6 @@
 //! Conversions of ids, addresses and times.
 
-use super::{ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, present};
+use super::{ConvertError, ConvertErrorKind, Result, ToModel, ToPb};
 use crate::pb;
 use ipnet::IpNet;
 use model::ids::{BindingRuleId, IntentionId, PolicyId};
@@ -16,27 +16,36 @@ pub(crate) fn to_uuid(id: Uuid) -> Vec<u8> {
     id.as_bytes().to_vec()
 }
 
-pub(crate) fn uuid<T: FromUuid>(bytes: &[u8], field: &str) -> Result<T> {
+pub(crate) fn uuid<T: UuidType>(bytes: &[u8], field: &str) -> Result<T> {
     let length = || ConvertError::new(field, ConvertErrorKind::Length(bytes.len()));
     Uuid::from_slice(bytes).map(T::from_uuid).map_err(|_| length())
 }
 
-pub(crate) trait FromUuid {
+pub(crate) trait UuidType {
     fn from_uuid(id: Uuid) -> Self;
+    fn as_uuid(&self) -> Uuid;
 }
 
 macro_rules! from_uuid {
     ($($id:ident),+) => {
-        $(impl FromUuid for $id {
+        $(impl UuidType for $id {
             fn from_uuid(id: Uuid) -> Self {
                 Self(id)
+            }
+
+            fn as_uuid(&self) -> Uuid {
+                self.0
             }
         })+
     };
 }
-impl FromUuid for Uuid {
+impl UuidType for Uuid {
     fn from_uuid(id: Uuid) -> Self {
         id
+    }
+
+    fn as_uuid(&self) -> Uuid {
+        *self
     }
 }
 
@@ -116,20 +125,22 @@ pub(crate) fn to_span(duration: Duration) -> pb::Span {
 }
 
 pub(crate) fn span(value: Option<pb::Span>, field: &str) -> Result<Duration> {
-    let value = present(value, field)?;
-    if value.nanos >= 1_000_000_000 {
-        return Err(ConvertError::new("nanos", ConvertErrorKind::OutOfRange(u64::from(value.nanos)))).at(field);
+    super::required(value, field)
+}
+
+impl ToPb<pb::Span> for Duration {
+    fn to_pb(&self) -> pb::Span {
+        to_span(*self)
     }
-    Ok(Duration::new(value.seconds, value.nanos))
 }
 
-/// Leaves out a zero duration, for fields where absence means zero.
-pub(crate) fn to_span_unless_zero(duration: Duration) -> Option<pb::Span> {
-    (!duration.is_zero()).then(|| to_span(duration))
-}
-
-pub(crate) fn span_or_zero(value: Option<pb::Span>, field: &str) -> Result<Duration> {
-    value.map_or(Ok(Duration::ZERO), |value| span(Some(value), field))
+impl ToModel<Duration> for pb::Span {
+    fn to_model(self) -> Result<Duration> {
+        if self.nanos >= 1_000_000_000 {
+            return Err(ConvertError::new("nanos", ConvertErrorKind::OutOfRange(u64::from(self.nanos))));
+        }
+        Ok(Duration::new(self.seconds, self.nanos))
+    }
 }
 
 pub(crate) fn to_digest(digest: &[u8; 32]) -> Vec<u8> {

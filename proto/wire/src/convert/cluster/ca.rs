@@ -1,6 +1,6 @@
 //! Conversions of certificate authorities and their rotation.
 
-use crate::convert::{Result, ToModel, ToPb, all, list, optional, present, required};
+use crate::convert::{Result, ToModel, ToPb, message, present, required};
 use crate::pb;
 use crate::pb::ca_change::Change;
 use cluster_state::{CaChange, CaRotation, CaState, Predecessor, RotationStage};
@@ -61,68 +61,10 @@ impl ToModel<RotationStage> for pb::RotationStage {
     }
 }
 
-impl ToPb<pb::CaState> for CaState {
-    fn to_pb(&self) -> pb::CaState {
-        pb::CaState {
-            successor: self.successor.as_ref().map(ToPb::to_pb),
-            rotation: self.rotation.as_ref().map(ToPb::to_pb),
-            predecessor: self.predecessor.as_ref().map(ToPb::to_pb),
-        }
-    }
-}
+message! { CaState = pb::CaState { successor, rotation, predecessor } }
 
-impl ToModel<CaState> for pb::CaState {
-    fn to_model(self) -> Result<CaState> {
-        Ok(CaState {
-            successor: optional(self.successor, "successor")?,
-            rotation: optional(self.rotation, "rotation")?,
-            predecessor: optional(self.predecessor, "predecessor")?,
-        })
-    }
-}
+message! { CaRotation = pb::CaRotation { next, cross_certificate_der, stage, announced_at } }
 
-impl ToPb<pb::CaRotation> for CaRotation {
-    fn to_pb(&self) -> pb::CaRotation {
-        pb::CaRotation {
-            next: Some(self.next.to_pb()),
-            cross_certificate_der: self.cross_certificate_der.clone(),
-            stage: Some(self.stage.to_pb()),
-            announced_at: self.announced_at.0,
-        }
-    }
-}
-
-impl ToModel<CaRotation> for pb::CaRotation {
-    fn to_model(self) -> Result<CaRotation> {
-        Ok(CaRotation {
-            next: required(self.next, "next")?,
-            cross_certificate_der: self.cross_certificate_der,
-            stage: required(self.stage, "stage")?,
-            announced_at: Index(self.announced_at),
-        })
-    }
-}
-
-impl ToPb<pb::Predecessor> for Predecessor {
-    fn to_pb(&self) -> pb::Predecessor {
-        pb::Predecessor {
-            first_certificate_der: self.first_certificate_der.clone(),
-            authorities: all(&self.authorities),
-            trusted_until: self.trusted_until.0,
-            snapshot_index: self.snapshot_index.0,
-            restored_at: self.restored_at.0,
-        }
-    }
-}
-
-impl ToModel<Predecessor> for pb::Predecessor {
-    fn to_model(self) -> Result<Predecessor> {
-        Ok(Predecessor {
-            first_certificate_der: self.first_certificate_der,
-            authorities: list(self.authorities, "authorities")?,
-            trusted_until: Timestamp(self.trusted_until),
-            snapshot_index: Index(self.snapshot_index),
-            restored_at: Index(self.restored_at),
-        })
-    }
+message! {
+    Predecessor = pb::Predecessor { first_certificate_der, authorities, trusted_until, snapshot_index, restored_at }
 }

@@ -1,124 +1,25 @@
 //! Conversions of Consul's tokens, policies and roles.
 
-use crate::convert::scalar::time;
-use crate::convert::{
-    FieldContext, Result, ToModel, ToPb, all, digest, list, present, required, to_digest, to_uuid, uuid,
-};
+use crate::convert::{FieldContext, Result, ToModel, ToPb, message, present, to_uuid, uuid};
 use crate::pb;
 use cluster_state::acl::consul::{
     ConsulAclChange, ConsulAclRecords, ConsulPolicy, ConsulRole, ConsulToken, Grants, Identity, IdentityKind,
 };
-use model::Index;
 
-impl ToPb<pb::ConsulToken> for ConsulToken {
-    fn to_pb(&self) -> pb::ConsulToken {
-        pb::ConsulToken {
-            accessor: to_uuid(self.accessor.0),
-            digest: to_digest(&self.digest),
-            sealed_secret: self.sealed_secret.clone(),
-            description: self.description.clone(),
-            grants: Some(self.grants.to_pb()),
-            roles: self.roles.iter().map(|id| to_uuid(id.0)).collect(),
-            is_local: self.is_local,
-            login: self.login.as_deref().map(ToPb::to_pb),
-            created_at: self.created_at.0,
-            expires_at: self.expires_at.0,
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
+message! {
+    ConsulToken = pb::ConsulToken {
+        accessor, digest, sealed_secret, description, grants, roles, is_local, login, created_at, expires_at,
+        created_at_index, modified_at_index,
     }
 }
 
-impl ToModel<ConsulToken> for pb::ConsulToken {
-    fn to_model(self) -> Result<ConsulToken> {
-        Ok(ConsulToken {
-            accessor: uuid(&self.accessor, "accessor")?,
-            digest: digest(&self.digest, "digest")?,
-            sealed_secret: self.sealed_secret,
-            description: self.description,
-            grants: required(self.grants, "grants")?,
-            roles: self.roles.iter().map(|id| uuid(id, "roles")).collect::<Result<_>>()?,
-            is_local: self.is_local,
-            login: crate::convert::optional(self.login, "login")?.map(Box::new),
-            created_at: time(self.created_at),
-            expires_at: time(self.expires_at),
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
+message! {
+    ConsulPolicy = pb::ConsulPolicy { id, name, description, rules, datacenters, created_at_index, modified_at_index }
 }
 
-impl ToPb<pb::ConsulPolicy> for ConsulPolicy {
-    fn to_pb(&self) -> pb::ConsulPolicy {
-        pb::ConsulPolicy {
-            id: to_uuid(self.id.0),
-            name: self.name.clone(),
-            description: self.description.clone(),
-            rules: self.rules.clone(),
-            datacenters: self.datacenters.clone(),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
+message! { ConsulRole = pb::ConsulRole { id, name, description, grants, created_at_index, modified_at_index } }
 
-impl ToModel<ConsulPolicy> for pb::ConsulPolicy {
-    fn to_model(self) -> Result<ConsulPolicy> {
-        Ok(ConsulPolicy {
-            id: uuid(&self.id, "id")?,
-            name: self.name,
-            description: self.description,
-            rules: self.rules,
-            datacenters: self.datacenters,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
-
-impl ToPb<pb::ConsulRole> for ConsulRole {
-    fn to_pb(&self) -> pb::ConsulRole {
-        pb::ConsulRole {
-            id: to_uuid(self.id.0),
-            name: self.name.clone(),
-            description: self.description.clone(),
-            grants: Some(self.grants.to_pb()),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<ConsulRole> for pb::ConsulRole {
-    fn to_model(self) -> Result<ConsulRole> {
-        Ok(ConsulRole {
-            id: uuid(&self.id, "id")?,
-            name: self.name,
-            description: self.description,
-            grants: required(self.grants, "grants")?,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
-
-impl ToPb<pb::ConsulGrants> for Grants {
-    fn to_pb(&self) -> pb::ConsulGrants {
-        pb::ConsulGrants {
-            policies: self.policies.iter().map(|id| to_uuid(id.0)).collect(),
-            identities: all(&self.identities),
-        }
-    }
-}
-
-impl ToModel<Grants> for pb::ConsulGrants {
-    fn to_model(self) -> Result<Grants> {
-        Ok(Grants {
-            policies: self.policies.iter().map(|id| uuid(id, "policies")).collect::<Result<_>>()?,
-            identities: list(self.identities, "identities")?,
-        })
-    }
-}
+message! { Grants = pb::ConsulGrants { policies, identities } }
 
 impl ToPb<pb::ConsulIdentity> for Identity {
     fn to_pb(&self) -> pb::ConsulIdentity {
@@ -182,32 +83,13 @@ impl ToModel<ConsulAclChange> for pb::ConsulAclChange {
     }
 }
 
-impl ToPb<pb::ConsulAclRecords> for ConsulAclRecords {
-    fn to_pb(&self) -> pb::ConsulAclRecords {
-        pb::ConsulAclRecords {
-            tokens: all(&self.tokens),
-            policies: all(&self.policies),
-            roles: all(&self.roles),
-            bootstrapped_at: self.bootstrapped_at.0,
-        }
-    }
-}
-
-impl ToModel<ConsulAclRecords> for pb::ConsulAclRecords {
-    fn to_model(self) -> Result<ConsulAclRecords> {
-        Ok(ConsulAclRecords {
-            tokens: list(self.tokens, "tokens")?,
-            policies: list(self.policies, "policies")?,
-            roles: list(self.roles, "roles")?,
-            bootstrapped_at: Index(self.bootstrapped_at),
-        })
-    }
-}
+message! { ConsulAclRecords = pb::ConsulAclRecords { tokens, policies, roles, bootstrapped_at } }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
     use cluster_state::acl::{AclChange, AclRecords, AclToken};
+    use model::Index;
     use model::acl::{AclSettings, ConsulAclMode};
     use model::ids::PolicyId;
     use model::{AccessorId, RoleId, ServerId, Timestamp};

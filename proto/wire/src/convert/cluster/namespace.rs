@@ -1,6 +1,6 @@
 //! Conversions of namespaces and quotas.
 
-use crate::convert::{Result, ToModel, ToPb, optional, present};
+use crate::convert::{Result, ToModel, ToPb, message, optional, present};
 use crate::pb;
 use cluster_state::{AllowDenyList, Limits, Namespace, NamespaceChange, OverQuota, Quota, QuotaChange};
 use model::Index;
@@ -44,17 +44,7 @@ impl ToModel<Namespace> for pb::Namespace {
     }
 }
 
-impl ToPb<pb::AllowDenyList> for AllowDenyList {
-    fn to_pb(&self) -> pb::AllowDenyList {
-        pb::AllowDenyList { allowed: self.allowed.clone(), denied: self.denied.clone() }
-    }
-}
-
-impl ToModel<AllowDenyList> for pb::AllowDenyList {
-    fn to_model(self) -> Result<AllowDenyList> {
-        Ok(AllowDenyList { allowed: self.allowed, denied: self.denied })
-    }
-}
+message! { AllowDenyList = pb::AllowDenyList { allowed, denied } }
 
 impl ToPb<pb::NamespaceChange> for NamespaceChange {
     fn to_pb(&self) -> pb::NamespaceChange {
@@ -130,17 +120,7 @@ impl ToModel<QuotaChange> for pb::QuotaChange {
     }
 }
 
-impl ToPb<pb::OverQuota> for OverQuota {
-    fn to_pb(&self) -> pb::OverQuota {
-        pb::OverQuota { quota: self.quota.clone(), limits: self.limits.clone() }
-    }
-}
-
-impl ToModel<OverQuota> for pb::OverQuota {
-    fn to_model(self) -> Result<OverQuota> {
-        Ok(OverQuota { quota: self.quota, limits: self.limits })
-    }
-}
+message! { OverQuota = pb::OverQuota { quota, limits } }
 
 impl ToPb<pb::RouteClaim> for (String, cluster_state::RouteHolder) {
     fn to_pb(&self) -> pb::RouteClaim {

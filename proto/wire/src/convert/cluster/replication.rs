@@ -1,6 +1,6 @@
 //! Conversions of what a region copies from its authoritative region.
 
-use crate::convert::{FieldContext, Result, ToModel, ToPb, all, decoded, list, present, to_uuid, uuid};
+use crate::convert::{FieldContext, Result, ToModel, ToPb, all, decoded, list, message, present, to_uuid, uuid};
 use crate::pb;
 use cluster_state::Namespace;
 use cluster_state::acl::replication::{
@@ -96,17 +96,7 @@ impl ToModel<ReplicationChange> for pb::ReplicationChange {
     }
 }
 
-impl ToPb<pb::ReplicationRecords> for ReplicationRecords {
-    fn to_pb(&self) -> pb::ReplicationRecords {
-        pb::ReplicationRecords { region: self.region.clone(), copies: all(&self.copies) }
-    }
-}
-
-impl ToModel<ReplicationRecords> for pb::ReplicationRecords {
-    fn to_model(self) -> Result<ReplicationRecords> {
-        Ok(ReplicationRecords { region: self.region, copies: list(self.copies, "copies")? })
-    }
-}
+message! { ReplicationRecords = pb::ReplicationRecords { region, copies } }
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,8 @@
 //! Conversions of auth methods, binding rules and logins.
 
-use crate::convert::scalar::time;
 use crate::convert::{
-    FieldContext, Result, ToModel, ToPb, all, digest, enum_pairs, enumeration, list, optional, present, required, span,
-    span_or_zero, to_digest, to_span, to_span_unless_zero, to_uuid, uuid,
+    FieldContext, Result, ToModel, ToPb, enum_pairs, enumeration, message, optional, present, span, to_span, to_uuid,
+    uuid,
 };
 use crate::pb;
 use cluster_state::acl::AclChange;
@@ -11,7 +10,6 @@ use cluster_state::acl::sso::{
     AuthConfig, AuthMethod, AuthMethodKind, BindType, BindingRule, Login, LoginToken, Revision, SsoChange, SsoRecords,
     UsedFlow,
 };
-use model::Index;
 use model::acl::Api;
 
 enum_pairs!(Api, pb::SsoApi, Nomad, Consul);
@@ -26,44 +24,13 @@ fn api(number: i32) -> Result<Api> {
     enumeration::<pb::SsoApi, _>(number, "api")
 }
 
-impl ToPb<pb::AuthMethod> for AuthMethod {
-    fn to_pb(&self) -> pb::AuthMethod {
-        pb::AuthMethod {
-            api: to_api(self.api),
-            name: self.name.clone(),
-            kind: self.kind.to_pb().into(),
-            display_name: self.display_name.clone(),
-            description: self.description.clone(),
-            is_default: self.is_default,
-            is_global: self.is_global,
-            is_explicitly_local: self.is_explicitly_local,
-            token_ttl: to_span_unless_zero(self.token_ttl),
-            token_name_format: self.token_name_format.clone(),
-            config: Some(self.config.to_pb()),
-            sealed_client_secret: self.sealed_client_secret.clone(),
-            revision: Some(self.revision.to_pb()),
-        }
+message! {
+    AuthMethod = pb::AuthMethod {
+        name, kind, display_name, description, is_default, is_global, is_explicitly_local, token_ttl with omit_default,
+        token_name_format, config, sealed_client_secret, revision,
     }
-}
-
-impl ToModel<AuthMethod> for pb::AuthMethod {
-    fn to_model(self) -> Result<AuthMethod> {
-        Ok(AuthMethod {
-            api: api(self.api)?,
-            name: self.name,
-            kind: enumeration::<pb::AuthMethodKind, _>(self.kind, "kind")?,
-            display_name: self.display_name,
-            description: self.description,
-            is_default: self.is_default,
-            is_global: self.is_global,
-            is_explicitly_local: self.is_explicitly_local,
-            token_ttl: span_or_zero(self.token_ttl, "token_ttl")?,
-            token_name_format: self.token_name_format,
-            config: required(self.config, "config")?,
-            sealed_client_secret: self.sealed_client_secret,
-            revision: required(self.revision, "revision")?,
-        })
-    }
+    to_pb(method) { api: to_api(method.api) }
+    to_model(stored) { api: api(stored.api)? }
 }
 
 impl ToPb<pb::AuthConfig> for AuthConfig {
@@ -118,83 +85,19 @@ impl ToModel<AuthConfig> for pb::AuthConfig {
     }
 }
 
-impl ToPb<pb::BindingRule> for BindingRule {
-    fn to_pb(&self) -> pb::BindingRule {
-        pb::BindingRule {
-            id: to_uuid(self.id.0),
-            api: to_api(self.api),
-            auth_method: self.auth_method.clone(),
-            description: self.description.clone(),
-            selector: self.selector.clone(),
-            bind_type: self.bind_type.to_pb().into(),
-            bind_name: self.bind_name.clone(),
-            bind_variable: self.bind_variable.clone(),
-            revision: Some(self.revision.to_pb()),
-        }
+message! {
+    BindingRule = pb::BindingRule {
+        id, auth_method, description, selector, bind_type, bind_name, bind_variable, revision,
     }
+    to_pb(rule) { api: to_api(rule.api) }
+    to_model(stored) { api: api(stored.api)? }
 }
 
-impl ToModel<BindingRule> for pb::BindingRule {
-    fn to_model(self) -> Result<BindingRule> {
-        Ok(BindingRule {
-            id: uuid(&self.id, "id")?,
-            api: api(self.api)?,
-            auth_method: self.auth_method,
-            description: self.description,
-            selector: self.selector,
-            bind_type: enumeration::<pb::BindType, _>(self.bind_type, "bind_type")?,
-            bind_name: self.bind_name,
-            bind_variable: self.bind_variable,
-            revision: required(self.revision, "revision")?,
-        })
-    }
-}
+message! { Revision = pb::SsoRevision { created_at, modified_at, created_at_index, modified_at_index } }
 
-impl ToPb<pb::SsoRevision> for Revision {
-    fn to_pb(&self) -> pb::SsoRevision {
-        pb::SsoRevision {
-            created_at: self.created_at.0,
-            modified_at: self.modified_at.0,
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
+message! { Login = pb::Login { auth_method, user } }
 
-impl ToModel<Revision> for pb::SsoRevision {
-    fn to_model(self) -> Result<Revision> {
-        Ok(Revision {
-            created_at: time(self.created_at),
-            modified_at: time(self.modified_at),
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
-
-impl ToPb<pb::Login> for Login {
-    fn to_pb(&self) -> pb::Login {
-        pb::Login { auth_method: self.auth_method.clone(), user: self.user.clone() }
-    }
-}
-
-impl ToModel<Login> for pb::Login {
-    fn to_model(self) -> Result<Login> {
-        Ok(Login { auth_method: self.auth_method, user: self.user })
-    }
-}
-
-impl ToPb<pb::UsedFlow> for UsedFlow {
-    fn to_pb(&self) -> pb::UsedFlow {
-        pb::UsedFlow { expires_at: self.expires_at.0, digest: to_digest(&self.digest) }
-    }
-}
-
-impl ToModel<UsedFlow> for pb::UsedFlow {
-    fn to_model(self) -> Result<UsedFlow> {
-        Ok(UsedFlow { expires_at: time(self.expires_at), digest: digest(&self.digest, "digest")? })
-    }
-}
+message! { UsedFlow = pb::UsedFlow { expires_at, digest } }
 
 pub(super) fn to_login(flow: Option<&UsedFlow>, token: &LoginToken) -> pb::AclLogin {
     let token = match token {
@@ -241,27 +144,14 @@ impl ToModel<SsoChange> for pb::SsoChange {
     }
 }
 
-impl ToPb<pb::SsoRecords> for SsoRecords {
-    fn to_pb(&self) -> pb::SsoRecords {
-        pb::SsoRecords { methods: all(&self.methods), rules: all(&self.rules), used_flows: all(&self.used_flows) }
-    }
-}
-
-impl ToModel<SsoRecords> for pb::SsoRecords {
-    fn to_model(self) -> Result<SsoRecords> {
-        Ok(SsoRecords {
-            methods: list(self.methods, "methods")?,
-            rules: list(self.rules, "rules")?,
-            used_flows: list(self.used_flows, "used_flows")?,
-        })
-    }
-}
+message! { SsoRecords = pb::SsoRecords { methods, rules, used_flows } }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
     use cluster_state::acl::consul::ConsulToken;
     use cluster_state::acl::{AclRecords, AclToken};
+    use model::Index;
     use model::ids::BindingRuleId;
     use model::{AccessorId, Timestamp};
     use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Conversions of task drivers and their configuration.
 
-use crate::convert::{Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, list, map, present};
+use crate::convert::{Result, ToModel, ToPb, all, all_by_name, enum_pairs, list, map, message, present};
 use crate::pb;
 use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, TaskDriver};
 use ordered::CollectMap;
@@ -25,50 +25,13 @@ impl ToModel<TaskDriver> for pb::task::Driver {
     }
 }
 
-impl ToPb<pb::ExecConfig> for ExecConfig {
-    fn to_pb(&self) -> pb::ExecConfig {
-        pb::ExecConfig {
-            command: self.command.clone(),
-            args: self.args.clone(),
-            work_dir: self.work_dir.clone(),
-            cap_add: self.cap_add.clone(),
-            cap_drop: self.cap_drop.clone(),
-            cpu_hard_limit: self.cpu_hard_limit,
-            ulimits: self.ulimits.clone().into_iter().collect_map(),
-            pids_max: self.pids_max,
-        }
-    }
+message! {
+    ExecConfig = pb::ExecConfig { command, args, work_dir, cap_add, cap_drop, cpu_hard_limit, pids_max }
+    to_pb(config) { ulimits: config.ulimits.clone().into_iter().collect_map() }
+    to_model(stored) { ulimits: stored.ulimits.into_iter().collect_map() }
 }
 
-impl ToModel<ExecConfig> for pb::ExecConfig {
-    fn to_model(self) -> Result<ExecConfig> {
-        Ok(ExecConfig {
-            command: self.command,
-            args: self.args,
-            work_dir: self.work_dir,
-            cap_add: self.cap_add,
-            cap_drop: self.cap_drop,
-            cpu_hard_limit: self.cpu_hard_limit,
-            ulimits: self.ulimits.into_iter().collect_map(),
-            pids_max: self.pids_max,
-        })
-    }
-}
-
-impl ToPb<pb::PluginConfig> for PluginConfig {
-    fn to_pb(&self) -> pb::PluginConfig {
-        pb::PluginConfig { driver: self.driver.to_pb().into(), config: all_by_name(&self.config) }
-    }
-}
-
-impl ToModel<PluginConfig> for pb::PluginConfig {
-    fn to_model(self) -> Result<PluginConfig> {
-        Ok(PluginConfig {
-            driver: enumeration::<pb::Plugin, _>(self.driver, "driver")?,
-            config: map(self.config, "config")?,
-        })
-    }
-}
+message! { PluginConfig = pb::PluginConfig { driver, config } }
 
 /// Recursive, but only as deep as the drivers' schemas, which stay below protobuf's own limit.
 impl ToPb<pb::ConfigValue> for ConfigValue {

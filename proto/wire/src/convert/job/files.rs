@@ -1,7 +1,7 @@
 //! Conversions of artifacts, templates and volumes.
 
 use crate::convert::{
-    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, enum_pairs, enumeration, optional, present, span, to_span,
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, enum_field, enum_pairs, message, present, span, to_span,
 };
 use crate::pb;
 use model::{
@@ -10,33 +10,7 @@ use model::{
 };
 use std::time::Duration;
 
-impl ToPb<pb::Artifact> for Artifact {
-    fn to_pb(&self) -> pb::Artifact {
-        pb::Artifact {
-            source: self.source.clone(),
-            destination: self.destination.clone(),
-            mode: self.mode.to_pb().into(),
-            options: self.options.clone(),
-            headers: self.headers.clone(),
-            insecure: self.insecure,
-            chown: self.chown,
-        }
-    }
-}
-
-impl ToModel<Artifact> for pb::Artifact {
-    fn to_model(self) -> Result<Artifact> {
-        Ok(Artifact {
-            source: self.source,
-            destination: self.destination,
-            mode: enumeration::<pb::ArtifactMode, _>(self.mode, "mode")?,
-            options: self.options,
-            headers: self.headers,
-            insecure: self.insecure,
-            chown: self.chown,
-        })
-    }
-}
+message! { Artifact = pb::Artifact { source, destination, mode, options, headers, insecure, chown } }
 
 impl ToPb<pb::Template> for Template {
     fn to_pb(&self) -> pb::Template {
@@ -127,69 +101,15 @@ impl ToModel<ChangeMode> for pb::template::OnChange {
     }
 }
 
-impl ToPb<pb::VolumeRequest> for VolumeRequest {
-    fn to_pb(&self) -> pb::VolumeRequest {
-        pb::VolumeRequest {
-            name: self.name.clone(),
-            kind: self.kind.to_pb().into(),
-            source: self.source.clone(),
-            read_only: self.read_only,
-            per_alloc: self.per_alloc,
-            access: self.access.to_pb().into(),
-            sticky: self.sticky,
-            mount: (self.mount != MountOptions::default()).then(|| self.mount.to_pb()),
-        }
+message! {
+    VolumeRequest = pb::VolumeRequest {
+        name, kind, source, read_only, per_alloc, access, sticky, mount with omit_default,
     }
 }
 
-impl ToModel<VolumeRequest> for pb::VolumeRequest {
-    fn to_model(self) -> Result<VolumeRequest> {
-        Ok(VolumeRequest {
-            name: self.name,
-            kind: enumeration::<pb::VolumeKind, _>(self.kind, "kind")?,
-            source: self.source,
-            read_only: self.read_only,
-            per_alloc: self.per_alloc,
-            access: enumeration::<pb::VolumeAccess, _>(self.access, "access")?,
-            sticky: self.sticky,
-            mount: optional(self.mount, "mount")?.unwrap_or_default(),
-        })
-    }
-}
+message! { MountOptions = pb::MountOptions { fs_type, flags } }
 
-impl ToPb<pb::MountOptions> for MountOptions {
-    fn to_pb(&self) -> pb::MountOptions {
-        pb::MountOptions { fs_type: self.fs_type.clone(), flags: self.flags.clone() }
-    }
-}
-
-impl ToModel<MountOptions> for pb::MountOptions {
-    fn to_model(self) -> Result<MountOptions> {
-        Ok(MountOptions { fs_type: self.fs_type, flags: self.flags })
-    }
-}
-
-impl ToPb<pb::VolumeMount> for VolumeMount {
-    fn to_pb(&self) -> pb::VolumeMount {
-        pb::VolumeMount {
-            volume: self.volume.clone(),
-            destination: self.destination.clone(),
-            read_only: self.read_only,
-            propagation: self.propagation.to_pb().into(),
-        }
-    }
-}
-
-impl ToModel<VolumeMount> for pb::VolumeMount {
-    fn to_model(self) -> Result<VolumeMount> {
-        Ok(VolumeMount {
-            volume: self.volume,
-            destination: self.destination,
-            read_only: self.read_only,
-            propagation: enumeration::<pb::Propagation, _>(self.propagation, "propagation")?,
-        })
-    }
-}
+message! { VolumeMount = pb::VolumeMount { volume, destination, read_only, propagation } }
 
 impl ToPb<pb::Propagation> for Propagation {
     fn to_pb(&self) -> pb::Propagation {
@@ -241,3 +161,6 @@ impl ToModel<VolumeAccess> for pb::VolumeAccess {
         })
     }
 }
+
+enum_field!(Propagation, pb::Propagation);
+enum_field!(VolumeAccess, pb::VolumeAccess);

@@ -1,50 +1,14 @@
 //! Conversions of `multiregion` blocks, and of a region's state of such a job.
 
-use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional};
+use crate::convert::{Result, ToModel, ToPb, enum_pairs, message};
 use crate::pb;
 use cluster_state::RegionalState;
 use model::{JobRegion, Multiregion, OnFailure, RegionalRollout, RolloutId, RolloutPhase, TakeoverPolicy};
 use std::time::Duration;
 
-impl ToPb<pb::Multiregion> for Multiregion {
-    fn to_pb(&self) -> pb::Multiregion {
-        pb::Multiregion {
-            max_parallel: self.max_parallel,
-            on_failure: self.on_failure.to_pb().into(),
-            takeover: self.takeover.as_ref().map(ToPb::to_pb),
-            regions: all(&self.regions),
-            counted_groups: self.counted_groups.iter().cloned().collect(),
-            rollout: self.rollout.as_ref().map(ToPb::to_pb),
-        }
-    }
-}
+message! { Multiregion = pb::Multiregion { max_parallel, on_failure, takeover, regions, counted_groups, rollout } }
 
-impl ToModel<Multiregion> for pb::Multiregion {
-    fn to_model(self) -> Result<Multiregion> {
-        Ok(Multiregion {
-            max_parallel: self.max_parallel,
-            on_failure: enumeration::<pb::OnFailure, _>(self.on_failure, "on_failure")?,
-            takeover: optional(self.takeover, "takeover")?,
-            regions: list(self.regions, "regions")?,
-            counted_groups: self.counted_groups.into_iter().collect(),
-            rollout: optional(self.rollout, "rollout")?,
-        })
-    }
-}
-
-impl ToPb<pb::JobRegion> for JobRegion {
-    fn to_pb(&self) -> pb::JobRegion {
-        let Self { name, count, datacenters, node_pool, meta } = self.clone();
-        pb::JobRegion { name, count, datacenters, node_pool, meta }
-    }
-}
-
-impl ToModel<JobRegion> for pb::JobRegion {
-    fn to_model(self) -> Result<JobRegion> {
-        let Self { name, count, datacenters, node_pool, meta } = self;
-        Ok(JobRegion { name, count, datacenters, node_pool, meta })
-    }
-}
+message! { JobRegion = pb::JobRegion { name, count, datacenters, node_pool, meta } }
 
 impl ToPb<pb::TakeoverPolicy> for TakeoverPolicy {
     fn to_pb(&self) -> pb::TakeoverPolicy {
@@ -60,39 +24,13 @@ impl ToModel<TakeoverPolicy> for pb::TakeoverPolicy {
     }
 }
 
-impl ToPb<pb::RegionalRollout> for RegionalRollout {
-    fn to_pb(&self) -> pb::RegionalRollout {
-        pb::RegionalRollout {
-            id: self.id.0,
-            version: self.version,
-            skipped: self.skipped.iter().cloned().collect(),
-            phase: self.phase.to_pb().into(),
-        }
-    }
+message! {
+    RegionalRollout = pb::RegionalRollout { version, skipped, phase }
+    to_pb(rollout) { id: rollout.id.0 }
+    to_model(stored) { id: RolloutId(stored.id) }
 }
 
-impl ToModel<RegionalRollout> for pb::RegionalRollout {
-    fn to_model(self) -> Result<RegionalRollout> {
-        Ok(RegionalRollout {
-            id: RolloutId(self.id),
-            version: self.version,
-            skipped: self.skipped.into_iter().collect(),
-            phase: enumeration::<pb::RolloutPhase, _>(self.phase, "phase")?,
-        })
-    }
-}
-
-impl ToPb<pb::RegionalState> for RegionalState {
-    fn to_pb(&self) -> pb::RegionalState {
-        pb::RegionalState { rollout: self.rollout.as_ref().map(ToPb::to_pb), taken_over: self.taken_over.clone() }
-    }
-}
-
-impl ToModel<RegionalState> for pb::RegionalState {
-    fn to_model(self) -> Result<RegionalState> {
-        Ok(RegionalState { rollout: optional(self.rollout, "rollout")?, taken_over: self.taken_over })
-    }
-}
+message! { RegionalState = pb::RegionalState { rollout, taken_over } }
 
 impl From<RolloutPhase> for pb::RolloutPhase {
     fn from(phase: RolloutPhase) -> Self {

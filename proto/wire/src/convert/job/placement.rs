@@ -1,30 +1,12 @@
 //! Conversions of constraints, affinities, spreads, devices and dependencies.
 
 use crate::convert::{ConvertError, ConvertErrorKind};
-use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, number};
+use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, message, number};
 use crate::pb;
 use model::{Affinity, Constraint, Dependency, DeviceRequest, Operator, Spread};
 use ordered::CollectMap;
 
-impl ToPb<pb::Constraint> for Constraint {
-    fn to_pb(&self) -> pb::Constraint {
-        pb::Constraint {
-            attribute: self.attribute.clone(),
-            operator: self.operator.to_pb().into(),
-            value: self.value.clone(),
-        }
-    }
-}
-
-impl ToModel<Constraint> for pb::Constraint {
-    fn to_model(self) -> Result<Constraint> {
-        Ok(Constraint {
-            attribute: self.attribute,
-            operator: enumeration::<pb::Operator, _>(self.operator, "operator")?,
-            value: self.value,
-        })
-    }
-}
+message! { Constraint = pb::Constraint { attribute, operator, value } }
 
 impl ToPb<pb::Affinity> for Affinity {
     fn to_pb(&self) -> pb::Affinity {
@@ -70,39 +52,9 @@ impl ToModel<Spread> for pb::Spread {
     }
 }
 
-impl ToPb<pb::DeviceRequest> for DeviceRequest {
-    fn to_pb(&self) -> pb::DeviceRequest {
-        pb::DeviceRequest {
-            name: self.name.clone(),
-            count: self.count,
-            constraints: all(&self.constraints),
-            affinities: all(&self.affinities),
-        }
-    }
-}
+message! { DeviceRequest = pb::DeviceRequest { name, count, constraints, affinities } }
 
-impl ToModel<DeviceRequest> for pb::DeviceRequest {
-    fn to_model(self) -> Result<DeviceRequest> {
-        Ok(DeviceRequest {
-            name: self.name,
-            count: self.count,
-            constraints: list(self.constraints, "constraints")?,
-            affinities: list(self.affinities, "affinities")?,
-        })
-    }
-}
-
-impl ToPb<pb::Dependency> for Dependency {
-    fn to_pb(&self) -> pb::Dependency {
-        pb::Dependency { job: self.job.clone(), group: self.group.clone() }
-    }
-}
-
-impl ToModel<Dependency> for pb::Dependency {
-    fn to_model(self) -> Result<Dependency> {
-        Ok(Dependency { job: self.job, group: self.group })
-    }
-}
+message! { Dependency = pb::Dependency { job, group } }
 
 enum_pairs!(
     Operator,

@@ -1,12 +1,12 @@
 //! Conversions of scaling bounds and scaling events.
 
 use crate::convert::{
-    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, message, optional,
 };
 use crate::pb;
 use cluster_state::ScalingEvent;
 use model::job::scaling::{ScaledResource, TaskScaling};
-use model::{Autoscaling, Index, Scaling, ScalingMetric, ScalingSchedule, Timestamp};
+use model::{Autoscaling, Scaling, ScalingMetric, ScalingSchedule};
 use std::time::Duration;
 
 impl ToPb<pb::Scaling> for Scaling {
@@ -107,34 +107,6 @@ impl ToModel<TaskScaling> for pb::TaskScaling {
 
 enum_pairs!(ScaledResource, pb::ScaledResource, Cpu, Memory);
 
-impl ToPb<pb::ScalingEvent> for ScalingEvent {
-    fn to_pb(&self) -> pb::ScalingEvent {
-        pb::ScalingEvent {
-            group: self.group.clone(),
-            count: self.count,
-            previous_count: self.previous_count,
-            message: self.message.clone(),
-            is_error: self.is_error,
-            meta: self.meta.clone(),
-            eval_id: self.eval_id.map(|id| to_uuid(id.0)),
-            at: self.at.0,
-            index: self.index.0,
-        }
-    }
-}
-
-impl ToModel<ScalingEvent> for pb::ScalingEvent {
-    fn to_model(self) -> Result<ScalingEvent> {
-        Ok(ScalingEvent {
-            group: self.group,
-            count: self.count,
-            previous_count: self.previous_count,
-            message: self.message,
-            is_error: self.is_error,
-            meta: self.meta,
-            eval_id: self.eval_id.map(|id| uuid(&id, "eval_id")).transpose()?,
-            at: Timestamp(self.at),
-            index: Index(self.index),
-        })
-    }
+message! {
+    ScalingEvent = pb::ScalingEvent { group, count, previous_count, message, is_error, meta, eval_id, at, index }
 }

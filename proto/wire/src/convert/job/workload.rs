@@ -1,62 +1,14 @@
 //! Conversions of workload identities, their keys, and access to Vault.
 
-use crate::convert::{Result, ToModel, ToPb, present, required, span, to_span};
+use crate::convert::{Result, ToModel, ToPb, message, present, required};
 use crate::pb;
 use crate::pb::signing_key_change::Change;
 use cluster_state::{SigningKey, SigningKeyChange};
-use model::{Index, OnNewToken, Timestamp, VaultAccess, WorkloadIdentity};
+use model::{OnNewToken, VaultAccess, WorkloadIdentity};
 
-impl ToPb<pb::WorkloadIdentity> for WorkloadIdentity {
-    fn to_pb(&self) -> pb::WorkloadIdentity {
-        pb::WorkloadIdentity {
-            name: self.name.clone(),
-            audience: self.audience.clone(),
-            ttl: self.ttl.map(to_span),
-            env: self.env,
-            file: self.file.clone(),
-            on_change: Some(self.on_change.to_pb()),
-        }
-    }
-}
+message! { WorkloadIdentity = pb::WorkloadIdentity { name, audience, ttl, env, file, on_change } }
 
-impl ToModel<WorkloadIdentity> for pb::WorkloadIdentity {
-    fn to_model(self) -> Result<WorkloadIdentity> {
-        Ok(WorkloadIdentity {
-            name: self.name,
-            audience: self.audience,
-            ttl: self.ttl.map(|ttl| span(Some(ttl), "ttl")).transpose()?,
-            env: self.env,
-            file: self.file,
-            on_change: required(self.on_change, "on_change")?,
-        })
-    }
-}
-
-impl ToPb<pb::VaultAccess> for VaultAccess {
-    fn to_pb(&self) -> pb::VaultAccess {
-        pb::VaultAccess {
-            role: self.role.clone(),
-            namespace: self.namespace.clone(),
-            env: self.env,
-            file: self.file,
-            on_change: Some(self.on_change.to_pb()),
-            may_expire: self.may_expire,
-        }
-    }
-}
-
-impl ToModel<VaultAccess> for pb::VaultAccess {
-    fn to_model(self) -> Result<VaultAccess> {
-        Ok(VaultAccess {
-            role: self.role,
-            namespace: self.namespace,
-            env: self.env,
-            file: self.file,
-            on_change: required(self.on_change, "on_change")?,
-            may_expire: self.may_expire,
-        })
-    }
-}
+message! { VaultAccess = pb::VaultAccess { role, namespace, env, file, on_change, may_expire } }
 
 impl ToPb<pb::OnNewToken> for OnNewToken {
     fn to_pb(&self) -> pb::OnNewToken {
@@ -78,29 +30,7 @@ impl ToModel<OnNewToken> for pb::OnNewToken {
     }
 }
 
-impl ToPb<pb::SigningKey> for SigningKey {
-    fn to_pb(&self) -> pb::SigningKey {
-        pb::SigningKey {
-            id: self.id.clone(),
-            modulus: self.modulus.clone(),
-            sealed_key: self.sealed_key.clone(),
-            created_at: self.created_at.0,
-            created_at_index: self.created_at_index.0,
-        }
-    }
-}
-
-impl ToModel<SigningKey> for pb::SigningKey {
-    fn to_model(self) -> Result<SigningKey> {
-        Ok(SigningKey {
-            id: self.id,
-            modulus: self.modulus,
-            sealed_key: self.sealed_key,
-            created_at: Timestamp(self.created_at),
-            created_at_index: Index(self.created_at_index),
-        })
-    }
-}
+message! { SigningKey = pb::SigningKey { id, modulus, sealed_key, created_at, created_at_index } }
 
 impl ToPb<pb::SigningKeyChange> for SigningKeyChange {
     fn to_pb(&self) -> pb::SigningKeyChange {

@@ -1,96 +1,18 @@
 //! Conversions of CSI plugins and volumes.
 
-use crate::convert::{
-    Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, required, span, to_span, to_uuid, uuid,
-};
+use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, message, required, to_uuid, uuid};
 use crate::pb;
 use cluster_state::{Attachment, CsiVolume, VolumeChange};
 use model::{CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, Index, NodeId, Topology, VolumeAccess};
 use ordered::CollectMap;
 
-impl ToPb<pb::CsiService> for CsiService {
-    fn to_pb(&self) -> pb::CsiService {
-        pb::CsiService {
-            plugin: self.plugin.clone(),
-            role: self.role.to_pb().into(),
-            mount_dir: self.mount_dir.clone(),
-            stage_publish_base_dir: self.stage_publish_base_dir.clone(),
-            health_timeout: Some(to_span(self.health_timeout)),
-        }
-    }
-}
+message! { CsiService = pb::CsiService { plugin, role, mount_dir, stage_publish_base_dir, health_timeout } }
 
-impl ToModel<CsiService> for pb::CsiService {
-    fn to_model(self) -> Result<CsiService> {
-        Ok(CsiService {
-            plugin: self.plugin,
-            role: enumeration::<pb::CsiRole, _>(self.role, "role")?,
-            mount_dir: self.mount_dir,
-            stage_publish_base_dir: self.stage_publish_base_dir,
-            health_timeout: span(self.health_timeout, "health_timeout")?,
-        })
-    }
-}
+message! { CsiPlugin = pb::CsiPlugin { provider, version, node, controller } }
 
-impl ToPb<pb::CsiPlugin> for CsiPlugin {
-    fn to_pb(&self) -> pb::CsiPlugin {
-        pb::CsiPlugin {
-            provider: self.provider.clone(),
-            version: self.version.clone(),
-            node: self.node.as_ref().map(ToPb::to_pb),
-            controller: self.controller.as_ref().map(ToPb::to_pb),
-        }
-    }
-}
+message! { CsiNode = pb::CsiNode { healthy, name, volumes_max, topology, has_controller } }
 
-impl ToModel<CsiPlugin> for pb::CsiPlugin {
-    fn to_model(self) -> Result<CsiPlugin> {
-        Ok(CsiPlugin {
-            provider: self.provider,
-            version: self.version,
-            node: optional(self.node, "node")?,
-            controller: optional(self.controller, "controller")?,
-        })
-    }
-}
-
-impl ToPb<pb::CsiNode> for CsiNode {
-    fn to_pb(&self) -> pb::CsiNode {
-        pb::CsiNode {
-            healthy: self.healthy,
-            name: self.name.clone(),
-            volumes_max: self.volumes_max,
-            topology: self.topology.clone(),
-            has_controller: self.has_controller,
-        }
-    }
-}
-
-impl ToModel<CsiNode> for pb::CsiNode {
-    fn to_model(self) -> Result<CsiNode> {
-        Ok(CsiNode {
-            healthy: self.healthy,
-            name: self.name,
-            volumes_max: self.volumes_max,
-            topology: self.topology,
-            has_controller: self.has_controller,
-        })
-    }
-}
-
-impl ToPb<pb::CsiController> for CsiController {
-    fn to_pb(&self) -> pb::CsiController {
-        let CsiController { healthy, attaches, attaches_read_only, creates } = *self;
-        pb::CsiController { healthy, attaches, attaches_read_only, creates }
-    }
-}
-
-impl ToModel<CsiController> for pb::CsiController {
-    fn to_model(self) -> Result<CsiController> {
-        let pb::CsiController { healthy, attaches, attaches_read_only, creates } = self;
-        Ok(CsiController { healthy, attaches, attaches_read_only, creates })
-    }
-}
+message! { CsiController = pb::CsiController { healthy, attaches, attaches_read_only, creates } }
 
 impl ToPb<pb::CsiVolume> for CsiVolume {
     fn to_pb(&self) -> pb::CsiVolume {

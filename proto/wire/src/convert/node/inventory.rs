@@ -1,9 +1,8 @@
 //! Conversions of cores, devices and host volumes, of nodes and of allocations.
 
-use crate::convert::scalar::{ip, to_ip};
 use crate::convert::{
-    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, all_by_name, list, map, number, optional,
-    required,
+    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, all_by_name, list, map, message, number,
+    optional,
 };
 use crate::pb;
 use model::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
@@ -48,37 +47,9 @@ impl ToModel<Inventory> for pb::Inventory {
     }
 }
 
-impl ToPb<pb::HostNetwork> for HostNetwork {
-    fn to_pb(&self) -> pb::HostNetwork {
-        pb::HostNetwork {
-            interface: self.interface.clone(),
-            address: to_ip(self.address),
-            ports: Some(self.ports.to_pb()),
-        }
-    }
-}
+message! { HostNetwork = pb::HostNetwork { interface, address, ports } }
 
-impl ToModel<HostNetwork> for pb::HostNetwork {
-    fn to_model(self) -> Result<HostNetwork> {
-        Ok(HostNetwork {
-            interface: self.interface,
-            address: ip(&self.address, "address")?,
-            ports: required(self.ports, "ports")?,
-        })
-    }
-}
-
-impl ToPb<pb::NodePorts> for NodePorts {
-    fn to_pb(&self) -> pb::NodePorts {
-        pb::NodePorts { dynamic: Some(self.dynamic.to_pb()), reserved: all(&self.reserved) }
-    }
-}
-
-impl ToModel<NodePorts> for pb::NodePorts {
-    fn to_model(self) -> Result<NodePorts> {
-        Ok(NodePorts { dynamic: required(self.dynamic, "dynamic")?, reserved: list(self.reserved, "reserved")? })
-    }
-}
+message! { NodePorts = pb::NodePorts { dynamic, reserved } }
 
 impl ToPb<pb::PortRange> for RangeInclusive<u16> {
     fn to_pb(&self) -> pb::PortRange {
@@ -96,17 +67,7 @@ impl ToModel<RangeInclusive<u16>> for pb::PortRange {
     }
 }
 
-impl ToPb<pb::HostVolume> for HostVolume {
-    fn to_pb(&self) -> pb::HostVolume {
-        pb::HostVolume { path: self.path.clone(), read_only: self.read_only }
-    }
-}
-
-impl ToModel<HostVolume> for pb::HostVolume {
-    fn to_model(self) -> Result<HostVolume> {
-        Ok(HostVolume { path: self.path, read_only: self.read_only })
-    }
-}
+message! { HostVolume = pb::HostVolume { path, read_only } }
 
 impl ToPb<pb::Grants> for Grants {
     fn to_pb(&self) -> pb::Grants {
@@ -130,21 +91,10 @@ impl ToModel<Grants> for pb::Grants {
     }
 }
 
-impl ToPb<pb::GrantedDevice> for GrantedDevice {
-    fn to_pb(&self) -> pb::GrantedDevice {
-        pb::GrantedDevice {
-            task: self.task.clone(),
-            device: self.device.to_string(),
-            units: self.units.iter().cloned().collect(),
-        }
-    }
-}
-
-impl ToModel<GrantedDevice> for pb::GrantedDevice {
-    fn to_model(self) -> Result<GrantedDevice> {
-        let device = device_name(&self.device).at("device")?;
-        Ok(GrantedDevice { task: self.task, device, units: self.units.into_iter().collect() })
-    }
+message! {
+    GrantedDevice = pb::GrantedDevice { task, units }
+    to_pb(device) { device: device.device.to_string() }
+    to_model(stored) { device: device_name(&stored.device).at("device")? }
 }
 
 fn to_cores(cores: &BTreeSet<u16>) -> Vec<u32> {

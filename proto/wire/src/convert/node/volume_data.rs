@@ -1,11 +1,11 @@
 //! Conversions of backup policies, moves of volumes and sticky claims.
 
 use crate::convert::scalar::{span, to_span};
-use crate::convert::{Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, present, to_uuid, uuid};
+use crate::convert::{Result, ToModel, ToPb, enum_pairs, message, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::move_volume::Step;
 use cluster_state::{MoveFailure, MovePolicy, MoveStage, MoveStep, OldCopy, Relocation, StickyClaim, VolumeMove};
-use model::{BackupPolicy, BackupRetention, Index, JobId, Timestamp};
+use model::{BackupPolicy, BackupRetention};
 
 impl ToPb<pb::BackupPolicy> for BackupPolicy {
     fn to_pb(&self) -> pb::BackupPolicy {
@@ -51,105 +51,17 @@ impl ToModel<BackupPolicy> for pb::BackupPolicy {
     }
 }
 
-impl ToPb<pb::MovePolicy> for MovePolicy {
-    fn to_pb(&self) -> pb::MovePolicy {
-        pb::MovePolicy { on_drain: self.on_drain, rate: self.rate, keep_old_copy: Some(to_span(self.keep_old_copy)) }
-    }
-}
+message! { MovePolicy = pb::MovePolicy { on_drain, rate, keep_old_copy } }
 
-impl ToModel<MovePolicy> for pb::MovePolicy {
-    fn to_model(self) -> Result<MovePolicy> {
-        Ok(MovePolicy {
-            on_drain: self.on_drain,
-            rate: self.rate,
-            keep_old_copy: span(self.keep_old_copy, "keep_old_copy")?,
-        })
-    }
-}
+message! { Relocation = pb::Relocation { generation, current, failure, old_copies } }
 
-impl ToPb<pb::Relocation> for Relocation {
-    fn to_pb(&self) -> pb::Relocation {
-        pb::Relocation {
-            generation: self.generation,
-            current: self.current.as_ref().map(ToPb::to_pb),
-            failure: self.failure.as_ref().map(ToPb::to_pb),
-            old_copies: all(&self.old_copies),
-        }
-    }
-}
-
-impl ToModel<Relocation> for pb::Relocation {
-    fn to_model(self) -> Result<Relocation> {
-        Ok(Relocation {
-            generation: self.generation,
-            current: optional(self.current, "current")?,
-            failure: optional(self.failure, "failure")?,
-            old_copies: list(self.old_copies, "old_copies")?,
-        })
-    }
-}
-
-impl ToPb<pb::VolumeMove> for VolumeMove {
-    fn to_pb(&self) -> pb::VolumeMove {
-        pb::VolumeMove {
-            generation: self.generation,
-            to: to_uuid(self.to.0),
-            stage: self.stage.to_pb().into(),
-            rate: self.rate,
-            is_for_drain: self.is_for_drain,
-            cancel_reason: self.cancel_reason.clone(),
-        }
-    }
-}
-
-impl ToModel<VolumeMove> for pb::VolumeMove {
-    fn to_model(self) -> Result<VolumeMove> {
-        Ok(VolumeMove {
-            generation: self.generation,
-            to: uuid(&self.to, "to")?,
-            stage: enumeration::<pb::MoveStage, _>(self.stage, "stage")?,
-            rate: self.rate,
-            is_for_drain: self.is_for_drain,
-            cancel_reason: self.cancel_reason,
-        })
-    }
-}
+message! { VolumeMove = pb::VolumeMove { generation, to, stage, rate, is_for_drain, cancel_reason } }
 
 enum_pairs!(MoveStage, pb::MoveStage, Copying, Stopping, Activating);
 
-impl ToPb<pb::MoveFailure> for MoveFailure {
-    fn to_pb(&self) -> pb::MoveFailure {
-        pb::MoveFailure { to: to_uuid(self.to.0), at: self.at.0, reason: self.reason.clone() }
-    }
-}
+message! { MoveFailure = pb::MoveFailure { to, at, reason } }
 
-impl ToModel<MoveFailure> for pb::MoveFailure {
-    fn to_model(self) -> Result<MoveFailure> {
-        Ok(MoveFailure { to: uuid(&self.to, "to")?, at: Timestamp(self.at), reason: self.reason })
-    }
-}
-
-impl ToPb<pb::OldCopy> for OldCopy {
-    fn to_pb(&self) -> pb::OldCopy {
-        pb::OldCopy {
-            node_id: to_uuid(self.node_id.0),
-            generation: self.generation,
-            path: self.path.clone(),
-            remove_at: self.remove_at.0,
-        }
-    }
-}
-
-impl ToModel<OldCopy> for pb::OldCopy {
-    fn to_model(self) -> Result<OldCopy> {
-        Ok(OldCopy {
-            node_id: uuid(&self.node_id, "node_id")?,
-            generation: self.generation,
-            path: self.path,
-            remove_at: Timestamp(self.remove_at),
-        })
-    }
-}
+message! { OldCopy = pb::OldCopy { node_id, generation, path, remove_at } }
 
 /// The command's other fields stay empty.
 impl ToPb<pb::MoveVolume> for MoveStep {
@@ -186,36 +98,8 @@ impl ToModel<MoveStep> for pb::MoveVolume {
     }
 }
 
-impl ToPb<pb::StickyClaim> for StickyClaim {
-    fn to_pb(&self) -> pb::StickyClaim {
-        pb::StickyClaim {
-            id: to_uuid(self.id),
-            job_id: self.job_id.to_text(),
-            group: self.group.clone(),
-            slot: self.slot,
-            volume: self.volume.clone(),
-            volume_id: self.volume_id.map(|id| to_uuid(id.0)),
-            node_id: to_uuid(self.node_id.0),
-            node_name: self.node_name.clone(),
-            alloc_id: to_uuid(self.alloc_id.0),
-            created_at_index: self.created_at_index.0,
-        }
-    }
-}
-
-impl ToModel<StickyClaim> for pb::StickyClaim {
-    fn to_model(self) -> Result<StickyClaim> {
-        Ok(StickyClaim {
-            id: uuid(&self.id, "id")?,
-            job_id: JobId::from_text(self.job_id),
-            group: self.group,
-            slot: self.slot,
-            volume: self.volume,
-            volume_id: self.volume_id.map(|id| uuid(&id, "volume_id")).transpose()?,
-            node_id: uuid(&self.node_id, "node_id")?,
-            node_name: self.node_name,
-            alloc_id: uuid(&self.alloc_id, "alloc_id")?,
-            created_at_index: Index(self.created_at_index),
-        })
+message! {
+    StickyClaim = pb::StickyClaim {
+        id, job_id, group, slot, volume, volume_id, node_id, node_name, alloc_id, created_at_index,
     }
 }

@@ -3,10 +3,10 @@
 //! Allocations refer to their jobs and metrics by `Arc`, and many share one. An `AllocationSet` contains each
 //! only once; decoding restores the sharing.
 
-use crate::convert::scalar::{ip, socket_addr, time, to_endpoint, to_ip};
+use crate::convert::scalar::{ip, time, to_ip};
 use crate::convert::{
-    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional,
-    port, shared_list, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, message,
+    optional, shared_list, to_uuid, uuid,
 };
 use crate::pb;
 use model::alloc::reload::Reload;
@@ -200,31 +200,7 @@ fn from_allocation(alloc: pb::Allocation, read: &ReadTables) -> Result<Allocatio
     })
 }
 
-impl ToPb<pb::AllocUpdate> for AllocUpdate {
-    fn to_pb(&self) -> pb::AllocUpdate {
-        pb::AllocUpdate {
-            alloc_id: to_uuid(self.alloc_id.0),
-            client: self.client.to_pb().into(),
-            client_description: self.client_description.clone(),
-            task_states: self.task_states.to_pb(),
-            address: self.address.map(to_ip),
-            checks: self.checks.to_pb(),
-        }
-    }
-}
-
-impl ToModel<AllocUpdate> for pb::AllocUpdate {
-    fn to_model(self) -> Result<AllocUpdate> {
-        Ok(AllocUpdate {
-            alloc_id: uuid(&self.alloc_id, "alloc_id")?,
-            client: enumeration::<pb::ClientStatus, _>(self.client, "client")?,
-            client_description: self.client_description,
-            task_states: self.task_states.to_model()?,
-            address: self.address.map(|bytes| ip(&bytes, "address")).transpose()?,
-            checks: self.checks.to_model()?,
-        })
-    }
-}
+message! { AllocUpdate = pb::AllocUpdate { alloc_id, client, client_description, task_states, address, checks } }
 
 /// Defines the conversions of states by name. As in protobuf's maps, a state that is left out is the default one.
 macro_rules! named_states {
@@ -250,90 +226,19 @@ macro_rules! named_states {
 named_states!(TaskState, NamedTaskState, "task_states");
 named_states!(CheckState, NamedCheckState, "checks");
 
-impl ToPb<pb::AllocatedPort> for AllocatedPort {
-    fn to_pb(&self) -> pb::AllocatedPort {
-        let host_port = u32::from(self.host_port);
-        let to = u32::from(self.to);
-        pb::AllocatedPort { label: self.label.clone(), host_port, to, address: self.address.map(to_ip) }
+message! { AllocatedPort = pb::AllocatedPort { label, host_port, to, address } }
+
+message! {
+    TaskState = pb::TaskState {
+        phase, failed, restarts, oom_kills, last_restart, started_at, finished_at, events, pending_restart, reload,
+        findings, leaving,
     }
 }
 
-impl ToModel<AllocatedPort> for pb::AllocatedPort {
-    fn to_model(self) -> Result<AllocatedPort> {
-        Ok(AllocatedPort {
-            label: self.label,
-            host_port: port(self.host_port, "host_port")?,
-            to: port(self.to, "to")?,
-            address: self.address.map(|bytes| ip(&bytes, "address")).transpose()?,
-        })
-    }
-}
-
-impl ToPb<pb::TaskState> for TaskState {
-    fn to_pb(&self) -> pb::TaskState {
-        pb::TaskState {
-            phase: self.phase.to_pb().into(),
-            failed: self.failed,
-            restarts: self.restarts,
-            oom_kills: self.oom_kills,
-            last_restart: self.last_restart.0,
-            started_at: self.started_at.0,
-            finished_at: self.finished_at.0,
-            events: all(&self.events),
-            pending_restart: self.pending_restart.as_deref().map(ToPb::to_pb),
-            reload: self.reload.as_deref().map(ToPb::to_pb),
-            findings: self.findings.as_deref().map(ToPb::to_pb),
-            leaving: self.leaving,
-        }
-    }
-}
-
-impl ToModel<TaskState> for pb::TaskState {
-    fn to_model(self) -> Result<TaskState> {
-        Ok(TaskState {
-            phase: enumeration::<pb::TaskPhase, _>(self.phase, "phase")?,
-            failed: self.failed,
-            restarts: self.restarts,
-            oom_kills: self.oom_kills,
-            last_restart: time(self.last_restart),
-            started_at: time(self.started_at),
-            finished_at: time(self.finished_at),
-            events: list(self.events, "events")?,
-            pending_restart: optional(self.pending_restart, "pending_restart")?.map(Box::new),
-            reload: optional(self.reload, "reload")?.map(Box::new),
-            findings: optional(self.findings, "findings")?.map(Box::new),
-            leaving: self.leaving,
-        })
-    }
-}
-
-impl ToPb<pb::Findings> for Findings {
-    fn to_pb(&self) -> pb::Findings {
-        pb::Findings {
-            listeners: self.listeners.iter().map(to_endpoint).collect(),
-            is_throttled: self.is_throttled,
-            denied_egress: self.denied_egress.as_ref().map(to_endpoint),
-            missing_keys: self.missing_keys.clone(),
-            stalled_port: self.stalled_port.unwrap_or(0).into(),
-            killed_processes: self.killed_processes,
-            full_volume: self.full_volume.clone(),
-        }
-    }
-}
-
-impl ToModel<Findings> for pb::Findings {
-    fn to_model(self) -> Result<Findings> {
-        let listeners = self.listeners.into_iter().map(|listener| socket_addr(Some(listener), "listeners"));
-        Ok(Findings {
-            listeners: listeners.collect::<Result<_>>()?,
-            is_throttled: self.is_throttled,
-            denied_egress: self.denied_egress.map(|to| socket_addr(Some(to), "denied_egress")).transpose()?,
-            missing_keys: self.missing_keys,
-            stalled_port: u16::try_from(self.stalled_port).ok().filter(|port| *port != 0),
-            killed_processes: self.killed_processes,
-            full_volume: self.full_volume,
-        })
-    }
+message! {
+    Findings = pb::Findings { listeners, is_throttled, denied_egress, missing_keys, killed_processes, full_volume }
+    to_pb(findings) { stalled_port: findings.stalled_port.unwrap_or(0).into() }
+    to_model(stored) { stalled_port: u16::try_from(stored.stalled_port).ok().filter(|port| *port != 0) }
 }
 
 impl ToPb<pb::PendingRestart> for PendingRestart {
@@ -361,53 +266,13 @@ impl ToModel<PendingRestart> for pb::PendingRestart {
     }
 }
 
-impl ToPb<pb::Reload> for Reload {
-    fn to_pb(&self) -> pb::Reload {
-        pb::Reload { count: self.count, job_version: self.job_version, verified_at: self.verified_at.0 }
-    }
-}
+message! { Reload = pb::Reload { count, job_version, verified_at } }
 
-impl ToModel<Reload> for pb::Reload {
-    fn to_model(self) -> Result<Reload> {
-        Ok(Reload { count: self.count, job_version: self.job_version, verified_at: time(self.verified_at) })
-    }
-}
+message! { TaskEvent = pb::TaskEvent { at, kind, message, exit } }
 
-impl ToPb<pb::TaskEvent> for TaskEvent {
-    fn to_pb(&self) -> pb::TaskEvent {
-        let exit =
-            self.exit.map(|TaskExit { code, signal, out_of_memory }| pb::TaskExit { code, signal, out_of_memory });
-        pb::TaskEvent { at: self.at.0, kind: self.kind.clone(), message: self.message.clone(), exit }
-    }
-}
+message! { TaskExit = pb::TaskExit { code, signal, out_of_memory } }
 
-impl ToModel<TaskEvent> for pb::TaskEvent {
-    fn to_model(self) -> Result<TaskEvent> {
-        let exit =
-            self.exit.map(|pb::TaskExit { code, signal, out_of_memory }| TaskExit { code, signal, out_of_memory });
-        Ok(TaskEvent { at: time(self.at), kind: self.kind, message: self.message, exit })
-    }
-}
-
-impl ToPb<pb::CheckState> for CheckState {
-    fn to_pb(&self) -> pb::CheckState {
-        pb::CheckState {
-            health: self.health.to_pb().into(),
-            output: self.output.clone(),
-            changed_at: self.changed_at.0,
-        }
-    }
-}
-
-impl ToModel<CheckState> for pb::CheckState {
-    fn to_model(self) -> Result<CheckState> {
-        Ok(CheckState {
-            health: enumeration::<pb::Health, _>(self.health, "health")?,
-            output: self.output,
-            changed_at: time(self.changed_at),
-        })
-    }
-}
+message! { CheckState = pb::CheckState { health, output, changed_at } }
 
 enum_pairs!(DesiredStatus, pb::DesiredStatus, Run, Stop);
 enum_pairs!(ClientStatus, pb::ClientStatus, Pending, Running, Complete, Failed, Lost);

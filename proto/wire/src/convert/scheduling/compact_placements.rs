@@ -1,7 +1,7 @@
 //! A compact encoding for new placements in plans. Nothing has happened to them yet, so most fields have
 //! known values, and values that neighbours share are written once.
 
-use crate::convert::scalar::{FromUuid, time};
+use crate::convert::scalar::{UuidType, time};
 use crate::convert::{ConvertError, ConvertErrorKind, Result, ToPb, all, list, optional, shared_list, uuid};
 use crate::pb;
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Index, Job, NodeId};
@@ -145,7 +145,7 @@ fn read_run(run: pb::CompactAllocations, jobs: &[Arc<Job>], eval_id: EvalId, int
     Ok(())
 }
 
-fn ids_of<'a, T: FromUuid>(bytes: &'a [u8], count: usize, field: &str) -> Result<impl Iterator<Item = T> + use<'a, T>> {
+fn ids_of<'a, T: UuidType>(bytes: &'a [u8], count: usize, field: &str) -> Result<impl Iterator<Item = T> + use<'a, T>> {
     match bytes.as_chunks::<16>() {
         (ids, []) if ids.len() == count => Ok(ids.iter().map(|id| T::from_uuid(Uuid::from_bytes(*id)))),
         _ => Err(ConvertError::new(field, ConvertErrorKind::Length(bytes.len()))),

@@ -3,60 +3,18 @@
 use super::compact_placements::{from_compact, to_compact};
 use crate::convert::scalar::time;
 use crate::convert::{
-    FieldContext, Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, from_alloc_set, list, map, number,
-    optional, present, to_alloc_set, to_uuid, uuid,
+    FieldContext, Result, ToModel, ToPb, all, all_by_name, enum_pairs, from_alloc_set, list, map, message, optional,
+    present, to_alloc_set, to_uuid, uuid,
 };
 use crate::pb;
 use cluster_state::{EvalStatus, EvalTrigger, Evaluation, PlacementFailure, Plan, PlannedStop};
 use model::{AllocId, Index, JobId, NodeCounts};
 
-impl ToPb<pb::Evaluation> for Evaluation {
-    fn to_pb(&self) -> pb::Evaluation {
-        pb::Evaluation {
-            id: to_uuid(self.id.0),
-            job_id: self.job_id.to_text(),
-            priority: u32::from(self.priority),
-            trigger: self.trigger.to_pb().into(),
-            node_id: self.node_id.map(|id| to_uuid(id.0)),
-            previous: self.previous.map(|id| to_uuid(id.0)),
-            status: self.status.to_pb().into(),
-            status_description: self.status_description.clone(),
-            wait_until: self.wait_until.0,
-            failures: all_by_name(&self.failures),
-            queued: self.queued.clone(),
-            moving: self.rebalance_allocs.iter().map(|id| to_uuid(id.0)).collect(),
-            retries_failed: self.force_reschedule,
-            snapshot_index: self.snapshot_index.0,
-            created_at: self.created_at.0,
-            modified_at: self.modified_at.0,
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<Evaluation> for pb::Evaluation {
-    fn to_model(self) -> Result<Evaluation> {
-        Ok(Evaluation {
-            id: uuid(&self.id, "id")?,
-            job_id: JobId::from_text(self.job_id),
-            priority: number(self.priority, "priority")?,
-            trigger: enumeration::<pb::EvalTrigger, _>(self.trigger, "trigger")?,
-            node_id: self.node_id.map(|id| uuid(&id, "node_id")).transpose()?,
-            previous: self.previous.map(|id| uuid(&id, "previous")).transpose()?,
-            status: enumeration::<pb::EvalStatus, _>(self.status, "status")?,
-            status_description: self.status_description,
-            wait_until: time(self.wait_until),
-            failures: map(self.failures, "failures")?,
-            queued: self.queued,
-            rebalance_allocs: self.moving.iter().map(|id| uuid(id, "moving")).collect::<Result<_>>()?,
-            force_reschedule: self.retries_failed,
-            snapshot_index: Index(self.snapshot_index),
-            created_at: time(self.created_at),
-            modified_at: time(self.modified_at),
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
+message! {
+    Evaluation = pb::Evaluation {
+        id, job_id, priority, trigger, node_id, previous, status, status_description, wait_until, failures, queued,
+        rebalance_allocs as moving, force_reschedule as retries_failed, snapshot_index, created_at, modified_at,
+        created_at_index, modified_at_index,
     }
 }
 
@@ -153,26 +111,7 @@ impl ToModel<Plan> for pb::Plan {
     }
 }
 
-impl ToPb<pb::PlannedStop> for PlannedStop {
-    fn to_pb(&self) -> pb::PlannedStop {
-        pb::PlannedStop {
-            alloc_id: to_uuid(self.alloc_id.0),
-            reason: self.reason.clone(),
-            client: self.client.map(|client| client.to_pb().into()),
-        }
-    }
-}
-
-impl ToModel<PlannedStop> for pb::PlannedStop {
-    fn to_model(self) -> Result<PlannedStop> {
-        let client = |number| enumeration::<pb::ClientStatus, _>(number, "client");
-        Ok(PlannedStop {
-            alloc_id: uuid(&self.alloc_id, "alloc_id")?,
-            reason: self.reason,
-            client: self.client.map(client).transpose()?,
-        })
-    }
-}
+message! { PlannedStop = pb::PlannedStop { alloc_id, reason, client } }
 
 enum_pairs!(
     EvalTrigger,

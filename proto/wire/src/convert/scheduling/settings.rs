@@ -1,6 +1,6 @@
 //! Conversions of scheduler settings and node pools.
 
-use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, present};
+use crate::convert::{Result, ToModel, ToPb, enum_pairs, enumeration, message, present};
 use crate::pb;
 use cluster_state::{Algorithm, NodePool, PoolChange, Preemption, Rebalance, SchedulerSettings};
 use model::Index;
@@ -44,32 +44,7 @@ impl ToModel<SchedulerSettings> for pb::SchedulerSettings {
     }
 }
 
-impl ToPb<pb::NodePool> for NodePool {
-    fn to_pb(&self) -> pb::NodePool {
-        pb::NodePool {
-            name: self.name.clone(),
-            description: self.description.clone(),
-            meta: self.meta.clone(),
-            algorithm: self.algorithm.map(|algorithm| algorithm.to_pb().into()),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<NodePool> for pb::NodePool {
-    fn to_model(self) -> Result<NodePool> {
-        let algorithm = self.algorithm.map(|number| enumeration::<pb::Algorithm, _>(number, "algorithm"));
-        Ok(NodePool {
-            name: self.name,
-            description: self.description,
-            meta: self.meta,
-            algorithm: algorithm.transpose()?,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
+message! { NodePool = pb::NodePool { name, description, meta, algorithm, created_at_index, modified_at_index } }
 
 impl ToPb<pb::PoolChange> for PoolChange {
     fn to_pb(&self) -> pb::PoolChange {

@@ -1,81 +1,30 @@
 //! Conversions of the service mesh's settings and intentions.
 
-use crate::convert::scalar::{ip, time, to_ip};
-use crate::convert::{
-    Result, ToModel, ToPb, all, all_by_name, list, map, optional, port, present, required, to_uuid, uuid,
-};
+use crate::convert::{Result, ToModel, ToPb, all_by_name, map, message, present, required};
 use crate::pb;
 use cluster_state::mesh::intention::IntentionDetails;
 use cluster_state::{Intention, IntentionChange};
-use model::{Connect, ConnectMode, ExposePath, Gateway, GatewayKind, Index, ProxyConfig, Upstream};
+use model::{Connect, ConnectMode, ExposePath, Gateway, GatewayKind, ProxyConfig, Upstream};
 
-impl ToPb<pb::Connect> for Connect {
-    fn to_pb(&self) -> pb::Connect {
-        pb::Connect {
-            port_label: self.port_label.clone(),
-            local_address: self.local_address.map(to_ip),
-            local_port: self.local_port.map(u32::from),
-            upstreams: all(&self.upstreams),
-            config: all_by_name(&self.config.0),
-            expose: all(&self.expose),
-            transparent: self.transparent.as_ref().map(|fields| pb::ConfigMap { fields: all_by_name(fields) }),
-        }
+message! {
+    Connect = pb::Connect { port_label, local_address, local_port, upstreams, expose }
+    to_pb(connect) {
+        config: all_by_name(&connect.config.0),
+        transparent: connect.transparent.as_ref().map(|fields| pb::ConfigMap { fields: all_by_name(fields) }),
+    }
+    to_model(stored) {
+        config: ProxyConfig(map(stored.config, "config")?),
+        transparent: stored.transparent.map(|block| map(block.fields, "transparent")).transpose()?,
     }
 }
 
-impl ToModel<Connect> for pb::Connect {
-    fn to_model(self) -> Result<Connect> {
-        Ok(Connect {
-            port_label: self.port_label,
-            local_address: self.local_address.map(|bytes| ip(&bytes, "local_address")).transpose()?,
-            local_port: self.local_port.map(|number| port(number, "local_port")).transpose()?,
-            upstreams: list(self.upstreams, "upstreams")?,
-            config: ProxyConfig(map(self.config, "config")?),
-            expose: list(self.expose, "expose")?,
-            transparent: self.transparent.map(|block| map(block.fields, "transparent")).transpose()?,
-        })
-    }
+message! {
+    Upstream = pb::Upstream { destination, namespace, datacenter, bind_address, bind_port }
+    to_pb(upstream) { config: all_by_name(&upstream.config.0) }
+    to_model(stored) { config: ProxyConfig(map(stored.config, "config")?) }
 }
 
-impl ToPb<pb::Upstream> for Upstream {
-    fn to_pb(&self) -> pb::Upstream {
-        pb::Upstream {
-            destination: self.destination.clone(),
-            namespace: self.namespace.clone(),
-            datacenter: self.datacenter.clone(),
-            bind_address: self.bind_address.map(to_ip),
-            bind_port: u32::from(self.bind_port),
-            config: all_by_name(&self.config.0),
-        }
-    }
-}
-
-impl ToModel<Upstream> for pb::Upstream {
-    fn to_model(self) -> Result<Upstream> {
-        Ok(Upstream {
-            destination: self.destination,
-            namespace: self.namespace,
-            datacenter: self.datacenter,
-            bind_address: self.bind_address.map(|bytes| ip(&bytes, "bind_address")).transpose()?,
-            bind_port: port(self.bind_port, "bind_port")?,
-            config: ProxyConfig(map(self.config, "config")?),
-        })
-    }
-}
-
-impl ToPb<pb::ExposePath> for ExposePath {
-    fn to_pb(&self) -> pb::ExposePath {
-        let Self { path, protocol, local_port, listener_port } = self.clone();
-        pb::ExposePath { path, protocol, local_port: local_port.into(), listener_port }
-    }
-}
-
-impl ToModel<ExposePath> for pb::ExposePath {
-    fn to_model(self) -> Result<ExposePath> {
-        let Self { path, protocol, local_port, listener_port } = self;
-        Ok(ExposePath { path, protocol, local_port: port(local_port, "local_port")?, listener_port })
-    }
-}
+message! { ExposePath = pb::ExposePath { path, protocol, local_port, listener_port } }
 
 impl ToPb<pb::Gateway> for Gateway {
     fn to_pb(&self) -> pb::Gateway {
@@ -115,57 +64,11 @@ pub(super) fn mode(value: i32) -> ConnectMode {
     }
 }
 
-impl ToPb<pb::Intention> for Intention {
-    fn to_pb(&self) -> pb::Intention {
-        pb::Intention {
-            source: self.source.clone(),
-            destination: self.destination.clone(),
-            allow: self.allow,
-            description: self.description.clone(),
-            details: self.details.as_ref().map(ToPb::to_pb),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
+message! {
+    Intention = pb::Intention { source, destination, allow, description, details, created_at_index, modified_at_index }
 }
 
-impl ToModel<Intention> for pb::Intention {
-    fn to_model(self) -> Result<Intention> {
-        Ok(Intention {
-            source: self.source,
-            destination: self.destination,
-            allow: self.allow,
-            description: self.description,
-            details: optional(self.details, "details")?,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
-
-impl ToPb<pb::IntentionDetails> for IntentionDetails {
-    fn to_pb(&self) -> pb::IntentionDetails {
-        pb::IntentionDetails {
-            id: to_uuid(self.id.0),
-            meta: self.meta.clone(),
-            permissions: self.permissions.clone(),
-            created_at: self.created_at.0,
-            updated_at: self.updated_at.0,
-        }
-    }
-}
-
-impl ToModel<IntentionDetails> for pb::IntentionDetails {
-    fn to_model(self) -> Result<IntentionDetails> {
-        Ok(IntentionDetails {
-            id: uuid(&self.id, "id")?,
-            meta: self.meta,
-            permissions: self.permissions,
-            created_at: time(self.created_at),
-            updated_at: time(self.updated_at),
-        })
-    }
-}
+message! { IntentionDetails = pb::IntentionDetails { id, meta, permissions, created_at, updated_at } }
 
 impl ToPb<pb::IntentionChange> for IntentionChange {
     fn to_pb(&self) -> pb::IntentionChange {

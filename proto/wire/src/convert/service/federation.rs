@@ -2,7 +2,7 @@
 
 use crate::convert::scalar::{ip, port, to_ip};
 use crate::convert::{
-    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, enumeration, list, optional, required, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, enumeration, list, message, to_uuid, uuid,
 };
 use crate::pb;
 use cluster_state::federation::{ExportUpdate, ImportChange, ImportState, RegionProfile, RegionRecord};
@@ -16,42 +16,9 @@ use ordered::CollectMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-impl ToPb<pb::ExportUpdate> for ExportUpdate {
-    fn to_pb(&self) -> pb::ExportUpdate {
-        pb::ExportUpdate {
-            profile: self.profile.as_ref().map(ToPb::to_pb),
-            set: all(&self.set),
-            remove: self.remove.clone(),
-            is_complete: self.is_complete,
-            omitted: self.omitted,
-        }
-    }
-}
+message! { ExportUpdate = pb::ExportUpdate { profile, set, remove, is_complete, omitted } }
 
-impl ToModel<ExportUpdate> for pb::ExportUpdate {
-    fn to_model(self) -> Result<ExportUpdate> {
-        Ok(ExportUpdate {
-            profile: optional(self.profile, "profile")?,
-            set: list(self.set, "set")?,
-            remove: self.remove,
-            is_complete: self.is_complete,
-            omitted: self.omitted,
-        })
-    }
-}
-
-impl ToPb<pb::RegionProfile> for RegionProfile {
-    fn to_pb(&self) -> pb::RegionProfile {
-        pb::RegionProfile { datacenters: self.datacenters.iter().cloned().collect(), gateways: all(&self.gateways) }
-    }
-}
-
-impl ToModel<RegionProfile> for pb::RegionProfile {
-    fn to_model(self) -> Result<RegionProfile> {
-        let datacenters = self.datacenters.into_iter().collect();
-        Ok(RegionProfile { datacenters, gateways: list(self.gateways, "gateways")? })
-    }
-}
+message! { RegionProfile = pb::RegionProfile { datacenters, gateways } }
 
 impl ToPb<pb::RegionGateway> for RegionGateway {
     fn to_pb(&self) -> pb::RegionGateway {
@@ -73,46 +40,12 @@ impl ToModel<RegionGateway> for pb::RegionGateway {
     }
 }
 
-impl ToPb<pb::ServiceExport> for ServiceExport {
-    fn to_pb(&self) -> pb::ServiceExport {
-        pb::ServiceExport { service: self.service.clone(), groups: all(&self.groups) }
-    }
-}
+message! { ServiceExport = pb::ServiceExport { service, groups } }
 
-impl ToModel<ServiceExport> for pb::ServiceExport {
-    fn to_model(self) -> Result<ServiceExport> {
-        Ok(ServiceExport { service: self.service, groups: list(self.groups, "groups")? })
-    }
-}
-
-impl ToPb<pb::InstanceGroup> for InstanceGroup {
-    fn to_pb(&self) -> pb::InstanceGroup {
-        pb::InstanceGroup {
-            datacenter: self.datacenter.clone(),
-            port: self.port.into(),
-            has_every_port: self.has_every_port,
-            tags: self.tags.clone(),
-            meta: self.meta.clone(),
-            health: to_health(self.health).into(),
-            count: self.count,
-            weight: self.weight,
-        }
-    }
-}
-
-impl ToModel<InstanceGroup> for pb::InstanceGroup {
-    fn to_model(self) -> Result<InstanceGroup> {
-        Ok(InstanceGroup {
-            datacenter: self.datacenter,
-            port: port(self.port, "port")?,
-            has_every_port: self.has_every_port,
-            tags: self.tags,
-            meta: self.meta,
-            health: enumeration::<pb::GroupHealth, _>(self.health, "health")?,
-            count: self.count,
-            weight: self.weight,
-        })
-    }
+message! {
+    InstanceGroup = pb::InstanceGroup { datacenter, port, has_every_port, tags, meta, count, weight }
+    to_pb(group) { health: to_health(group.health).into() }
+    to_model(stored) { health: enumeration::<pb::GroupHealth, _>(stored.health, "health")? }
 }
 
 fn to_health(health: Health) -> pb::GroupHealth {
@@ -134,41 +67,9 @@ impl ToModel<Health> for pb::GroupHealth {
     }
 }
 
-impl ToPb<pb::RegionRecord> for RegionRecord {
-    fn to_pb(&self) -> pb::RegionRecord {
-        pb::RegionRecord {
-            link: to_uuid(self.link.0),
-            region: self.region.clone(),
-            local_region: self.local_region.clone(),
-            profile: Some(self.profile.to_pb()),
-            is_reachable: self.is_reachable,
-        }
-    }
-}
+message! { RegionRecord = pb::RegionRecord { link, region, local_region, profile, is_reachable } }
 
-impl ToModel<RegionRecord> for pb::RegionRecord {
-    fn to_model(self) -> Result<RegionRecord> {
-        Ok(RegionRecord {
-            link: uuid(&self.link, "link")?,
-            region: self.region,
-            local_region: self.local_region,
-            profile: required(self.profile, "profile")?,
-            is_reachable: self.is_reachable,
-        })
-    }
-}
-
-impl ToPb<pb::ImportChange> for ImportChange {
-    fn to_pb(&self) -> pb::ImportChange {
-        pb::ImportChange { record: Some(self.record.to_pb()), set: all(&self.set), remove: self.remove.clone() }
-    }
-}
-
-impl ToModel<ImportChange> for pb::ImportChange {
-    fn to_model(self) -> Result<ImportChange> {
-        Ok(ImportChange { record: required(self.record, "record")?, set: list(self.set, "set")?, remove: self.remove })
-    }
-}
+message! { ImportChange = pb::ImportChange { record, set, remove } }
 
 impl ToPb<pb::Import> for Import {
     fn to_pb(&self) -> pb::Import {
@@ -226,29 +127,7 @@ impl ToModel<ImportState> for pb::ImportState {
     }
 }
 
-impl ToPb<pb::RoutedRegion> for RoutedRegion {
-    fn to_pb(&self) -> pb::RoutedRegion {
-        pb::RoutedRegion {
-            name: self.name.clone(),
-            authorities_der: self.authorities_der.clone(),
-            gateways: all(&self.gateways),
-            datacenters: self.datacenters.iter().cloned().collect(),
-            is_reachable: self.is_reachable,
-        }
-    }
-}
-
-impl ToModel<RoutedRegion> for pb::RoutedRegion {
-    fn to_model(self) -> Result<RoutedRegion> {
-        Ok(RoutedRegion {
-            name: self.name,
-            authorities_der: self.authorities_der,
-            gateways: list(self.gateways, "gateways")?,
-            datacenters: self.datacenters.into_iter().collect(),
-            is_reachable: self.is_reachable,
-        })
-    }
-}
+message! { RoutedRegion = pb::RoutedRegion { name, authorities_der, gateways, datacenters, is_reachable } }
 
 impl ToPb<pb::DeclaredPolicy> for DeclaredPolicy {
     fn to_pb(&self) -> pb::DeclaredPolicy {

@@ -1,8 +1,7 @@
 //! Conversions of the service mesh's cluster-wide state, and of its part of the routing data.
 
-use crate::convert::scalar::{ip, port, to_ip};
 use crate::convert::{
-    Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, present, required, to_uuid, uuid,
+    Result, ToModel, ToPb, all, enum_pairs, enumeration, list, message, optional, present, required, to_uuid, uuid,
 };
 use crate::pb;
 use cluster_state::{ConfigChange, MeshChange, MeshSettings, MeshState, Rollout};
@@ -152,29 +151,7 @@ impl ToModel<MeshChange> for pb::MeshChange {
     }
 }
 
-impl ToPb<pb::ConfigEntry> for ConfigEntry {
-    fn to_pb(&self) -> pb::ConfigEntry {
-        pb::ConfigEntry {
-            kind: self.kind.clone(),
-            name: self.name.clone(),
-            body: self.body.clone(),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<ConfigEntry> for pb::ConfigEntry {
-    fn to_model(self) -> Result<ConfigEntry> {
-        Ok(ConfigEntry {
-            kind: self.kind,
-            name: self.name,
-            body: self.body,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
+message! { ConfigEntry = pb::ConfigEntry { kind, name, body, created_at_index, modified_at_index } }
 
 fn to_entry_keys(keys: &[(String, String)]) -> Vec<pb::ConfigEntryKey> {
     keys.iter().cloned().map(|(kind, name)| pb::ConfigEntryKey { kind, name }).collect()
@@ -184,26 +161,10 @@ fn entry_keys(keys: Vec<pb::ConfigEntryKey>) -> Vec<(String, String)> {
     keys.into_iter().map(|key| (key.kind, key.name)).collect()
 }
 
-impl ToPb<pb::ConfigChange> for ConfigChange {
-    fn to_pb(&self) -> pb::ConfigChange {
-        pb::ConfigChange {
-            since: self.since.0,
-            set: all(&self.set),
-            delete: to_entry_keys(&self.delete),
-            intentions: all(&self.intentions),
-        }
-    }
-}
-
-impl ToModel<ConfigChange> for pb::ConfigChange {
-    fn to_model(self) -> Result<ConfigChange> {
-        Ok(ConfigChange {
-            since: Index(self.since),
-            set: list(self.set, "set")?,
-            delete: entry_keys(self.delete),
-            intentions: list(self.intentions, "intentions")?,
-        })
-    }
+message! {
+    ConfigChange = pb::ConfigChange { since, set, intentions }
+    to_pb(change) { delete: to_entry_keys(&change.delete) }
+    to_model(stored) { delete: entry_keys(stored.delete) }
 }
 
 impl ToPb<pb::MeshState> for MeshState {
@@ -248,67 +209,11 @@ impl ToModel<MeshPolicy> for pb::MeshPolicy {
     }
 }
 
-impl ToPb<pb::RoutedIntention> for RoutedIntention {
-    fn to_pb(&self) -> pb::RoutedIntention {
-        let RoutedIntention { source, destination, allow, permissions } = self.clone();
-        pb::RoutedIntention { source, destination, allow, permissions }
-    }
-}
+message! { RoutedIntention = pb::RoutedIntention { source, destination, allow, permissions } }
 
-impl ToModel<RoutedIntention> for pb::RoutedIntention {
-    fn to_model(self) -> Result<RoutedIntention> {
-        let pb::RoutedIntention { source, destination, allow, permissions } = self;
-        Ok(RoutedIntention { source, destination, allow, permissions })
-    }
-}
+message! { MeshAlloc = pb::MeshAlloc { id, node_id, namespace, address, identities, ports } }
 
-impl ToPb<pb::MeshAlloc> for MeshAlloc {
-    fn to_pb(&self) -> pb::MeshAlloc {
-        pb::MeshAlloc {
-            id: to_uuid(self.id.0),
-            node_id: to_uuid(self.node_id.0),
-            namespace: self.namespace.clone(),
-            address: self.address.map(to_ip),
-            identities: self.identities.clone(),
-            ports: all(&self.ports),
-        }
-    }
-}
-
-impl ToModel<MeshAlloc> for pb::MeshAlloc {
-    fn to_model(self) -> Result<MeshAlloc> {
-        Ok(MeshAlloc {
-            id: uuid(&self.id, "id")?,
-            node_id: uuid(&self.node_id, "node_id")?,
-            namespace: self.namespace,
-            address: self.address.map(|bytes| ip(&bytes, "address")).transpose()?,
-            identities: self.identities,
-            ports: list(self.ports, "ports")?,
-        })
-    }
-}
-
-impl ToPb<pb::MeshPort> for MeshPort {
-    fn to_pb(&self) -> pb::MeshPort {
-        pb::MeshPort {
-            host_port: self.host_port.into(),
-            host_address: self.host_address.map(to_ip),
-            to: self.to.into(),
-            service: self.service.clone(),
-        }
-    }
-}
-
-impl ToModel<MeshPort> for pb::MeshPort {
-    fn to_model(self) -> Result<MeshPort> {
-        Ok(MeshPort {
-            host_port: port(self.host_port, "host_port")?,
-            host_address: self.host_address.map(|bytes| ip(&bytes, "host_address")).transpose()?,
-            to: port(self.to, "to")?,
-            service: self.service,
-        })
-    }
-}
+message! { MeshPort = pb::MeshPort { host_port, host_address, to, service } }
 
 impl ToPb<Option<pb::MeshDelta>> for MeshDelta {
     fn to_pb(&self) -> Option<pb::MeshDelta> {
@@ -353,24 +258,4 @@ impl ToModel<RoutedMesh> for pb::MeshDelta {
     }
 }
 
-impl ToPb<pb::MeshReport> for MeshReport {
-    fn to_pb(&self) -> pb::MeshReport {
-        pb::MeshReport {
-            ready: self.ready.0,
-            problem: self.problem.clone(),
-            plain_connections: self.plain_connections,
-            has_unproven_paths: self.has_unproven_paths,
-        }
-    }
-}
-
-impl ToModel<MeshReport> for pb::MeshReport {
-    fn to_model(self) -> Result<MeshReport> {
-        Ok(MeshReport {
-            ready: Index(self.ready),
-            problem: self.problem,
-            plain_connections: self.plain_connections,
-            has_unproven_paths: self.has_unproven_paths,
-        })
-    }
-}
+message! { MeshReport = pb::MeshReport { ready, problem, plain_connections, has_unproven_paths } }

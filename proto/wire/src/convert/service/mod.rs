@@ -9,8 +9,8 @@ pub(crate) mod routing;
 
 use super::scalar::{ip, to_ip};
 use super::{
-    FieldContext, Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, list, map, number, optional, port,
-    present, required, span, to_span, to_uuid, uuid,
+    FieldContext, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, message, number, optional, port, present,
+    span, to_span, to_uuid, uuid,
 };
 use crate::pb;
 use cluster_state::{ExternalChange, ExternalCheck};
@@ -21,53 +21,22 @@ use model::{
 };
 use ordered::CollectMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-impl ToPb<pb::Service> for Service {
-    fn to_pb(&self) -> pb::Service {
-        pb::Service {
-            name: self.name.clone(),
-            tags: self.tags.clone(),
-            port_label: self.port_label.clone(),
-            checks: all(&self.checks),
-            meta: self.meta.clone(),
-            canary_tags: self.canary_tags.as_ref().map(|tags| pb::TextList { items: tags.clone() }),
-            canary_meta: self.canary_meta.clone(),
-            weights: (self.weights != Weights::default()).then(|| self.weights.to_pb()),
-            address_mode: to_address_mode(self.address_mode),
-            address: self.address.clone(),
-            tagged_addresses: self.tagged_addresses.clone(),
-            connect: self.connect.as_ref().map(ToPb::to_pb),
-            native: self.native.as_ref().map(|native| pb::NativeService { task: native.task.clone() }),
-            gateway: self.gateway.as_deref().map(ToPb::to_pb),
-            provider: self.provider.map(|provider| provider.to_pb().into()),
-        }
+message! {
+    Service = pb::Service {
+        name, tags, port_label, checks, meta, canary_meta, weights with omit_default, address, tagged_addresses,
+        connect, gateway, provider,
     }
-}
-
-impl ToModel<Service> for pb::Service {
-    fn to_model(self) -> Result<Service> {
-        Ok(Service {
-            name: self.name,
-            tags: self.tags,
-            port_label: self.port_label,
-            checks: list(self.checks, "checks")?,
-            meta: self.meta,
-            canary_tags: self.canary_tags.map(|tags| tags.items),
-            canary_meta: self.canary_meta,
-            weights: optional(self.weights, "weights")?.unwrap_or_default(),
-            address_mode: address_mode(self.address_mode)?,
-            address: self.address,
-            tagged_addresses: self.tagged_addresses,
-            connect: optional(self.connect, "connect")?,
-            native: self.native.map(|native| model::NativeService { task: native.task }),
-            gateway: optional(self.gateway, "gateway")?.map(Box::new),
-            provider: self
-                .provider
-                .map(|value| enumeration::<pb::ServiceProvider, _>(value, "provider"))
-                .transpose()?,
-        })
+    to_pb(service) {
+        canary_tags: service.canary_tags.as_ref().map(|tags| pb::TextList { items: tags.clone() }),
+        address_mode: to_address_mode(service.address_mode),
+        native: service.native.as_ref().map(|native| pb::NativeService { task: native.task.clone() }),
+    }
+    to_model(stored) {
+        canary_tags: stored.canary_tags.map(|tags| tags.items),
+        address_mode: address_mode(stored.address_mode)?,
+        native: stored.native.map(|native| model::NativeService { task: native.task }),
     }
 }
 
@@ -84,17 +53,7 @@ fn address_mode(number: i32) -> Result<AddressMode> {
     if number == 0 { Ok(AddressMode::Auto) } else { enumeration::<pb::AddressMode, _>(number, "address_mode") }
 }
 
-impl ToPb<pb::Weights> for Weights {
-    fn to_pb(&self) -> pb::Weights {
-        pb::Weights { passing: u32::from(self.passing), warning: u32::from(self.warning) }
-    }
-}
-
-impl ToModel<Weights> for pb::Weights {
-    fn to_model(self) -> Result<Weights> {
-        Ok(Weights { passing: number(self.passing, "passing")?, warning: number(self.warning, "warning")? })
-    }
-}
+message! { Weights = pb::Weights { passing, warning } }
 
 impl ToPb<pb::Check> for Check {
     fn to_pb(&self) -> pb::Check {
@@ -190,29 +149,9 @@ impl ToModel<CheckKind> for pb::check::Kind {
     }
 }
 
-impl ToPb<pb::CheckTls> for CheckTls {
-    fn to_pb(&self) -> pb::CheckTls {
-        pb::CheckTls { server_name: self.server_name.clone(), skip_verify: self.skip_verify }
-    }
-}
+message! { CheckTls = pb::CheckTls { server_name, skip_verify } }
 
-impl ToModel<CheckTls> for pb::CheckTls {
-    fn to_model(self) -> Result<CheckTls> {
-        Ok(CheckTls { server_name: self.server_name, skip_verify: self.skip_verify })
-    }
-}
-
-impl ToPb<pb::CheckRestart> for CheckRestart {
-    fn to_pb(&self) -> pb::CheckRestart {
-        pb::CheckRestart { limit: self.limit, grace: Some(to_span(self.grace)), ignore_warnings: self.ignore_warnings }
-    }
-}
-
-impl ToModel<CheckRestart> for pb::CheckRestart {
-    fn to_model(self) -> Result<CheckRestart> {
-        Ok(CheckRestart { limit: self.limit, grace: span(self.grace, "grace")?, ignore_warnings: self.ignore_warnings })
-    }
-}
+message! { CheckRestart = pb::CheckRestart { limit, grace, ignore_warnings } }
 
 impl ToPb<pb::Instance> for Instance {
     fn to_pb(&self) -> pb::Instance {
@@ -295,29 +234,7 @@ impl ToPb<pb::ExternalService> for ExternalService {
     }
 }
 
-impl ToPb<pb::CatalogEntry> for CatalogEntry {
-    fn to_pb(&self) -> pb::CatalogEntry {
-        pb::CatalogEntry {
-            node: self.node.clone(),
-            id: self.id.clone(),
-            meta: self.meta.clone(),
-            tagged_addresses: all_by_name(&self.tagged_addresses),
-            verbatim: self.verbatim.as_deref().map(ToPb::to_pb),
-        }
-    }
-}
-
-impl ToModel<CatalogEntry> for pb::CatalogEntry {
-    fn to_model(self) -> Result<CatalogEntry> {
-        Ok(CatalogEntry {
-            node: self.node,
-            id: self.id,
-            meta: self.meta,
-            tagged_addresses: map(self.tagged_addresses, "tagged_addresses")?,
-            verbatim: optional::<_, Verbatim>(self.verbatim, "verbatim")?.map(Arc::new),
-        })
-    }
-}
+message! { CatalogEntry = pb::CatalogEntry { node, id, meta, tagged_addresses, verbatim } }
 
 impl ToPb<pb::Verbatim> for Verbatim {
     fn to_pb(&self) -> pb::Verbatim {
@@ -339,71 +256,15 @@ impl ToModel<Verbatim> for pb::Verbatim {
     }
 }
 
-impl ToPb<pb::TaggedAddress> for TaggedAddress {
-    fn to_pb(&self) -> pb::TaggedAddress {
-        pb::TaggedAddress { address: self.address.clone(), port: u32::from(self.port) }
-    }
+message! { TaggedAddress = pb::TaggedAddress { address, port } }
+
+message! {
+    ExternalCheck = pb::ExternalCheck { node, service_id, check, definition, created_at_index, modified_at_index }
 }
 
-impl ToModel<TaggedAddress> for pb::TaggedAddress {
-    fn to_model(self) -> Result<TaggedAddress> {
-        Ok(TaggedAddress { address: self.address, port: port(self.port, "port")? })
-    }
-}
-
-impl ToPb<pb::ExternalCheck> for ExternalCheck {
-    fn to_pb(&self) -> pb::ExternalCheck {
-        pb::ExternalCheck {
-            node: self.node.clone(),
-            service_id: self.service_id.clone(),
-            check: Some(self.check.to_pb()),
-            definition: self.definition.clone(),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<ExternalCheck> for pb::ExternalCheck {
-    fn to_model(self) -> Result<ExternalCheck> {
-        Ok(ExternalCheck {
-            node: self.node,
-            service_id: self.service_id,
-            check: required(self.check, "check")?,
-            definition: self.definition,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
-
-impl ToPb<pb::ExternalNode> for ExternalNode {
-    fn to_pb(&self) -> pb::ExternalNode {
-        pb::ExternalNode {
-            id: self.id.clone(),
-            name: self.name.clone(),
-            address: self.address.clone(),
-            datacenter: self.datacenter.clone(),
-            meta: self.meta.clone(),
-            tagged_addresses: self.tagged_addresses.clone(),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<ExternalNode> for pb::ExternalNode {
-    fn to_model(self) -> Result<ExternalNode> {
-        Ok(ExternalNode {
-            id: self.id,
-            name: self.name,
-            address: self.address,
-            datacenter: self.datacenter,
-            meta: self.meta,
-            tagged_addresses: self.tagged_addresses,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
+message! {
+    ExternalNode = pb::ExternalNode {
+        id, name, address, datacenter, meta, tagged_addresses, created_at_index, modified_at_index,
     }
 }
 
@@ -424,67 +285,13 @@ impl ToModel<ExternalService> for pb::ExternalService {
     }
 }
 
-impl ToPb<pb::NodeService> for NodeService {
-    fn to_pb(&self) -> pb::NodeService {
-        pb::NodeService {
-            node_id: to_uuid(self.node_id.0),
-            id: self.id.clone(),
-            service: self.service.clone(),
-            tags: self.tags.clone(),
-            meta: self.meta.clone(),
-            address: self.address.map(to_ip),
-            port: u32::from(self.port),
-            weights: (self.weights != Weights::default()).then(|| self.weights.to_pb()),
-            checks: all(&self.checks),
-            tagged_addresses: all_by_name(&self.tagged_addresses),
-            verbatim: self.verbatim.as_deref().map(ToPb::to_pb),
-        }
+message! {
+    NodeService = pb::NodeService {
+        node_id, id, service, tags, meta, address, port, weights with omit_default, checks, tagged_addresses, verbatim,
     }
 }
 
-impl ToModel<NodeService> for pb::NodeService {
-    fn to_model(self) -> Result<NodeService> {
-        Ok(NodeService {
-            node_id: uuid(&self.node_id, "node_id")?,
-            id: self.id,
-            service: self.service,
-            tags: self.tags,
-            meta: self.meta,
-            address: self.address.map(|bytes| ip(&bytes, "address")).transpose()?,
-            port: port(self.port, "port")?,
-            weights: optional(self.weights, "weights")?.unwrap_or_default(),
-            checks: list(self.checks, "checks")?,
-            tagged_addresses: map(self.tagged_addresses, "tagged_addresses")?,
-            verbatim: optional::<_, Verbatim>(self.verbatim, "verbatim")?.map(Arc::new),
-        })
-    }
-}
-
-impl ToPb<pb::NodeCheck> for NodeCheck {
-    fn to_pb(&self) -> pb::NodeCheck {
-        pb::NodeCheck {
-            id: self.id.clone(),
-            name: self.name.clone(),
-            kind: self.kind.clone(),
-            notes: self.notes.clone(),
-            health: self.health.to_pb().into(),
-            output: self.output.clone(),
-        }
-    }
-}
-
-impl ToModel<NodeCheck> for pb::NodeCheck {
-    fn to_model(self) -> Result<NodeCheck> {
-        Ok(NodeCheck {
-            id: self.id,
-            name: self.name,
-            kind: self.kind,
-            notes: self.notes,
-            health: enumeration::<pb::Health, _>(self.health, "health")?,
-            output: self.output,
-        })
-    }
-}
+message! { NodeCheck = pb::NodeCheck { id, name, kind, notes, health, output } }
 
 impl ToPb<pb::ExternalChange> for ExternalChange {
     fn to_pb(&self) -> pb::ExternalChange {

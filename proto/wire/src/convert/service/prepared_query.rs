@@ -1,6 +1,6 @@
 //! Conversions of prepared queries and user events.
 
-use crate::convert::{Result, ToModel, ToPb, present, to_uuid, uuid};
+use crate::convert::{Result, ToModel, ToPb, message, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::query_change::Change;
 use cluster_state::{QueryChange, UserEvent};
@@ -82,30 +82,4 @@ impl ToModel<QueryChange> for pb::QueryChange {
     }
 }
 
-impl ToPb<pb::UserEvent> for UserEvent {
-    fn to_pb(&self) -> pb::UserEvent {
-        pb::UserEvent {
-            id: to_uuid(self.id.0),
-            name: self.name.clone(),
-            payload: self.payload.clone(),
-            node: self.node.clone(),
-            service: self.service.clone(),
-            tag: self.tag.clone(),
-            fired_at_index: self.fired_at_index.0,
-        }
-    }
-}
-
-impl ToModel<UserEvent> for pb::UserEvent {
-    fn to_model(self) -> Result<UserEvent> {
-        Ok(UserEvent {
-            id: uuid(&self.id, "id")?,
-            name: self.name,
-            payload: self.payload,
-            node: self.node,
-            service: self.service,
-            tag: self.tag,
-            fired_at_index: Index(self.fired_at_index),
-        })
-    }
-}
+message! { UserEvent = pb::UserEvent { id, name, payload, node, service, tag, fired_at_index } }

@@ -2,7 +2,7 @@
 
 use crate::convert::scalar::{ip, port, to_ip};
 use crate::convert::{
-    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, enumeration, list, optional, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, list, message, optional, to_uuid, uuid,
 };
 use crate::pb;
 use model::discovery::builtin::RoutedServers;
@@ -13,7 +13,6 @@ use model::{
 use prost::Message;
 use prost::bytes::Bytes;
 use std::net::SocketAddr;
-use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -155,67 +154,19 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
     }
 }
 
-impl ToPb<pb::ServiceDelta> for ServiceDelta {
-    fn to_pb(&self) -> pb::ServiceDelta {
-        pb::ServiceDelta {
-            name: self.name.clone(),
-            vip: to_ip(self.vip),
-            instances: to_instances(&self.instances),
-            gone: self.removed.iter().map(|id| to_uuid(id.0)).collect(),
-            is_whole: self.is_full,
-            ports: all(&self.ports),
-            scaling: to_scaling(&self.scaling),
-        }
+message! {
+    ServiceDelta = pb::ServiceDelta { name, vip, removed as gone, is_full as is_whole, ports }
+    to_pb(delta) {
+        instances: to_instances(&delta.instances),
+        scaling: to_scaling(&delta.scaling),
+    }
+    to_model(stored) {
+        instances: list(stored.instances, "instances")?,
+        scaling: scaling(stored.scaling)?,
     }
 }
 
-impl ToModel<ServiceDelta> for pb::ServiceDelta {
-    fn to_model(self) -> Result<ServiceDelta> {
-        Ok(ServiceDelta {
-            name: self.name,
-            vip: ip(&self.vip, "vip")?,
-            instances: list(self.instances, "instances")?,
-            removed: self.gone.iter().map(|id| uuid(id, "gone")).collect::<Result<_>>()?,
-            is_full: self.is_whole,
-            ports: list(self.ports, "ports")?,
-            scaling: scaling(self.scaling)?,
-        })
-    }
-}
-
-impl ToPb<pb::RoutedNode> for RoutedNode {
-    fn to_pb(&self) -> pb::RoutedNode {
-        pb::RoutedNode {
-            id: to_uuid(self.id.0),
-            name: self.name.clone(),
-            datacenter: self.datacenter.clone(),
-            address: to_ip(self.address),
-            blocks: all(&self.blocks),
-            status: self.status.to_pb().into(),
-            zone: self.zone.clone(),
-            meta: self.meta.clone(),
-            mtu: self.mtu.map_or(0, NonZeroU32::get),
-            is_awaited: self.is_awaited,
-        }
-    }
-}
-
-impl ToModel<RoutedNode> for pb::RoutedNode {
-    fn to_model(self) -> Result<RoutedNode> {
-        Ok(RoutedNode {
-            id: uuid(&self.id, "id")?,
-            name: self.name,
-            datacenter: self.datacenter,
-            address: ip(&self.address, "address")?,
-            blocks: list(self.blocks, "blocks")?,
-            status: enumeration::<pb::NodeStatus, _>(self.status, "status")?,
-            zone: self.zone,
-            meta: self.meta,
-            mtu: NonZeroU32::new(self.mtu),
-            is_awaited: self.is_awaited,
-        })
-    }
-}
+message! { RoutedNode = pb::RoutedNode { id, name, datacenter, address, blocks, status, zone, meta, mtu, is_awaited } }
 
 impl ToPb<pb::RoutedService> for RoutedService {
     fn to_pb(&self) -> pb::RoutedService {
@@ -241,51 +192,11 @@ impl ToModel<RoutedService> for pb::RoutedService {
     }
 }
 
-impl ToPb<pb::RoutedAlloc> for RoutedAlloc {
-    fn to_pb(&self) -> pb::RoutedAlloc {
-        pb::RoutedAlloc {
-            id: to_uuid(self.id.0),
-            address: to_ip(self.address),
-            services: self.services.clone(),
-            guarded: all(&self.guarded),
-        }
-    }
-}
+message! { RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded } }
 
-impl ToModel<RoutedAlloc> for pb::RoutedAlloc {
-    fn to_model(self) -> Result<RoutedAlloc> {
-        Ok(RoutedAlloc {
-            id: uuid(&self.id, "id")?,
-            address: ip(&self.address, "address")?,
-            services: self.services,
-            guarded: list(self.guarded, "guarded")?,
-        })
-    }
-}
+message! { GuardedPort = pb::GuardedPort { port, service } }
 
-impl ToPb<pb::GuardedPort> for GuardedPort {
-    fn to_pb(&self) -> pb::GuardedPort {
-        pb::GuardedPort { port: self.port.into(), service: self.service.clone() }
-    }
-}
-
-impl ToModel<GuardedPort> for pb::GuardedPort {
-    fn to_model(self) -> Result<GuardedPort> {
-        Ok(GuardedPort { port: port(self.port, "port")?, service: self.service })
-    }
-}
-
-impl ToPb<pb::VipPort> for VipPort {
-    fn to_pb(&self) -> pb::VipPort {
-        pb::VipPort { port: self.port.into(), accepts_udp: self.accepts_udp }
-    }
-}
-
-impl ToModel<VipPort> for pb::VipPort {
-    fn to_model(self) -> Result<VipPort> {
-        Ok(VipPort { port: port(self.port, "port")?, accepts_udp: self.accepts_udp })
-    }
-}
+message! { VipPort = pb::VipPort { port, accepts_udp } }
 
 fn to_scaling(scaling: &ServiceScaling) -> Option<pb::ServiceScaling> {
     let standby = match scaling {

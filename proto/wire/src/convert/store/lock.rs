@@ -1,7 +1,7 @@
 //! Conversions of sessions and locks.
 
 use crate::convert::scalar::{span, to_span};
-use crate::convert::{FieldContext, Result, ToModel, ToPb, present, to_uuid, uuid};
+use crate::convert::{FieldContext, Result, ToModel, ToPb, message, present, to_uuid, uuid};
 use crate::pb;
 use cluster_state::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior, SessionDetails};
 use model::Index;
@@ -48,31 +48,9 @@ impl ToModel<LockSession> for pb::LockSession {
     }
 }
 
-impl ToPb<pb::LockDelay> for LockDelay {
-    fn to_pb(&self) -> pb::LockDelay {
-        pb::LockDelay { key: self.key.clone(), delay: Some(to_span(self.delay)), since: self.since.0 }
-    }
-}
+message! { LockDelay = pb::LockDelay { key, delay, since } }
 
-impl ToModel<LockDelay> for pb::LockDelay {
-    fn to_model(self) -> Result<LockDelay> {
-        Ok(LockDelay { key: self.key, delay: span(self.delay, "delay")?, since: Index(self.since) })
-    }
-}
-
-impl ToPb<pb::LockedWrite> for LockedWrite {
-    fn to_pb(&self) -> pb::LockedWrite {
-        let LockedWrite { key, value, flags, session } = self.clone();
-        pb::LockedWrite { key, value, flags, session: to_uuid(session.0) }
-    }
-}
-
-impl ToModel<LockedWrite> for pb::LockedWrite {
-    fn to_model(self) -> Result<LockedWrite> {
-        let pb::LockedWrite { key, value, flags, session } = self;
-        Ok(LockedWrite { key, value, flags, session: uuid(&session, "session")? })
-    }
-}
+message! { LockedWrite = pb::LockedWrite { key, value, flags, session } }
 
 impl ToPb<pb::LockChange> for LockChange {
     fn to_pb(&self) -> pb::LockChange {

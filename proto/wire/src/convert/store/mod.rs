@@ -2,43 +2,15 @@
 
 pub(crate) mod lock;
 
-use super::scalar::time;
-use super::{FieldContext, Result, ToModel, ToPb, optional, present, required, to_uuid, uuid};
+use super::{FieldContext, Result, ToModel, ToPb, message, optional, present, required, to_uuid, uuid};
 use crate::pb;
-use cluster_state::store::variable_history::VariableHistory;
 use cluster_state::{
     Autopilot, ExternalId, ExternalOp, ExternalRecord, KvChange, KvEntry, TxnOp, Variable, VariableChange,
 };
 use model::{Index, NodeId};
 use std::sync::Arc;
 
-impl ToPb<pb::KvEntry> for KvEntry {
-    fn to_pb(&self) -> pb::KvEntry {
-        pb::KvEntry {
-            key: self.key.clone(),
-            value: self.value.clone(),
-            flags: self.flags,
-            session: self.session.map(|id| to_uuid(id.0)),
-            lock_index: self.lock_index,
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<KvEntry> for pb::KvEntry {
-    fn to_model(self) -> Result<KvEntry> {
-        Ok(KvEntry {
-            key: self.key,
-            value: self.value,
-            flags: self.flags,
-            session: self.session.map(|id| uuid(&id, "session")).transpose()?,
-            lock_index: self.lock_index,
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
-    }
-}
+message! { KvEntry = pb::KvEntry { key, value, flags, session, lock_index, created_at_index, modified_at_index } }
 
 impl ToPb<pb::KvChange> for KvChange {
     fn to_pb(&self) -> pb::KvChange {
@@ -167,33 +139,10 @@ impl ToModel<ExternalRecord> for pb::ExternalRecord {
     }
 }
 
-impl ToPb<pb::Variable> for Variable {
-    fn to_pb(&self) -> pb::Variable {
-        pb::Variable {
-            namespace: self.namespace.clone(),
-            path: self.path.clone(),
-            sealed: self.sealed.clone(),
-            created_at: self.created_at.0,
-            modified_at: self.modified_at.0,
-            history: (self.history != VariableHistory::default()).then(|| self.history.to_pb()),
-            created_at_index: self.created_at_index.0,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<Variable> for pb::Variable {
-    fn to_model(self) -> Result<Variable> {
-        Ok(Variable {
-            namespace: self.namespace,
-            path: self.path,
-            sealed: self.sealed,
-            created_at: time(self.created_at),
-            modified_at: time(self.modified_at),
-            history: optional(self.history, "history")?.unwrap_or_default(),
-            created_at_index: Index(self.created_at_index),
-            modified_at_index: Index(self.modified_at_index),
-        })
+message! {
+    Variable = pb::Variable {
+        namespace, path, sealed, created_at, modified_at, history with omit_default, created_at_index,
+        modified_at_index,
     }
 }
 
@@ -227,31 +176,10 @@ impl ToModel<VariableChange> for pb::VariableChange {
     }
 }
 
-impl ToPb<pb::Autopilot> for Autopilot {
-    fn to_pb(&self) -> pb::Autopilot {
-        pb::Autopilot {
-            cleanup_dead_servers: self.cleanup_dead_servers,
-            last_contact_ms_max: self.last_contact_ms_max,
-            trailing_logs_max: self.trailing_logs_max,
-            quorum_min: self.quorum_min,
-            stabilization_ms: self.stabilization_ms,
-            dead_server_after_ms: self.dead_server_after_ms,
-            modified_at_index: self.modified_at_index.0,
-        }
-    }
-}
-
-impl ToModel<Autopilot> for pb::Autopilot {
-    fn to_model(self) -> Result<Autopilot> {
-        Ok(Autopilot {
-            cleanup_dead_servers: self.cleanup_dead_servers,
-            last_contact_ms_max: self.last_contact_ms_max,
-            trailing_logs_max: self.trailing_logs_max,
-            quorum_min: self.quorum_min,
-            stabilization_ms: self.stabilization_ms,
-            dead_server_after_ms: self.dead_server_after_ms,
-            modified_at_index: Index(self.modified_at_index),
-        })
+message! {
+    Autopilot = pb::Autopilot {
+        cleanup_dead_servers, last_contact_ms_max, trailing_logs_max, quorum_min, stabilization_ms,
+        dead_server_after_ms, modified_at_index,
     }
 }
 
