@@ -1,10 +1,11 @@
 //! Requests to a container engine. The supervisor decides about their order.
 
+use crate::archive;
 use crate::create_body::{body, update};
 use crate::error::EngineError;
-use crate::raw_http::{self, Frames, PODMAN, upgrade};
+use crate::frames::Frames;
+use crate::requests::{self, PODMAN, REQUEST_TIMEOUT, Version, upgrade};
 use crate::spec::{ContainerSpec, LABEL_NODE, Limits};
-use crate::tar;
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary};
@@ -20,9 +21,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::unix::OwnedWriteHalf;
 
-/// Timeout for any response; a busy engine may take seconds to create a container.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const EXIT_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -35,12 +33,6 @@ pub struct Engine {
     pub(crate) docker: Docker,
     pub(crate) socket: PathBuf,
     pub version: Version,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Version {
-    pub name: String,
-    pub version: String,
 }
 
 /// State of a container.
@@ -72,7 +64,7 @@ pub struct ListedContainer {
 impl Engine {
     /// Connects to an engine and negotiates the API version.
     pub async fn open(socket: &Path) -> Result<Self, EngineError> {
-        let (version, theirs) = raw_http::ping(socket).await?;
+        let (version, theirs) = requests::ping(socket).await?;
         let ours = bollard::API_DEFAULT_VERSION;
         let negotiated = if theirs < *ours { &theirs } else { ours };
         let docker = Docker::connect_with_unix(&socket.to_string_lossy(), REQUEST_TIMEOUT.as_secs(), negotiated);
@@ -82,7 +74,7 @@ impl Engine {
 
     /// The engine's description of itself and its machine, as `docker info` shows it.
     pub async fn info(&self) -> Result<serde_json::Value, EngineError> {
-        raw_http::get(&self.socket, "query the engine's properties", "/info").await
+        requests::get(&self.socket, "query the engine's properties", "/info").await
     }
 
     /// Creates a task's container. A leftover with the same name from an earlier attempt is removed first,
@@ -153,7 +145,7 @@ impl Engine {
     /// Reads the state of a container that Podman calls `stopped`, which the client library does not know:
     /// the container has exited and its status is known, but it is not cleaned up yet.
     async fn inspect_stopped(&self, id: &str) -> Result<Status, EngineError> {
-        let response = raw_http::get(&self.socket, "inspect the container", &format!("/containers/{id}/json")).await?;
+        let response = requests::get(&self.socket, "inspect the container", &format!("/containers/{id}/json")).await?;
         let state = &response["State"];
         let labels = serde_json::from_value(response["Config"]["Labels"].clone()).unwrap_or_default();
         let exit_code = state["ExitCode"].as_i64().unwrap_or(-1);
@@ -278,7 +270,7 @@ impl Engine {
                 Err(error) => return Err(error),
             }
         }
-        Ok(tar::first_file(&archive).map(|text| String::from_utf8_lossy(text).into_owned()))
+        Ok(archive::first_file(&archive).map(|text| String::from_utf8_lossy(text).into_owned()))
     }
 }
 

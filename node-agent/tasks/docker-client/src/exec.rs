@@ -2,7 +2,8 @@
 
 use crate::engine::Engine;
 use crate::error::EngineError;
-use crate::raw_http::{Frames, upgrade};
+use crate::frames::Frames;
+use crate::requests::upgrade;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions};
 use tokio::net::unix::OwnedWriteHalf;
 

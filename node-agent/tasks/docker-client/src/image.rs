@@ -151,8 +151,8 @@ impl Engine {
     pub(crate) async fn import_program(&self, program: &Path, repo: &str, tag: &str) -> Result<(), EngineError> {
         let failed = EngineError::io("read the program");
         let bytes = fs::metadata(program).map_err(&failed)?.len();
-        let header = crate::tar::header("meshctl", bytes).map_err(&failed)?.to_vec();
-        let content = file_stream(program, header, crate::tar::tail(bytes)).map_err(&failed)?;
+        let header = crate::archive::header("meshctl", bytes).map_err(&failed)?.to_vec();
+        let content = file_stream(program, header, crate::archive::tail(bytes)).map_err(&failed)?;
         let options = CreateImageOptionsBuilder::default().from_src("-").repo(repo).tag(tag).build();
         let steps = self.docker.create_image(Some(options), Some(bollard::body_try_stream(content)), None);
         finish(steps).await.map_err(EngineError::from_engine("import the sandbox's image"))

@@ -11,22 +11,24 @@
 //!
 //! Containers, sandboxes and images are labelled or recorded, so that foreign ones are never touched.
 
+mod archive;
 mod create_body;
 mod credentials;
 mod engine;
 mod error;
 mod exec;
+mod frames;
 mod image;
-mod raw_http;
+mod requests;
 mod sandbox;
 mod spec;
-mod tar;
 
 pub use credentials::{CredentialsError, RegistryCredentials};
-pub use engine::{Engine, ListedContainer, Status, Version};
+pub use engine::{Engine, ListedContainer, Status};
 pub use error::EngineError;
 pub use exec::{ExecOptions, ExecSession};
+pub use frames::{Chunk, Frames, Output};
 pub use image::{clear_locks, collect_images, image_name};
-pub use raw_http::{Chunk, Frames, Output};
+pub use requests::Version;
 pub use sandbox::{SandboxSpec, sandbox_name};
 pub use spec::*;

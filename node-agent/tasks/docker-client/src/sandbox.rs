@@ -8,7 +8,7 @@
 use crate::engine::Engine;
 use crate::error::EngineError;
 use crate::image::{Lock, record};
-use crate::raw_http;
+use crate::requests;
 use crate::spec::{ContainerSpec, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, Limits, Mount, MountKind, Network};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ impl Engine {
 
     /// Removes the images of all sandboxes, unless another node on this machine uses them.
     pub async fn remove_sandbox_images(&self) -> Result<(), EngineError> {
-        let images = raw_http::get(&self.socket, "list images", "/images/json").await?;
+        let images = requests::get(&self.socket, "list images", "/images/json").await?;
         let tags = images.as_array().into_iter().flatten().flat_map(|image| image["RepoTags"].as_array()).flatten();
         // Podman puts its own host before the name.
         let is_sandbox = |tag: &&str| tag.trim_start_matches("localhost/").split(':').next() == Some(REPOSITORY);
