@@ -55,8 +55,7 @@ impl<'a> ApiRequest<'a> {
     /// Sends the request with this body and returns the body of a successful response.
     pub async fn send<B>(self, body: B, limit: Duration) -> Result<Incoming, CloudError>
     where
-        B: Body + Send + 'static,
-        B::Data: Send,
+        B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
         let uri = self.uri()?;

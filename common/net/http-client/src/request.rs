@@ -7,11 +7,14 @@ use crate::url::{authority, host_and_port};
 use crate::{Error, Io, Proxies, RESPONSE_TIMEOUT, Tls, connect, handshake};
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{HeaderValue, PROXY_AUTHORIZATION};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
+use std::io;
+use std::pin::Pin;
 use std::time::Duration;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -25,8 +28,7 @@ pub async fn send<B>(
     request: Request<B>,
 ) -> Result<Response<Incoming>, Error>
 where
-    B: Body + Send + 'static,
-    B::Data: Send,
+    B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
     send_with_timeout(RESPONSE_TIMEOUT, uri, is_insecure, proxies, request).await
@@ -41,8 +43,7 @@ pub async fn send_with_timeout<B>(
     request: Request<B>,
 ) -> Result<Response<Incoming>, Error>
 where
-    B: Body + Send + 'static,
-    B::Data: Send,
+    B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
     let tls = || if is_insecure { Ok(Tls::insecure()) } else { Tls::system() };
@@ -58,8 +59,7 @@ pub async fn send_with_tls<B>(
     mut request: Request<B>,
 ) -> Result<Response<Incoming>, Error>
 where
-    B: Body + Send + 'static,
-    B::Data: Send,
+    B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
     let (host, port) = host_and_port(uri)?;
@@ -89,17 +89,29 @@ pub async fn exchange<B>(
     head_bytes_max: Option<usize>,
 ) -> Result<Response<Incoming>, Error>
 where
-    B: Body + Send + 'static,
-    B::Data: Send,
+    B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
+    let request = request.map(|body| body.map_err(io::Error::other).boxed_unsync());
+    exchange_boxed(Box::new(stream), request, head_bytes_max).await
+}
+
+/// Neither generic nor `async` nor inlined, or each calling crate would compile hyper's client again.
+#[inline(never)]
+fn exchange_boxed(
+    stream: Box<dyn Io>,
+    request: Request<UnsyncBoxBody<Bytes, io::Error>>,
+    head_bytes_max: Option<usize>,
+) -> Pin<Box<dyn Future<Output = Result<Response<Incoming>, Error>> + Send>> {
     let mut builder = http1::Builder::new();
     if let Some(bytes_max) = head_bytes_max {
         builder.max_buf_size(bytes_max);
     }
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(Error::Http)?;
-    tokio::spawn(async move { drop(connection.await) });
-    sender.send_request(request).await.map_err(Error::Http)
+    Box::pin(async move {
+        let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(Error::Http)?;
+        tokio::spawn(async move { drop(connection.await) });
+        sender.send_request(request).await.map_err(Error::Http)
+    })
 }
 
 /// Reads a whole body of at most `bytes_max` bytes.

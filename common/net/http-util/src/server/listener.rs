@@ -7,7 +7,7 @@ use crate::server::unix_socket::BoundSocket;
 use crate::tunnel::forward::{serve_http1, serve_http2};
 use crate::{ConnectionLimiter, ListenerOptions, UnixPeer};
 use axum::{Extension, Router};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -78,7 +78,17 @@ impl Listener {
     }
 
     /// Like [`Listener::serve`]. When the router is replaced, open connections end after their current request.
-    pub async fn serve_latest(self, mut latest: watch::Receiver<Router>, limiter: Arc<ConnectionLimiter>) {
+    /// The future is boxed, so that hyper's server is compiled only in this crate.
+    #[inline(never)]
+    pub fn serve_latest(
+        self,
+        latest: watch::Receiver<Router>,
+        limiter: Arc<ConnectionLimiter>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.accept_all(latest, limiter))
+    }
+
+    async fn accept_all(self, mut latest: watch::Receiver<Router>, limiter: Arc<ConnectionLimiter>) {
         // Where other machines may use plain HTTP, they do so by any name.
         let accepts_any_host = self.tls.is_none() && self.addresses().any(|address| !address.ip().is_loopback());
         let Listener { sockets, unix_sockets, tls, options, .. } = self;

@@ -13,6 +13,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
+use futures::future::BoxFuture;
 use futures::future::{Either, FutureExt, TryFutureExt, ready};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -52,10 +53,24 @@ const RETIREMENT_GRACE: Duration = Duration::from_secs(1);
 
 /// Forwards a request over the stream and returns the response as it arrives. A websocket continues over the same
 /// stream. The caller must have checked the request's `Host` and `Origin`, which are not passed on.
-pub async fn forward(
+pub fn forward(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    mut request: Request,
-) -> Result<Response, HttpError> {
+    request: Request,
+) -> BoxFuture<'static, Result<Response, HttpError>> {
+    forward_boxed(Box::new(stream), request)
+}
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Neither generic nor `async` nor inlined, or each calling crate would compile hyper's client again.
+#[inline(never)]
+fn forward_boxed(stream: Box<dyn Stream>, request: Request) -> BoxFuture<'static, Result<Response, HttpError>> {
+    Box::pin(exchange(stream, request))
+}
+
+async fn exchange(stream: Box<dyn Stream>, mut request: Request) -> Result<Response, HttpError> {
     let failed =
         |error: hyper::Error| HttpError::internal(format!("failed to forward the request: {error}; try again"));
     let is_upgrade = request.headers().contains_key(header::UPGRADE);

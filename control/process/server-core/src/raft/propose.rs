@@ -69,7 +69,13 @@ impl Replica {
     /// If the leader's queue is full, a client's command fails at once with [`ProposeError::Overloaded`]. The server's
     /// own housekeeping waits for room, but only for the usual time limit: a decision that is any older has to be made
     /// again from the newest state.
-    pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
+    #[inline(never)]
+    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        // Boxed, or each calling crate would compile the retries and the gRPC client again.
+        Box::pin(self.propose_with_retries(command))
+    }
+
+    async fn propose_with_retries(&self, command: Command) -> Result<Applied, ProposeError> {
         let records_authors = self.catalog.borrow().feature_level() >= features::ATTRIBUTION;
         let command = command.attributed_to(super::current_author().filter(|_| records_authors));
         let feature_level = command.feature_level();
