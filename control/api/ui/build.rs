@@ -1,6 +1,9 @@
-//! Lists the files under `assets/` for `include_str!`, so that none can be forgotten.
+//! Lists the files under `assets/`, so that none can be forgotten, and compresses them into one stream.
 
+use flate2::Compression;
+use flate2::write::DeflateEncoder;
 use std::fmt::Write as _;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
@@ -9,11 +12,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut names = Vec::new();
     collect(Path::new("assets"), &mut names)?;
     names.sort();
+
     let mut list = String::new();
+    let mut texts = String::new();
     for name in names {
-        writeln!(list, "({name:?}, include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/\", {name:?}))),")?;
+        let start = texts.len();
+        texts += &fs::read_to_string(&name)?;
+        writeln!(list, "({name:?}, {start}..{}),", texts.len())?;
     }
-    Ok(fs::write(PathBuf::from(env::var("OUT_DIR")?).join("assets.rs"), format!("&[\n{list}]"))?)
+    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(texts.as_bytes())?;
+
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    fs::write(out_dir.join("assets.deflate"), encoder.finish()?)?;
+    Ok(fs::write(out_dir.join("assets.rs"), format!("&[\n{list}]"))?)
 }
 
 /// Leaves out type declarations and what editors leave behind.

@@ -9,6 +9,9 @@
 //! They are served as written: there is no build step. `preact.js`, `xterm.*` and `vendor/` are vendored.
 //! `cargo xtask ui-lint` checks the modules in the other folders.
 
+use std::ops::Range;
+use std::sync::LazyLock;
+
 /// The interface's URL prefix. Its files are under `assets/`; every other path is one of its pages.
 pub const ROOT: &str = "/ui/";
 
@@ -29,22 +32,28 @@ const IMAGE: &str = "image/svg+xml";
 
 const INDEX: File = File { content_type: HTML, text: include_str!("../assets/index.html") };
 
-/// The text of each file, by its path below [`ROOT`].
-const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
+/// The texts of all files, unpacked when the first one is requested.
+static TEXTS: LazyLock<String> = LazyLock::new(|| {
+    let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/assets.deflate"));
+    std::io::read_to_string(flate2::bufread::DeflateDecoder::new(compressed)).expect("the build has compressed it")
+});
+
+/// The place of each file in [`TEXTS`], by its path below [`ROOT`].
+const FILES: &[(&str, Range<usize>)] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 
 /// The file for a path below [`ROOT`]. `None` if it names a file that does not exist.
 pub fn file(path: &str) -> Option<File> {
     if !path.starts_with("assets/") {
         return Some(INDEX);
     }
-    let (_, text) = FILES.iter().find(|(known, _)| *known == path)?;
+    let (_, range) = FILES.iter().find(|(known, _)| *known == path)?;
     let content_type = match path.rsplit('.').next() {
         Some("css") => CSS,
         Some("js") => SCRIPT,
         Some("svg") => IMAGE,
         _ => PLAIN,
     };
-    Some(File { content_type, text })
+    Some(File { content_type, text: &TEXTS[range.clone()] })
 }
 
 macro_rules! policy {
@@ -103,10 +112,10 @@ mod tests {
     /// A missing file would only be noticed in a browser, on the page that needs it.
     #[test]
     fn every_import_exists() {
-        for (name, text) in FILES.iter().filter(|(name, _)| !name.ends_with("xterm.js")) {
+        for (name, range) in FILES.iter().filter(|(name, _)| !name.ends_with("xterm.js")) {
             let is_module = |word: &&str| word.starts_with('.') && word.contains('/') && word.ends_with(".js");
             // JSDoc tags also import declaration files, which are not served.
-            let code = text.lines().filter(|line| !line.contains("* @"));
+            let code = TEXTS[range.clone()].lines().filter(|line| !line.contains("* @"));
             for import in code.flat_map(quoted).filter(is_module) {
                 assert!(file(&resolve(name, import)).is_some_and(|file| file != INDEX), "{name} imports {import}");
             }

@@ -13,7 +13,7 @@
 //!
 //! Invariant: `unsafe` code is confined to `maps::mmap`; raw system calls are in the crate `syscalls`.
 
-use std::borrow::Cow;
+use std::io::Read;
 use syscalls as sys;
 
 mod datapath;
@@ -72,19 +72,23 @@ pub use trace::{Simulation, Tunnel};
 pub const SNAT_PORT_MIN: u16 = *abi::SNAT_PORTS.start();
 
 /// The eBPF object file, for tests and benchmarks that load it without [`Datapath`].
-pub fn object() -> &'static [u8] {
-    &OBJECT.0
+pub fn object() -> Vec<u8> {
+    const COMPRESSED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/datapath.deflate"));
+    // `malloc` aligns it for the ELF structures. It is not cached, because it is loaded rarely and has 3 MB.
+    let mut object = Vec::new();
+    flate2::bufread::DeflateDecoder::new(COMPRESSED).read_to_end(&mut object).expect("the build has compressed it");
+    object
 }
 
 /// The object file for a kernel with these features. Without multi-buffer XDP, the sections whose name requests it
 /// are renamed, so that drivers refuse native mode with a large MTU.
-fn object_for(features: Features) -> Cow<'static, [u8]> {
+fn object_for(features: Features) -> Vec<u8> {
     const FRAGS_SECTION: &[u8] = b"xdp.frags\0";
-    let mut object = Cow::Borrowed(object());
+    let mut object = object();
     if !features.multi_buffer {
         let offsets = object.windows(FRAGS_SECTION.len()).enumerate().filter(|(_, name)| *name == FRAGS_SECTION);
         for at in offsets.map(|(at, _)| at).collect::<Vec<_>>() {
-            object.to_mut()[at + b"xdp".len()] = 0;
+            object[at + b"xdp".len()] = 0;
         }
     }
     object
@@ -93,11 +97,3 @@ fn object_for(features: Features) -> Cow<'static, [u8]> {
 /// ELF structures are read in place and need their natural alignment.
 #[repr(align(8))]
 struct Aligned<T: ?Sized>(T);
-
-// `cargo xtask ebpf` builds the objects. That of arm64 has memory barriers.
-#[cfg(target_arch = "x86_64")]
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/x86_64.bpf.o"));
-#[cfg(target_arch = "aarch64")]
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
-#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-compile_error!("meshctl supports amd64 and arm64 only");

@@ -781,7 +781,7 @@ fn a_host_backend_leaves_room_for_a_tunnel_that_its_clients_may_come_by_later() 
 /// An interpreter with the tables of an image.
 fn machine_of(image: &MapImage) -> Machine {
     use abi::maps::{BACKENDS, ENDPOINT_CACHE, NODES, RING_HEADS, RING_SLOTS, TUNNELS, UPLINK, VIPS};
-    let mut machine = Machine::new(bpf_loader::object());
+    let mut machine = Machine::new(&bpf_loader::object());
     machine.set(UPLINK, 0, image.uplink);
     for (key, value) in &image.vips {
         let mut bucket: abi::VipBucket = machine.get(VIPS, key.buckets().0);
