@@ -58,13 +58,35 @@ impl Lab {
         pin_root(&self.name)
     }
 
-    /// Creates a network namespace whose loopback is up.
+    /// Creates a network namespace whose loopback is up, and that has no IPv6.
     pub fn machine(&self, name: &str) -> Result<Machine> {
-        let machine = Machine::new(&self.name, name);
-        sh(&format!("ip netns add {}", machine.namespace()))?;
-        machine.sh("ip link set lo up")?;
+        let machine = self.dual_stack_machine(name)?;
         machine.sh("sysctl -qw net.ipv6.conf.all.disable_ipv6=1 net.ipv6.conf.default.disable_ipv6=1")?;
         Ok(machine)
+    }
+
+    fn dual_stack_machine(&self, name: &str) -> Result<Machine> {
+        let machine = Machine::new(&self.name, name);
+        sh(&format!("ip netns add {}", machine.namespace()))?;
+        sh(&format!("ip -n {} link set lo up", machine.namespace()))?;
+        Ok(machine)
+    }
+
+    /// A lab for a test that loads the data path in its own process, and so has no logs to preserve. It has these
+    /// dual-stack machines, and its [`Self::pin_root`] exists.
+    pub fn in_process(purpose: &str, machines: &[&str]) -> Result<Lab> {
+        let mut lab = Lab::new(purpose)?;
+        lab.passed();
+        fs::create_dir_all(lab.pin_root()).context("failed to create the lab's directory for pins")?;
+        for name in machines {
+            lab.dual_stack_machine(name)?;
+        }
+        Ok(lab)
+    }
+
+    /// What a machine's name follows in the name of its namespace.
+    pub fn namespace_prefix(&self) -> String {
+        format!("{}-", self.name)
     }
 
     /// Starts a process inside `machine`. Its output goes to `<name>.log` in the lab's directory.

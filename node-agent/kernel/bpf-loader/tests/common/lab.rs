@@ -12,8 +12,7 @@ use std::{
     net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
     os::fd::AsRawFd,
     path::PathBuf,
-    process::{self, Command},
-    sync::atomic::{AtomicU32, Ordering},
+    process::Command,
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -38,23 +37,16 @@ pub const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0,
 /// How long a socket waits for its peer.
 pub const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Numbers the labs of this process, whose tests run at the same time.
-static NEXT_LAB: AtomicU32 = AtomicU32::new(0);
-
 /// The network namespaces in the picture above. Their names are unique, and they are removed at the end.
 pub struct DatapathLab {
     pub prefix: String,
-    pub pins: PathBuf,
+    lab: netns::Lab,
 }
 
 impl DatapathLab {
     pub fn new() -> Self {
-        let prefix = format!("mk{}-{}", process::id(), NEXT_LAB.fetch_add(1, Ordering::Relaxed));
-        let lab = Self { pins: format!("/sys/fs/bpf/{prefix}").into(), prefix };
-        std::fs::create_dir(&lab.pins).unwrap();
-        for ns in ["c", "r", "n1", "n2", "a1", "a2"] {
-            sh(&format!("ip netns add {0}{ns}; ip -n {0}{ns} link set lo up", lab.prefix));
-        }
+        let lab = netns::Lab::in_process("dpath", &["c", "r", "n1", "n2", "a1", "a2"]).unwrap();
+        let lab = Self { prefix: lab.namespace_prefix(), lab };
         lab.wire();
         lab
     }
@@ -100,7 +92,7 @@ impl DatapathLab {
 
     /// In most kernels, a veth wakes its peer for frames that XDP transmits only if the peer has a program, too.
     fn pass_everything(&self, ns: &str, interface: &'static str) {
-        let pin = self.pins.join(format!("pass-{interface}"));
+        let pin = self.lab.pin_root().join(format!("pass-{interface}"));
         within(self.ns(ns), move || {
             let program = syscalls::nic::load_xdp_pass(true).unwrap();
             let link = syscalls::nic::link_native_xdp(if_nametoindex(interface).unwrap(), program).unwrap();
@@ -261,15 +253,6 @@ impl DatapathLab {
         let text = within(self.ns(ns), || std::fs::read_to_string("/proc/thread-self/net/dev").unwrap());
         let line = text.lines().find_map(|line| line.trim().strip_prefix("eth0:")).unwrap();
         line.split_whitespace().next().unwrap().parse().unwrap()
-    }
-}
-
-impl Drop for DatapathLab {
-    fn drop(&mut self) {
-        for ns in ["c", "r", "n1", "n2", "a1", "a2"] {
-            let _ = Command::new("ip").args(["netns", "del", &format!("{}{ns}", self.prefix)]).status();
-        }
-        let _ = std::fs::remove_dir_all(&self.pins);
     }
 }
 

@@ -39,6 +39,7 @@ fn sh(line: &str) {
 
 /// The namespaces in which this process runs two network stacks. Removed when dropped, even after a panic.
 struct NetStackLab {
+    lab: netns::Lab,
     prefix: String,
     nodes: [NodeId; 2],
     rules: watch::Sender<Option<Arc<ConnectRules>>>,
@@ -48,18 +49,19 @@ impl NetStackLab {
     fn new() -> Self {
         static LABS: AtomicU8 = AtomicU8::new(0);
         let serial = LABS.fetch_add(1, Ordering::Relaxed);
-        let prefix = format!("mn{}x{serial}", std::process::id());
+        let lab = netns::Lab::in_process("stack", &["r", "c", "n1", "n2"]).expect("a lab");
         // The ids must differ in the first byte, which is part of the names.
         let random = |number: u8| {
             let salt = u128::from(2 * serial + number);
             NodeId::from_random((u128::from(std::process::id()) << 96) | (salt << 120))
         };
-        let lab = Self { nodes: [random(1), random(2)], rules: watch::Sender::new(None), prefix };
+        let lab = Self {
+            nodes: [random(1), random(2)],
+            rules: watch::Sender::new(None),
+            prefix: lab.namespace_prefix(),
+            lab,
+        };
         let p = &lab.prefix;
-        sh(&format!("mkdir -p {}", lab.pins().display()));
-        for machine in ["r", "c", "n1", "n2"] {
-            sh(&format!("ip netns add {p}{machine}; ip -n {p}{machine} link set lo up"));
-        }
         sh(&format!("ip -n {p}r link add br0 type bridge; ip -n {p}r link set br0 up"));
         for (machine, address) in [("c", "10.77.0.50"), ("n1", "10.77.0.11"), ("n2", "10.77.0.12")] {
             sh(&format!(
@@ -80,11 +82,11 @@ impl NetStackLab {
     }
 
     fn pins(&self) -> PathBuf {
-        format!("/sys/fs/bpf/{}", self.prefix).into()
+        self.lab.pin_root()
     }
 
     fn resolver(&self, number: u8) -> DaemonDir {
-        let directory = std::env::temp_dir().join(format!("{}-{number}", self.prefix));
+        let directory = std::env::temp_dir().join(format!("{}{number}", self.prefix));
         DaemonDir {
             directory,
             node: self.nodes[usize::from(number) - 1].short(),
@@ -185,9 +187,6 @@ impl Drop for NetStackLab {
             let _ =
                 agent_daemons::resolver::DAEMON.stop(&resolver, None).and_then(|()| std::fs::remove_dir_all(resolver));
         }
-        let p = &self.prefix;
-        let remove = format!("for m in r c n1 n2; do ip netns del {p}$m; done; rm -rf {}", self.pins().display());
-        drop(Process::new("sh").arg("-c").arg(remove).status());
     }
 }
 
