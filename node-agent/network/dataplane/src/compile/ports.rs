@@ -182,11 +182,8 @@ impl Compiler<'_> {
             }
             let Some(families) = self.available_families(alloc_id, uplink, &mapping) else { continue };
             let allow = clients_of(&self.allowlists, &self.intentions, (address, mapping.to), &ports.allow);
-            match self.add_host_port(alloc_id, addr, &mapping, families, allow) {
-                Ok((backend, frontend)) => {
-                    ports.backends.insert(backend);
-                    ports.frontends.push((mapping.to, frontend));
-                }
+            match self.add_host_port(&mut ports, addr, &mapping, families, allow) {
+                Ok(frontend) => ports.frontends.push((mapping.to, frontend)),
                 Err(full) => {
                     let kind = self.on_table_full(full);
                     self.report(&name_of(alloc_id), kind);
@@ -220,12 +217,12 @@ impl Compiler<'_> {
 
     fn add_host_port(
         &mut self,
-        alloc_id: AllocId,
+        ports: &mut HostPorts,
         addr: Be32,
         mapping: &PortMapping,
         families: Families,
         allow: Vec<IpNet>,
-    ) -> Result<(u32, FrontendRoute), TableFull> {
+    ) -> Result<FrontendRoute, TableFull> {
         // The allocation's port is a backend of its own, which belongs to no service.
         let proto = mapping.port.proto.number();
         let key = BackendKey { addr, port: Be16::new(mapping.to), proto, service: HOST_PORT };
@@ -233,16 +230,18 @@ impl Compiler<'_> {
         let flags = abi::BACKEND_LOCAL;
         let backend = Backend { addr, port: key.port, proto, flags, node: abi::NODE_SELF, service: HOST_PORT };
         self.image.backends.insert(id, backend);
+        // Recorded at once, so that it is removed with the allocation even if the frontend does not fit.
+        ports.backends.insert(id);
 
         // The host port is a frontend whose ring has only that backend.
         let members = vec![RingMember { member: Member { key: key.member_key(), weight: 1 }, id }];
-        let name = name_of(alloc_id);
+        let name = name_of(ports.alloc_id);
         let source = FrontendSource::HostPort;
         let settings = Balancing { allow, ..Balancing::default() };
         let flags = abi::VIP_NODE_ADDR | family_flag(families) | policy_flag(&settings);
         let frontend = self.add_frontend(&name, mapping.frontend_key, flags, members, source)?;
         self.add_policy(&name, mapping.frontend_key, frontend.ring, &settings);
-        Ok((id, frontend))
+        Ok(frontend)
     }
 }
 

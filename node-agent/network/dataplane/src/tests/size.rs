@@ -43,6 +43,21 @@ fn any_change_gives_freed_slots_to_the_rings_that_wait() {
     assert_eq!(behind(current.image(), key("10.43.0.1", 80)).len(), 2);
 }
 
+#[test]
+fn a_host_port_that_did_not_fit_leaves_no_backend_behind() {
+    let mut snapshot = snapshot(Vec::new());
+    let address = ip("10.64.1.2");
+    snapshot.endpoints.insert(address, endpoint(1, 2, &[(20_000, 8080)]));
+    let mut current = compile(&snapshot, &with_free_slots(0));
+    assert!(current.waits_for_capacity());
+
+    snapshot.endpoints.clear();
+    let whole = compile(&snapshot, &current.indices);
+    let changes = Changes { endpoints: [address].into(), ..Changes::default() };
+    update(&snapshot, &mut current, &changes).expect("is incremental");
+    assert_eq!(current.image().backends, whole.image().backends);
+}
+
 /// A node that is missing joins. Of this node, which has the number 1, only the status changes.
 fn change_node(snapshot: &mut Snapshot, number: u8, kind: u8, value: u8) {
     let statuses = [NodeStatus::Ready, NodeStatus::Suspect, NodeStatus::Disconnected, NodeStatus::Down];
