@@ -1,10 +1,11 @@
 //! `meshctl fmt`: formats job files and configuration files.
 
 use anyhow::{Context, Result};
+use atomic_file::{AtomicFile, Durability};
 use clap::{ArgAction, Args};
 use cli_base::input::{list_files, read_file};
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::fs::OpenOptions;
+use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -95,17 +96,11 @@ fn replace(file: &Path, text: &str) -> io::Result<()> {
     let file = file.canonicalize()?;
     // A file that must not be written stays as it is, even where its directory would allow to replace it.
     let before = OpenOptions::new().write(true).open(&file)?.metadata()?;
-    let temporary = file.with_added_extension(format!("{}.new", std::process::id()));
-    let written = || {
-        let mut out = File::create_new(&temporary)?;
-        // Only root may give files to others; then the file belongs to whoever has changed it.
-        let _ = fchown(&out, Some(before.uid()), Some(before.gid()));
-        out.set_permissions(before.permissions())?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        std::fs::rename(&temporary, &file)
-    };
-    written().inspect_err(|_| drop(std::fs::remove_file(&temporary)))
+    let new = AtomicFile::create_unique(&file)?;
+    // Only root may give files to others; then the file belongs to whoever has changed it.
+    let _ = fchown(new.file(), Some(before.uid()), Some(before.gid()));
+    new.file().set_permissions(before.permissions())?;
+    new.commit_with(text.as_bytes(), Durability::Intact)
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 
 use super::env_var;
 use anyhow::{Context, Result};
+use atomic_file::{AtomicFile, Durability};
 use serde::{Deserialize, Serialize};
 use std::fs::{DirBuilder, File};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -69,14 +70,9 @@ impl SavedLogin {
 
 /// Replaces a file at once with one that only its owner can read.
 pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
-    let write = || -> std::io::Result<()> {
-        let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(content)?;
-        file.persist(path)?;
-        Ok(())
-    };
-    write().with_context(|| format!("failed to write {}", path.display()))
+    AtomicFile::create_unique(path)
+        .and_then(|file| file.commit_with(content, Durability::Unsynced))
+        .with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn directory() -> Option<PathBuf> {

@@ -1,6 +1,7 @@
 //! `consul snapshot`. A snapshot has the whole cluster's state, including jobs.
 
 use anyhow::{Context, Result, ensure};
+use atomic_file::{AtomicFile, Durability};
 use cli_consul::{Api, Arguments, Command};
 use server::SnapshotMeta;
 use std::fs::File;
@@ -22,13 +23,12 @@ fn save(api: &Api, arguments: &Arguments) -> Result<()> {
     ensure!(!path.exists() || path.is_file(), "{file} is not a regular file; specify another path");
     let mut snapshot = api.send("GET", "/v1/snapshot", ()).context("Error saving snapshot")?;
     let mut write = || {
-        let mut unverified = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
-        std::io::copy(&mut snapshot, &mut unverified)?;
-        unverified.as_file().sync_all().map(|()| unverified)
+        let unverified = AtomicFile::create_unique(&path)?;
+        std::io::copy(&mut snapshot, &mut unverified.file()).map(|_| unverified)
     };
     let unverified = write().context("Error writing unverified snapshot file")?;
-    let meta = verify(unverified.path()).context("Error verifying snapshot file")?;
-    unverified.persist(&path).with_context(|| format!("Error writing {file}"))?;
+    let meta = verify(unverified.staging_path()).context("Error verifying snapshot file")?;
+    unverified.commit(Durability::Intact).with_context(|| format!("Error writing {file}"))?;
     println!("Saved and verified snapshot to index {}", meta.index);
     Ok(())
 }

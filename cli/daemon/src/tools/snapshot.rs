@@ -1,6 +1,7 @@
 //! `meshctl operator snapshot`: saves, inspects and restores snapshots of the servers' state.
 
 use anyhow::{Context, Result, ensure};
+use atomic_file::{AtomicFile, Durability};
 use clap::Subcommand;
 use cli_base::client::Endpoint;
 use cli_base::output::{api_time, columns, print_json};
@@ -8,8 +9,7 @@ use cli_base::program::Program;
 use cli_base::prompt;
 use nomad_api::replies::{RestorePlan, SnapshotRestoreResponse, UnplacedGroup};
 use server::SnapshotMeta;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 #[derive(Subcommand)]
@@ -97,18 +97,12 @@ fn save(endpoint: &Endpoint, file: &Path) -> Result<()> {
     let file = &file.canonicalize().unwrap_or_else(|_| file.to_owned());
     ensure!(!file.exists() || file.is_file(), "{} is not a regular file; specify another path", file.display());
     let mut body = endpoint.open("/v1/operator/snapshot")?;
-    let temporary = file.with_added_extension("new");
-    let written = || {
-        let mut out = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        std::io::copy(&mut body, &mut out)?;
-        out.sync_all()
-    };
-    let saved = { written }().with_context(|| format!("failed to write {}", temporary.display())).and_then(|()| {
-        let meta = inspect(&temporary)?;
-        std::fs::rename(&temporary, file).with_context(|| format!("failed to write {}", file.display()))?;
-        Ok(meta)
-    });
-    let meta = saved.inspect_err(|_| drop(std::fs::remove_file(&temporary)))?;
+    let failure = || format!("failed to write {}", file.display());
+    // With a fixed staging name, interrupted downloads do not pile up.
+    let unverified = AtomicFile::create(file, atomic_file::PRIVATE).with_context(failure)?;
+    std::io::copy(&mut body, &mut unverified.file()).with_context(failure)?;
+    let meta = inspect(unverified.staging_path())?;
+    unverified.commit(Durability::Intact).with_context(failure)?;
     println!("Saved the state at index {} to {}", meta.index, file.display());
     Ok(())
 }

@@ -1,12 +1,16 @@
 //! A queue in front of a [`Client`], emptied by a thread of its own, so that whoever produces records never waits.
 
-use crate::{Attributes, Backoff, Batch, Client, Collector, Error, Signal};
+use crate::{Attributes, Batch, Client, Collector, Error, Signal};
+use backoff::Backoff;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
+
+/// The delays between attempts to reach a collector.
+pub const BACKOFF: Backoff = Backoff::between(Duration::from_secs(1), Duration::from_secs(30));
 
 /// What became of the records since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,7 +23,7 @@ pub struct Counters {
     pub failed_requests: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Limits {
     pub queue_records: usize,
     pub batch_records: usize,
@@ -36,7 +40,7 @@ impl Default for Limits {
             queue_records: 4096,
             batch_records: 512,
             linger: Duration::from_secs(1),
-            backoff: Backoff::default(),
+            backoff: BACKOFF,
             retry_for: Duration::from_secs(60),
         }
     }
@@ -185,7 +189,7 @@ impl<S: Signal> Worker<S> {
 
     /// Returns how many of the records are lost.
     fn deliver(&mut self, batch: &Batch<S>) -> u64 {
-        let Limits { mut backoff, retry_for, .. } = self.shared.limits;
+        let Limits { mut backoff, retry_for, .. } = self.shared.limits.clone();
         let give_up_at = Instant::now() + retry_for;
         loop {
             let error = match self.runtime.block_on(self.client.export(batch)) {
@@ -206,7 +210,11 @@ impl<S: Signal> Worker<S> {
                 return batch.records;
             }
             // Also after the last attempt: the next batch goes to the same collector.
-            self.shared.work.wait_while_for(&mut state, |state| !state.is_closed, backoff.delay(error.retry_after()));
+            self.shared.work.wait_while_for(
+                &mut state,
+                |state| !state.is_closed,
+                backoff.next_jittered_delay(error.retry_after()),
+            );
             if state.is_closed || Instant::now() >= give_up_at {
                 return batch.records;
             }

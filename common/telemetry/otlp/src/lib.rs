@@ -6,9 +6,8 @@
 //!                                      └─ Backoff ◄─┘
 //! ```
 //!
-//! A caller whose records already wait elsewhere, such as in log files, uses [`Client`] and [`Backoff`] directly.
+//! A caller whose records already wait elsewhere, such as in log files, uses [`Client`] and [`BACKOFF`] directly.
 
-mod backoff;
 mod client;
 mod collector;
 mod exporter;
@@ -19,8 +18,7 @@ mod records;
 #[cfg(test)]
 mod tests;
 
-pub use backoff::Backoff;
 pub use client::{Accepted, Client, Error};
 pub use collector::{Collector, TlsFiles};
-pub use exporter::{Counters, Exporter};
+pub use exporter::{BACKOFF, Counters, Exporter};
 pub use records::{Attributes, Batch, LogRecord, Signal, Span, SpanKind, Value};

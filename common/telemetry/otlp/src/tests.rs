@@ -37,7 +37,7 @@ fn span(name: &str) -> Span {
 
 /// Sends only full or flushed batches, and retries at once.
 fn limits() -> Limits {
-    Limits { linger: DEADLINE * 2, backoff: Backoff::starting_at(Duration::ZERO), ..Limits::default() }
+    Limits { linger: DEADLINE * 2, backoff: backoff::Backoff::new(Duration::ZERO), ..Limits::default() }
 }
 
 fn exporter(collector: Collector, limits: Limits) -> Exporter<Span> {

@@ -15,16 +15,17 @@
 //! raft/
 //! ```
 
+use atomic_file::Durability;
 use cluster_state::CertificateAuthority;
 use model::ServerId;
 use ordered::SharedSort;
 use pki::SealKey;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::fs::{self, DirBuilder, File};
+use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -354,18 +355,8 @@ impl DataDir {
 
     /// Writes a file atomically and durably.
     fn write(&self, name: &str, mode: u32, content: &[u8]) -> Result<(), DataDirError> {
-        let path = self.root.join(name);
-        let temporary = self.root.join(format!("{name}.new"));
-        let written = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&temporary)
-            .and_then(|mut file| file.write_all(content).and_then(|()| file.sync_all()))
-            .and_then(|()| fs::rename(&temporary, &path))
-            .and_then(|()| File::open(&self.root)?.sync_all());
-        written.map_err(|error| self.io("write", name, error))
+        atomic_file::write(&self.root.join(name), content, mode, Durability::Durable)
+            .map_err(|error| self.io("write", name, error))
     }
 
     fn io(&self, action: &'static str, name: &str, source: io::Error) -> DataDirError {

@@ -15,6 +15,7 @@ use crate::blob::sha256;
 use crate::error::Error;
 use crate::image::{Image, now_ns};
 use crate::registry::RegistrySettings;
+use atomic_file::{Durability, SHARED};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -247,8 +248,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
-    let temporary = path.with_extension("new");
     let text = serde_json::to_vec(value).map_err(io::Error::other);
-    let written = text.and_then(|text| fs::write(&temporary, text)).and_then(|()| fs::rename(&temporary, path));
+    let written = text.and_then(|text| atomic_file::write(path, &text, SHARED, Durability::Unsynced));
     written.map_err(Error::io("write", path))
 }

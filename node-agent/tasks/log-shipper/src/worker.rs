@@ -4,7 +4,6 @@ use crate::files::LogFiles;
 use crate::record::{AllocLogs, Chunk, Line};
 use crate::sinks::Sink;
 use crate::stats::SinkStats;
-use otlp::Backoff;
 use parking_lot::Mutex;
 use std::future::pending;
 use std::io;
@@ -134,7 +133,7 @@ impl Delivery {
         let lost = lines().filter_map(Line::lost_bytes).fold(0, u64::saturating_add);
         self.count(|stats| stats.lost_bytes = stats.lost_bytes.saturating_add(lost));
         self.sink.load(chunks);
-        let mut backoff = Backoff::default();
+        let mut backoff = otlp::BACKOFF;
         let rejected = loop {
             let Err(error) = self.sink.send().await else {
                 if std::mem::take(&mut self.is_failing) {
@@ -150,7 +149,7 @@ impl Delivery {
             }
             match rejected {
                 Some(rejected) => break rejected,
-                None => sleep(backoff.delay(error.retry_after())).await,
+                None => sleep(backoff.next_jittered_delay(error.retry_after())).await,
             }
         };
         self.count(|stats| {

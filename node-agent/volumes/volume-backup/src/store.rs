@@ -1,6 +1,7 @@
 //! Where repositories are kept: objects in an S3 bucket, or files below a directory.
 
 use crate::{BackupError, Result};
+use atomic_file::{AtomicFile, Durability, PRIVATE};
 use bytes::Bytes;
 use cloud::{AwsClient, Bucket, CloudError, Upload};
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -163,17 +164,13 @@ fn write_file(root: &Path, name: &str, parts: &[Bytes]) -> io::Result<()> {
         }
     }
 
-    let partial = path.with_extension("partial");
-    let write = || {
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-        let mut buffered = io::BufWriter::with_capacity(256 << 10, &mut file);
-        parts.iter().try_for_each(|part| buffered.write_all(part))?;
-        buffered.into_inner()?.sync_all()?;
-        fs::rename(&partial, &path)?;
-        File::open(directory)?.sync_all()
-    };
-    // A partial file would keep a full disk full.
-    write().inspect_err(|_| drop(fs::remove_file(&partial)))
+    let new = AtomicFile::create(&path, PRIVATE)?;
+    let mut buffered = io::BufWriter::with_capacity(256 << 10, new.file());
+    for part in parts {
+        buffered.write_all(part)?;
+    }
+    buffered.into_inner()?;
+    new.commit(Durability::Durable)
 }
 
 fn list_files(path: &Path) -> io::Result<Vec<(String, u64)>> {

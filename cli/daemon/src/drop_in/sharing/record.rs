@@ -2,8 +2,9 @@
 
 use super::offer::Offer;
 use anyhow::{Context, Result};
+use atomic_file::{AtomicFile, Durability};
 use serde::{Deserialize, Serialize};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::path::Path;
 
 const FILE_NAME: &str = "shared.json";
@@ -43,13 +44,8 @@ impl Record {
 /// Replaces the file atomically with one that only its owner can read.
 pub fn write_private(path: &Path, content: &[u8]) -> Result<()> {
     let write = || -> std::io::Result<()> {
-        let directory = path.parent().unwrap_or(path);
-        std::fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(content)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        std::fs::File::open(directory)?.sync_all()
+        std::fs::create_dir_all(path.parent().unwrap_or(path))?;
+        AtomicFile::create_unique(path)?.commit_with(content, Durability::Durable)
     };
     write().with_context(|| format!("failed to write {}", path.display()))
 }

@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use catalog::Catalog;
-use cluster_state::{CertificateAuthority, Table};
+use cluster_state::Table;
 use consul_api::{CaConfiguration, CaRoot, CaRoots, LeafRequest, SignedLeaf, colon_hex};
 use pki::{CertificateDetails, certificate_pem};
 use serde_json::{Map, Value, json};

@@ -2,13 +2,14 @@
 
 use super::file::{ChunkWriter, SnapshotFile};
 use super::name::SnapshotName;
+use atomic_file::{AtomicFile, Durability, PRIVATE};
 use bytes::Bytes;
 use cloud::{AwsClient, Bucket, Upload};
 use config::SnapshotDestination;
 use std::fmt;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder};
 use std::io::{self, BufWriter};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
@@ -113,12 +114,7 @@ fn list(directory: &Path) -> io::Result<Vec<String>> {
 /// Writes the file under another name first, so that a crash leaves no snapshot that is cut off.
 fn write(directory: &Path, name: &str, snapshot: &SnapshotFile) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let partial = directory.join(format!("{name}.partial"));
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    let written = snapshot.write(BufWriter::new(&file)).and_then(|()| file.sync_all());
-    if let Err(error) = written.and_then(|()| fs::rename(&partial, directory.join(name))) {
-        let _ = fs::remove_file(&partial);
-        return Err(error);
-    }
-    File::open(directory)?.sync_all()
+    let new = AtomicFile::create(&directory.join(name), PRIVATE)?;
+    snapshot.write(BufWriter::new(new.file()))?;
+    new.commit(Durability::Durable)
 }

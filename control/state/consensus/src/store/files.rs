@@ -1,7 +1,7 @@
 //! File operations of the store: atomic replacement, the names of snapshot files, and checks for free space.
 
-use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::Write as _;
+use atomic_file::{Durability, SHARED};
+use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -37,17 +37,7 @@ pub(super) fn make_private(directory: &Path) -> Result<(), StoreError> {
 /// Replaces `path` atomically: after a crash it has the old or the new content, never a mixture. The content is stored
 /// with a checksum.
 pub(super) fn replace(path: &Path, content: &[u8]) -> Result<(), StoreError> {
-    write_and_rename(path, &crc::seal(b"", content)).map_err(io_error("write", path))?;
-    sync_parent(path)
-}
-
-fn write_and_rename(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    // Each file has a temporary name of its own, because several threads write to the directory.
-    let temporary = path.with_added_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)
+    atomic_file::write(path, &crc::seal(b"", content), SHARED, Durability::Durable).map_err(io_error("write", path))
 }
 
 /// Reads a file written by [`replace`]; `None` if it does not exist.
@@ -66,7 +56,7 @@ pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
 /// Syncs the parent directory, without which a new file name may not survive a crash.
 pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let parent = path.parent().unwrap_or(Path::new("."));
-    File::open(parent).and_then(|directory| directory.sync_all()).map_err(io_error("sync", parent))
+    atomic_file::sync_parent(path).map_err(io_error("sync", parent))
 }
 
 /// Converts an IO error, for use with `map_err`.

@@ -54,7 +54,7 @@ impl Assets {
         let json =
             serde_json::to_vec(&Saved { certificates: self.certificates.as_deref(), no_route: self.no_route() })?;
         let written = write_private(path, &[&crc32fast::hash(&json).to_le_bytes()[..], &json].concat());
-        written.inspect_err(|_| drop([path, &path.with_extension("new")].map(fs::remove_file)))
+        written.inspect_err(|_| drop(fs::remove_file(path)))
     }
 
     /// Challenges are not saved: they last for seconds.

@@ -10,8 +10,8 @@
 
 mod asset_fetcher;
 mod assets;
-mod backoff;
 mod inputs;
+mod restarts;
 mod routing_cache;
 mod standby;
 mod state;

@@ -8,12 +8,12 @@
 use super::state::{IngressState, OwnNode, RouteOverrides};
 use agent_core::cluster::AllocReports;
 use agent_core::cluster::client::Entries;
+use atomic_file::{AtomicFile, Durability, PRIVATE};
 use model::node::topology::is_remote_endpoint;
 use model::{ClientStatus, Instance, InstanceNetwork, NodeId, RoutedService, RoutingSnapshot};
 use prost::Message;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,14 +74,12 @@ pub fn save(path: &Path, state: &IngressState) -> io::Result<usize> {
     let routing = Some(ServerMessage::Routing(state.routing.clone()).into());
     let record =
         Record { routing, overrides: state.overrides.entries.clone(), is_drained: state.is_drained }.encode_to_vec();
-    let temporary = path.with_extension("new");
     let write = || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&crc32fast::hash(&record).to_le_bytes())?;
-        file.write_all(&record)?;
-        fs::rename(&temporary, path)
+        let new = AtomicFile::create(path, PRIVATE)?;
+        new.file().write_all(&crc32fast::hash(&record).to_le_bytes())?;
+        new.commit_with(&record, Durability::Unsynced)
     };
-    write().map(|()| record.len()).inspect_err(|_| drop([path, &temporary].map(fs::remove_file)))
+    write().map(|()| record.len()).inspect_err(|_| drop(fs::remove_file(path)))
 }
 
 pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {

@@ -5,7 +5,7 @@
 
 use super::IngressDaemon;
 use super::assets::Assets;
-use super::backoff::{Backoff, PortGrace};
+use super::restarts::{PortGrace, RestartDelays};
 use super::state::IngressState;
 use daemon::{DaemonConnection, DaemonError};
 use ingress::{Pages, Update};
@@ -29,8 +29,8 @@ pub struct Supervisor {
     needs_http: bool,
     /// When a process may be started.
     retry_at: Instant,
-    failed_starts: Backoff,
-    exits: Backoff,
+    failed_starts: RestartDelays,
+    exits: RestartDelays,
     admin_port: PortGrace,
 }
 
@@ -75,8 +75,8 @@ impl Supervisor {
             last: None,
             needs_http: false,
             retry_at: Instant::now(),
-            failed_starts: Backoff::default(),
-            exits: Backoff::default(),
+            failed_starts: RestartDelays::default(),
+            exits: RestartDelays::default(),
             admin_port: PortGrace::default(),
         }
     }
@@ -136,7 +136,7 @@ impl Supervisor {
         let started = if self.wants_http() { self.start_http().await } else { self.start_health_only().await };
         let problem = started.err().map(|error| one_line(&error));
         match &problem {
-            None => self.failed_starts = Backoff::default(),
+            None => self.failed_starts = RestartDelays::default(),
             Some(reason) => {
                 self.retry_at = Instant::now() + self.failed_starts.on_failure();
                 if *self.problem.borrow() != problem {

@@ -114,7 +114,7 @@ fn the_cache_is_loaded_unless_corrupt() {
         std::fs::write(&path, &bytes[..length]).unwrap();
         assert!(routing_cache::load(&path, written.own).is_err(), "{length} bytes");
     }
-    std::fs::create_dir(path.with_extension("new")).unwrap();
+    std::fs::create_dir(path.with_added_extension("new")).unwrap();
     assert!(routing_cache::save(&path, &written).is_err() && !path.exists(), "a failed write leaves no old state");
 }
 
@@ -195,6 +195,6 @@ fn certificates_are_saved_for_root_only_and_loaded_unless_corrupt() {
         std::fs::write(&path, damaged).unwrap();
         assert!(Assets::load(&path).is_err());
     }
-    std::fs::create_dir(path.with_extension("new")).unwrap();
+    std::fs::create_dir(path.with_added_extension("new")).unwrap();
     assert!(written.save(&path).is_err() && !path.exists(), "a failed write leaves no old keys");
 }

@@ -1,7 +1,6 @@
 //! Small helpers that depend on nothing else in this crate.
 
 pub mod api_socket;
-pub mod backoff;
 pub mod clock;
 pub mod grpc;
 pub mod pulse;

@@ -7,6 +7,7 @@
 //!                claims/<allocation>/<volume>        the responsible plugin, written before it is asked
 //! ```
 
+use atomic_file::{AtomicFile, Durability, SHARED};
 use cgroups::unescape;
 use model::{AllocId, CsiService, validation};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -92,9 +93,8 @@ impl CsiPaths {
         let dir = self.claims().join(alloc.to_string());
         create_private_dir(&dir)?;
         let scratch = self.claims().join(format!("{alloc}.new"));
-        fs::write(&scratch, serde_json::to_vec(record)?)?;
-        fs::File::open(&scratch)?.sync_all()?;
-        fs::rename(scratch, dir.join(&record.volume))
+        AtomicFile::create_at(scratch, &dir.join(&record.volume), SHARED)?
+            .commit_with(&serde_json::to_vec(record)?, Durability::Intact)
     }
 
     /// Deletes the record of a volume, and directories that are empty without it.

@@ -218,7 +218,7 @@ pub fn store<'a>(layout: &TaskLayout, secrets: impl Iterator<Item = &'a Secret>)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::util::backoff::Backoff;
+    use backoff::Backoff;
     use serde_json::json;
 
     #[test]

@@ -2,13 +2,14 @@
 
 use crate::task::image::{ImageRoot, NetworkKind};
 use crate::users::Identity;
+use atomic_file::{Durability, PRIVATE};
 pub use cgroups::{CpuQuota, Limits};
 use nix::fcntl::OFlag;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -349,17 +350,11 @@ impl TaskSpec {
     /// Writes the file atomically. After a power failure it may be damaged, and then the task is not
     /// started from it.
     pub(crate) fn write(&self) -> Result<(), SpecError> {
-        let control = &self.dirs.control;
-        let fresh = control.join("spec.json.new");
-        let path = control.join(FILE);
+        let path = self.dirs.control.join(FILE);
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other);
-        text.and_then(|text| {
-            // The environment may contain secrets.
-            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
-            file.write_all(&text)?;
-            fs::rename(&fresh, &path)
-        })
-        .map_err(|source| SpecError::Io { path, action: "write", source })
+        // The environment may contain secrets.
+        text.and_then(|text| atomic_file::write(&path, &text, PRIVATE, Durability::Unsynced))
+            .map_err(|source| SpecError::Io { path, action: "write", source })
     }
 
     /// Reads the description; `None` if no task was prepared in this directory.

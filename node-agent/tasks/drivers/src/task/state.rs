@@ -127,7 +127,7 @@ impl State {
     pub(crate) fn write(&self, control: &Path) -> io::Result<()> {
         let fresh = control.join("state.json.new");
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
-        // Truncated only after writing, to keep the reserved space.
+        // Not with `atomic_file`, which would give up the reserved space by truncating or removing this file.
         let mut file = File::options().write(true).create(true).truncate(false).open(&fresh)?;
         file.write_all(&text)?;
         file.set_len(text.len() as u64)?;

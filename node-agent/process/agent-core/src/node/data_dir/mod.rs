@@ -27,11 +27,12 @@
 pub mod access;
 pub mod processes;
 
+use atomic_file::{Durability, PRIVATE};
 use drivers::Directories;
 use model::{AllocId, Allocation, NodeId, Task, TaskDriver};
-use std::fs::{self, DirBuilder, OpenOptions, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 const FORMAT: &str = "meshctl-agent 1";
@@ -283,11 +284,7 @@ fn is_empty(dir: &Path) -> bool {
 
 /// Replaces a file atomically, readable only by root.
 pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
-    let scratch = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&scratch)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&scratch, path)
+    atomic_file::write(path, content, PRIVATE, Durability::Intact)
 }
 
 #[cfg(test)]

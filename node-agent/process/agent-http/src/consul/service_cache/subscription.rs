@@ -5,10 +5,10 @@
 
 use super::answer::Answer;
 use super::{Key, Source};
-use agent_core::util::backoff::Backoff;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
+use backoff::Backoff;
 use consul_api::{READS_ALL_HEADER, TOKEN_TTL_HEADER};
 use http_util::gunzip;
 use parking_lot::Mutex;

@@ -1,5 +1,6 @@
 //! Decides when to start the ingress again.
 
+use backoff::Backoff;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -8,21 +9,27 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// This many failures in a row are retried after a moment, in which a killed process releases its ports.
 const QUICK_RETRIES: u32 = 5;
 const QUICK_DELAY: Duration = Duration::from_millis(20);
-const DELAY_MAX: Duration = Duration::from_secs(5);
+const CRASH_LOOP: Backoff = Backoff::between(Duration::from_secs(1), Duration::from_secs(5));
 const PORT_GRACE_MAX: Duration = Duration::from_secs(60);
 
 /// Counts failures in a row.
-#[derive(Debug, Default)]
-pub struct Backoff(u32);
+#[derive(Debug)]
+pub struct RestartDelays {
+    failures: u32,
+    backoff: Backoff,
+}
 
-impl Backoff {
+impl Default for RestartDelays {
+    fn default() -> Self {
+        Self { failures: 0, backoff: CRASH_LOOP }
+    }
+}
+
+impl RestartDelays {
     /// Returns the delay before the next attempt.
     pub fn on_failure(&mut self) -> Duration {
-        self.0 = self.0.saturating_add(1);
-        match self.0.checked_sub(QUICK_RETRIES + 1) {
-            None => QUICK_DELAY * self.0,
-            Some(doublings) => Duration::from_secs(2_u64.saturating_pow(doublings)).min(DELAY_MAX),
-        }
+        self.failures = self.failures.saturating_add(1);
+        if self.failures <= QUICK_RETRIES { QUICK_DELAY * self.failures } else { self.backoff.next_delay() }
     }
 
     /// Returns the delay before the next start.
@@ -58,7 +65,7 @@ mod tests {
 
     #[test]
     fn only_a_crash_loop_backs_off() {
-        let mut backoff = Backoff::default();
+        let mut backoff = RestartDelays::default();
         let uptimes = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1].map(Duration::from_secs);
         let delays = uptimes.map(|uptime| backoff.on_exit(uptime).as_millis());
         assert_eq!(delays, [20, 40, 60, 80, 100, 1000, 2000, 4000, 5000, 5000, 20, 20]);
