@@ -43,9 +43,6 @@ proptest! {
         let from_scratch = |state: &model::RoutingSnapshot| crate::digest::RoutingDigester::default().digest(state);
         // The catalog sorts these.
         for state in &mut states {
-            let mut nodes = state.nodes.to_vec();
-            nodes.sort_by_key(|node| node.id);
-            state.nodes = nodes.into();
             for name in state.services.keys().cloned().collect::<Vec<_>>() {
                 let service = std::sync::Arc::make_mut(state.services.get_mut(&name).expect("it is listed"));
                 service.instances.sort_by_key(|instance| (instance.alloc_id, instance.port));

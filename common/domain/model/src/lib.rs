@@ -110,11 +110,11 @@ pub use role::Role;
 pub use routing::addresses::{AddressPool, AddressRange, Addresses, InvalidRange};
 pub use routing::journal::RoutingJournal;
 pub use routing::mapped_ipv6::MappedIpv6Prefix;
-pub use routing::node::{NodeChange, RoutedNode, overlay_address};
+pub use routing::node::{RoutedNode, overlay_address};
+pub use routing::nodes::{NodeChange, RoutedNodes};
 pub use routing::scaling::{ServiceScaling, Standby};
 pub use routing::{
-    RoutedAllocs, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,
-    ServiceDelta, VipPort,
+    RoutedAllocs, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 pub use service::balancing::{Balancing, Families};
 pub use service::check::{Check, CheckKind, CheckRestart, CheckRestartOverrides, CheckTls, Health, OnUpdate};

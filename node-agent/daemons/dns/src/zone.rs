@@ -242,8 +242,7 @@ impl Zone {
 
     /// `None` if the machine has no agent.
     pub(crate) fn node_by_id(&self, id: NodeId) -> Option<&RoutedNode> {
-        let nodes = &self.routing.nodes;
-        nodes.binary_search_by_key(&id, |node| node.id).ok().map(|index| &*nodes[index])
+        self.routing.nodes.get(id)
     }
 
     /// The DNS server's own node.

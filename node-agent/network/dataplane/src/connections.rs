@@ -7,7 +7,8 @@
 use crate::routes::BackendState;
 use crate::tags;
 use model::{
-    AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, TaskGroup, overlay_address,
+    AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNodes, RoutedService, TaskGroup,
+    overlay_address,
 };
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddrV4};
@@ -85,16 +86,16 @@ pub fn managed(service: &RoutedService, node: NodeId) -> Vec<ManagedInstance> {
 }
 
 /// The instances whose nodes count their connections.
-pub fn counted<'a>(service: &'a RoutedService, nodes: &'a [Arc<RoutedNode>]) -> impl Iterator<Item = Peer> + 'a {
+pub fn counted<'a>(service: &'a RoutedService, nodes: &'a RoutedNodes) -> impl Iterator<Item = Peer> + 'a {
     service.instances.iter().filter_map(|instance| peer(instance, nodes))
 }
 
 /// The other active instances that the clients of the one at `own` could just as well be sent to. There are none if the
 /// service has affinity.
-pub fn peers(service: &RoutedService, nodes: &[Arc<RoutedNode>], own: SocketAddrV4) -> Vec<Peer> {
+pub fn peers(service: &RoutedService, nodes: &RoutedNodes, own: SocketAddrV4) -> Vec<Peer> {
     let own = service.instances.iter().find(|instance| address_of(instance) == Some(own));
     let Some(own) = own.filter(|own| own.balancing.affinity.is_zero()) else { return Vec::new() };
-    let zone = |instance: &Instance| node_of(instance, nodes).map(|node| &node.zone);
+    let zone = |instance: &Instance| nodes.get(instance.node_id).map(|node| &node.zone);
     let is_alike = |other: &&Arc<Instance>| {
         address_of(other) != address_of(own)
             && BackendState::of(other) == BackendState::Active
@@ -124,9 +125,9 @@ pub fn fraction_to_close(own: Load, peers: &[Load]) -> Option<f64> {
     (must_shed && !peers.is_empty()).then(|| excess(&own) / own.requests as f64)
 }
 
-fn peer(instance: &Instance, nodes: &[Arc<RoutedNode>]) -> Option<Peer> {
+fn peer(instance: &Instance, nodes: &RoutedNodes) -> Option<Peer> {
     let address = managed_address(instance)?;
-    let node = node_of(instance, nodes).filter(|node| node.status.is_reachable())?;
+    let node = nodes.get(instance.node_id).filter(|node| node.status.is_reachable())?;
     Some(Peer { node: overlay_address(&node.blocks)?, address, weight: instance.weight })
 }
 
@@ -139,10 +140,6 @@ fn address_of(instance: &Instance) -> Option<SocketAddrV4> {
     let IpAddr::V4(address) = instance.address else { return None };
     (instance.network != InstanceNetwork::External && instance.port != 0)
         .then_some(SocketAddrV4::new(address, instance.port))
-}
-
-fn node_of<'a>(instance: &Instance, nodes: &'a [Arc<RoutedNode>]) -> Option<&'a RoutedNode> {
-    nodes.binary_search_by_key(&instance.node_id, |node| node.id).ok().map(|at| &*nodes[at])
 }
 
 fn route_tags(instance: &Instance) -> impl Iterator<Item = &String> {
@@ -199,12 +196,12 @@ mod tests {
 
     #[test]
     fn load_is_compared_with_active_instances_behind_the_same_routes() {
-        let nodes = [Arc::new(RoutedNode {
+        let nodes = RoutedNodes::from([Arc::new(model::RoutedNode {
             datacenter: String::new(),
             address: Ipv4Addr::new(192, 0, 2, 1).into(),
             blocks: vec!["10.64.0.0/26".parse().unwrap()],
             ..fixtures::routed_node()
-        })];
+        })]);
         let sticky = Balancing { affinity: Duration::from_secs(60), ..Balancing::default() };
         let service = service([
             instance(2, HTTP),

@@ -85,7 +85,7 @@ impl Intentions {
     pub fn update(&mut self, snapshot: &Snapshot) -> Affected {
         let before = self.clone();
         let node_changes = NodeChange::between(&before.nodes, &snapshot.routing.nodes);
-        self.nodes = Arc::clone(&snapshot.routing.nodes);
+        self.nodes = snapshot.routing.nodes.clone();
         if node_changes.iter().any(|change| change.id == snapshot.node_id) {
             self.own = own_ranges(snapshot);
         }
@@ -302,7 +302,7 @@ impl Intentions {
 }
 
 fn own_ranges(snapshot: &Snapshot) -> Vec<IpNet> {
-    let own = snapshot.routing.nodes.iter().find(|node| node.id == snapshot.node_id);
+    let own = snapshot.routing.nodes.get(snapshot.node_id);
     own.into_iter().flat_map(|own| own.blocks.iter().copied().chain([own.address.into()])).collect()
 }
 

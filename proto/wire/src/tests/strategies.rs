@@ -1713,7 +1713,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
     (any::<u64>(), vec(node, 0..2), vec(service, 0..2), vec(routed_alloc(), 0..2)).prop_map(
         |(generation, nodes, services, allocs)| RoutingSnapshot {
             generation: Generation(generation),
-            nodes: shared(nodes).into(),
+            nodes: shared(nodes).into_iter().collect(),
             services: RoutedService::by_name(services),
             allocs: allocs.into_iter().map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: (0..generation % 3).map(query).map(|query| (query.id, Arc::new(query))).collect(),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 impl RoutingSnapshot {
     pub fn has_awaited_nodes(&self) -> bool {
-        self.nodes.iter().any(|node| node.is_awaited)
+        self.nodes.has_awaited()
     }
 
     /// Replaces what this routing says about awaited nodes with what `previous` does, the last routing of node `own`.

@@ -7,6 +7,7 @@ pub mod journal;
 pub mod limits;
 pub mod mapped_ipv6;
 pub mod node;
+pub mod nodes;
 pub mod scaling;
 
 use crate::diff::changed;
@@ -20,7 +21,8 @@ use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
 use crate::routing::addresses::Addresses;
 use crate::routing::mapped_ipv6::MappedIpv6Prefix;
-use crate::routing::node::{NodeChange, RoutedNode};
+use crate::routing::node::RoutedNode;
+use crate::routing::nodes::{NodeChange, RoutedNodes};
 use crate::routing::scaling::ServiceScaling;
 use crate::service::instance::Instance;
 use imbl::OrdMap;
@@ -49,9 +51,6 @@ pub struct RoutingSnapshot {
     /// `None` from a server without IPv6 support; agents then use no IPv6.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
-
-/// Nodes, ordered by id. Changing one node copies none of the others, and unchanged nodes are compared by pointer.
-pub type RoutedNodes = Arc<[Arc<RoutedNode>]>;
 
 /// Services by name.
 pub type RoutedServices = OrdMap<String, Arc<RoutedService>>;
@@ -256,8 +255,11 @@ impl RoutingSnapshot {
         if delta.base != self.generation {
             return false;
         }
-        if !delta.nodes.is_empty() || !delta.removed_nodes.is_empty() {
-            self.nodes = merged(&self.nodes, delta.nodes, &delta.removed_nodes);
+        for id in delta.removed_nodes {
+            self.nodes.remove(id);
+        }
+        for node in delta.nodes {
+            self.nodes.insert(Arc::new(node));
         }
         for name in &delta.removed_services {
             self.services.remove(name);
@@ -305,7 +307,7 @@ impl RoutingDelta {
     }
 }
 
-/// Changed nodes, and ids of removed ones. Both lists must be sorted by id.
+/// Changed nodes, and ids of removed ones.
 fn difference(older: &RoutedNodes, newer: &RoutedNodes) -> (Vec<RoutedNode>, Vec<NodeId>) {
     let mut changed = Vec::new();
     let mut removed = Vec::new();
@@ -327,23 +329,6 @@ fn instances_of(instances: &[Arc<Instance>], id: AllocId) -> &[Arc<Instance>] {
     let from = instances.partition_point(|instance| instance.alloc_id < id);
     let count = instances[from..].partition_point(|instance| instance.alloc_id == id);
     &instances[from..from + count]
-}
-
-fn merged(current: &RoutedNodes, changed: Vec<RoutedNode>, removed: &[NodeId]) -> RoutedNodes {
-    let mut nodes = Vec::with_capacity(current.len() + changed.len());
-    nodes.extend_from_slice(current);
-    for id in removed {
-        if let Ok(position) = nodes.binary_search_by_key(id, |node| node.id) {
-            nodes.remove(position);
-        }
-    }
-    for new in changed {
-        match nodes.binary_search_by_key(&new.id, |node| node.id) {
-            Ok(position) => nodes[position] = Arc::new(new),
-            Err(position) => nodes.insert(position, Arc::new(new)),
-        }
-    }
-    nodes.into()
 }
 
 #[cfg(test)]
@@ -421,7 +406,7 @@ mod tests {
         let delta = RoutingDelta { nodes, removed_nodes, ..RoutingDelta::default() };
         assert!(after.apply(delta.clone()));
         assert_eq!(before.delta_to(&after), delta);
-        assert!(Arc::ptr_eq(&before.nodes[2], &after.nodes[1]));
+        assert!(Arc::ptr_eq(before.nodes.iter().nth(2).unwrap(), after.nodes.iter().nth(1).unwrap()));
     }
 
     #[test]

@@ -8,7 +8,6 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
-use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutedNode {
@@ -67,62 +66,6 @@ impl RoutedNode {
             _ => 2,
         }
     }
-}
-
-/// A node that has joined, changed or been removed. Readers of the routing follow these, so that their work does not grow
-/// with the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeChange<'a> {
-    pub id: NodeId,
-    pub old: Option<&'a RoutedNode>,
-    pub new: Option<&'a RoutedNode>,
-}
-
-impl<'a> NodeChange<'a> {
-    /// The changes between two lists that are ordered by id.
-    pub fn between(mut older: &'a [Arc<RoutedNode>], mut newer: &'a [Arc<RoutedNode>]) -> Vec<Self> {
-        let mut changes = Vec::new();
-        if std::ptr::eq(older, newer) {
-            return changes;
-        }
-        loop {
-            // Shared nodes are compared by pointer, without being read.
-            let unchanged =
-                older.iter().zip(newer).take_while(|(old, new)| Arc::ptr_eq(old, new) || old == new).count();
-            older = &older[unchanged..];
-            newer = &newer[unchanged..];
-
-            let Some(id) = older.first().into_iter().chain(newer.first()).map(|node| node.id).min() else {
-                return changes;
-            };
-            changes.push(Self { id, old: take_first(&mut older, id), new: take_first(&mut newer, id) });
-        }
-    }
-
-    /// The node before and after the change, as far as it exists.
-    pub fn versions(&self) -> impl Iterator<Item = &'a RoutedNode> + use<'a> {
-        self.old.into_iter().chain(self.new)
-    }
-
-    /// Whether the node has joined or been removed, or has another value of this property.
-    pub fn affects<T: PartialEq>(&self, property: impl Fn(&'a RoutedNode) -> T) -> bool {
-        self.old.map(&property) != self.new.map(&property)
-    }
-
-    pub fn affects_addresses(&self) -> bool {
-        self.affects(|node| (node.address, &node.blocks))
-    }
-
-    pub fn is_status_only(&self) -> bool {
-        self.old.zip(self.new).is_some_and(|(old, new)| RoutedNode { status: new.status, ..old.clone() } == *new)
-    }
-}
-
-/// Removes the first node from a list if it has this id.
-fn take_first<'a>(nodes: &mut &'a [Arc<RoutedNode>], id: NodeId) -> Option<&'a RoutedNode> {
-    let (first, rest) = nodes.split_first().filter(|(first, _)| first.id == id)?;
-    *nodes = rest;
-    Some(first)
 }
 
 /// A node's own address in the overlay: the first host address of its first block.

@@ -294,7 +294,7 @@ pub(super) fn identities_of(listeners: &AllocListeners) -> impl Iterator<Item = 
 
 fn own_overlay_address(inputs: &Inputs<'_>) -> Option<IpAddr> {
     let nodes = &inputs.routing?.nodes;
-    overlay_address(&nodes[nodes.binary_search_by_key(&inputs.node.id, |node| node.id).ok()?].blocks)
+    overlay_address(&nodes.get(inputs.node.id)?.blocks)
 }
 
 /// Other networks know the ports of this node's own address by its overlay address, which is unique in the region.

@@ -161,10 +161,7 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
 
     /// See [`sites::weights`] for `own_region`.
     fn instances(&self, target: &Target, own_region: Option<u16>) -> Vec<HttpInstance> {
-        let node = |id: NodeId| {
-            let position = self.routing.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
-            Some(&self.routing.nodes[position])
-        };
+        let node = |id: NodeId| self.routing.nodes.get(id);
         let own = || self.routing.services.get(&target.service).into_iter().flat_map(|service| &service.instances);
         let by_address: BTreeMap<_, _> = own().map(|instance| (address(instance), instance)).collect_map();
         let selected = target.select(own().map(|instance| &**instance), |id| node(id).map(|node| &node.meta));

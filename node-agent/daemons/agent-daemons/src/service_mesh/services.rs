@@ -252,8 +252,7 @@ impl<'a> Directory<'a> {
     }
 
     fn node(self, id: NodeId) -> Option<&'a RoutedNode> {
-        let position = self.routing.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
-        Some(&self.routing.nodes[position])
+        self.routing.nodes.get(id)
     }
 }
 

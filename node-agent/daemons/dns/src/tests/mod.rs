@@ -171,9 +171,9 @@ fn check_no_data(name: &str, kind: RecordType) {
 fn reverse_lookups_are_answered_or_forwarded() {
     let mut routing = zone().routing;
     routing.ipv6_prefix = Some(model::MappedIpv6Prefix::of_cluster(b"a cluster"));
-    let mut nodes = routing.nodes.to_vec();
+    let mut nodes = Vec::from_iter(routing.nodes.iter().cloned());
     Arc::make_mut(&mut nodes[0]).blocks = vec!["10.64.1.0/26".parse().expect("a block")];
-    routing.nodes = nodes.into();
+    routing.nodes = nodes.into_iter().collect();
     let zone = Zone::from_routing(&routing, "cluster", "dc1").expect("a domain");
     let request_for = |address: &str| {
         let name = Name::from(address.parse::<IpAddr>().expect("an address"));
@@ -290,7 +290,8 @@ fn the_zone_follows_what_changes_whatever_the_case_of_names() {
 #[test]
 fn a_replaced_nodes_name_leads_to_its_successor() {
     let dead = RoutedNode { name: "n1".to_owned(), status: NodeStatus::Down, ..node(9, "dc1") };
-    for nodes in [[node(1, "dc1"), dead.clone()], [dead, node(1, "dc1")]] {
+    for id in [node(0, "dc1").id, dead.id] {
+        let nodes = [node(1, "dc1"), RoutedNode { id, ..dead.clone() }];
         let routing =
             RoutingSnapshot { nodes: nodes.into_iter().map(Arc::new).collect(), ..RoutingSnapshot::default() };
         let zone = Zone::from_routing(&routing, "cluster", "dc1").expect("a good domain");

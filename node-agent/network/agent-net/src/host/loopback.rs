@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// forwarded to loopback.
 pub fn use_overlay_address(routing: &mut RoutingSnapshot, node: NodeId) -> BTreeSet<SocketAddrV4> {
     let mut forwarded = BTreeSet::new();
-    let own = routing.nodes.iter().find(|routed| routed.id == node);
+    let own = routing.nodes.get(node);
     let Some(IpAddr::V4(overlay)) = own.and_then(|own| overlay_address(&own.blocks)) else { return forwarded };
     let is_affected = |instance: &Instance| {
         instance.node_id == node

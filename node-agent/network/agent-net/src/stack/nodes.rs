@@ -12,7 +12,6 @@ use ordered::SharedSort;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 use usertext::one_line;
 
 impl Stack {
@@ -29,7 +28,7 @@ impl Stack {
 
         // Find out what has changed, and note it for the next compilation.
         let comparable = self.routing.as_ref().filter(|current| current.ipv6_prefix == routing.ipv6_prefix);
-        let old_nodes = comparable.map(|current| Arc::clone(&current.nodes));
+        let old_nodes = comparable.map(|current| current.nodes.clone());
         let node_changes = old_nodes.as_ref().map(|old| NodeChange::between(old, &routing.nodes));
         let has_new_sleepers = self.routing.as_ref().is_some_and(|current| {
             current.services_changed(&routing).any(|(old, new)| old.and_then(waking_vip) != new.and_then(waking_vip))
@@ -156,7 +155,7 @@ impl Stack {
     /// Applies the routing's list of nodes: this node's own addresses, and the routes to the others.
     async fn on_nodes(&mut self, routing: &RoutingSnapshot) {
         self.overlay.ipv6_prefix = routing.ipv6_prefix;
-        let own = routing.nodes.iter().find(|node| node.id == self.config.node_id);
+        let own = routing.nodes.get(self.config.node_id);
         let blocks = own.map(|node| node.blocks.clone()).unwrap_or_default();
         if !blocks.is_empty() {
             let containers = self.config.data_path.container_subnet.into();

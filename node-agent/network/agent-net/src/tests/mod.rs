@@ -565,7 +565,7 @@ async fn routes_follow_nodes_that_join_and_leave_and_stay_for_a_replacement() {
     let lab = NetStackLab::new();
     let one = lab.start(1);
     let all = lab.routing(1, Vec::new());
-    let peer = RoutedNode::clone(&all.nodes[1]);
+    let peer = all.nodes.get(lab.nodes[1]).unwrap().clone();
     let lost = RoutedNode { status: model::NodeStatus::Down, ..peer.clone() };
     let replacement = RoutedNode { id: NodeId::from_random(u128::MAX), name: "n3".into(), ..peer.clone() };
     let steps: [(&[&RoutedNode], bool); 7] = [
@@ -578,7 +578,11 @@ async fn routes_follow_nodes_that_join_and_leave_and_stay_for_a_replacement() {
         (&[&lost], false),
     ];
     for (generation, (peers, is_routed)) in (1..).zip(steps) {
-        let nodes = [&*all.nodes[0]].iter().chain(peers).map(|node| Arc::new(RoutedNode::clone(node))).collect();
+        let nodes = [all.nodes.get(lab.nodes[0]).unwrap()]
+            .iter()
+            .chain(peers)
+            .map(|node| Arc::new(RoutedNode::clone(node)))
+            .collect();
         let routing = RoutingSnapshot { generation: Generation(generation), nodes, ..all.clone() };
         one.set_routing(routing).await.expect("routed");
         let route = within(&lab.netns("n1"), || UdpSocket::bind("10.64.1.1:0")?.connect("10.64.2.9:1"));

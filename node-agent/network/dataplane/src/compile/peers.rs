@@ -97,10 +97,10 @@ impl Compiler<'_> {
     /// Adds this node, and all that have a data path.
     pub(super) fn add_nodes(&mut self) {
         let Snapshot { node_id, routing, neighbours, routed, .. } = self.snapshot;
-        let own_zone = routing.nodes.iter().find(|node| node.id == *node_id).map_or("", |own| own.zone.as_str());
+        let own_zone = routing.nodes.get(*node_id).map_or("", |own| own.zone.as_str());
         self.peers = Peers {
             zone: own_zone.into(),
-            nodes: Arc::clone(&routing.nodes),
+            nodes: routing.nodes.clone(),
             neighbours: neighbours.clone(),
             routed: routed.clone(),
             ..Peers::default()
@@ -113,7 +113,7 @@ impl Compiler<'_> {
     /// Adds the nodes that may differ from those in `self.peers`. Returns their entries in `current`.
     pub(super) fn update_nodes(&mut self, current: &MapImage) -> MapImage {
         let snapshot = self.snapshot;
-        let before = std::mem::replace(&mut self.peers.nodes, Arc::clone(&snapshot.routing.nodes));
+        let before = std::mem::replace(&mut self.peers.nodes, snapshot.routing.nodes.clone());
         let mut changes = NodeChange::between(&before, &snapshot.routing.nodes);
         // This node counts as up, whatever its status is.
         changes.retain(|change| change.id != snapshot.node_id || !change.is_status_only());

@@ -246,6 +246,11 @@ fn slab_of(ring: &Ring) -> (u32, u32) {
 
 /// The lowest unused id, starting from 1.
 fn first_free<T>(entries: &BTreeMap<u32, T>) -> u32 {
+    // Usually there is no gap, and the last id shows that.
+    let count = entries.len() as u32;
+    if entries.keys().next() == Some(&1) && entries.keys().next_back() == Some(&count) {
+        return count + 1;
+    }
     let used = (1..).zip(entries.keys()).take_while(|(number, id)| number == *id);
     used.last().map_or(1, |(number, _)| number + 1)
 }

@@ -138,7 +138,7 @@ impl MeshTables {
         // Old claims are removed by computing them again, which needs the same settings and addresses. A node that
         // joins has no claims but its own yet, so it changes no others.
         let mut last = self.last.take().filter(|last| last.has_same_settings(input));
-        let old_nodes = last.as_ref().map(|last| Arc::clone(&last.nodes)).unwrap_or_default();
+        let old_nodes = last.as_ref().map(|last| last.nodes.clone()).unwrap_or_default();
         let mut moved = NodeChange::between(&old_nodes, nodes);
         moved.retain(NodeChange::affects_addresses);
         let affects_others =
@@ -176,7 +176,7 @@ impl MeshTables {
         self.last = Some(LastInput {
             mesh: mesh.clone(),
             services: services.clone(),
-            nodes: Arc::clone(nodes),
+            nodes: nodes.clone(),
             federation: input.routing.federation.clone(),
             layout: Arc::clone(&input.sites.layout),
             redirected: input.sites.redirected.clone(),

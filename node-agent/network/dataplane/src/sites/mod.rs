@@ -122,12 +122,12 @@ impl Localizer {
         let old_layout = Arc::clone(&view.sites.layout);
 
         // Update the layout and the nodes of this network. An equal layout keeps its pointer, by which it is compared.
-        let mut near = Arc::clone(&view.direct.nodes);
+        let mut near = view.direct.nodes.clone();
         if *old_layout == Layout::default() && Layout::stays_default(self.node_id, &before.nodes, &routing.nodes) {
-            near = Arc::clone(&routing.nodes);
-        } else if !Arc::ptr_eq(&before.nodes, &routing.nodes) {
+            near = routing.nodes.clone();
+        } else if before.nodes != routing.nodes {
             let layout = Layout::of(self.node_id, &routing.nodes);
-            near = Arc::clone(&routing.nodes);
+            near = routing.nodes.clone();
             if !layout.far.is_empty() {
                 near = near.iter().filter(|node| !layout.far.contains_key(&node.id)).cloned().collect();
             }
@@ -163,8 +163,8 @@ impl Localizer {
 
         let with = |nodes, services| RoutingSnapshot { nodes, services, ..routing.clone() };
         self.view = View {
-            direct: with(Arc::clone(&near), view.direct.services),
-            regional: with(Arc::clone(&routing.nodes), view.regional.services),
+            direct: with(near.clone(), view.direct.services),
+            regional: with(routing.nodes.clone(), view.regional.services),
             balanced: with(near, view.balanced.services),
             sites: view.sites,
         };

@@ -297,10 +297,10 @@ proptest! {
                 2 => cluster.run(in_host_network(name, number, 20_000 + u16::from(host))),
                 3 => cluster.stop(one.alloc_id),
                 4 => cluster.intend(name, "a", number == 1),
-                5 => size::set_node(&mut cluster.routing, node(host).id, None),
+                5 => cluster.routing.nodes.remove(node(host).id),
                 6 | 7 => {
                     let moved = RoutedNode { id: node(host).id, ..node(host + number - 1) };
-                    size::set_node(&mut cluster.routing, moved.id, Some(moved));
+                    cluster.routing.nodes.insert(Arc::new(moved));
                 }
                 _ => {
                     let stage = [MtlsStage::Off, MtlsStage::Permissive, MtlsStage::Strict][usize::from(host) - 2];

@@ -108,8 +108,11 @@ fn web_of(snapshot: &mut Snapshot) -> &mut RoutedService {
     Arc::make_mut(snapshot.routing.services.get_mut("web").expect("the service"))
 }
 
-fn nodes_of(snapshot: &mut Snapshot) -> Vec<&mut RoutedNode> {
-    Arc::make_mut(&mut snapshot.routing.nodes).iter_mut().map(Arc::make_mut).collect()
+/// Changes the node at this position, if there is one.
+fn edit_node(snapshot: &mut Snapshot, position: usize, edit: impl FnOnce(&mut RoutedNode)) {
+    let Some(mut node) = snapshot.routing.nodes.iter().nth(position).cloned() else { return };
+    edit(Arc::make_mut(&mut node));
+    snapshot.routing.nodes.insert(node);
 }
 
 fn endpoint(number: u8, host: u8, ports: &[(u16, u16)]) -> LocalEndpoint {
@@ -207,7 +210,6 @@ fn a_tunnel_has_the_smaller_mtu_of_its_ends() {
 fn every_node_computes_the_same_ring() {
     let mut turned = snapshot(web());
     turned.node_id = node(3).id;
-    Arc::make_mut(&mut turned.routing.nodes).reverse();
     web_of(&mut turned).instances.reverse();
     let slots = |snapshot: &Snapshot| {
         let compilation = fresh(snapshot);
@@ -271,14 +273,16 @@ fn states(compilation: &Compilation) -> Vec<&'static str> {
 #[test]
 fn a_suspect_node_keeps_its_instances_and_a_down_node_loses_them() {
     let mut snapshot = snapshot(web());
-    nodes_of(&mut snapshot)[1].status = NodeStatus::Suspect;
-    nodes_of(&mut snapshot)[2].status = NodeStatus::Down;
+    edit_node(&mut snapshot, 1, |node| node.status = NodeStatus::Suspect);
+    edit_node(&mut snapshot, 2, |node| node.status = NodeStatus::Down);
     let compilation = fresh(&snapshot);
     assert_eq!(behind(compilation.image(), key("10.43.0.1", 80)), addresses(["10.64.1.2", "10.64.2.2"]));
     assert!(!compilation.image().node_by_addr.contains_key(&addr("10.77.0.13")));
     assert_eq!(compilation.problems, []);
     assert_eq!(states(&compilation), ["active", "active", "down"]);
-    nodes_of(&mut snapshot).iter_mut().skip(1).for_each(|node| node.status = NodeStatus::Down);
+    for position in [1, 2] {
+        edit_node(&mut snapshot, position, |node| node.status = NodeStatus::Down);
+    }
     web_of(&mut snapshot).instances.remove(0);
     let nobody = fresh(&snapshot);
     let ring = nobody.image().vips[&key("10.43.0.1", 80)].ring;
@@ -951,7 +955,7 @@ proptest! {
         for (services, down, seconds, restart) in history {
             now = now.plus(Duration::from_secs(seconds));
             let mut snapshot = Snapshot { now, ..snapshot(services) };
-            nodes_of(&mut snapshot)[usize::from(down % 3)].status = NodeStatus::Down;
+            edit_node(&mut snapshot, usize::from(down % 3), |node| node.status = NodeStatus::Down);
             if restart {
                 indices = Indices::adopt(maps.loaded(), now);
             }
@@ -972,7 +976,7 @@ proptest! {
         (hostile.port, hostile.vip_port) = (port, Some(port));
         let ipv6 = Instance { address: IpAddr::V6(v6.into()), ..instance(&name, 1, 2) };
         let mut snapshot = snapshot(vec![service(&name, 1, vec![hostile, ipv6])]);
-        nodes_of(&mut snapshot)[0].blocks = vec!["0.0.0.0/0".parse().expect("a range"), "10.0.0.0/30".parse().expect("a range")];
+        edit_node(&mut snapshot, 0, |node| node.blocks = vec!["0.0.0.0/0".parse().expect("a range"), "10.0.0.0/30".parse().expect("a range")]);
         let compilation = compile(&snapshot, &Indices::default());
         prop_assert!(compilation.problems.len() >= 2);
     }
@@ -1002,15 +1006,15 @@ fn a_zone_keeps_its_flows_while_it_has_an_active_instance() {
     let mut services = web();
     services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).balancing = balancing.clone());
     let mut snapshot = snapshot(services);
-    for (node, zone) in nodes_of(&mut snapshot).iter_mut().zip(["a", "b", "b"]) {
-        node.zone = zone.to_owned();
+    for (position, zone) in ["a", "b", "b"].into_iter().enumerate() {
+        edit_node(&mut snapshot, position, |node| node.zone = zone.to_owned());
     }
     let near = fresh(&snapshot);
     assert_eq!((share_of(&near, 1) * 10.0).round(), 9.0, "nine of ten stay");
     Arc::make_mut(&mut web_of(&mut snapshot).instances[0]).health = Health::Critical;
     let gone = fresh(&snapshot);
     assert_eq!((share_of(&gone, 1), (share_of(&gone, 2) * 10.0).round()), (0.0, 5.0), "nobody here: all leave");
-    nodes_of(&mut snapshot)[0].zone.clear();
+    edit_node(&mut snapshot, 0, |node| node.zone.clear());
     Arc::make_mut(&mut web_of(&mut snapshot).instances[0]).health = Health::Passing;
     assert_eq!((share_of(&fresh(&snapshot), 1) * 3.0).round(), 1.0, "a node without a zone prefers none");
 }
@@ -1206,7 +1210,7 @@ fn stale_rings_are_rebuilt_when_slots_are_freed() {
     let mut snapshot = snapshot(services.collect());
     // The ring that takes the place stays for as long as packets may still read it, hence no time passes at first.
     let before = compile(&snapshot, &with_free_slots(4 * 251));
-    nodes_of(&mut snapshot)[1].status = NodeStatus::Down;
+    edit_node(&mut snapshot, 1, |node| node.status = NodeStatus::Down);
     let lost = |compilation: &Compilation| {
         let image = compilation.image();
         (1..4).filter(|vip| behind(image, key(&format!("10.43.0.{vip}"), 80)).len() == 2).count()
@@ -1235,7 +1239,7 @@ fn ten_thousand_services_lose_a_node_that_had_an_instance_of_each() {
     snapshot.routing.nodes = (1..=10).map(node).map(Arc::new).collect();
     let mut current = fresh(&snapshot);
     assert_eq!(current.problems, []);
-    nodes_of(&mut snapshot)[9].status = NodeStatus::Down;
+    edit_node(&mut snapshot, 9, |node| node.status = NodeStatus::Down);
     let changes = Changes { nodes: true, ..Changes::default() };
     update(&snapshot, &mut current, &changes).expect("all rings fit");
     assert_eq!(current.problems, []);
@@ -1258,7 +1262,8 @@ fn a_full_node_table_is_reported() {
     let mut snapshot = snapshot(web());
     let other = |number: u32| {
         let address = IpAddr::V4(Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 78, 0, 0)) + number));
-        RoutedNode { id: NodeId::from_random(u128::from(number) << 32), address, ..node(9) }
+        // These ids come before those of the nodes with instances.
+        RoutedNode { id: format!("00000000-0000-0000-0000-{number:012x}").parse().expect("an id"), address, ..node(9) }
     };
     let crowd = (1..abi::maps::NODES_MAX).map(other);
     snapshot.routing.nodes = [node(1)].into_iter().chain(crowd).chain([node(2), node(3)]).map(Arc::new).collect();
@@ -1328,9 +1333,9 @@ proptest! {
                 }
             }
             snapshot.endpoints = endpoints;
-            if let Some(node) = nodes_of(&mut snapshot).get_mut(node) {
+            edit_node(&mut snapshot, node, |node| {
                 node.status = if node.status == NodeStatus::Down { NodeStatus::Ready } else { NodeStatus::Down };
-            }
+            });
             let changes = Changes {
                 services: before
                     .routing
@@ -1396,7 +1401,7 @@ fn local_allocation_changes_are_compiled_incrementally() {
     assert_eq!(follow(&snapshot, services_changed(["new"])), 4, "nothing is left but what flows remember");
     snapshot.endpoints.clear();
     assert_eq!(follow(&snapshot, endpoints()), 7);
-    nodes_of(&mut snapshot)[1].status = NodeStatus::Down;
+    edit_node(&mut snapshot, 1, |node| node.status = NodeStatus::Down);
     let nodes = || Changes { nodes: true, ..Changes::default() };
     assert_eq!(follow(&snapshot, nodes()), 8, "two services lose an instance, and the node its entries");
     snapshot.neighbours.insert(node(3).address, [9; 6]);

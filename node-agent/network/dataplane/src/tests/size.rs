@@ -61,8 +61,8 @@ fn a_host_port_that_did_not_fit_leaves_no_backend_behind() {
 /// A node that is missing joins. Of this node, which has the number 1, only the status changes.
 fn change_node(snapshot: &mut Snapshot, number: u8, kind: u8, value: u8) {
     let statuses = [NodeStatus::Ready, NodeStatus::Suspect, NodeStatus::Disconnected, NodeStatus::Down];
-    let known = snapshot.routing.nodes.iter().find(|known| known.id == node(number).id);
-    let mut changed = known.map_or_else(|| node(number), |known| RoutedNode::clone(known));
+    let known = snapshot.routing.nodes.get(node(number).id);
+    let mut changed = known.map_or_else(|| node(number), RoutedNode::clone);
     match if number == 1 { 0 } else { kind } {
         0 | 1 => changed.status = statuses[usize::from(value) % statuses.len()],
         2 => changed.address = node(value).address,
@@ -70,21 +70,9 @@ fn change_node(snapshot: &mut Snapshot, number: u8, kind: u8, value: u8) {
         4 => changed.blocks.clear(),
         5 => _ = snapshot.neighbours.insert(changed.address, [value; 6]),
         6 => _ = snapshot.neighbours.remove(&changed.address),
-        _ => return set_node(&mut snapshot.routing, changed.id, None),
+        _ => return snapshot.routing.nodes.remove(changed.id),
     }
-    set_node(&mut snapshot.routing, changed.id, Some(changed));
-}
-
-pub(super) fn set_node(routing: &mut RoutingSnapshot, id: NodeId, node: Option<RoutedNode>) {
-    let base = routing.generation;
-    let nodes = Vec::from_iter(node);
-    assert!(routing.apply(model::RoutingDelta {
-        base,
-        generation: base,
-        nodes,
-        removed_nodes: vec![id],
-        ..Default::default()
-    }));
+    snapshot.routing.nodes.insert(Arc::new(changed));
 }
 
 proptest! {

@@ -44,9 +44,9 @@ pub async fn run(
         }
         // Without a session, the routing may call nodes ready that have long gone.
         let is_connected = status.borrow().connected_to.is_some();
-        let current = routing.borrow().as_ref().filter(|_| is_connected).map(|routing| Arc::clone(&routing.nodes));
+        let current = routing.borrow().as_ref().filter(|_| is_connected).map(|routing| routing.nodes.clone());
         let current = current.unwrap_or_default();
-        if !Arc::ptr_eq(&current, &nodes) {
+        if current != nodes {
             nodes = current;
             check.set_nodes(own.id, &nodes);
         }

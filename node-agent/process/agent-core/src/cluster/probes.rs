@@ -14,7 +14,6 @@ use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{mpsc, watch};
@@ -113,7 +112,7 @@ impl ProbeLoop {
     }
 
     fn choose_targets(&mut self) {
-        let nodes = self.routing.borrow_and_update().as_ref().map(|routing| Arc::clone(&routing.nodes));
+        let nodes = self.routing.borrow_and_update().as_ref().map(|routing| routing.nodes.clone());
         let Some(nodes) = nodes.filter(|nodes| *nodes != self.nodes) else { return };
         let addresses: BTreeMap<NodeId, IpAddr> = nodes.iter().map(|node| (node.id, node.address)).collect_map();
         let network = nodes.iter().find(|node| node.id == self.own).map(|own| own.network());

@@ -50,8 +50,8 @@ impl Viewer {
             self.mesh.entries = routing.mesh.entries.clone();
         }
         if has_new_entries || self.federation != routing.federation {
-            if let Ok(own) = routing.nodes.binary_search_by_key(&self.node_id, |node| node.id) {
-                self.datacenter.clone_from(&routing.nodes[own].datacenter);
+            if let Some(own) = routing.nodes.get(self.node_id) {
+                self.datacenter.clone_from(&own.datacenter);
             }
             self.plans = Arc::new(self.entries.region_plans(routing, &self.datacenter));
             self.federation = routing.federation.clone();

@@ -29,7 +29,7 @@ impl Directory {
             let mapped = routing.ipv6_prefix.and_then(|prefix| prefix.map_ip(address));
             [address].into_iter().chain(mapped.map(IpAddr::V6))
         };
-        let own = routing.nodes.iter().find(|node| node.id == node_id).and_then(|node| overlay_address(&node.blocks));
+        let own = routing.nodes.get(node_id).and_then(|node| overlay_address(&node.blocks));
         let own = own.into_iter().flat_map(with_ipv6).collect();
         let mut directory = Self { generation: routing.generation, own, ..Self::default() };
         for service in routing.services.values().rev() {

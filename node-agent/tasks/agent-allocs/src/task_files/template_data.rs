@@ -416,7 +416,7 @@ impl TemplateData {
                 service_names(routing, namespace, datacenter.as_deref())
             }
             Dependency::Datacenters => {
-                let own = routing.nodes.iter().find(|node| node.id == self.node_id);
+                let own = routing.nodes.get(self.node_id);
                 let mut names = BTreeSet::from([own.map_or(self.datacenter.as_str(), |node| node.consul_datacenter())]);
                 names.extend(routing.nodes.iter().map(|node| node.consul_datacenter()));
                 Fetched::Found(Content::Datacenters(names.into_iter().map(str::to_owned).collect()))
@@ -642,8 +642,8 @@ fn imported(routing: &RoutingSnapshot, name: &str, any: bool, place: &str) -> Fe
 
 /// Queries name datacenters as Consul does.
 fn consul_datacenter<'a>(routing: &'a RoutingSnapshot, instance: &'a Instance) -> &'a str {
-    let at = routing.nodes.binary_search_by_key(&instance.node_id, |node| node.id).ok();
-    let renamed = at.and_then(|at| routing.nodes[at].meta.get(DATACENTER_KEY));
+    let node = routing.nodes.get(instance.node_id);
+    let renamed = node.and_then(|node| node.meta.get(DATACENTER_KEY));
     renamed.unwrap_or(&instance.datacenter)
 }
 
@@ -653,7 +653,7 @@ fn advertised(instance: &Instance) -> (String, u16) {
 }
 
 fn service_entry(routing: &RoutingSnapshot, instance: &Instance, (address, port): (String, u16)) -> ServiceEntry {
-    let node = routing.nodes.iter().find(|node| node.id == instance.node_id);
+    let node = routing.nodes.get(instance.node_id);
     ServiceEntry {
         id: instance.id(),
         name: instance.service_name().to_owned(),

@@ -20,7 +20,7 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
     fn to_pb(&self) -> pb::RoutingSnapshot {
         pb::RoutingSnapshot {
             generation: self.generation.0,
-            nodes: all(&self.nodes),
+            nodes: self.nodes.iter().map(|node| node.to_pb()).collect(),
             services: self.services.values().map(|service| service.to_pb()).collect(),
             ipv6_prefix: to_ipv6_prefix(self.ipv6_prefix),
             allocs: self.allocs.values().map(|alloc| alloc.to_pb()).collect(),

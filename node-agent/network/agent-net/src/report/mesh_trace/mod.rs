@@ -103,7 +103,7 @@ impl<'a> Connection<'a> {
     }
 
     fn node_name(&self, id: NodeId) -> String {
-        let node = self.tables.routing.nodes.iter().find(|node| node.id == id);
+        let node = self.tables.routing.nodes.get(id);
         if id == self.tables.node { "this node".to_owned() } else { node.map_or(id.short(), |node| node.name.clone()) }
     }
 

@@ -59,8 +59,8 @@ pub fn entries(routing: &RoutingSnapshot, name: &str) -> Vec<ServiceEntry> {
 }
 
 fn entry(routing: &RoutingSnapshot, service: &RoutedService, instance: &Instance) -> ServiceEntry {
-    let routed = routing.nodes.binary_search_by_key(&instance.node_id, |node| node.id).ok();
-    let node = node(routed.map(|at| &*routing.nodes[at]), instance);
+    let routed = routing.nodes.get(instance.node_id);
+    let node = node(routed, instance);
     let weights = match instance.health {
         Health::Passing => Weights { passing: instance.weight, ..Weights::default() },
         Health::Warning => Weights { warning: instance.weight, ..Weights::default() },

@@ -147,7 +147,7 @@ impl Nodes {
         let nodes = self.routing.borrow().as_ref()?.nodes.clone();
         let near = |node: &RoutedNode| Near::new(node.consul_id(), &node.meta);
         if is_near_agent(name) {
-            return nodes.binary_search_by_key(&self.own, |node| node.id).ok().map(|at| Some(near(&nodes[at])));
+            return nodes.get(self.own).map(|own| Some(near(own)));
         }
         let mut named = nodes.iter().filter(|node| node.name == name);
         let first = named.next().map(|node| near(node));
