@@ -7,7 +7,7 @@ use super::client_hops::ClientHops;
 use imbl::OrdMap;
 use netlink::{Mac, Neighbour, Network, NextHop};
 use ordered::CollectMap;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,8 +24,8 @@ const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
 pub struct NextHops {
     /// Next hops towards other nodes and, for packets to the outside, the default router.
     by_destination: BTreeMap<IpAddr, NextHop>,
-    /// Addresses that several nodes have, such as a machine and its replacement.
-    shared: BTreeSet<IpAddr>,
+    /// The number of nodes at each address. A machine and its replacement may have the same one.
+    nodes: HashMap<IpAddr, usize>,
     /// Next hops of clients that replies were dropped for.
     clients: ClientHops,
     neighbours: BTreeMap<NextHop, Neighbour>,
@@ -40,7 +40,7 @@ impl Default for NextHops {
     fn default() -> Self {
         Self {
             by_destination: BTreeMap::new(),
-            shared: BTreeSet::new(),
+            nodes: HashMap::new(),
             clients: ClientHops::default(),
             neighbours: BTreeMap::new(),
             macs: OrdMap::new(),
@@ -97,12 +97,9 @@ impl NextHops {
     pub async fn set_nodes(&mut self, network: &Network, nodes: &[IpAddr]) -> bool {
         grow_neighbour_table(network, nodes.len());
         self.release_others(network, nodes).await;
-        self.shared.clear();
-        let mut seen = HashSet::new();
+        self.nodes.clear();
         for node in nodes {
-            if !seen.insert(node) {
-                self.shared.insert(*node);
-            }
+            *self.nodes.entry(*node).or_default() += 1;
             if !self.by_destination.contains_key(node) {
                 self.resolve(network, *node).await;
             }
@@ -112,11 +109,11 @@ impl NextHops {
 
     /// Like [`Self::set_nodes`], for one more node.
     pub async fn add_node(&mut self, network: &Network, node: IpAddr) {
+        *self.nodes.entry(node).or_default() += 1;
         if self.by_destination.contains_key(&node) {
-            self.shared.insert(node);
             return;
         }
-        grow_neighbour_table(network, self.by_destination.len() + 1);
+        grow_neighbour_table(network, self.nodes.len());
 
         // A router that is in use needs no resolving, and so no reading of the whole neighbour table.
         if let Ok(hop) = network.next_hop(node).await
@@ -130,19 +127,22 @@ impl NextHops {
         }
     }
 
-    /// Like [`Self::set_nodes`], for one node less. Its address must not be [shared](Self::is_shared).
+    /// Like [`Self::set_nodes`], for one node less.
     pub async fn remove_node(&mut self, network: &Network, node: IpAddr) {
+        if let Some(count @ 2..) = self.nodes.get_mut(&node) {
+            *count -= 1;
+            return;
+        }
+        self.nodes.remove(&node);
+        if node == DEFAULT_ROUTE_PROBE {
+            return;
+        }
         self.macs.remove(&node);
         if let Some(hop) = self.by_destination.remove(&node)
             && !self.is_managed(&hop)
         {
             release(network, hop).await;
         }
-    }
-
-    /// Whether the next hop towards this address may be needed for more than one node.
-    pub fn is_shared(&self, address: IpAddr) -> bool {
-        self.shared.contains(&address) || address == DEFAULT_ROUTE_PROBE
     }
 
     /// Lets the kernel forget next hops that none of these nodes needs.

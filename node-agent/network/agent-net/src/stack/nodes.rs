@@ -123,9 +123,7 @@ impl Stack {
         let chooses_peers = self.config.data_path.plain_routes
             || self.source_check.has_direct_services()
             || change.versions().any(|node| self.wireguard.depends_on(node));
-        let leaves_shared_address =
-            change.affects_addresses() && change.old.is_some_and(|node| self.next_hops.is_shared(node.address));
-        chooses_peers || leaves_shared_address || self.uplink.get().is_none()
+        chooses_peers || self.uplink.get().is_none()
     }
 
     /// Passes the names to the resolver, once it is known which of them may be revealed: the resolver
