@@ -45,6 +45,7 @@ pub(crate) enum Scalar {}
 pub(crate) enum Id {}
 pub(crate) enum Message {}
 /// In protobuf every nested message is optional. Where the model's is not, its absence is an error.
+/// That includes a `Duration`. Stored data lacks a new field, so that must be an `Option` or use [`omit_default`].
 pub(crate) enum RequiredMessage {}
 /// A collection or pointer, whose content follows `Rule`.
 pub(crate) struct Container<Rule>(Rule);

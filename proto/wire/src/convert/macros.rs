@@ -16,21 +16,21 @@
 /// ```
 macro_rules! message {
     (
-        $model:ty = $pb:ty { $($field:ident $(as $stored_name:ident)? $(with $rule:ident)?),* $(,)? }
+        $model:ty = $pb:ty { $($field:ident $(as $stored_name:ident)? $(with $with:ident)?),* $(,)? }
         $(
             to_pb($value:ident) { $($pb_field:ident: $to_pb:expr),* $(,)? }
             to_model($stored:ident) { $($model_field:ident: $to_model:expr),* $(,)? }
         )?
     ) => {
-        // Each field's own name follows its stored name, as the default for it.
+        // Fills in the defaults: of the names in each pair of brackets, the next step takes the first.
         $crate::convert::message! {
-            @named $model = $pb { $($field [$($stored_name)? $field] [$($rule)? Field])* }
+            @named $model = $pb { $($field [$($stored_name)? $field] [$($with)? Field])* }
             [$($value)? value] { $($($pb_field: $to_pb,)*)? }
             [$($stored)? stored] { $($($model_field: $to_model,)*)? }
         }
     };
     (
-        @named $model:ty = $pb:ty { $($field:ident [$name:ident $($_name:ident)?] [$rule:ident $($_rule:ident)?])* }
+        @named $model:ty = $pb:ty { $($field:ident [$name:ident $($_name:ident)?] [$with:ident $($_with:ident)?])* }
         [$value:ident $($_value:ident)?] { $($to_pb:tt)* }
         [$stored:ident $($_stored:ident)?] { $($to_model:tt)* }
     ) => {
@@ -39,7 +39,7 @@ macro_rules! message {
                 // A type that was passed to a macro cannot begin a struct expression, but its alias can.
                 type Message = $pb;
                 let $value = self;
-                Message { $($to_pb)* $($name: $crate::convert::field::$rule::to_field(&$value.$field),)* }
+                Message { $($to_pb)* $($name: $crate::convert::field::$with::to_field(&$value.$field),)* }
             }
         }
 
@@ -49,7 +49,7 @@ macro_rules! message {
                 let $stored = self;
                 Ok(Model {
                     $($to_model)*
-                    $($field: $crate::convert::field::$rule::from_field($stored.$name)
+                    $($field: $crate::convert::field::$with::from_field($stored.$name)
                         .map_err(|error| error.within(stringify!($name)))?,)*
                 })
             }

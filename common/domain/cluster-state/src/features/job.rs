@@ -8,7 +8,7 @@ use model::{ConnectionPolicy, Job, Service, ServiceProvider, TaskGroup};
 use std::net::IpAddr;
 
 /// The feature level that a cluster must have so that every server stores all of the job, and derives the same from
-/// it.
+/// it. The first condition that holds decides, so they go from the highest level to the lowest.
 pub fn job_level(job: &Job) -> u32 {
     let has_policy = |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
     let repeats_dispatches = job.periodic.is_some() && (job.parameterized.is_some() || job.parent.is_some());

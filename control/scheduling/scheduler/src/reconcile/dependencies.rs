@@ -48,6 +48,7 @@ fn includes_group(dependency: &Dependency, group: &TaskGroup) -> bool {
     dependency.group.as_ref().is_none_or(|name| *name == group.name)
 }
 
+/// Says what the group lacks; `None` if it meets the dependency.
 fn shortfall(job: &Job, group: &TaskGroup, allocs: &[&Allocation]) -> Option<String> {
     let of_group: Vec<&&Allocation> = allocs.iter().filter(|alloc| alloc.group == group.name).collect();
     let (done, verb) = if job.kind.is_batch() {
@@ -55,7 +56,7 @@ fn shortfall(job: &Job, group: &TaskGroup, allocs: &[&Allocation]) -> Option<Str
     } else {
         (of_group.iter().filter(|alloc| alloc.is_healthy()).count(), "are healthy")
     };
-    // The count of a system group does not say on how many nodes it runs.
+    // The count of a system group does not say on how many nodes it runs. One that runs nowhere is not ready.
     let wanted = if job.kind.is_system() {
         of_group.iter().filter(|alloc| alloc.desired == DesiredStatus::Run).count().max(1)
     } else {
