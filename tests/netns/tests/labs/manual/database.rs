@@ -3,6 +3,7 @@
 use super::{Guided, page};
 use anyhow::Result;
 use netns::Lab;
+use std::time::UNIX_EPOCH;
 use test_images::programs;
 use test_images::registry::Storage;
 
@@ -35,7 +36,14 @@ fn the_database_page_works_as_written() -> Result<()> {
                  echo '{settings}' >> /etc/meshctl/agent.hcl"
             ))?;
         }
-        cluster.follow_all(&page::read("docs/jobs/database.md")?)?;
+
+        // During the hourly backup, the page's other operations on the volume are refused. So it is due in half an hour.
+        let minute = (UNIX_EPOCH.elapsed()?.as_secs() / 60 + 30) % 60;
+        let mut steps = page::read("docs/jobs/database.md")?;
+        for step in &mut steps {
+            step.script = step.script.replace(r#""0 * * * *""#, &format!(r#""{minute} * * * *""#));
+        }
+        cluster.follow_all(&steps)?;
     }
     lab.passed();
     Ok(())
