@@ -21,6 +21,13 @@ fn main() {
         println!("cargo::rustc-link-arg-bins=-static");
     }
     println!("cargo::rustc-link-arg-bins=-no-pie");
+
+    // Identical code folding merges the copies that crates make of generic functions, with their constants. Only lld
+    // takes these flags, so `cargo xtask` asks for it where it knows the linker.
+    println!("cargo::rerun-if-env-changed=MESHCTL_ICF");
+    if env::var_os("MESHCTL_ICF").is_some() {
+        println!("cargo::rustc-link-arg-bins=-Wl,--icf=all,--ignore-data-address-equality");
+    }
 }
 
 /// `None` for sources without a repository of their own, such as a tarball unpacked inside another checkout.

@@ -66,6 +66,10 @@ fn release_command(arch: Arch, debug_info: DebugInfo) -> Result<Command> {
     if let DebugInfo::LineTables = debug_info {
         cargo.args(LINE_TABLES);
     }
+    // Only there does rustup's toolchain link with lld; see cli/build.rs.
+    if arch == Arch::HOST && arch == Arch::Amd64 {
+        cargo.env("MESHCTL_ICF", "1");
+    }
     Ok(cargo)
 }
 
