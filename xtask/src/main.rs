@@ -183,13 +183,7 @@ enum Command {
     Mutations,
     /// Upgrade a running cluster of an earlier revision to this one while clients use it: nothing may restart or fail.
     /// Then roll it back.
-    Upgrade {
-        /// A version such as 0.2.0, a git revision, or the path of a binary.
-        revision: String,
-        /// What is upgraded first.
-        #[arg(long, value_enum, default_value = "servers")]
-        first: upgrade::First,
-    },
+    Upgrade(upgrade::Arguments),
     /// Check the format, and rules that no compiler checks: dependencies between crates, and where `unsafe`, clocks and
     /// IO are allowed.
     Tidy,
@@ -238,7 +232,7 @@ fn main() -> Result<ExitCode> {
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Chaos(arguments) => chaos::run(&arguments),
         Command::Mutations => ci::mutations(),
-        Command::Upgrade { revision, first } => upgrade::run(&revision, first),
+        Command::Upgrade(arguments) => upgrade::run(&arguments),
         Command::Tidy => ci::tidy(),
         Command::Weight => weight::run(),
         Command::Check => ci::check(),

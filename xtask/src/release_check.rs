@@ -85,6 +85,9 @@ fn parts() -> Vec<Part> {
     for (version, _) in releases::earlier() {
         parts.push(Part::new(&["upgrade", version]));
     }
+    if let Some((newest, _)) = releases::earlier().last() {
+        parts.push(Part { name: "upgrade-strict-mesh".to_owned(), ..Part::new(&["upgrade", newest, "--strict-mesh"]) });
+    }
     parts.extend([["demo"], ["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)));
     parts.push(Part { name: "fuzz".to_owned(), ..Part::new(&["fuzz", "--seconds", FUZZ_SECONDS]) });
     for &benchmark in Benchmark::value_variants() {
@@ -206,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_word_selects_one_part_or_all_of_a_command() {
-        let expected = ["upgrade-0.1.0", "upgrade-0.2.0", "upgrade-0.3.0", "bench-dns"];
+        let expected = ["upgrade-0.1.0", "upgrade-0.2.0", "upgrade-0.3.0", "upgrade-strict-mesh", "bench-dns"];
         assert_eq!(selected(&["bench-dns", "upgrade"]).unwrap(), expected);
         assert!(selected(&["upgrade-0.1"]).unwrap_err().to_string().contains("there are: dist, acceptance-files"));
     }

@@ -5,6 +5,7 @@
 pub mod old_binary;
 pub mod releases;
 mod rollback;
+mod strict_mesh;
 mod workload;
 
 use crate::progress::step;
@@ -19,6 +20,7 @@ use netns::{Cluster, ClusterOptions, Lab, instances, wait_for};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::time::Duration;
+use strict_mesh::StrictMesh;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time without an acknowledged write while a leader is stopped.
@@ -32,7 +34,20 @@ pub enum First {
     Nodes,
 }
 
-pub fn run(revision: &str, first: First) -> Result<()> {
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// A version such as 0.2.0, a git revision, or the path of a binary.
+    revision: String,
+    /// What is upgraded first.
+    #[arg(long, value_enum, default_value = "servers")]
+    first: First,
+    /// Require mutual TLS in the whole cluster. Release 0.1.0 has no mesh.
+    #[arg(long)]
+    strict_mesh: bool,
+}
+
+pub fn run(arguments: &Arguments) -> Result<()> {
+    let revision = &arguments.revision;
     setup::run()?;
     build::meshctl()?;
     let mut earlier = String::new();
@@ -43,7 +58,7 @@ pub fn run(revision: &str, first: First) -> Result<()> {
     Lab::reap_dead()?;
     let engine = Engine::start()?;
     let mut upgrade = Upgrade::set_up(earlier, &engine)?;
-    let done = upgrade.run(first);
+    let done = upgrade.run(arguments);
     match &done {
         Ok(()) => upgrade.cluster.lab.passed(),
         Err(_) => eprintln!("{}", upgrade.cluster.logs()),
@@ -54,6 +69,7 @@ pub fn run(revision: &str, first: First) -> Result<()> {
 }
 
 struct Upgrade {
+    mesh: Option<StrictMesh>,
     cluster: Cluster,
     earlier: String,
 }
@@ -77,10 +93,10 @@ impl Upgrade {
         let socket = engine.socket().display().to_string();
         cluster.agent_flags =
             ["--raw-exec", "--docker-socket", &socket, "--config", &volumes].map(str::to_owned).to_vec();
-        Ok(Upgrade { cluster, earlier })
+        Ok(Upgrade { mesh: None, cluster, earlier })
     }
 
-    fn run(&mut self, first: First) -> Result<()> {
+    fn run(&mut self, arguments: &Arguments) -> Result<()> {
         step("three servers and three nodes of the earlier revision", || {
             self.cluster.start_servers()?;
             self.cluster.start_agents()?;
@@ -90,12 +106,15 @@ impl Upgrade {
             workload::start(&self.cluster)?;
             workload::store(&self.cluster)
         })?;
+        if arguments.strict_mesh {
+            self.mesh = Some(StrictMesh::enable(&self.cluster)?);
+        }
         let facts = workload::facts(&self.cluster)?;
         let feature_level = self.feature_level()?;
         let snapshot = self.cluster.lab.dir().join("earlier.snap").to_string_lossy().into_owned();
         self.cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
         let clients = self.clients()?;
-        match first {
+        match arguments.first {
             First::Servers => self.upgrade_servers(&clients).and_then(|()| self.upgrade_nodes(&clients))?,
             First::Nodes => self.upgrade_nodes(&clients).and_then(|()| self.upgrade_servers(&clients))?,
         }
@@ -104,10 +123,16 @@ impl Upgrade {
             workload::compare(&facts, &workload::facts(&self.cluster)?)?;
             Ok([names.check()?, writes.check(&self.cluster)?].join("\n"))
         })?;
+        self.check_mesh()?;
         step("all servers have the same state", || self.agree())?;
         step("the tasks of before have logs, run commands, restart and stop", || workload::handle(&self.cluster))?;
         step("a new cluster takes the snapshot of the earlier revision", || self.restore(&snapshot))?;
         self.roll_back(&rollback::Before { snapshot, feature_level, facts })
+    }
+
+    fn check_mesh(&self) -> Result<()> {
+        let Some(mesh) = &self.mesh else { return Ok(()) };
+        step("the mesh is strict, and no request through it has failed", || mesh.check(&self.cluster))
     }
 
     fn clients(&self) -> Result<Clients> {
@@ -242,9 +267,13 @@ impl Upgrade {
         let binary = std::fs::canonicalize(self.cluster.binary())?;
         wait_for("the daemons to be of the same revision", TIMEOUT, || {
             let daemons = netns::pids_with_argument(&self.cluster.agent_dir(node).to_string_lossy())?;
-            let mut daemons = daemons.into_iter().filter(|pid| is_daemon(*pid));
+            let mut daemons: Vec<u32> = daemons.into_iter().filter(|pid| is_daemon(*pid)).collect();
+            // A replaced mesh proxy stays until its last connection ends, so only the newest one counts.
+            let newest =
+                daemons.iter().copied().filter(|pid| is_mesh_proxy(*pid)).max_by_key(|pid| netns::start_time(*pid));
+            daemons.retain(|pid| !is_mesh_proxy(*pid) || Some(*pid) == newest);
             let is_right = |pid| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == binary);
-            Ok(daemons.all(is_right).then_some(()))
+            Ok(daemons.into_iter().all(is_right).then_some(()))
         })
     }
 
@@ -291,4 +320,8 @@ fn describe(counts: &Counts) -> String {
 fn is_daemon(pid: u32) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.starts_with(b"meshctl\0") && !line.starts_with(b"meshctl\0supervise\0")
+}
+
+fn is_mesh_proxy(pid: u32) -> bool {
+    std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(b"meshctl\0connect\0"))
 }

@@ -186,10 +186,10 @@ fn owner_lives(dir: &Path) -> bool {
 }
 
 /// Field 22 of /proc/pid/stat (proc(5)), counted after the command name, which may contain spaces.
-fn start_time(pid: u32) -> Option<String> {
+pub fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_whitespace().nth(19).map(str::to_owned)
+    fields.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// Removes a lab as far as possible: processes, then what the agents created (by the product's own command),

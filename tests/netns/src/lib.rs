@@ -40,7 +40,7 @@ pub mod traffic;
 pub mod vault;
 
 pub use cluster::{Cluster, ClusterOptions, ipv6_counterpart};
-pub use lab::{LABS, Lab};
+pub use lab::{LABS, Lab, start_time};
 pub use link::wire;
 pub use machine::{Machine, enter};
 pub use process::Process;

@@ -28,9 +28,11 @@ impl Upgrade {
         }
         let clients = self.clients()?;
         step("the nodes return to the earlier revision", || self.return_nodes(before, &clients))?;
+        self.check_mesh()?;
         let Clients { packets, ingress, names, writes } = clients;
         drop(writes);
         step("the servers return, with the snapshot of before the upgrade", || self.return_servers(before))?;
+        self.check_mesh()?;
         step("no client of the services noticed", || {
             Ok([super::check_loads(&packets, &ingress)?, names.check()?].join("\n"))
         })
