@@ -43,7 +43,12 @@ const DAMAGE: [Row; 27] = [
         "bpftool link detach pinned $(ls -d $PINS/links/uplink-native $PINS/links/uplink-generic 2>/dev/null)",
     ),
     ("all programs", "program", "for pin in $PINS/links/*; do [ -L $pin ] || bpftool link detach pinned $pin; done"),
-    ("pins removed", "pin", "rm -r $PINS"),
+    // `rm -r` would fail whenever the agent restores a pin before its directory is removed.
+    (
+        "pins removed",
+        "pin",
+        "rm $(find $PINS ! -type d) && rmdir --ignore-fail-on-non-empty $(find $PINS -depth -type d)",
+    ),
     ("ruleset flushed", "firewall", "nft flush ruleset"),
     ("chain flushed", "firewall", "nft flush chain ip $TABLE passing"),
     ("rule inserted", "firewall", "nft insert rule inet $TABLE-pools input drop"),
