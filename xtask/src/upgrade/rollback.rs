@@ -32,6 +32,9 @@ impl Upgrade {
         let Clients { packets, ingress, names, writes } = clients;
         drop(writes);
         step("the servers return, with the snapshot of before the upgrade", || self.return_servers(before))?;
+        if let Some(mesh) = &self.mesh {
+            step("the mesh works again, now that all nodes have joined", || mesh.await_recovery())?;
+        }
         self.check_mesh()?;
         step("no client of the services noticed", || {
             Ok([super::check_loads(&packets, &ingress)?, names.check()?].join("\n"))
