@@ -7,6 +7,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -70,8 +71,19 @@ pub async fn handshake(stream: impl Io + 'static, tls: &Tls, host: &str) -> Resu
         Some(name) => name.clone(),
         None => ServerName::try_from(host.to_owned()).map_err(|_| Error::InvalidServerName(host.to_owned()))?,
     };
-    let stream = TlsConnector::from(Arc::clone(&tls.config)).connect(name, stream).await;
-    Ok(Box::new(stream.map_err(Error::Tls)?))
+    handshake_boxed(Box::new(stream), tls, name).await.map_err(Error::Tls)
+}
+
+type Handshake = Pin<Box<dyn Future<Output = io::Result<Box<dyn Io>>> + Send>>;
+
+/// Neither generic nor `async` nor inlined, or each calling crate would compile the TLS stream again.
+#[inline(never)]
+fn handshake_boxed(stream: Box<dyn Io>, tls: &Tls, name: ServerName<'static>) -> Handshake {
+    let connecting = TlsConnector::from(Arc::clone(&tls.config)).connect(name, stream);
+    Box::pin(async move {
+        let stream: Box<dyn Io> = Box::new(connecting.await?);
+        Ok(stream)
+    })
 }
 
 pub(crate) async fn dial_proxy(proxy: &Proxy) -> Result<TcpStream, Error> {

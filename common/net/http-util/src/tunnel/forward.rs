@@ -137,7 +137,13 @@ fn response_timeout(request: &Request) -> Duration {
 
 /// Serves requests from the stream until its other end is dropped or sends no request for too long.
 pub async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, router: Router) {
-    serve_http1(stream, router, None, ConnectionInfo::default(), std::future::pending()).await;
+    serve_boxed(Box::new(stream), router).await;
+}
+
+/// Like [`forward_boxed`], for hyper's server.
+#[inline(never)]
+fn serve_boxed(stream: Box<dyn Stream>, router: Router) -> BoxFuture<'static, ()> {
+    Box::pin(serve_http1(stream, router, None, ConnectionInfo::default(), std::future::pending()))
 }
 
 /// Like [`serve_connection`], for a connection that counts towards a limit. Once `retired` resolves, the
