@@ -6,7 +6,7 @@ pub(crate) mod cross;
 use crate::build::arch::Arch;
 use crate::{ebpf, weight};
 use anyhow::{Context, Result, ensure};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -103,14 +103,19 @@ pub fn metadata() -> Result<serde_json::Value> {
     serde_json::from_slice(&output.stdout).context("cargo metadata printed no JSON (is Cargo.lock up to date?)")
 }
 
-/// Like [`cargo`], but it gets only the CPU time that nothing else wants.
+/// Like [`cargo`], at [`idle`] priority.
 pub fn idle_cargo() -> Command {
+    in_workspace(idle(cargo_program()))
+}
+
+/// A command that gets only the CPU time that nothing else wants.
+pub fn idle(program: impl AsRef<OsStr>) -> Command {
     if !crate::setup::exists("chrt") {
-        return cargo();
+        return Command::new(program);
     }
     let mut command = Command::new("chrt");
-    command.args(["--idle", "0"]).arg(cargo_program());
-    in_workspace(command)
+    command.args(["--idle", "0"]).arg(program);
+    command
 }
 
 fn cargo_program() -> OsString {

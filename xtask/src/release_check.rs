@@ -2,20 +2,25 @@
 //!
 //! A verdict is stored as soon as its part ends, together with a digest of the sources. So a run that was interrupted
 //! resumes at the part that it was in, and a change of the sources starts over.
+//!
+//! The labs mostly wait, so the release is compiled meanwhile, with the CPU time that they leave.
 
 use crate::bench::Benchmark;
-use crate::build::root;
+use crate::build::{self, root};
 use crate::dist::acceptance::Check;
 use crate::upgrade::releases;
 use anyhow::{Context, Result, ensure};
 use bench_report::Report;
 use clap::ValueEnum;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
+use std::thread;
 use std::time::Instant;
 
 const DIRECTORY: &str = "target/release-check";
@@ -33,6 +38,17 @@ struct Part {
     /// Of `cargo xtask`.
     arguments: Vec<String>,
     benchmark: Option<Benchmark>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    /// Compiles the release, at idle priority.
+    Build,
+    /// Needs no release, and runs during its build.
+    Test,
+    /// Needs the release, or a quiet machine.
+    AfterBuild,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -54,21 +70,33 @@ struct Progress {
 pub fn run(words: &[String], passed: Passed) -> Result<ExitCode> {
     let all = parts();
     let selected = select(&all, words)?;
-    let mut progress = Progress::load(&progress_file(), &sources_digest()?)?;
+    let progress = Progress::load(&progress_file(), &sources_digest()?)?;
     fs::create_dir_all(root().join(DIRECTORY))?;
-    for part in &selected {
-        if passed == Passed::Skip && progress.is_done(part) {
-            continue;
-        }
+    let mut pending = selected.clone();
+    pending.retain(|part| passed == Passed::RunAgain || !progress.is_done(part));
+
+    let progress = Mutex::new(progress);
+    thread::scope(|scope| {
+        let build = scope.spawn(|| run_stage(Stage::Build, &pending, &progress));
+        run_stage(Stage::Test, &pending, &progress)?;
+        build.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })?;
+    run_stage(Stage::AfterBuild, &pending, &progress)?;
+    println!();
+    Ok(progress.into_inner().report(&all, &selected))
+}
+
+fn run_stage(stage: Stage, parts: &[&Part], progress: &Mutex<Progress>) -> Result<()> {
+    for part in parts.iter().filter(|part| part.stage == stage) {
         println!("running `cargo xtask {}`, with its output in {}", part.arguments.join(" "), part.log());
         let started = Instant::now();
         let verdict = part.run()?;
+        let mut progress = progress.lock();
         progress.results.insert(part.name.clone(), (verdict, started.elapsed().as_secs()));
         progress.save(&progress_file())?;
         println!("{}", progress.line(part));
     }
-    println!();
-    Ok(progress.report(&all, &selected))
+    Ok(())
 }
 
 /// Prints the verdicts so far. The exit code is 0 if every part has passed.
@@ -106,7 +134,14 @@ fn select<'a>(parts: &'a [Part], words: &[String]) -> Result<Vec<&'a Part>> {
 
 impl Part {
     fn new(arguments: &[&str]) -> Self {
+        let stage = match arguments {
+            ["dist"] => Stage::Build,
+            ["acceptance", "cargo"] => Stage::Test,
+            ["acceptance" | "bench", ..] => Stage::AfterBuild,
+            _ => Stage::Test,
+        };
         Self {
+            stage,
             name: arguments.join("-"),
             arguments: arguments.iter().map(|&word| word.into()).collect(),
             benchmark: None,
@@ -124,7 +159,8 @@ impl Part {
     fn run(&self) -> Result<Verdict> {
         let log = File::create(root().join(self.log())).with_context(|| format!("failed to create {}", self.log()))?;
         // Unlike its path, this link survives a part that compiles xtask again.
-        let mut xtask = Command::new("/proc/self/exe");
+        let program = format!("/proc/{}/exe", std::process::id());
+        let mut xtask = if self.stage == Stage::Build { build::idle(program) } else { Command::new(program) };
         xtask.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if xtask.status().with_context(|| format!("failed to start {}", self.name))?.success() {
             return Ok(Verdict::Passed);

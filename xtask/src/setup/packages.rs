@@ -97,6 +97,11 @@ pub fn confirm(packages: &[Package]) -> Result<bool> {
 
 /// Installs the packages that apt can add without removing another one, and names the rest.
 pub fn install(packages: &[Package]) -> Result<()> {
+    // Two parts of `release-check` run at a time, and apt fails instead of waiting for another installation.
+    let script = root().join("xtask/src/setup/without-services.sh");
+    let lock = std::fs::File::open(&script)?;
+    lock.lock()?;
+
     call(as_root("apt-get").args(["update", "-qq"]))?;
     let wanted: Vec<&str> = packages.iter().map(|package| package.name).collect();
     let accepted =
@@ -109,7 +114,7 @@ pub fn install(packages: &[Package]) -> Result<()> {
     if accepted.is_empty() {
         return Ok(());
     }
-    let mut apt = as_root(root().join("xtask/src/setup/without-services.sh"));
+    let mut apt = as_root(script);
     apt.args(["env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]).args(APT_INSTALL).args(accepted);
     call(apt.env("PATH", search_path()).stdin(Stdio::null()).stdout(Stdio::null()))
 }

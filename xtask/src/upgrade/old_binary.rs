@@ -66,19 +66,29 @@ impl Worktree {
         Ok(worktree)
     }
 
-    /// Builds with the revision's own toolchain and commands. Returns the path of the binary.
+    /// Builds with the revision's own toolchain. Returns the path of the binary.
     fn build(&self, profile: Profile) -> Result<PathBuf> {
         let mut cargo = Command::new("cargo");
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_of_this_build(&name.to_string_lossy())) {
             cargo.env_remove(name);
         }
+        // Incremental compilation is slower from cold, and with it the kernel programs of 161ecebe fail the verifier.
+        cargo.env("CARGO_INCREMENTAL", "0");
+        if let Profile::Debug = profile {
+            // With the same settings, revisions share their compiled libraries.
+            cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("RUSTFLAGS", "-Ctarget-feature=+crt-static");
+        }
+        // A revision whose kernel programs are checked in needs no xtask.
+        let has_objects = self.0.join("xtask/src/ebpf.rs").exists();
+        let command: &[&str] =
+            if has_objects { &["build", "--locked", "--package", "meshctl"] } else { &["xtask", "build"] };
         let (flag, directory) = match profile {
             Profile::Debug => (None, "debug"),
             Profile::Release => (Some("--release"), "release"),
         };
-        run(cargo.current_dir(&self.0).args(["xtask", "build"]).args(flag))?;
+        run(cargo.current_dir(&self.0).args(command).args(flag))?;
         let binary = self.0.join(OUTPUT).join(directory).join("meshctl");
-        ensure!(binary.is_file(), "`cargo xtask build` made no {}", binary.display());
+        ensure!(binary.is_file(), "the build made no {}", binary.display());
         Ok(binary)
     }
 
@@ -99,11 +109,10 @@ impl Drop for Worktree {
 fn is_of_this_build(name: &str) -> bool {
     name == "RUSTUP_TOOLCHAIN"
         || name == "CARGO"
+        || name == "RUSTC_WORKSPACE_WRAPPER"
         || name == "OUT_DIR"
         // Earlier revisions look for their binary in their own `target`.
         || name == "CARGO_TARGET_DIR"
-        // With incremental compilation, the kernel programs of 161ecebe fail the verifier.
-        || name == "CARGO_INCREMENTAL"
         || name.starts_with("CARGO_PKG_")
         || name.starts_with("CARGO_MANIFEST_")
 }
