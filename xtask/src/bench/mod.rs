@@ -1,5 +1,5 @@
 //! `cargo xtask bench`. The benchmarks in this folder run the real binary in a lab. The others are programs in the
-//! `benches` of their crates. All report through the crate `bench-report`.
+//! `benches` of their crates, or in `tests/*-bench`. All report through the crate `bench-report`.
 
 mod addresses;
 mod agent;
@@ -119,20 +119,20 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Control => control(parts),
         Benchmark::Ingress => {
             setup::ensure_installed(&INGRESS_PACKAGES)?;
-            with_optimised_binary().and_then(|()| programs("release", &["ingress"]))
+            with_optimised_binary().and_then(|()| programs("release", &["ingress-bench"]))
         }
         Benchmark::Limits => programs("release", &["http-util", "template", "jobspec"]),
         // The second program measures the whole way, from a server's message to the kernel.
         Benchmark::Publish => with_programs().and_then(|()| programs("release", &["dataplane", "agent-net"])),
         Benchmark::Ui => {
             setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "shows the web interface")])
-                .and_then(|()| programs("release", &["server"]))
+                .and_then(|()| programs("release", &["server-bench"]))
         }
         Benchmark::Volumes => with_optimised_binary().and_then(|()| volumes::run(parts)),
         Benchmark::Traffic => programs("release", &["traffic"]),
         Benchmark::Routes => programs("release", &["route-tags"]),
         // The second program adds broker, workers, Raft and HTTP.
-        Benchmark::Scheduler => programs("release", &["scheduler", "server"]),
+        Benchmark::Scheduler => programs("release", &["scheduler", "server-bench"]),
     }?;
     figures::record_run(name, parts)?;
     Ok(if Report::load(name)?.missed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -145,7 +145,7 @@ fn control(parts: &[String]) -> Result<()> {
         election::run()?.finish()?;
     }
     if parts.is_empty() || !others.is_empty() {
-        run_programs("control", "release", &["server"], &others)?;
+        run_programs("control", "release", &["server-bench"], &others)?;
     }
     Ok(())
 }

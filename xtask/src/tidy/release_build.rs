@@ -2,10 +2,11 @@
 //! Building one takes half an hour, and even checking its types would compile every library again.
 //!
 //! The two could differ by `#[cfg(debug_assertions)]`, and by the features of libraries that only tests ask for.
+//! Benchmarks must not ask for such features either, or they would compile the release a second time.
 
 use super::code_lines;
 use crate::build::cargo;
-use crate::workspace::{Source, is_test};
+use crate::workspace::{self, Source, is_test};
 use anyhow::Result;
 use std::collections::BTreeSet;
 
@@ -23,7 +24,21 @@ pub fn violations(sources: &[Source]) -> Result<Vec<String>> {
     let tested = feature_list(&["--package", "meshctl", "--package", "features"])?;
     let mut violations = feature_violations(&release, &tested);
     violations.extend(sources.iter().flat_map(source_violations));
+    violations.extend(benchmark_violations(&release)?);
     Ok(violations)
+}
+
+fn benchmark_violations(release: &str) -> Result<Vec<String>> {
+    let packages = workspace::packages()?;
+    let mut arguments = vec!["--edges", "dev", "--package", "meshctl"];
+    for package in &packages {
+        if package.targets.iter().any(|target| target.kind == "bench") {
+            arguments.extend(["--package", &package.id]);
+        }
+    }
+    let added = added_features(release, &feature_list(&arguments)?);
+    let advice = "enable it in Cargo.toml, or give the benchmarks a crate of their own, like tests/server-bench";
+    Ok(added.iter().map(|name| format!("a crate with benchmarks enables {name} for its tests: {advice}")).collect())
 }
 
 /// A line for each crate that is compiled for these packages: its name and version, `|`, and its features.
@@ -33,16 +48,25 @@ fn feature_list(packages: &[&str]) -> Result<String> {
 }
 
 fn feature_violations(release: &str, tested: &str) -> Vec<String> {
-    let released = features(release);
     let mut violations = Vec::new();
-    for (library, feature) in features(tested).difference(&released) {
-        let name = format!("{}/{feature}", library.split(' ').next().unwrap_or_default());
-        let is_linked = released.iter().any(|(other, _)| other == library);
-        if is_linked && !TEST_FEATURES.iter().any(|(allowed, _)| *allowed == name) {
+    for name in added_features(release, tested) {
+        if !TEST_FEATURES.iter().any(|(allowed, _)| *allowed == name) {
             violations.push(format!("only tests enable {name}: enable it in Cargo.toml, or list it in {}", file!()));
         }
     }
     violations
+}
+
+/// The features, as `crate/feature`, that another build adds to the crates of the release.
+fn added_features(release: &str, other_build: &str) -> Vec<String> {
+    let released = features(release);
+    let mut added = Vec::new();
+    for (library, feature) in features(other_build).difference(&released) {
+        if released.iter().any(|(linked, _)| linked == library) {
+            added.push(format!("{}/{feature}", library.split(' ').next().unwrap_or_default()));
+        }
+    }
+    added
 }
 
 /// Pairs of a crate and one of its features. Every crate also has the empty feature.

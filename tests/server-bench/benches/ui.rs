@@ -12,7 +12,7 @@
 
 #[path = "shared/cluster.rs"]
 mod cluster;
-#[path = "../tests/support/mod.rs"]
+#[path = "../../../control/process/server/tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
 

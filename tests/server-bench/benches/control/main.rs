@@ -13,7 +13,7 @@ mod agents;
 mod cluster;
 mod echo;
 mod floor;
-#[path = "../../tests/support/mod.rs"]
+#[path = "../../../../control/process/server/tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
 mod traffic_load;

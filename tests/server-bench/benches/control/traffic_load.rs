@@ -1,6 +1,6 @@
 //! What nodes' traffic reports cost Raft: the latency of writes with and without them, in alternating rounds.
 
-#[path = "../../../../../common/domain/traffic/benches/traffic/workload.rs"]
+#[path = "../../../../common/domain/traffic/benches/traffic/workload.rs"]
 mod workload;
 
 use crate::agents::Fleet;

@@ -47,7 +47,7 @@ fn parse_count(option: &str, text: &str) -> Result<u32> {
 
 /// Cargo starts a benchmark in its crate's directory, so relative paths are resolved from the repository's root.
 fn parse_binary(text: &str) -> Result<PathBuf> {
-    let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../..")).join(text);
+    let path = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(text);
     path.canonicalize().with_context(|| format!("invalid --binary `{text}`: expected the path of a meshctl binary"))
 }
 
