@@ -2,6 +2,8 @@
 //! deterministic.
 
 use protox::prost::Message;
+use protox::prost_reflect::prost_types::FileDescriptorSet;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 const FILES: &[&str] = &[
@@ -21,7 +23,7 @@ const FILES: &[&str] = &[
     "traffic",
     "multiregion",
 ];
-/// Fields that hold encoded messages or parts of them. They share the memory of the message that they came in.
+/// Fields that hold encoded messages or parts of them. Their copies and chunks share one buffer.
 const ENCODED: [&str; 7] = [
     "ServerMessage.routing",
     "ServerMessage.routing_delta",
@@ -44,5 +46,18 @@ fn main() -> std::io::Result<()> {
     let descriptors = protox::compile(&paths, ["proto"]).map_err(std::io::Error::other)?;
     let out_dir = PathBuf::from(std::env::var_os("OUT_DIR").unwrap_or_default());
     std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    config.btree_map(".").compile_fds(descriptors)
+    std::fs::write(out_dir.join("rpc_messages.rs"), rpc_messages(&descriptors))?;
+    config.btree_map(".").codec_path("crate::codec::RpcCodec").compile_fds(descriptors)
+}
+
+/// A call of `rpc_message!` for each request and reply; see `src/codec.rs`.
+fn rpc_messages(descriptors: &FileDescriptorSet) -> String {
+    let methods = descriptors.file.iter().flat_map(|file| &file.service).flat_map(|service| &service.method);
+    let names: BTreeSet<&str> = methods.flat_map(|method| [method.input_type(), method.output_type()]).collect();
+    let mut code = String::new();
+    for name in names {
+        let path = name.replace(".meshctl.v1.", "pb::").replace(".csi.v1.", "csi::");
+        code += &format!("rpc_message!(crate::{path});\n");
+    }
+    code
 }

@@ -25,6 +25,7 @@ pub mod csi {
 }
 
 pub mod chunks;
+mod codec;
 pub mod command;
 mod convert;
 pub mod digest;
@@ -35,6 +36,7 @@ pub mod session;
 pub mod snapshot;
 pub mod traffic;
 
+pub use codec::RpcMessage;
 pub use convert::{ConvertError, ConvertErrorKind};
 
 /// The schema as an encoded `FileDescriptorSet`, for tests that go through all fields.

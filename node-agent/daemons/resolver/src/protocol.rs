@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use wire::RpcMessage;
 use wire::session::ServerMessage;
 
 /// [`Settings`] as JSON; answered with [`BIND_ERRORS`].
@@ -145,7 +146,7 @@ impl Request for GetStats {
 }
 
 pub fn names_frame(names: ServerMessage) -> Vec<u8> {
-    frame(NAMES, &prost::Message::encode_to_vec(&wire::pb::ServerMessage::from(names)))
+    frame(NAMES, &wire::pb::ServerMessage::from(names).to_bytes())
 }
 
 pub fn snapshot_frame(names: &RoutingSnapshot) -> Vec<u8> {
@@ -153,6 +154,6 @@ pub fn snapshot_frame(names: &RoutingSnapshot) -> Vec<u8> {
 }
 
 pub fn decode_names(body: &[u8]) -> io::Result<ServerMessage> {
-    let message = <wire::pb::ServerMessage as prost::Message>::decode(body).map_err(io::Error::other)?;
+    let message = wire::pb::ServerMessage::from_bytes(body).map_err(io::Error::other)?;
     ServerMessage::try_from(message).map_err(io::Error::other)
 }

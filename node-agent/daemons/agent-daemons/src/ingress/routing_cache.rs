@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use wire::pb;
 use wire::session::ServerMessage;
+use wire::{RpcMessage, pb};
 
 /// The pause after a write grows with the file, so that a large cluster's changes do not keep the disk busy.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -29,8 +29,9 @@ const BYTES_PER_MS: usize = 100;
 
 #[derive(Clone, PartialEq, Message)]
 struct Record {
-    #[prost(message, optional, tag = "1")]
-    routing: Option<pb::ServerMessage>,
+    /// An encoded [`pb::ServerMessage`].
+    #[prost(bytes, tag = "1")]
+    routing: Vec<u8>,
     #[prost(btree_map = "string, bytes", tag = "2")]
     overrides: Entries,
     #[prost(bool, tag = "3")]
@@ -71,7 +72,7 @@ pub async fn save_on_change(path: PathBuf, mut state: watch::Receiver<Option<Ing
 
 /// Returns the size of the file. After a failure there is no file: it would get older without limit.
 pub fn save(path: &Path, state: &IngressState) -> io::Result<usize> {
-    let routing = Some(ServerMessage::Routing(state.routing.clone()).into());
+    let routing = pb::ServerMessage::from(ServerMessage::Routing(state.routing.clone())).to_bytes();
     let record =
         Record { routing, overrides: state.overrides.entries.clone(), is_drained: state.is_drained }.encode_to_vec();
     let write = || {
@@ -88,7 +89,8 @@ pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {
     let checked =
         bytes.split_first_chunk().filter(|(crc, record)| u32::from_le_bytes(**crc) == crc32fast::hash(record));
     let Record { routing, overrides, is_drained } = Record::decode(checked.ok_or_else(damaged)?.1)?;
-    let Some(Ok(ServerMessage::Routing(routing))) = routing.map(ServerMessage::try_from) else { return Err(damaged()) };
+    let message = pb::ServerMessage::from_bytes(&routing)?;
+    let Ok(ServerMessage::Routing(routing)) = ServerMessage::try_from(message) else { return Err(damaged()) };
     let overrides = Arc::new(RouteOverrides::parse(overrides));
     Ok(IngressState { own, routing, overrides, is_drained, is_restored: true, lacks_kernel_routes: false })
 }

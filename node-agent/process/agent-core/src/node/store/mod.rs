@@ -21,7 +21,6 @@ use model::{AllocId, AllocUpdate, Allocation, Epoch, Generation, NodeId, Timesta
 use nix::fcntl::{FallocateFlags, fallocate};
 use ordered::CollectMap;
 use parking_lot::Mutex;
-use prost::Message;
 use redb::backends::FileBackend;
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
 use serde::{Deserialize, Serialize};
@@ -33,8 +32,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use uuid::Uuid;
-use wire::pb;
 use wire::session::{AgentMessage, ServerMessage};
+use wire::{RpcMessage, pb};
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// Allocations as the servers last sent them. Table names are part of the file format.
@@ -298,7 +297,7 @@ impl Store {
             let mut table = tables.open_table(ALLOCS)?;
             for alloc in allocs {
                 let push = ServerMessage::Allocations { generation: Generation(0), allocs: vec![alloc.clone()] };
-                let bytes = with_checksum(&pb::ServerMessage::from(push).encode_to_vec());
+                let bytes = with_checksum(&pb::ServerMessage::from(push).to_bytes());
                 table.insert(&alloc.id.0.as_bytes()[..], &bytes[..])?;
             }
             Ok(())
@@ -312,8 +311,7 @@ impl Store {
             let mut restarts = tables.open_table(RESTARTS)?;
             let mut run_states = tables.open_table(RUN_STATES)?;
             for (update, local_state) in reports {
-                let bytes =
-                    pb::AgentMessage::from(AgentMessage::Allocs(vec![AllocUpdate::clone(update)])).encode_to_vec();
+                let bytes = pb::AgentMessage::from(AgentMessage::Allocs(vec![AllocUpdate::clone(update)])).to_bytes();
                 let key = &update.alloc_id.0.as_bytes()[..];
                 reported.insert(key, &with_checksum(&bytes)[..])?;
                 restarts.insert(key, &with_checksum(&encode_restarts(&local_state.restarts))[..])?;
@@ -457,14 +455,14 @@ fn is_garbage(error: &std::io::Error) -> bool {
 }
 
 fn decode_alloc(bytes: &[u8]) -> Option<Allocation> {
-    match ServerMessage::try_from(pb::ServerMessage::decode(bytes).ok()?).ok()? {
+    match ServerMessage::try_from(pb::ServerMessage::from_bytes(bytes).ok()?).ok()? {
         ServerMessage::Allocations { mut allocs, .. } if allocs.len() == 1 => allocs.pop(),
         _ => None,
     }
 }
 
 fn decode_report(bytes: &[u8]) -> Option<AllocUpdate> {
-    match AgentMessage::try_from(pb::AgentMessage::decode(bytes).ok()?).ok()? {
+    match AgentMessage::try_from(pb::AgentMessage::from_bytes(bytes).ok()?).ok()? {
         AgentMessage::Allocs(mut updates) if updates.len() == 1 => updates.pop(),
         _ => None,
     }
