@@ -46,6 +46,7 @@ pub use join::secrets::{Enrollment, JoinKey, JoinKeyError, JoinSecrets};
 pub use join::token::{Token, TokenError};
 pub use jwt::{Signer, SignerError, UnverifiedToken};
 pub use one_time::OneTimeIdentity;
+pub use rpc::connector::Connector;
 pub use rpc::pool::ConnectionPool;
 pub use rpc::{
     CONNECTION_WINDOW_BYTES, InvalidServerName, RPC_MESSAGE_BYTES_MAX, SHARED_CALLS_MAX, STREAM_WINDOW_BYTES, channel,

@@ -1,22 +1,18 @@
 //! The gRPC channel on which servers and agents call servers.
 
+pub(crate) mod connector;
 pub(crate) mod pool;
 
-use hyper_util::rt::TokioIo;
+use connector::Connector;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 /// Maximum size of a gRPC message, on both ends: a catalog snapshot must fit.
@@ -50,7 +46,8 @@ pub fn channel(address: SocketAddr, name: &str, config: Arc<ClientConfig>) -> Re
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
-    Ok(endpoint.connect_with_connector_lazy(Connector { address, name, tls: TlsConnector::from(config) }))
+    let tls = TlsConnector::from(config);
+    Ok(Connector::new(move || connect(address, name.clone(), tls.clone())).connect_lazy(&endpoint))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -58,29 +55,12 @@ pub fn channel(address: SocketAddr, name: &str, config: Arc<ClientConfig>) -> Re
 pub struct InvalidServerName(String);
 
 /// Connects by TCP and then TLS with our own configuration, as tonic's would also accept TLS 1.2.
-struct Connector {
+async fn connect(
     address: SocketAddr,
     name: ServerName<'static>,
     tls: TlsConnector,
-}
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _uri: Uri) -> Self::Future {
-        let address = self.address;
-        let name = self.name.clone();
-        let tls = self.tls.clone();
-        Box::pin(async move {
-            let tcp = tokio::time::timeout(TCP_TIMEOUT, TcpStream::connect(address)).await??;
-            tcp.set_nodelay(true)?;
-            Ok(TokioIo::new(tls.connect(name, tcp).await?))
-        })
-    }
+) -> io::Result<TlsStream<TcpStream>> {
+    let tcp = tokio::time::timeout(TCP_TIMEOUT, TcpStream::connect(address)).await??;
+    tcp.set_nodelay(true)?;
+    tls.connect(name, tcp).await
 }

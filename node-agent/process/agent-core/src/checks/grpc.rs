@@ -5,16 +5,10 @@ use super::ProbeResult;
 use super::connect::connect;
 use super::error::ProbeError;
 use http_client::Io;
-use hyper_util::rt::TokioIo;
 use model::CheckTls;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use tonic::client::Grpc;
-use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
@@ -41,7 +35,8 @@ pub struct HealthCheckResponse {
 pub async fn check(target: SocketAddr, service: &str, tls: Option<&CheckTls>) -> Result<ProbeResult, ProbeError> {
     let transport = |error| ProbeError::GrpcTransport { target, error };
     let endpoint = Endpoint::from_shared(format!("http://{target}")).map_err(transport)?;
-    let channel = endpoint.connect_with_connector(Connector { target, tls: tls.cloned() }).await.map_err(transport)?;
+    let tls = tls.cloned();
+    let channel = pki::Connector::new(move || open(target, tls.clone())).connect(endpoint).await.map_err(transport)?;
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     client.ready().await.map_err(transport)?;
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
@@ -66,27 +61,7 @@ fn evaluate(target: SocketAddr, service: &str, status: i32) -> ProbeResult {
     ProbeResult::critical(format!("gRPC {target}: service `{service}` is {state}"))
 }
 
-struct Connector {
-    target: SocketAddr,
-    tls: Option<CheckTls>,
-}
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Io>>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _uri: Uri) -> Self::Future {
-        let target = self.target;
-        let tls = self.tls.clone();
-        Box::pin(async move {
-            let stream = connect(target, tls.as_ref(), Some(b"h2")).await;
-            // Flattened, because only the innermost cause of a transport error is shown.
-            stream.map(TokioIo::new).map_err(|error| io::Error::other(one_line(&error)))
-        })
-    }
+async fn open(target: SocketAddr, tls: Option<CheckTls>) -> io::Result<Box<dyn Io>> {
+    // Flattened, because only the innermost cause of a transport error is shown.
+    connect(target, tls.as_ref(), Some(b"h2")).await.map_err(|error| io::Error::other(one_line(&error)))
 }

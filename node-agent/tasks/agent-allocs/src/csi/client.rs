@@ -49,7 +49,9 @@ impl Client {
     pub async fn connect(socket: &Path) -> Result<Self, CsiError> {
         let failed = |source| CsiError::Connect { socket: socket.to_owned(), source };
         let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(failed)?;
-        Ok(Self { channel: endpoint.connect().await.map_err(failed)? })
+        let path = socket.to_owned();
+        let connector = pki::Connector::new(move || tokio::net::UnixStream::connect(path.clone()));
+        Ok(Self { channel: connector.connect(endpoint).await.map_err(failed)? })
     }
 
     async fn describe(&self, role: CsiRole) -> Result<CsiPlugin, CsiError> {

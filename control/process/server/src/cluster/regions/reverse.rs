@@ -8,21 +8,17 @@ use super::{CHUNKS_MAX, Regions, when_removed};
 use crate::config::is_valid_name;
 use cluster_state::RegionLink;
 use futures::StreamExt;
-use futures::future::{Ready, ready};
-use hyper_util::rt::TokioIo;
+use futures::future::ready;
 use model::LinkId;
 use server_core::clock;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::DuplexStream;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
@@ -172,24 +168,11 @@ impl Tunnel {
 
 /// It needs no pings, because the connection around it has them.
 fn channel_over(stream: DuplexStream) -> Channel {
-    Endpoint::from_static("http://region")
+    let endpoint = Endpoint::from_static("http://region")
         .initial_stream_window_size(pki::STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(pki::SHARED_CALLS_MAX * pki::STREAM_WINDOW_BYTES)
-        .connect_with_connector_lazy(ConnectOnce(Some(stream)))
-}
-
-struct ConnectOnce(Option<DuplexStream>);
-
-impl Service<Uri> for ConnectOnce {
-    type Response = TokioIo<DuplexStream>;
-    type Error = io::Error;
-    type Future = Ready<io::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _uri: Uri) -> Self::Future {
-        ready(self.0.take().map(TokioIo::new).ok_or_else(|| io::ErrorKind::NotConnected.into()))
-    }
+        .initial_connection_window_size(pki::SHARED_CALLS_MAX * pki::STREAM_WINDOW_BYTES);
+    // There is no second stream to reconnect with.
+    let mut stream = Some(stream);
+    let open = move || ready(stream.take().ok_or_else(|| io::ErrorKind::NotConnected.into()));
+    pki::Connector::new(open).connect_lazy(&endpoint)
 }
