@@ -18,7 +18,7 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 
     pub fn decode(&self) -> Result<T> {
-        T::deserialize(&self.json).context("failed to decode the response")
+        from_value(&self.json).context("failed to decode the response")
     }
 
     /// Prints the JSON, or the text that `render` makes.
@@ -36,6 +36,11 @@ impl<'de, T> Deserialize<'de> for Reply<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self { json: Value::deserialize(deserializer)?, typed: PhantomData })
     }
+}
+
+/// Decodes by way of bytes, as other replies are decoded, so that the binary needs only one decoder for each type.
+fn from_value<T: DeserializeOwned>(json: &Value) -> serde_json::Result<T> {
+    serde_json::from_slice(json.to_string().as_bytes())
 }
 
 /// Prints the value as JSON, or through the template that was set with `-t`.
