@@ -23,10 +23,10 @@ fn main() {
     println!("cargo::rustc-link-arg-bins=-no-pie");
 
     // Identical code folding merges the copies that crates make of generic functions, with their constants. Only lld
-    // takes these flags, so `cargo xtask` asks for it where it knows the linker.
+    // takes these flags, so `cargo xtask` asks for it where it knows the linker. Its `-O2` merges the ends of strings.
     println!("cargo::rerun-if-env-changed=MESHCTL_ICF");
     if env::var_os("MESHCTL_ICF").is_some() {
-        println!("cargo::rustc-link-arg-bins=-Wl,--icf=all,--ignore-data-address-equality");
+        println!("cargo::rustc-link-arg-bins=-Wl,--icf=all,--ignore-data-address-equality,-O2");
     }
 }
 
