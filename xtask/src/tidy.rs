@@ -136,7 +136,7 @@ const UNSAFE_ALLOWED: [&str; 5] = [
 ];
 
 /// Beginnings of the paths of sources that may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 13] = [
+const PROTOBUF_ALLOWED: [&str; 14] = [
     "proto/wire/",
     "control/process/server",
     "control/api/api-core/",
@@ -149,6 +149,7 @@ const PROTOBUF_ALLOWED: [&str; 13] = [
     "node-agent/volumes/agent-",
     "node-agent/daemons/resolver/",
     "tests/fleet/",
+    "tests/server-bench/",
     "tests/storage/",
 ];
 

@@ -73,13 +73,13 @@ impl Worktree {
             cargo.env_remove(name);
         }
         // Incremental compilation is slower from cold, and with it the kernel programs of 161ecebe fail the verifier.
-        cargo.env("CARGO_INCREMENTAL", "0");
-        if let Profile::Debug = profile {
-            // With the same settings, revisions share their compiled libraries.
-            cargo.env("CARGO_PROFILE_DEV_DEBUG", "false").env("RUSTFLAGS", "-Ctarget-feature=+crt-static");
-        }
+        cargo.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
         // A revision whose kernel programs are checked in needs no xtask.
         let has_objects = self.0.join("xtask/src/ebpf.rs").exists();
+        if has_objects && matches!(profile, Profile::Debug) {
+            // With the flags of 161ecebe, all revisions share libraries. An xtask would pass them on to the tools it installs.
+            cargo.env("RUSTFLAGS", "-Ctarget-feature=+crt-static");
+        }
         let command: &[&str] =
             if has_objects { &["build", "--locked", "--package", "meshctl"] } else { &["xtask", "build"] };
         let (flag, directory) = match profile {
