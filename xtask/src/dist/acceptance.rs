@@ -23,7 +23,7 @@ pub enum Check {
     Deb,
     /// In a virtual machine with systemd: install the .deb, start the units, upgrade, reboot, remove; then install.sh
     Systemd,
-    /// The example from `cargo install --debug --git` of the last commit
+    /// The example from `cargo install --git` of the last commit
     Cargo,
 }
 
@@ -123,10 +123,9 @@ fn cargo_install(work: &Path) -> Result<()> {
     cargo
         .args(["install", "--locked", "--git", &format!("file://{}", root().display()), "meshctl", "--root"])
         .arg(work);
-    // This checks that a build needs nothing from the checkout. `dist` has already optimised the same code.
-    cargo.arg("--debug");
     call(cargo.current_dir(work).env("PATH", path).env_remove("RUSTC_WORKSPACE_WRAPPER"))?;
-    println!("ok cargo install --debug took {:.0} s", started.elapsed().as_secs_f64());
+    let size = fs::metadata(work.join("bin/meshctl"))?.len() as f64 / 1e6;
+    println!("ok cargo install took {:.0} s; the binary has {size:.1} MB", started.elapsed().as_secs_f64());
     example(work, &work.join("bin"))
 }
 
