@@ -28,19 +28,9 @@ pub fn lab_programs() -> Result<()> {
     run(cargo().args(["build", "--locked", "--workspace", "--bin", "lab-app", "--bin", "storage"]))
 }
 
-/// Line tables make a build slower, so only the binary that is shipped and measured gets them.
-#[derive(Clone, Copy)]
-pub enum DebugInfo {
-    SymbolsOnly,
-    LineTables,
-}
-
-/// Cargo's arguments for [`DebugInfo::LineTables`].
-pub const LINE_TABLES: [&str; 2] = ["--config", r#"profile.release.debug="line-tables-only""#];
-
-/// Builds a release, and returns the path of the stripped binary. Its debug information is beside it, in `.debug`.
-pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
-    let linked = unstripped_release(arch, debug_info)?;
+/// Builds a release, and returns the path of the stripped binary. Its symbols are beside it, in `.debug`.
+pub fn release(arch: Arch) -> Result<PathBuf> {
+    let linked = unstripped_release(arch)?;
     let stripped = stripped_binary(arch);
     split_debug_information(arch, &linked, &stripped)?;
     weight::record_compile_times()?;
@@ -48,24 +38,21 @@ pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
 }
 
 /// Builds a release, and returns the path of the binary as the linker wrote it.
-pub fn unstripped_release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
+pub fn unstripped_release(arch: Arch) -> Result<PathBuf> {
     ebpf::update()?;
-    run(&mut release_command(arch, debug_info)?)?;
+    run(&mut release_command(arch)?)?;
     Ok(binary(arch, "release"))
 }
 
 /// Builds the program of a benchmark from the same compiled libraries as the binary that it measures. Returns its path.
 pub fn beside_release(arch: Arch, package: &str) -> Result<PathBuf> {
-    run(release_command(arch, DebugInfo::LineTables)?.args(["--package", package, "--bin", package]))?;
+    run(release_command(arch)?.args(["--package", package, "--bin", package]))?;
     Ok(binary(arch, "release").with_file_name(package))
 }
 
-fn release_command(arch: Arch, debug_info: DebugInfo) -> Result<Command> {
+fn release_command(arch: Arch) -> Result<Command> {
     let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
     cargo.args(["build", "--locked", "--release", "--timings", "--package", "meshctl", "--target", arch.triple()]);
-    if let DebugInfo::LineTables = debug_info {
-        cargo.args(LINE_TABLES);
-    }
     // Only there does rustup's toolchain link with lld; see cli/build.rs.
     if arch == Arch::HOST && arch == Arch::Amd64 {
         cargo.env("MESHCTL_ICF", "1");

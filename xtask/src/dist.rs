@@ -9,7 +9,7 @@ mod sbom;
 mod third_party;
 
 use crate::build::arch::Arch;
-use crate::build::{self, DebugInfo, copy, empty_directory, root, run as call};
+use crate::build::{self, copy, empty_directory, root, run as call};
 use crate::setup;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -62,13 +62,13 @@ pub fn directory() -> PathBuf {
 /// Makes the files for these architectures, or for all.
 pub fn run(architectures: &[Arch]) -> Result<()> {
     let architectures = if architectures.is_empty() { Arch::value_variants() } else { architectures };
-    let native = build::release(Arch::HOST, DebugInfo::LineTables)?;
+    let native = build::release(Arch::HOST)?;
     let work = empty_directory(root().join("target/dist-work"))?;
     let share = work.join("share");
     write_shared_files(&native, &share)?;
     empty_directory(directory())?;
     for &arch in architectures {
-        let binary = if arch == Arch::HOST { native.clone() } else { build::release(arch, DebugInfo::LineTables)? };
+        let binary = if arch == Arch::HOST { native.clone() } else { build::release(arch)? };
         let release = Release { arch, stage: work.join(arch.debian()), time: commit_time()? };
         release.stage(&binary, &share)?;
         copy(&binary.with_extension("debug"), &Artifact::DebugSymbols.path(arch))?;

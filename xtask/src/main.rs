@@ -204,7 +204,7 @@ fn main() -> Result<ExitCode> {
         Command::Setup => suite::set_up(),
         Command::Ebpf { check: true } => ebpf::check(),
         Command::Ebpf { check: false } => ebpf::rebuild(),
-        Command::Build { release: true } => build::release(Arch::HOST, build::DebugInfo::SymbolsOnly).map(print_path),
+        Command::Build { release: true } => build::release(Arch::HOST).map(print_path),
         Command::Build { release: false } => build::meshctl().map(print_path),
         Command::Dist { arch } => dist::run(&arch),
         Command::Acceptance { checks } => dist::acceptance::run(&checks),

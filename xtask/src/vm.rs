@@ -105,7 +105,7 @@ pub fn run(kernels: &[Kernel]) -> Result<()> {
 pub fn run_arm64(kernels: &[Kernel]) -> Result<()> {
     setup::lab()?;
     setup::ensure_installed(&[XZ])?;
-    let binary = build::release(Arch::Arm64, build::DebugInfo::LineTables)?;
+    let binary = build::release(Arch::Arm64)?;
     for kernel in if kernels.is_empty() { &[Kernel::Bookworm] } else { kernels } {
         let system = Debian { arch: Arch::Arm64, suite: kernel.suite() }.unpacked()?;
         let home = root().join("target/vm").join(format!("{}-arm64", kernel.version()));

@@ -19,7 +19,7 @@ mod volumes;
 mod web;
 
 use crate::build::arch::Arch;
-use crate::build::{self, DebugInfo, cargo};
+use crate::build::{self, cargo};
 use crate::setup::{self, Package};
 use crate::{ebpf, figures};
 use anyhow::Result;
@@ -153,7 +153,7 @@ fn control(parts: &[String]) -> Result<()> {
 /// For benchmarks that measure the real binary in a lab. It is the one that `cargo xtask dist` ships.
 fn with_optimised_binary() -> Result<()> {
     setup::run()?;
-    build::unstripped_release(Arch::HOST, DebugInfo::LineTables)?;
+    build::unstripped_release(Arch::HOST)?;
     netns::artifacts::measure_optimised();
     Ok(())
 }
@@ -169,9 +169,11 @@ fn run_programs(name: &str, profile: &str, packages: &[&str], parts: &[String]) 
     packages.iter().try_for_each(|package| {
         let mut command = cargo();
         command.args(["bench", "--quiet", "--locked", "--profile", profile, "--package", package, "--bench", name]);
-        // With the features and settings that the binary has in this profile, so that crates are compiled once.
+        // With the features that the binary has in this profile, so that crates are compiled once.
         command.args(["--package", "meshctl"]);
-        command.args(if profile == "release" { build::LINE_TABLES } else { ["--package", "features"] });
+        if profile == "dev" {
+            command.args(["--package", "features"]);
+        }
         build::run(command.arg("--").args(parts).env(CONTINUE_ENV, "1"))
     })
 }
