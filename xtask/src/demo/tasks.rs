@@ -79,8 +79,12 @@ EOT
     run(cluster, "java", "service", Some(82), &java)?;
     run(cluster, "script", "batch", None, &script)?;
     let mut output = vec![output_of(cluster, "script", "three of script")?];
-    output.push(format!("{} after {:.1?}", answer(cluster, 81, "hello from a container, 0")?, began.elapsed()));
-    output.push(format!("{} after {:.1?}", answer(cluster, 82, "hello from Java")?, began.elapsed()));
+    output.push(format!(
+        "{} after {:.1?}",
+        answer(cluster, "container", 81, "hello from a container, 0")?,
+        began.elapsed()
+    ));
+    output.push(format!("{} after {:.1?}", answer(cluster, "java", 82, "hello from Java")?, began.elapsed()));
     for name in ["container", "java", "script"] {
         cluster.meshctl(&["job", "stop", "-detach", "-purge", name])?;
     }
@@ -128,21 +132,31 @@ pub(super) fn run(cluster: &Cluster, name: &str, kind: &str, edge: Option<u16>, 
     cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()]).map(drop)
 }
 
-fn answer(cluster: &Cluster, port: u16, wanted: &str) -> Result<String> {
+fn answer(cluster: &Cluster, job: &str, port: u16, wanted: &str) -> Result<String> {
     let url = format!("http://{}:{port}/", cluster.nodes[0].address);
     let answer = wait_for(&format!("port {port} to answer"), TIMEOUT, || {
         cluster.client.run(&["curl", "-sf", "--max-time", "2", &url]).map(Some)
-    })?;
+    });
+    let answer = answer.with_context(|| diagnosis(cluster, job).unwrap_or_else(|error| format!("{error:#}")))?;
     ensure!(answer.contains(wanted), "port {port} answered {answer:?}");
     Ok(answer.trim().to_owned())
 }
 
+/// The task's events and the routes, which the agents' logs do not show.
+fn diagnosis(cluster: &Cluster, job: &str) -> Result<String> {
+    let status = cluster.meshctl(&["alloc", "status", &allocation_id(cluster, job)?])?;
+    Ok(format!("{status}\n{}", cluster.meshctl(&["route"])?))
+}
+
+fn allocation_id(cluster: &Cluster, job: &str) -> Result<String> {
+    let path = format!("/v1/job/{job}/allocations");
+    let allocs: Value = serde_json::from_str(&cluster.meshctl(&["operator", "api", &path])?)?;
+    Ok(allocs[0]["ID"].as_str().context("no allocation")?.to_owned())
+}
+
 fn output_of(cluster: &Cluster, job: &str, wanted: &str) -> Result<String> {
     let log = wait_for("the script's output", TIMEOUT, || {
-        let path = format!("/v1/job/{job}/allocations");
-        let allocs: Value = serde_json::from_str(&cluster.meshctl(&["operator", "api", &path])?)?;
-        let id = allocs[0]["ID"].as_str().context("no allocation")?.to_owned();
-        let log = cluster.meshctl(&["alloc", "logs", &id])?;
+        let log = cluster.meshctl(&["alloc", "logs", &allocation_id(cluster, job)?])?;
         Ok(log.contains(wanted).then_some(log))
     })?;
     Ok(log.lines().collect::<Vec<_>>().join(", "))
