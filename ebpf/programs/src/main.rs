@@ -39,7 +39,7 @@
 //!   argument is the context. Everything else travels in [`abi::TailCallState`].
 //! - The verifier rejects reads of uninitialized stack bytes, which the compiler emits when it
 //!   copies an enum whose variants differ in size. Some results are therefore plain integers with a
-//!   reserved value.
+//!   reserved value. Recent kernels allow such reads, so the test `spills` looks for them.
 //! - It also rejects misaligned access to the stack, and computed addresses of the context's
 //!   fields. Volatile reads and writes keep the compiler from merging neighbouring accesses into
 //!   such ones.

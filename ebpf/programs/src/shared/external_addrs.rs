@@ -29,6 +29,17 @@ pub fn lookup(surrogate: Be32) -> Option<Ip6> {
     unsafe { EXTERNAL_ADDRS.get(surrogate) }.copied()
 }
 
+/// As [`lookup`], with `fallback` instead of `None`, whose uninitialized payload the compiler may
+/// read.
+#[inline(always)]
+pub fn lookup_or(surrogate: Be32, fallback: Ip6) -> Ip6 {
+    // SAFETY: as above.
+    match unsafe { EXTERNAL_ADDRS.get(surrogate) } {
+        Some(known) => *known,
+        None => fallback,
+    }
+}
+
 /// Records one half of the entry node's external address, which DSR replies need as their source. A
 /// tunnelled frame has room for only one half (`packet::ipv6::put_dsr_half`).
 #[inline(always)]

@@ -55,7 +55,7 @@ impl SockAddr for Inet6 {
             mapped if mapped.has_same_prefix(Ip6::MAPPED) => mapped.map_ipv4(addr),
             _ if addr == LOCALHOST => LOCALHOST_V6,
             _ if is_surrogate(addr) => {
-                external_backend_or(addr, external_addrs::lookup(addr).unwrap_or(overlay_prefix().map_ipv4(addr)))
+                external_backend_or(addr, external_addrs::lookup_or(addr, overlay_prefix().map_ipv4(addr)))
             }
             _ => overlay_prefix().map_ipv4(addr),
         };

@@ -236,52 +236,58 @@ fn try_xdp_v6_tunnel_icmp_frag(ctx: &XdpContext) -> Result<u32, Reason> {
     let state: &TailCallState = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
     let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
-    // An ICMPv6 error has a quote, and a later fragment has none.
-    let quoted = match Icmp::parse(&frame, L3, &ip) {
-        Icmp::Error(quoted) => Some(quoted),
-        _ if FragmentHeader::parse(&frame, L3, &ip).is_some_and(|fragment| !fragment.first) => None,
-        _ => return Err(Reason::TunnelMalformed),
-    };
-
-    // On the entry node, the packet is on its way back to a client.
-    if state.kind == Kind::Reply as u32 {
-        if let Some(quoted) = quoted.as_ref().filter(|_| is_port_unreachable(&frame, L3)) {
-            on_port_unreachable_v6(quoted, uplink);
+    match Icmp::parse(&frame, L3, &ip) {
+        Icmp::Error(quoted) => on_tunnelled_error(&mut frame, &ip, &quoted, state, uplink),
+        _ if FragmentHeader::parse(&frame, L3, &ip).is_some_and(|fragment| !fragment.first) => {
+            on_tunnelled_later_fragment(&mut frame, &ip, state, uplink)
         }
-        return reply_from_external_addr(&mut frame, &ip, quoted, uplink);
-    }
-
-    // On the backend's node, the packet is for the backend that the tunnel names.
-    let target = Target { addr: state.target, port: state.target_port, proto: state.proto };
-    match quoted {
-        Some(quoted) if quoted.proto == target.proto && quoted.src.has_same_prefix(uplink.ipv6_prefix) => {
-            deliver_error(&mut frame, &ip, &quoted, quoted.src.embedded_ipv4(), target, uplink, state.entry)
-        }
-        Some(_) => Err(Reason::TunnelMalformed),
-        None => {
-            put_destination(&mut frame, L3, uplink.ipv6_prefix.map_ipv4(target.addr)).ok_or(Reason::Truncated)?;
-            deliver_to(&mut frame, &ip, target.addr, uplink)
-        }
+        _ => Err(Reason::TunnelMalformed),
     }
 }
 
-/// Sends an ICMPv6 error or a later fragment to a client that connected to one of this node's
-/// external addresses. That address must become the packet's source.
 #[inline(always)]
-fn reply_from_external_addr(
+fn on_tunnelled_error(
     frame: &mut Frame<'_>,
     ip: &Ipv6,
-    quoted: Option<Quoted>,
+    quoted: &Quoted,
+    state: &TailCallState,
     uplink: &Uplink,
 ) -> Result<u32, Reason> {
-    let external = external_addrs::to_external(uplink, ip.src);
-    match quoted {
-        Some(quoted) => {
-            let new_quote = Quoted { dst: external, ..quoted };
-            rewrite_error(frame, L3, ip, &quoted, [external, ip.dst], &new_quote).ok_or(Reason::Truncated)?;
+    // On the entry node, the error is on its way back to a client. The external address that the
+    // client connected to must become its source.
+    if state.kind == Kind::Reply as u32 {
+        if is_port_unreachable(frame, L3) {
+            on_port_unreachable_v6(quoted, uplink);
         }
-        None => put_source(frame, L3, external).ok_or(Reason::Truncated)?,
+        let external = external_addrs::to_external(uplink, ip.src);
+        let new_quote = Quoted { dst: external, ..*quoted };
+        rewrite_error(frame, L3, ip, quoted, [external, ip.dst], &new_quote).ok_or(Reason::Truncated)?;
+        ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+        return send_routed(frame, ip, external, uplink);
     }
-    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
-    send_routed(frame, ip, external, uplink)
+
+    // On the backend's node, it is for the backend that the tunnel names.
+    let target = Target { addr: state.target, port: state.target_port, proto: state.proto };
+    if quoted.proto != target.proto || !quoted.src.has_same_prefix(uplink.ipv6_prefix) {
+        return Err(Reason::TunnelMalformed);
+    }
+    deliver_error(frame, ip, quoted, quoted.src.embedded_ipv4(), target, uplink, state.entry)
+}
+
+/// Takes the same two ways as [`on_tunnelled_error`].
+#[inline(always)]
+fn on_tunnelled_later_fragment(
+    frame: &mut Frame<'_>,
+    ip: &Ipv6,
+    state: &TailCallState,
+    uplink: &Uplink,
+) -> Result<u32, Reason> {
+    if state.kind == Kind::Reply as u32 {
+        let external = external_addrs::to_external(uplink, ip.src);
+        put_source(frame, L3, external).ok_or(Reason::Truncated)?;
+        ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+        return send_routed(frame, ip, external, uplink);
+    }
+    put_destination(frame, L3, uplink.ipv6_prefix.map_ipv4(state.target)).ok_or(Reason::Truncated)?;
+    deliver_to(frame, ip, state.target, uplink)
 }

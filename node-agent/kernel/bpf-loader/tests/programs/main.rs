@@ -10,4 +10,5 @@ mod http;
 mod ipv4;
 mod ipv6;
 mod machine;
+mod spills;
 mod table;
