@@ -83,10 +83,10 @@ pub fn run(kernels: &[Kernel]) -> Result<()> {
     setup::run()?;
     setup::ensure_installed(&[XZ])?;
     build::meshctl()?;
-    let tests: Vec<_> = suite::build(&["--package", "bpf-loader", "--package", "features"])?
-        .into_iter()
-        .filter(|test| TESTS.iter().any(|(name, _)| test.is(name)))
-        .collect();
+    // Naming the binary and `features` keeps the libraries that were compiled for those.
+    let mut arguments = vec!["--package", "bpf-loader", "--package", "meshctl", "--package", "features"];
+    arguments.extend(TESTS.iter().flat_map(|(name, _)| ["--test", name]));
+    let tests = suite::build(&arguments)?;
     ensure!(tests.len() == TESTS.len(), "cargo built {} of {} test programs", tests.len(), TESTS.len());
     tests.iter().try_for_each(check_names)?;
     let kernels = if kernels.is_empty() { Kernel::value_variants() } else { kernels };
