@@ -38,7 +38,10 @@ pub fn run(selection: &Selection, speed: Speed) -> Result<()> {
     let is_ours = |argument: &String| matches!(argument.as_str(), "--ignored" | "--include-ignored");
     ensure!(!selection.harness_arguments.iter().any(is_ours), "for the slow tests, run `cargo xtask slow-tests`");
     let workspace = workspace::packages()?;
-    let packages = selection.choose_packages(&workspace)?;
+    let mut packages = selection.choose_packages(&workspace)?;
+    if speed == Speed::Slow {
+        packages = with_slow_tests(packages)?;
+    }
     ebpf::update()?;
     let missing = prepare(&selected_conditions(selection, &packages)?, speed)?;
 
@@ -77,6 +80,17 @@ pub fn set_up() -> Result<()> {
     let missing = plan(&conditions, Speed::Normal)?.carry_out();
     ensure!(missing.lines().is_empty(), "some tests will be skipped:\n  {}", missing.lines().join("\n  "));
     Ok(())
+}
+
+/// Few packages have any, and the test programs of the others need not be built.
+fn with_slow_tests(packages: Vec<&Package>) -> Result<Vec<&Package>> {
+    let mut kept = Vec::new();
+    for package in packages {
+        if condition::in_sources(package)?.iter().any(|condition| condition.speed == Speed::Slow) {
+            kept.push(package);
+        }
+    }
+    Ok(kept)
 }
 
 /// For whole packages, the sources give the answer at once. Which tests a filter selects, only the built programs know.
