@@ -151,8 +151,15 @@ impl Results {
     pub fn add(&mut self, Measured { benchmark, run, rows }: Measured) -> Result<()> {
         run.check(&benchmark)?;
         let name = [vec![benchmark], run.arguments].concat().join(" ");
-        self.later_origins.insert(name.clone(), run.origin);
+        self.later_origins.insert(name.clone(), run.origin.clone());
         self.benchmarks.insert(name, rows);
+
+        // Once no result is left of the common origin, the newest run gives the next one. Parts keep their entries,
+        // by which `keep_parts` finds them.
+        if self.benchmarks.keys().all(|name| self.later_origins.contains_key(name)) {
+            self.origin = run.origin;
+        }
+        self.later_origins.retain(|name, origin| name.contains(' ') || *origin != self.origin);
         Ok(())
     }
 

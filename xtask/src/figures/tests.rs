@@ -73,3 +73,13 @@ fn a_part_has_a_block_of_its_own_for_as_long_as_it_is_shown() {
     let filled = fill("<!-- figures: lab local --><!-- end of figures -->", &results).unwrap();
     assert!(filled.contains("`cargo xtask bench lab local`, at commit"), "{filled}");
 }
+
+#[test]
+fn an_origin_is_forgotten_with_its_last_result() {
+    let mut results = Results::of(vec![run("dns", |_| ()), run("mesh", |_| ())]).unwrap();
+    results.add(run("dns", |run| run.origin.commit = "second".into())).unwrap();
+    assert_eq!(results.origin.commit, "0123abcd");
+    results.add(run("mesh", |run| run.origin.commit = "third".into())).unwrap();
+    assert_eq!(results.origin.commit, "third");
+    assert_eq!(results.later_origins.keys().collect::<Vec<_>>(), ["dns"]);
+}
