@@ -3,8 +3,8 @@
 use super::example_client::{fetch, send};
 use super::{Cluster, hints, print_status};
 use anyhow::{Context, Result, anyhow, ensure};
-use consul_api::ServiceEntry;
 use http_client::Method;
+use nomad_api::routes::RouteReport;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +18,9 @@ const REDUCED_JOB: &str = include_str!("../../../../examples/hello-raw-exec.noma
 const REDUCED_JOB_INGRESS: &str = "127.0.0.1:9999";
 
 /// The job's services, with their numbers of instances.
-const SERVICES: [(&str, usize); 2] = [("web", 2), ("front", 1)];
+const SERVICES: [(&str, usize); 2] = [("web", 2), (FRONT, 1)];
+/// The service that has the route `/`.
+const FRONT: &str = "front";
 
 /// The port that the job's `proto=tcp` tag opens.
 const TCP_PORT: u16 = 8081;
@@ -50,7 +52,7 @@ pub async fn run(cluster: &Cluster<'_>) -> Result<()> {
     tokio::task::spawn_blocking(move || register(&jobs, &source)).await?.context("failed to register the job")?;
 
     let route = format!("http://{}/", options.ingress);
-    let response = first_response(options.consul, &route).await?;
+    let response = first_response(options.http, &route).await?;
     let tcp_port = match cluster.reduced {
         None => format!(
             "TCP port:       http://{}:{TCP_PORT}/ (service web, balanced in the kernel)\n  ",
@@ -84,14 +86,11 @@ fn register(url: &str, source: &str) -> Result<()> {
 }
 
 /// Waits for all instances first, so that the route's counters do not start with failed requests.
-async fn first_response(consul: SocketAddr, route: &str) -> Result<String> {
+async fn first_response(api: SocketAddr, route: &str) -> Result<String> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let attempt = async || {
-        for (service, count) in SERVICES {
-            let passing = fetch(format!("http://{consul}/v1/health/service/{service}?passing")).await?;
-            let passing = serde_json::from_str::<Vec<ServiceEntry>>(&passing)?.len();
-            ensure!(passing >= count, "service {service} has {passing} of {count} healthy instances");
-        }
+        let report = fetch(format!("http://{api}/v1/mesh/routes")).await?;
+        check_ready(&serde_json::from_str(&report)?)?;
         fetch(route.to_owned()).await.with_context(|| format!("no response from {route}"))
     };
     loop {
@@ -102,9 +101,63 @@ async fn first_response(consul: SocketAddr, route: &str) -> Result<String> {
     }
 }
 
+/// Fails unless the node's data path and its ingress have all instances. Both learn of them later than the catalog does.
+fn check_ready(report: &RouteReport) -> Result<()> {
+    for (name, count) in SERVICES {
+        let service = report.services.iter().find(|service| service.name == name);
+        let service = service.with_context(|| format!("service {name} has no instances"))?;
+        let healthy =
+            service.backends.iter().filter(|backend| backend.proto == "tcp" && backend.state == "active").count();
+        ensure!(healthy >= count, "service {name} has {healthy} of {count} healthy instances");
+        ensure!(
+            name != FRONT || !service.http.is_empty(),
+            "the ingress has no route to service {name}; see the warnings above"
+        );
+        for route in &service.http {
+            let known = route.instances.len();
+            ensure!(known >= count, "route `{}` has {known} of {count} instances", route.route);
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nomad_api::routes::{HttpRoute, RouteBackend, RouteService};
+
+    fn service(name: &str, states: &[&str], in_ingress: Option<usize>) -> RouteService {
+        let backend = |state| -> RouteBackend {
+            let fields = json!({
+                "alloc_id": "a", "node": "n", "address": "127.0.0.1", "port": 80, "weight": 1, "state": state,
+                "ring_share": 0, "packets": 0, "bytes": 0, "flows": 0,
+            });
+            serde_json::from_value(fields).unwrap()
+        };
+        let route = in_ingress.map(|count| HttpRoute {
+            instances: (0..count).map(|index| (index.to_string(), 0.5)).collect(),
+            ..HttpRoute::default()
+        });
+        let backends = states.iter().map(backend).collect();
+        RouteService { name: name.to_owned(), backends, http: Vec::from_iter(route), ..RouteService::default() }
+    }
+
+    #[test]
+    fn the_first_request_waits_for_the_data_path_and_the_ingress() {
+        let is_ready = |front_in_ingress, second_web, web_in_ingress| {
+            let services = vec![
+                service("front", &["active"], front_in_ingress),
+                service("web", &["active", second_web], web_in_ingress),
+            ];
+            check_ready(&RouteReport { services, ..RouteReport::default() }).is_ok()
+        };
+        assert!(is_ready(Some(1), "active", Some(2)));
+        assert!(is_ready(Some(1), "active", None), "with a data path, web has no HTTP route");
+        assert!(!is_ready(None, "active", None));
+        assert!(!is_ready(Some(0), "active", Some(2)));
+        assert!(!is_ready(Some(1), "active", Some(1)));
+        assert!(!is_ready(Some(1), "critical", None));
+    }
 
     #[test]
     fn the_job_opens_the_port_that_is_printed() {
