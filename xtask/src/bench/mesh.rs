@@ -25,6 +25,8 @@ const PARTS: [&str; 5] = ["keep-alive", "large", "close", "outside", "memory"];
 const ROUNDS: usize = 9;
 /// The length of a sample.
 const SECONDS: u64 = 1;
+/// The same for sidecars that get a connection per request. Their first 64 handshakes alone can take over a second.
+const HANDSHAKE_SECONDS: u64 = 5;
 const KEEP_ALIVE: Load = Load::Kept { connections: 64 };
 
 const PAIR_TARGET: f64 = 1.2;
@@ -69,12 +71,13 @@ pub fn run(selected: &[String]) -> Result<()> {
         ("large", "1 MB bodies", "large", Load::Kept { connections: 8 }),
     ];
     for (_, name, path, load) in against_pairs.into_iter().filter(|(part, ..)| parts.has(part)) {
-        let [mesh, http, plain, pair, large_pair] = bench.rates(path, load)?;
+        let [mesh, http, plain, pair, large_pair] = bench.rates(bench.ways(), path, load)?;
         let row = Row::rate(name, "requests/s", mesh).baseline(pair).baseline(large_pair);
         report.add(row.reference(http).reference(plain).target_ratio(PAIR_TARGET));
     }
     if parts.has("close") {
-        let [mesh, http, plain, pair, _] = bench.rates("kilobyte", Load::ConnectionPerRequest)?;
+        let ways = [bench.mesh, bench.http, bench.plain, bench.pairs[0]];
+        let [mesh, http, plain, pair] = bench.rates(ways, "kilobyte", Load::ConnectionPerRequest)?;
         let row = Row::rate("a connection per request", "requests/s", mesh).baseline(plain);
         report.add(row.reference(http).reference(pair).target_ratio(CLOSE_TARGET));
     }
@@ -127,14 +130,14 @@ impl Bench {
                 web::wrk_when_connected(&self.client, &url, connections, Duration::from_secs(SECONDS))
             }
             Load::ConnectionPerRequest => {
-                web::wrk(&self.client, &url, &["-c64", "-H", "Connection: close"], &SECONDS.to_string())
+                let is_pair = self.pairs.iter().any(|pair| pair.1 == address);
+                let seconds = if is_pair { HANDSHAKE_SECONDS } else { SECONDS };
+                web::wrk(&self.client, &url, &["-c64", "-H", "Connection: close"], &seconds.to_string())
             }
         }
     }
 
-    /// A series for each of [`Self::ways`].
-    fn rates(&self, path: &str, load: Load) -> Result<[Series; 5]> {
-        let ways = self.ways();
+    fn rates<const N: usize>(&self, ways: [Way; N], path: &str, load: Load) -> Result<[Series; N]> {
         let samples = alternate(ROUNDS, &ways, |way| self.sample(*way, path, load))?;
         Ok(std::array::from_fn(|index| Series::new(ways[index].0, &samples[index])))
     }
