@@ -18,9 +18,7 @@ const REDUCED_JOB: &str = include_str!("../../../../examples/hello-raw-exec.noma
 const REDUCED_JOB_INGRESS: &str = "127.0.0.1:9999";
 
 /// The job's services, with their numbers of instances.
-const SERVICES: [(&str, usize); 2] = [("web", 2), (FRONT, 1)];
-/// The service that has the route `/`.
-const FRONT: &str = "front";
+const SERVICES: [(&str, usize); 2] = [("web", 2), ("front", 1)];
 
 /// The port that the job's `proto=tcp` tag opens.
 const TCP_PORT: u16 = 8081;
@@ -52,7 +50,8 @@ pub async fn run(cluster: &Cluster<'_>) -> Result<()> {
     tokio::task::spawn_blocking(move || register(&jobs, &source)).await?.context("failed to register the job")?;
 
     let route = format!("http://{}/", options.ingress);
-    let response = first_response(options.http, &route).await?;
+    let routed: &[&str] = if cluster.reduced.is_some() { &["front", "web"] } else { &["front"] };
+    let response = first_response(options.http, &route, routed).await?;
     let tcp_port = match cluster.reduced {
         None => format!(
             "TCP port:       http://{}:{TCP_PORT}/ (service web, balanced in the kernel)\n  ",
@@ -86,11 +85,11 @@ fn register(url: &str, source: &str) -> Result<()> {
 }
 
 /// Waits for all instances first, so that the route's counters do not start with failed requests.
-async fn first_response(api: SocketAddr, route: &str) -> Result<String> {
+async fn first_response(api: SocketAddr, route: &str, routed: &[&str]) -> Result<String> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let attempt = async || {
         let report = fetch(format!("http://{api}/v1/mesh/routes")).await?;
-        check_ready(&serde_json::from_str(&report)?)?;
+        check_ready(&serde_json::from_str(&report)?, routed)?;
         fetch(route.to_owned()).await.with_context(|| format!("no response from {route}"))
     };
     loop {
@@ -102,7 +101,8 @@ async fn first_response(api: SocketAddr, route: &str) -> Result<String> {
 }
 
 /// Fails unless the node's data path and its ingress have all instances. Both learn of them later than the catalog does.
-fn check_ready(report: &RouteReport) -> Result<()> {
+/// `routed` names the services that have an HTTP route.
+fn check_ready(report: &RouteReport, routed: &[&str]) -> Result<()> {
     for (name, count) in SERVICES {
         let service = report.services.iter().find(|service| service.name == name);
         let service = service.with_context(|| format!("service {name} has no instances"))?;
@@ -110,7 +110,7 @@ fn check_ready(report: &RouteReport) -> Result<()> {
             service.backends.iter().filter(|backend| backend.proto == "tcp" && backend.state == "active").count();
         ensure!(healthy >= count, "service {name} has {healthy} of {count} healthy instances");
         ensure!(
-            name != FRONT || !service.http.is_empty(),
+            !routed.contains(&name) || !service.http.is_empty(),
             "the ingress has no route to service {name}; see the warnings above"
         );
         for route in &service.http {
@@ -149,7 +149,7 @@ mod tests {
                 service("front", &["active"], front_in_ingress),
                 service("web", &["active", second_web], web_in_ingress),
             ];
-            check_ready(&RouteReport { services, ..RouteReport::default() }).is_ok()
+            check_ready(&RouteReport { services, ..RouteReport::default() }, &["front"]).is_ok()
         };
         assert!(is_ready(Some(1), "active", Some(2)));
         assert!(is_ready(Some(1), "active", None), "with a data path, web has no HTTP route");
@@ -157,6 +157,13 @@ mod tests {
         assert!(!is_ready(Some(0), "active", Some(2)));
         assert!(!is_ready(Some(1), "active", Some(1)));
         assert!(!is_ready(Some(1), "critical", None));
+    }
+
+    #[test]
+    fn the_reduced_job_also_waits_for_the_route_to_web() {
+        let services = vec![service("front", &["active"], Some(1)), service("web", &["active"; 2], None)];
+        let error = check_ready(&RouteReport { services, ..RouteReport::default() }, &["front", "web"]).unwrap_err();
+        assert!(error.to_string().contains("no route to service web"), "{error}");
     }
 
     #[test]
