@@ -320,6 +320,16 @@ impl Cluster {
         })
     }
 
+    /// Returns the path of a file that all agents read. It is written only once, because an agent that has just been
+    /// started may be reading it.
+    fn shared_settings(&self, name: &str, text: &str) -> Result<String> {
+        let file = self.lab.dir().join(name);
+        if !file.exists() {
+            fs::write(&file, text)?;
+        }
+        Ok(file.to_string_lossy().into_owned())
+    }
+
     /// Starts one agent. Without a token it uses the certificate in its data directory.
     pub fn start_agent(&mut self, index: usize, token: Option<&str>) -> Result<()> {
         let servers: Vec<String> = (0..self.servers.len()).map(|server| self.rpc(server)).collect();
@@ -330,13 +340,10 @@ impl Cluster {
         let servers = servers.join(",");
         let mut words =
             vec![&*binary, "agent", "run", "--data-dir", &data_dir, "--name", &node.name, "--servers", &servers];
-        let settings = self.lab.dir().join("agents.hcl");
-        fs::write(&settings, AGENT_SETTINGS)?;
-        let settings = settings.to_string_lossy();
+        let settings = self.shared_settings("agents.hcl", AGENT_SETTINGS)?;
         words.extend(["--config", &settings]);
-        let no_pressure = self.lab.dir().join("no-cpu-pressure.hcl").to_string_lossy().into_owned();
+        let no_pressure = self.shared_settings("no-cpu-pressure.hcl", NO_CPU_PRESSURE)?;
         if self.binary.is_none() {
-            fs::write(&no_pressure, NO_CPU_PRESSURE)?;
             words.extend(["--config", &no_pressure]);
         }
         words.extend(["--advertise", &node.address, "--uplink", "eth0", "--pin-root", &pin_root]);
