@@ -245,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_word_selects_one_part_or_all_of_a_command() {
-        let expected = ["upgrade-0.1.0", "upgrade-0.2.0", "upgrade-0.3.0", "upgrade-strict-mesh", "bench-dns"];
+        let expected =
+            ["upgrade-0.1.0", "upgrade-0.2.0", "upgrade-0.3.0", "upgrade-0.4.0", "upgrade-strict-mesh", "bench-dns"];
         assert_eq!(selected(&["bench-dns", "upgrade"]).unwrap(), expected);
         assert!(selected(&["upgrade-0.1"]).unwrap_err().to_string().contains("there are: dist, acceptance-files"));
     }
