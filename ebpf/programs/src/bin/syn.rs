@@ -46,10 +46,14 @@ pub fn hold_syn(ctx: SkBuffContext) -> i64 {
 #[inline(always)]
 fn report(ctx: &SkBuffContext, tcp_len: u32) -> Option<()> {
     let mut syn = HeldSyn { listener: [0; 8], ip: [0; 40], tcp: [0; 64] };
-    let tcp_len = barrier_var(tcp_len);
-    if !(TCP..=syn.tcp.len()).contains(&(tcp_len as usize)) {
+    // The verifier has to see that the length is neither zero nor too large. The compiler would
+    // check a range on a copy, from which the verifiers of Linux 6.1 and 6.12 learn nothing about
+    // the original. So the length is computed from the value that was checked.
+    let options_len = barrier_var(tcp_len.wrapping_sub(TCP as u32));
+    if options_len > (syn.tcp.len() - TCP) as u32 {
         return None;
     }
+    let tcp_len = TCP as u32 + options_len;
     let skb = ctx.as_ptr();
     // SAFETY: the helpers take this program type's context, and write within the arrays. While a
     // filter runs, the packet's socket is the one that is filtered.
