@@ -21,6 +21,7 @@ pub struct Options {
     #[command(flatten)]
     scope: Scope,
     /// A URL such as http://shop.test/cart; or a service, for a packet to the first address that it has on the node
+    #[expect(rustdoc::bare_urls, reason = "this is the help text")]
     #[arg(value_name = "URL|SERVICE", required_unless_present = "dst", conflicts_with = "dst")]
     target: Option<String>,
     /// The destination address of a packet

@@ -2,8 +2,8 @@
 //!
 //! A command carries everything that its application needs, including time and ids: applying must be
 //! deterministic, so it has neither a clock nor random numbers. `feature_level` is the lowest of the
-//! [`features`] levels that understands the command. A server refuses to propose commands above the cluster's level,
-//! and halts on a committed command that it does not understand.
+//! [`crate::features`] levels that understands the command. A server refuses to propose commands above the cluster's
+//! level, and halts on a committed command that it does not understand.
 
 mod feature_level;
 

@@ -1,7 +1,7 @@
 //! Dynamic host volumes: directories of a node that are created or registered through the API.
 //!
 //! The catalog's record says who may mount a volume, and the node's agent reports whether it has it. The catalog
-//! combines the two in the node's [`OfferedVolume`], so that placement only has to look at nodes.
+//! combines the two in the node's [`model::OfferedVolume`], so that placement only has to look at nodes.
 
 use crate::volume::relocation::{MovePolicy, MoveStage, Relocation};
 use model::node::dynamic_volume::MKDIR_PLUGIN;

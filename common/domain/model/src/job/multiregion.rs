@@ -1,5 +1,5 @@
 //! Jobs that run in several regions. Each region stores its own copy of the job, with the values of its `region` block,
-//! and its own [`RegionalState`].
+//! and its own `cluster_state::RegionalState`.
 
 use crate::job::deployment::DeploymentStatus;
 use crate::job::{Job, TaskGroup};

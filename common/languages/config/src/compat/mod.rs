@@ -96,7 +96,7 @@ pub fn merge(translations: &[&str]) -> Result<String, ConfigError> {
     merge_texts(translations).map(|(document, _)| document.to_hcl())
 }
 
-/// Where [`merge`] has to choose between two values.
+/// Where [`merge()`] has to choose between two values.
 pub fn merge_warnings(translations: &[&str]) -> Vec<String> {
     let warnings = merge_texts(translations).map(|(_, warnings)| warnings).unwrap_or_default();
     warnings.into_iter().map(|warning| warning.message).collect()

@@ -13,7 +13,7 @@ use server::ServerState;
 use std::sync::Arc;
 
 /// Makes a [`Handler`] of an `async fn` whose arguments are axum's extractors, and which returns an
-/// [`ApiResult`](crate::response::ApiResult).
+/// [`ApiResult`].
 #[macro_export]
 macro_rules! handler {
     ($function:path) => {

@@ -23,7 +23,7 @@ pub struct Mesh {
 
 impl Mesh {
     /// The index at which a config entry or an intention last changed. Such changes also advance
-    /// [`Table::Cluster`](model::Table::Cluster).
+    /// [`Table::Cluster`](cluster_state::Table::Cluster).
     pub fn config_index(&self) -> Index {
         self.state.config_index
     }

@@ -1,4 +1,4 @@
-//! Collects a running task's [`Findings`](model::Findings): where the allocation listens and whether it accepts
+//! Collects a running task's [`Findings`]: where the allocation listens and whether it accepts
 //! connections there, whether the task is throttled or loses processes, what the egress policy has denied, and
 //! whether a volume's disk is full.
 //!

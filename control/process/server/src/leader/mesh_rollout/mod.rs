@@ -1,5 +1,5 @@
 //! Takes the nodes from the stage that they are at to the mTLS mode that is asked for. The decisions are in
-//! [`model::mesh::rollout`].
+//! [`cluster_state::mesh::rollout`].
 //!
 //! The stages are replicated, and agents repeat their progress in every heartbeat, so a new leader continues where the
 //! last one was.
