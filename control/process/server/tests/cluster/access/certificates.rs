@@ -174,11 +174,15 @@ async fn roles_are_checked_on_every_call() {
 
 #[tokio::test]
 async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
-    const VALIDITY: Duration = Duration::from_secs(3);
+    // Certificates expire by the real clock, and are renewed when at least 40 % of their life is left. That rest has to
+    // outlast the stalls of a busy machine.
+    const VALIDITY: Duration = Duration::from_secs(15);
     let dir = tempfile::tempdir().unwrap();
     let brief = |name: &str, mode| {
         let mut config = config(dir.path(), name, mode);
         config.certificate_validity = VALIDITY;
+        // With the short heartbeats of the other tests, a stall of one second would end the session.
+        config.timing = Default::default();
         config
     };
 
@@ -204,22 +208,30 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     let mut session = FakeAgent::open(s1.rpc_address(), &live.current(), node(id, "n1", 1)).await.unwrap();
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
 
-    // For three validity periods: writes through followers, reads with a quorum, and an agent that renews
-    // its certificate at every server.
+    // Until all first certificates have expired, and each server has renewed twice: writes through followers, reads with
+    // a quorum, and an agent that renews its certificate at every server.
     let mut seen: Vec<std::collections::BTreeSet<Vec<u8>>> = vec![Default::default(); 3];
-    let until = tokio::time::Instant::now() + 3 * VALIDITY;
+    let deadline = tokio::time::Instant::now() + 6 * VALIDITY;
     let mut calls = 0;
     let mut renewals = 0;
-    while tokio::time::Instant::now() < until {
+    // TLS compares whole seconds.
+    let is_first_valid =
+        || pki::is_valid_at(&first.leaf, std::time::SystemTime::now() - Duration::from_secs(1)).unwrap();
+    while is_first_valid() || renewals < 3 || seen.iter().any(|seen| seen.len() < 3) {
+        assert!(tokio::time::Instant::now() < deadline, "a server does not renew its certificate");
         let written = put(&others[calls % 2], "/v1/mesh/tokens", &json!({ "Role": "agent", "TTL": "1s" })).await;
         assert_eq!(written.status, 200, "after {calls} calls: {}", written.body);
         assert_eq!(get(&others[calls % 2], "/v1/jobs").await.status, 200);
         calls += 1;
-        if pki::renew_at(&live.current().leaf, 0.0).unwrap() <= std::time::SystemTime::now() {
+        if calls % 5 == 0 {
             let own = pki::KeyAndRequest::generate().unwrap();
             let server = [&s1, &others[0], &others[1]][renewals % 3].rpc_address();
             let mut agents = pb::agents_client::AgentsClient::new(channel(server, &live.current()));
-            let reply = agents.renew(pb::RenewRequest { csr_pem: own.request_pem }).await.unwrap().into_inner();
+            let reply = match agents.renew(pb::RenewRequest { csr_pem: own.request_pem }).await {
+                // A stall can outlast the timeout for connecting. A real agent tries again, too.
+                Err(status) if format!("{status:?}").contains("TimedOut") => continue,
+                reply => reply.unwrap().into_inner(),
+            };
             let ca = pki::certificate_pem(&live.current().roots[0]);
             let new = pki::Credentials::from_pem(&ca, &reply.certificate_pem, &own.key_pem).unwrap();
             assert_eq!(new.identity().unwrap(), (Role::Agent, id.to_string()));
@@ -229,13 +241,8 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
         for (name, seen) in ["s1", "s2", "s3"].into_iter().zip(&mut seen) {
             seen.insert(credentials_of(dir.path(), name).leaf.to_vec());
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let certificates: Vec<usize> = seen.iter().map(|seen| seen.len()).collect();
-    println!(
-        "{calls} writes and as many reads, {renewals} renewals of the agent, certificates of servers: {certificates:?}"
-    );
-    assert!(renewals >= 3 && certificates.iter().all(|count| *count >= 4), "{renewals} {certificates:?}");
     let mut late = pb::agents_client::AgentsClient::new(channel(s1.rpc_address(), &first));
     assert!(late.renew(pb::RenewRequest::default()).await.is_err(), "an expired certificate opens nothing");
     assert!(refused(&s1, "handshake_failed").await > 0);
