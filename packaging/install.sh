@@ -63,7 +63,7 @@ check_machine() {
 
 # The program probes the kernel's features. The version number would not show a distribution's backports.
 check_kernel() {
-	problem=$("$meshctl" doctor -uplink "$interface" | sed -n 's/^kernel  *problem  *//p')
+	problem=$("$meshctl" doctor -uplink "$interface" | sed -nE 's/^(kernel|bpf programs) +problem +//p')
 	[ -z "$problem" ] || fail "$problem, which an agent needs: boot a newer kernel, or set MESHCTL_ROLE=server"
 }
 

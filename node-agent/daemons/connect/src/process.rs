@@ -398,7 +398,8 @@ impl Process {
         let counts = self.shared.stats.snapshot();
         let http_events = self.http.events();
         let sites = self.tables.gateways.status();
-        let mut status = Status { problems, has_rules, counts, http_events, sites, ..Status::default() };
+        let load_failures = bpf_loader::load_failures();
+        let mut status = Status { problems, has_rules, counts, http_events, sites, load_failures, ..Status::default() };
         self.keys.add_signing_requests(SystemTime::now(), &mut status);
         status
     }

@@ -284,6 +284,8 @@ pub struct Status {
     pub http_events: HttpEvents,
     /// On a gateway: its peers.
     pub sites: Vec<SiteStatus>,
+    /// The eBPF programs that the kernel has refused to this process.
+    pub load_failures: Vec<String>,
 }
 
 /// Connections since the process started, or since there were none for a day.

@@ -45,6 +45,7 @@ use crate::{
         pins::{Found, Pins, Tables},
     },
     error,
+    loading::{self, constants::Constants},
     maps::{Maps, dns::DnsTable, events::EventSelector, flows, traffic::TrafficTable},
     netdev::{self, InterfaceError},
     sock_diag::{
@@ -509,9 +510,7 @@ fn current_netns() -> Result<fs::File, KernelError> {
 }
 
 fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> Result<Ebpf, KernelError> {
-    let features = config.features;
-    let [fragments, set_retval, events_enabled] =
-        [features.multi_buffer, features.set_retval, events_enabled].map(u32::from);
+    let constants = Constants::of(config, events_enabled).values();
     let [cache, flows] = [tables.backend_cache, tables.flows].map(|bits| 1_u32 << bits);
     let mut loader = EbpfLoader::new();
     loader.map_max_entries(maps::ENTRY_FLOWS, cache).map_max_entries(maps::FLOWS, flows);
@@ -522,31 +521,15 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     }
     let [entry_mask, flow_mask] = [cache - 1, flows - 1];
     loader.override_global("ENTRY_MASK", &entry_mask, true).override_global("FLOW_MASK", &flow_mask, true);
-    let unit_bits = abi::Stamp::bits(sys::jiffy());
-    loader.override_global("HAS_MULTI_BUFFER", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
-    let snat_port_min = u32::from(config.snat_port_min);
-    let counting = config.counting as u32;
-    loader.override_global("HAS_SET_RETVAL", &set_retval, true).override_global(
-        "EVENTS_ENABLED",
-        &events_enabled,
-        true,
-    );
-    loader.override_global("SNAT_PORT_MIN", &snat_port_min, true).override_global("COUNTING", &counting, true);
-    let [dns_addr, dns_port, dns_rate_limit] =
-        config.dns.map_or([0; 3], |dns| [dns.address.ip().to_bits(), dns.address.port().into(), dns.rate_limit]);
-    loader.override_global("DNS_LISTEN_ADDR", &dns_addr, true).override_global("DNS_LISTEN_PORT", &dns_port, true);
-    loader.override_global("DNS_RATE_LIMIT", &dns_rate_limit, true);
+    for (name, value) in &constants {
+        loader.override_global(name, value, true);
+    }
     let agent_cgroup = own_cgroup(&config.cgroup_root).unwrap_or_default();
     loader.override_global("AGENT_CGROUP", &agent_cgroup, true);
-    if let Some(wireguard) = &config.wireguard {
-        loader.override_global("WIREGUARD_DEVICE", &wireguard.device, true);
-        loader.override_global("WIREGUARD_TC_END", &wireguard.tc_end, true);
-        loader.override_global("WIREGUARD_XDP_END", &wireguard.xdp_end, true);
-    }
     for map in pins::persistent_maps() {
         loader.map_pin_path(map, pins.map(map));
     }
-    let mut object = loader.load(&crate::object_for(features))?;
+    let mut object = loading::object("datapath", &mut loader, &crate::adapted_to(config.features, crate::object()))?;
     load_programs(&mut object)?;
     Ok(object)
 }
@@ -576,7 +559,7 @@ fn load_programs(object: &mut Ebpf) -> Result<(), KernelError> {
     let next = || waiting.lock().next();
     let work = || {
         while let Some((name, program)) = next() {
-            load_program(program).map_err(|e| error::load(name, e))?;
+            loading::ensure_loaded(program, name)?;
         }
         Ok(())
     };
@@ -584,18 +567,6 @@ fn load_programs(object: &mut Ebpf) -> Result<(), KernelError> {
         let loaders: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         loaders.into_iter().try_for_each(|loader| loader.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
-}
-
-fn load_program(program: &mut Program) -> Result<(), ProgramError> {
-    match program {
-        Program::Xdp(program) => program.load(),
-        Program::SchedClassifier(program) => program.load(),
-        Program::CgroupSockAddr(program) => program.load(),
-        Program::CgroupSkb(program) => program.load(),
-        Program::SockOps(program) => program.load(),
-        Program::SkLookup(program) => program.load(),
-        _ => Err(ProgramError::UnexpectedProgramType),
-    }
 }
 
 pub(crate) fn program<'a, P>(object: &'a mut Ebpf, name: &'static str) -> Result<P, KernelError>
@@ -639,6 +610,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::trial;
 
     /// BPF bytecode is portable, so this machine's verifier can check the other architecture's object.
     #[test]
@@ -648,8 +620,7 @@ mod tests {
         // BPF_STX | BPF_ATOMIC | BPF_DW, with BPF_XCHG as the operation.
         let is_exchange = |instruction: &[u8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
         assert!(ARM64.0.chunks_exact(8).any(is_exchange));
-        let mut object = Ebpf::load(&ARM64.0).unwrap();
-        load_programs(&mut object).unwrap();
-        load_program(object.program_mut(name::TC_STRICT).unwrap()).unwrap();
+        let report = trial::of_object(ARM64.0.to_vec(), trial::Options::Off);
+        assert!(report.failures.is_empty() && report.loaded > program_names().count(), "{report:?}");
     }
 }

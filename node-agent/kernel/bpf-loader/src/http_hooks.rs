@@ -34,11 +34,11 @@ use crate::{
         clsact, pins,
         tc_link::{self, Position},
     },
-    error,
+    error, loading,
     netdev::in_netns,
 };
 
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/http.bpf.o"));
+pub(crate) static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/http.bpf.o"));
 
 /// The directory beside the data path's maps and links.
 pub(crate) const DIRECTORY: &str = "http";
@@ -114,12 +114,11 @@ impl HttpHooks {
         for map in [http::LISTENERS, http::COUNTERS, http::CONNECTIONS, http::PROGRAMS] {
             loader.map_pin_path(map, directory.join(format!("{map}-{}", http::LAYOUT)));
         }
-        let mut object = loader.load(&OBJECT.0)?;
+        let mut object = loading::object("http", &mut loader, &OBJECT.0)?;
 
         let mut tail_calls: ProgramArray<MapData> = take_map(&mut object, http::PROGRAMS)?;
         for (name, index, _) in PROGRAMS {
-            let program = program(&mut object, name)?;
-            program.load().map_err(|source| error::load(name, source))?;
+            let program: &mut SchedClassifier = loading::program(&mut object, name)?;
             let fd = program.fd().map_err(|source| error::load(name, source))?;
             tail_calls.set(index, fd, 0).map_err(error::on_map(http::PROGRAMS))?;
         }

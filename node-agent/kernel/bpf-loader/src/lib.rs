@@ -20,6 +20,7 @@ mod datapath;
 mod egress;
 mod error;
 mod http_hooks;
+mod loading;
 mod maps;
 mod masquerade;
 mod mesh_sockets;
@@ -44,6 +45,7 @@ pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
 pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};
 pub use error::KernelError;
 pub use http_hooks::{HookError, HookedInterface, HttpConnection, HttpHooks, remove_http_filters};
+pub use loading::{load_failures, trial};
 pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
 pub use maps::flows::{FlowPhase, FlowPressure};
@@ -80,11 +82,10 @@ pub fn object() -> Vec<u8> {
     object
 }
 
-/// The object file for a kernel with these features. Without multi-buffer XDP, the sections whose name requests it
-/// are renamed, so that drivers refuse native mode with a large MTU.
-fn object_for(features: Features) -> Vec<u8> {
+/// Prepares an object file for a kernel with these features. Without multi-buffer XDP, the sections whose name
+/// requests it are renamed, so that drivers refuse native mode with a large MTU.
+fn adapted_to(features: Features, mut object: Vec<u8>) -> Vec<u8> {
     const FRAGS_SECTION: &[u8] = b"xdp.frags\0";
-    let mut object = object();
     if !features.multi_buffer {
         let offsets = object.windows(FRAGS_SECTION.len()).enumerate().filter(|(_, name)| *name == FRAGS_SECTION);
         for at in offsets.map(|(at, _)| at).collect::<Vec<_>>() {

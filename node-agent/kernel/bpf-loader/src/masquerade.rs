@@ -28,15 +28,16 @@ use nix::net::if_::if_nameindex;
 use crate::{
     Aligned, Config, FlowPressure, KernelError,
     datapath::{
-        clsact, pins, program,
+        clsact, pins,
         tc_link::{self, Position},
     },
-    error::{self, on_map},
+    error::on_map,
+    loading,
     maps::mmap::Mapped,
     sys,
 };
 
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/masquerade.bpf.o"));
+pub(crate) static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/masquerade.bpf.o"));
 
 /// The directory beside the data path's maps and links.
 pub(crate) const DIRECTORY: &str = "masquerade";
@@ -90,10 +91,9 @@ impl MasqueradePrograms {
         for map in [layout::SETTINGS, layout::FLOWS, layout::FRAGMENTS, layout::EXHAUSTED] {
             loader.map_pin_path(map, directory.join(map));
         }
-        let mut object = loader.load(&OBJECT.0)?;
+        let mut object = loading::object("masquerade", &mut loader, &OBJECT.0)?;
         for (name, direction) in PROGRAMS {
-            let program: &mut SchedClassifier = program(&mut object, name)?;
-            program.load().map_err(|source| error::load(name, source))?;
+            let program: &mut SchedClassifier = loading::program(&mut object, name)?;
             let position = Position { direction, priority: PRIORITY };
             tc_link::attach(program, name, uplink, position, &directory.join(name), self.filter_handle)?;
         }

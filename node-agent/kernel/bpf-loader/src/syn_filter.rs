@@ -25,9 +25,9 @@ use nix::sys::socket::{
 };
 use packet::{IPV4, TCP, TCP_ACK, TCP_RST};
 
-use crate::{Aligned, KernelError, error, sys};
+use crate::{Aligned, KernelError, error, loading, sys};
 
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/syn.bpf.o"));
+pub(crate) static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/syn.bpf.o"));
 
 const HOP_LIMIT: u8 = 64;
 
@@ -65,12 +65,8 @@ pub struct Syn {
 impl SynFilter {
     pub fn load() -> Result<(Self, SynQueue), KernelError> {
         // The program needs no types of the kernel, and reading those would take megabytes.
-        let mut object = EbpfLoader::new().btf(None).load(&OBJECT.0)?;
-        let program = object.program_mut(SYN_FILTER);
-        let program = program.ok_or(KernelError::Missing { what: "program", name: SYN_FILTER })?;
-        <&mut SocketFilter>::try_from(program)
-            .and_then(SocketFilter::load)
-            .map_err(|source| error::load(SYN_FILTER, source))?;
+        let mut object = loading::object("syn", EbpfLoader::new().btf(None), &OBJECT.0)?;
+        loading::program::<&mut SocketFilter>(&mut object, SYN_FILTER)?;
         let map = object.take_map(HELD_SYNS).ok_or(KernelError::Missing { what: "map", name: HELD_SYNS })?;
         let queue = RingBuf::try_from(map).map_err(error::on_map(HELD_SYNS))?;
         Ok((Self(object), SynQueue(queue)))

@@ -153,6 +153,11 @@ fn the_kernel_is_judged_by_its_features_and_not_by_its_number() -> Result<()> {
         &[settings[0], settings[1], ("MESHCTL_SKIP_DOWNLOAD", "1")],
         "lacks sk_lookup programs, which an agent",
     )?;
+    program(
+        &host.path("bin/meshctl"),
+        "#!/bin/sh\necho 'bpf programs  problem  the kernel refuses a program'; exit 1",
+    )?;
+    host.refuses(&[settings[0], settings[1], ("MESHCTL_SKIP_DOWNLOAD", "1")], "refuses a program, which an agent")?;
     fs::remove_file(host.path("bin/meshctl"))?;
 
     program(&host.path("bin/uname"), "#!/bin/sh\n[ \"$1\" = -r ] && echo 5.14.0-570.el9 || /usr/bin/uname \"$@\"")?;

@@ -27,6 +27,7 @@ mod masquerade;
 mod mesh;
 mod mtu;
 mod pushed_images;
+mod refused_programs;
 mod repairs;
 mod servers;
 mod stress;

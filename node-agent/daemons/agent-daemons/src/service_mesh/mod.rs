@@ -90,6 +90,7 @@ struct MeshStatus {
     counts: Option<Vec<ConnectionStats>>,
     http_events: connect::HttpEvents,
     sites: Vec<connect::SiteStatus>,
+    load_failures: Vec<String>,
 }
 
 impl ServiceMesh {
@@ -165,6 +166,11 @@ impl ServiceMesh {
     /// To which other nodes this one cannot open tunnels, and why.
     pub fn path_problem(&self) -> Option<String> {
         self.paths.borrow().problem.clone()
+    }
+
+    /// The eBPF programs that the proxy runs without.
+    pub fn load_failures(&self) -> Vec<String> {
+        self.status.borrow().load_failures.iter().map(|failure| format!("the mesh proxy {failure}")).collect()
     }
 
     /// On a gateway: why it cannot reach other sites.

@@ -247,6 +247,7 @@ impl Reconciler {
             counts: Some(response.counts),
             http_events: response.http_events,
             sites: response.sites,
+            load_failures: response.load_failures,
         };
         if let Some((before, now)) = self.status.borrow().counts.as_ref().zip(status.counts.as_ref()) {
             log_failures(before, now);

@@ -23,7 +23,7 @@ use crate::{
         clsact::{self, Hook},
         pins, tc_link,
     },
-    error,
+    error, loading,
     netdev::{rtnetlink, settings},
     sys,
 };
@@ -283,9 +283,8 @@ impl Datapath {
         if !self.config.features.tcx {
             return Ok(None);
         }
-        let program: &mut SchedClassifier = program(&mut self.object, name::TC_DROP_ALL)?;
+        let program: &mut SchedClassifier = loading::program(&mut self.object, name::TC_DROP_ALL)?;
         let failed = |e| error::attach(name::TC_DROP_ALL, interface, e);
-        program.load().map_err(failed)?;
         let options = TcAttachOptions::TcxOrder(aya::programs::LinkOrder::default());
         let link = program.attach_with_options(interface, TcAttachType::Ingress, options).map_err(failed)?;
         let link = program.take_link(link).map_err(failed)?;

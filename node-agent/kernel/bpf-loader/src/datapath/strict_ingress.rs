@@ -12,9 +12,9 @@ use nix::net::if_::if_nametoindex;
 use super::{
     Datapath,
     clsact::{self, Hook},
-    pins, program,
+    pins,
 };
-use crate::{KernelError, PreflightError, error};
+use crate::{KernelError, PreflightError, loading};
 
 pub(crate) const DIRECTORY: &str = "strict";
 /// Stands for the node's own network namespace among those of allocations, which go by the index of their veth.
@@ -29,10 +29,7 @@ impl Datapath {
         }
         let ifindex = if_nametoindex(uplink).map_err(|_| PreflightError::NoInterface(uplink.to_owned()))?;
         fs::create_dir_all(&directory).map_err(|source| KernelError::Path { path: directory.clone(), source })?;
-        let program: &mut SchedClassifier = program(&mut self.object, name::TC_STRICT)?;
-        if program.fd().is_err() {
-            program.load().map_err(|source| error::load(name::TC_STRICT, source))?;
-        }
+        let program: &mut SchedClassifier = loading::program(&mut self.object, name::TC_STRICT)?;
         let hook = Hook { ifindex, direction: TcAttachType::Ingress };
         if self.config.features.tcx {
             self.attach_tcx(name::TC_STRICT, ifindex, hook.direction, &directory.join(name::TC_STRICT))

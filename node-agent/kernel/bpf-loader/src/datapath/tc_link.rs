@@ -11,8 +11,8 @@ use aya::{
 };
 use nix::net::if_::if_indextoname;
 
-use super::{clsact, pins, program};
-use crate::{Config, KernelError, error};
+use super::{clsact, pins};
+use crate::{Config, KernelError, error, loading};
 
 /// Where a program runs at an interface. One with a lower priority than the data path's comes first, and others last.
 #[derive(Clone, Copy, Debug)]
@@ -38,8 +38,7 @@ pub(crate) fn attach_first(
     directory: &Path,
     filter_handle: Option<TcHandle>,
 ) -> Result<(), KernelError> {
-    let program: &mut SchedClassifier = program(object, name)?;
-    program.load().map_err(|source| error::load(name, source))?;
+    let program: &mut SchedClassifier = loading::program(object, name)?;
     attach(program, name, ifindex, FIRST_AT_INGRESS, &directory.join(name), filter_handle)
 }
 

@@ -13,7 +13,7 @@ use super::{
     clsact::{self, Hook},
     pins, program,
 };
-use crate::{KernelError, error, sys};
+use crate::{KernelError, error, loading, sys};
 
 pub(crate) const DIRECTORY: &str = "wireguard";
 const INTERFACE: &str = "the WireGuard veth pair";
@@ -45,10 +45,7 @@ impl Datapath {
     }
 
     fn attach_ingress(&mut self, name: &'static str, ifindex: u32, directory: &Path) -> Result<(), KernelError> {
-        let program: &mut SchedClassifier = program(&mut self.object, name)?;
-        if program.fd().is_err() {
-            program.load().map_err(|source| error::load(name, source))?;
-        }
+        let program: &mut SchedClassifier = loading::program(&mut self.object, name)?;
         let hook = Hook { ifindex, direction: TcAttachType::Ingress };
         let pin = directory.join(name);
         if self.config.features.tcx {

@@ -36,11 +36,12 @@ use crate::{
         tc_link::{attach_first, filter_handle},
     },
     error::on_map,
+    loading,
     netdev::in_netns,
     sys,
 };
 
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../../objects/egress.bpf.o"));
+pub(crate) static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../../objects/egress.bpf.o"));
 
 /// The directory beside the data path's maps and links.
 pub(crate) const DIRECTORY: &str = "egress";
@@ -150,7 +151,7 @@ impl EgressFilters {
         for map in [maps::EGRESS_RULES, maps::EGRESS_DENIALS, maps::REASONS] {
             loader.map_pin_path(map, self.pins.map(map));
         }
-        Ok(loader.load(&OBJECT.0)?)
+        loading::object("egress", &mut loader, &OBJECT.0)
     }
 
     fn set_address(&self, alloc: &FilteredAlloc, address: IpAddr) -> Result<(), KernelError> {

@@ -15,7 +15,7 @@ use abi::{
 use aya::{
     Ebpf, EbpfLoader, Pod,
     maps::{Array, HashMap, MapData, PerCpuArray, ProgramArray},
-    programs::{Program, ProgramError, ProgramFd, SchedClassifier, Xdp},
+    programs::{ProgramFd, SchedClassifier, Xdp},
 };
 use nix::net::if_::if_indextoname;
 use packet::{FlowHash, Ipv4, L3, OUTER, Skip, Transport, ether_type, ipv6::Ipv6};
@@ -24,6 +24,7 @@ use crate::{
     Config, KernelError, TraceAction,
     datapath::{action_of, pins::Pins, run, run_with},
     error::{self, on_map},
+    loading,
     maps::{flows, mmap::Mapped, vips_of},
     trace::query::{FlowKeys, TraceQuery},
 };
@@ -103,26 +104,26 @@ pub(crate) fn simulate(pins: &Pins, config: &Config, query: &TraceQuery) -> Resu
 
 fn at_uplink(object: &mut Ebpf, frame: &[u8]) -> Result<(TraceAction, Vec<u8>), KernelError> {
     for (index, tail_call) in name::XDP_TAIL_CALLS {
-        let fd = loaded(program::<Xdp>(object, tail_call)?, tail_call, Xdp::load, |xdp| xdp.fd())?;
+        let fd = load_program(object, tail_call)?;
         set_program(object, maps::PROGRAMS, index, &fd)?;
     }
-    let (value, frame) = run(program::<Xdp>(object, name::XDP_UPLINK)?, frame)?;
+    let (value, frame) = run(loading::program::<&mut Xdp>(object, name::XDP_UPLINK)?, frame)?;
     Ok((action_of(value), frame))
 }
 
 fn at_veth(object: &mut Ebpf, veth: u32, frame: &[u8]) -> Result<(TraceAction, Vec<u8>), KernelError> {
     for (index, name) in name::TC_TAIL_CALLS {
-        let fd = load_tc(object, name)?;
+        let fd = load_program(object, name)?;
         set_program(object, maps::TC_PROGRAMS, index, &fd)?;
     }
-    load_tc(object, name::TC_VETH)?;
     // The program accepts an allocation's address only from that allocation's veth. The kernel refuses to run it for an
     // interface that does not exist.
     let mut context = [0; SKB_IFINDEX_AT + size_of::<u32>()];
     if if_indextoname(veth).is_ok_and(|name| !name.is_empty()) {
         context[SKB_IFINDEX_AT..].copy_from_slice(&veth.to_ne_bytes());
     }
-    let (verdict, frame) = run_with(program::<SchedClassifier>(object, name::TC_VETH)?, frame, Some(&context))?;
+    let (verdict, frame) =
+        run_with(loading::program::<&mut SchedClassifier>(object, name::TC_VETH)?, frame, Some(&context))?;
     let action = match verdict {
         TC_SHOT => TraceAction::Dropped,
         TC_REDIRECT if packet::parse_tunnel(&frame[..]).is_ok() => TraceAction::Transmitted,
@@ -138,25 +139,10 @@ const TC_REDIRECT: u32 = 7;
 /// The offset of `ifindex` in `struct __sk_buff`.
 const SKB_IFINDEX_AT: usize = 40;
 
-fn program<'a, P>(object: &'a mut Ebpf, name: &'static str) -> Result<&'a mut P, KernelError>
-where
-    &'a mut P: TryFrom<&'a mut Program, Error = ProgramError>,
-{
+fn load_program(object: &mut Ebpf, name: &'static str) -> Result<ProgramFd, KernelError> {
     let program = object.program_mut(name).ok_or(KernelError::Missing { what: "program", name })?;
-    program.try_into().map_err(|e| error::load(name, e))
-}
-
-fn loaded<P>(
-    program: &mut P,
-    name: &'static str,
-    load: fn(&mut P) -> Result<(), ProgramError>,
-    fd: fn(&P) -> Result<&ProgramFd, ProgramError>,
-) -> Result<ProgramFd, KernelError> {
-    load(program).and_then(|()| Ok(fd(program)?.try_clone()?)).map_err(|e| error::load(name, e))
-}
-
-fn load_tc(object: &mut Ebpf, name: &'static str) -> Result<ProgramFd, KernelError> {
-    loaded(program::<SchedClassifier>(object, name)?, name, SchedClassifier::load, |tc| tc.fd())
+    loading::ensure_loaded(program, name)?;
+    program.fd().and_then(|fd| Ok(fd.try_clone()?)).map_err(|source| error::load(name, source))
 }
 
 fn set_program(object: &mut Ebpf, map: &'static str, index: u32, fd: &ProgramFd) -> Result<(), KernelError> {
@@ -180,7 +166,7 @@ fn load(pins: &Pins, config: &Config) -> Result<Ebpf, KernelError> {
     let unit_bits = abi::Stamp::bits(crate::sys::jiffy());
     loader.override_global("HAS_MULTI_BUFFER", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
     loader.override_global("SNAT_PORT_MIN", &snat_port_min, true);
-    Ok(loader.load(&crate::object_for(config.features))?)
+    loading::object("trace", &mut loader, &crate::adapted_to(config.features, crate::object()))
 }
 
 /// What the node's tables contain about the flow.

@@ -68,7 +68,7 @@ impl Stack {
         let unknown = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
         let notices = notices.chain(self.egress_problem.notice()).chain(self.wireguard.notices());
-        let notices = notices.chain(self.masquerade.notices());
+        let notices = notices.chain(self.masquerade.notices()).chain(bpf_loader::load_failures());
         let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
         let notices = notices.chain(self.repair.notices()).chain(self.config.repairs.notices());
         notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()

@@ -78,6 +78,7 @@ pub(super) async fn routes(
     agent.ingress.add_to_report(&mut report).await;
     report.notices.extend(agent.service_mesh.gateway_problems());
     report.notices.extend(agent.service_mesh.path_problem());
+    report.notices.extend(agent.service_mesh.load_failures());
     // Damage on the node itself has a notice already.
     if agent.repairs.traffic_problem().is_none() {
         report.notices.extend(agent.description.node().network_problem().map(str::to_owned));

@@ -75,7 +75,10 @@ fn gauge(Sample { name, labels, value }: Sample) -> Value {
 
 async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
     let mut families = match agent.data_path.report().await {
-        Ok(report) => datapath::families(&report),
+        Ok(mut report) => {
+            report.notices.extend(agent.service_mesh.load_failures());
+            datapath::families(&report)
+        }
         Err(NetError::Unsupported) => Vec::new(),
         Err(error) => return Err(HttpError::internal(one_line(&error))),
     };

@@ -1,6 +1,6 @@
 //! Evaluates the facts. Pure functions, so that every message shown to users can be tested.
 
-use super::facts::{Disk, Facts, Port, Uplink};
+use super::facts::{Disk, Facts, Port, Programs, Uplink};
 use super::finding::{Finding, Level};
 use super::xdp;
 use agent_net::limits::{self, Adjustment, Support};
@@ -21,6 +21,7 @@ const SERVER_LATENCY_MAX: Duration = Duration::from_millis(50);
 
 pub fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = vec![privileges(facts), kernel(facts), jit(facts), bpffs(facts), cgroups(facts), clock(facts)];
+    findings.extend(facts.programs.as_ref().map(programs));
     findings.extend(match &facts.uplink {
         Some(uplink) => network(uplink, facts),
         None => vec![Finding::warning("uplink", "no interface is configured or detected", "set it with -uplink")],
@@ -56,6 +57,22 @@ fn kernel(facts: &Facts) -> Finding {
         Finding::good("kernel", format!("kernel {release}"))
     } else {
         Finding::good("kernel", format!("kernel {release}; only root can probe all its features"))
+    }
+}
+
+/// `packaging/install.sh` stops if this is a problem.
+fn programs(Programs { datapath, features }: &Programs) -> Finding {
+    const CHECK: &str = "bpf programs";
+    let failures = datapath.failures.iter().chain(&features.failures);
+    let failures: Vec<&str> = failures.map(|failure| failure.summary.as_str()).collect();
+    if failures.is_empty() {
+        return Finding::good(CHECK, format!("the kernel accepts all {}", datapath.loaded + features.loaded));
+    }
+    let advice = format!("{}; try another kernel, and please report this output", failures.join("; "));
+    if datapath.failures.is_empty() {
+        Finding::warning(CHECK, "the kernel refuses the program of a feature", advice)
+    } else {
+        Finding::problem(CHECK, "the kernel refuses a program of the data path", advice)
     }
 }
 
@@ -294,7 +311,20 @@ fn millis(duration: Duration) -> String {
 mod tests {
     use super::*;
     use bpf_loader::netdev::nic::{NativeXdpTrial, Queues, XdpMode};
+    use bpf_loader::trial::{LoadFailure, Report};
     use std::collections::BTreeMap;
+
+    #[test]
+    fn a_refused_program_is_a_problem_only_if_the_agent_cannot_start_without_it() {
+        let refused = || {
+            let failure = LoadFailure { summary: "failed to load `a`".to_owned(), details: String::new() };
+            Report { loaded: 1, failures: vec![failure] }
+        };
+        let level = |datapath, features| programs(&Programs { datapath, features }).level;
+        assert_eq!(level(Report::default(), Report::default()), Level::Good);
+        assert_eq!(level(Report::default(), refused()), Level::Warning);
+        assert_eq!(level(refused(), Report::default()), Level::Problem);
+    }
 
     fn healthy_facts() -> Facts {
         let status = DriverStatus { detected: true, healthy: true, description: "isolated tasks".to_owned() };
@@ -303,6 +333,7 @@ mod tests {
             bpf_problem: None,
             kernel: "6.12.1-amd64".to_owned(),
             kernel_lacks: Vec::new(),
+            programs: None,
             has_jit: Some(true),
             pin_root: "/sys/fs/bpf/meshctl".into(),
             has_bpffs: true,

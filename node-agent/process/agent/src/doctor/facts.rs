@@ -7,6 +7,7 @@ use agent_core::datapath::TUNNEL_PORT;
 use agent_core::node::host_resources::{DirProber, HostResources};
 use agent_core::node::{driver_set, host_networks};
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
+use bpf_loader::trial;
 use cgroups::Hierarchies;
 use model::DriverStatus;
 use nix::sys::resource::{Resource, getrlimit};
@@ -28,6 +29,8 @@ pub struct Facts {
     pub kernel: String,
     /// Features that the data path needs and the kernel lacks.
     pub kernel_lacks: Vec<&'static str>,
+    /// `None` if no program can be loaded at all, or if a running agent reports on its own programs.
+    pub programs: Option<Programs>,
     /// `None` if the kernel does not report it.
     pub has_jit: Option<bool>,
     pub pin_root: PathBuf,
@@ -52,6 +55,13 @@ pub struct Facts {
     /// One of our agents or servers answers on this machine.
     pub is_running: bool,
     pub tune_uplink: bool,
+}
+
+/// What the kernel says to the eBPF programs.
+#[derive(Debug)]
+pub struct Programs {
+    pub datapath: trial::Report,
+    pub features: trial::Report,
 }
 
 #[derive(Debug)]
@@ -100,11 +110,15 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
     let uplink_name = config.uplink.clone().or_else(default_interface);
     let drivers = driver_set::from_config(config);
     let host_resources = HostResources::detect(config, &DirProber::default());
+    let bpf_problem = bpf_loader::check_permission().err();
+    let kernel_lacks = bpf_loader::missing_requirements();
+    let tries_programs = !is_running && bpf_problem.is_none() && kernel_lacks.is_empty();
     Facts {
         is_root: nix::unistd::geteuid().is_root(),
-        bpf_problem: bpf_loader::check_permission().err(),
+        bpf_problem,
         kernel: read("/proc/sys/kernel/osrelease").unwrap_or_default(),
-        kernel_lacks: bpf_loader::missing_requirements(),
+        kernel_lacks,
+        programs: tries_programs.then(|| Programs { datapath: trial::of_datapath(), features: trial::of_features() }),
         has_jit: read("/proc/sys/net/core/bpf_jit_enable").map(|value| value != "0"),
         pin_root: config.data_path.pin_root.clone(),
         has_bpffs: preflight::is_on_bpffs(&config.data_path.pin_root),
