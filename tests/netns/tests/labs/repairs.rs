@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};
-use netns::scenarios::run_one;
+use netns::scenarios::Scenarios;
 use netns::traffic::http_load::Load;
 use netns::{Cluster, Process, mesh, pids_with_argument, wait_for};
 use std::net::SocketAddr;
@@ -86,20 +86,20 @@ fn a_running_agent_repairs_each_kind_of_object() -> Result<()> {
     let load = Load::start(&lab.cluster.client, format!("{POOL_ADDRESS}:8000").parse()?, 20)?;
     ensure!(lab.repairs("")? == 0.0, "nothing was damaged yet: {}", lab.events()?);
 
-    let mut failures = Vec::new();
+    let scenarios = Scenarios::from_env();
     for (name, kind, script) in DAMAGE {
-        failures.extend(run_one(name, || lab.damage_running(kind, script)));
+        scenarios.run(name, || lab.damage_running(kind, script));
     }
     for daemon in ["ingress", "resolve", "connect"] {
-        failures.extend(run_one(&format!("frozen {daemon}"), || lab.freeze(daemon)));
+        scenarios.run(&format!("frozen {daemon}"), || lab.freeze(daemon));
     }
-    failures.extend(run_one("router's MAC", || lab.change_router()));
+    scenarios.run("router's MAC", || lab.change_router());
     // A machine that saves its ruleset has no firewall after a reboot if one rule does not load.
-    failures.extend(run_one("saved ruleset", || lab.run("nft list ruleset | unshare --net nft -f -").map(drop)));
-    failures.extend(run_one("foreign table", || lab.delete_foreign_table()));
-    failures.extend(run_one("contested", || lab.contest()));
+    scenarios.run("saved ruleset", || lab.run("nft list ruleset | unshare --net nft -f -").map(drop));
+    scenarios.run("foreign table", || lab.delete_foreign_table());
+    scenarios.run("contested", || lab.contest());
     load.stop();
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    scenarios.finish()?;
     lab.cluster.lab.passed();
     Ok(())
 }
@@ -122,12 +122,12 @@ fn a_starting_agent_repairs_each_kind_of_object() -> Result<()> {
     assert_eq!(names, all);
 
     let mut lab = Lab::start("restart")?;
-    let mut failures = Vec::new();
+    let scenarios = Scenarios::from_env();
     for (number, rows) in STARTS.into_iter().enumerate() {
         let frozen = ["ingress", "resolve", "connect"].get(number).copied();
-        failures.extend(run_one(&rows.join(", "), || lab.damage_stopped(rows, frozen)));
+        scenarios.run(&rows.join(", "), || lab.damage_stopped(rows, frozen));
     }
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    scenarios.finish()?;
     lab.cluster.lab.passed();
     Ok(())
 }

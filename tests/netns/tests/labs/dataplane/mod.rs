@@ -1,6 +1,8 @@
 //! The data path between real namespaces, with jobs that the real binary runs: traffic from allocations to
 //! the outside, UDP, nodes' addresses reached from inside the mesh, backends in a node's own network
 //! namespace, and the output of `meshctl route`.
+//!
+//! `SCENARIO=word` runs only the scenarios whose name contains the word.
 
 mod clients;
 mod example;
@@ -13,7 +15,7 @@ mod tasks;
 use anyhow::{Context, Result, ensure};
 use netns::docker::Engine;
 use netns::instances::{self, Instance};
-use netns::scenarios::side_by_side;
+use netns::scenarios::{Scenarios, side_by_side};
 use netns::traffic::echo::{Echo, EchoReply, Line, by_tcp, by_udp};
 use netns::{Cluster, ClusterOptions, Machine, wait_for};
 use serde_json::Value;
@@ -195,33 +197,41 @@ fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
 #[ignore = "needs lab, docker, iperf3, java, nft, nginx, ping"]
 fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     let mut lab = Services::set_up()?;
-    world_sees_the_nodes_address(&lab).context("what allocations send outside")?;
-    restarts::tasks_maps_and_connections_outlive_agents(&mut lab).context("killed agents")?;
-    allocations_see_each_other(&lab).context("between allocations")?;
-    unsolicited_traffic_is_dropped(&lab).context("from outside")?;
-    every_edge(&lab).context("the nodes' addresses")?;
-    a_service_stays_in_its_zone(&lab).context("zones")?;
-    a_service_stays_on_its_node(&lab).context("mesh.node")?;
-    virtual_addresses(&lab).context("virtual addresses")?;
-    sockets_are_connected_to_instances(&lab).context("a socket's real peer")?;
-    every_port_of_an_address(&lab).context("a service with every port")?;
-    one_port_towards_every_entry(&lab).context("connections that look the same")?;
-    edge_address_reached_from_inside(&lab).context("an edge address reached from inside")?;
-    ports_at_localhost(&lab).context("a node's ports at its localhost")?;
-    an_instance_without_an_agent(&lab).context("an instance outside the mesh")?;
-    an_ipv6_instance_without_an_agent(&lab).context("an instance outside the mesh, by IPv6")?;
-    allocations_by_ipv6(&lab).context("IPv6")?;
-    another_ipv6_address(&lab).context("another IPv6 address of a node")?;
-    reports::all(&lab).context("what operators see")?;
-    clients::all(&lab).context("what people use")?;
-    forwarding::every_route_is_served_or_forwarded(lab.node(1)).context("the API through a node")?;
-    ingress::all(&mut lab).context("HTTP routes")?;
-    trace_predicts_forwarding(&lab).context("route trace")?;
-    drops_are_reported(&lab).context("route drops")?;
-    replaced_uplink_forwards(&lab).context("a replaced uplink")?;
-    other_jobs(&lab)?;
-    nothing_is_left(&mut lab).context("after the agents")?;
-    foreign_program_is_left_alone(&mut lab).context("an uplink with another program")?;
+    let scenarios = Scenarios::from_env();
+    scenarios.run("what allocations send outside", || world_sees_the_nodes_address(&lab));
+    scenarios.run("killed agents", || restarts::tasks_maps_and_connections_outlive_agents(&mut lab));
+    scenarios.run("between allocations", || allocations_see_each_other(&lab));
+    scenarios.run("from outside", || unsolicited_traffic_is_dropped(&lab));
+    scenarios.run("the nodes' addresses", || every_edge(&lab));
+    scenarios.run("zones", || a_service_stays_in_its_zone(&lab));
+    scenarios.run("mesh.node", || a_service_stays_on_its_node(&lab));
+    scenarios.run("virtual addresses", || virtual_addresses(&lab));
+    scenarios.run("a socket's real peer", || sockets_are_connected_to_instances(&lab));
+    scenarios.run("a service with every port", || every_port_of_an_address(&lab));
+    scenarios.run("connections that look the same", || one_port_towards_every_entry(&lab));
+    scenarios.run("an edge address reached from inside", || edge_address_reached_from_inside(&lab));
+    scenarios.run("a node's ports at its localhost", || ports_at_localhost(&lab));
+    scenarios.run("an instance outside the mesh", || an_instance_without_an_agent(&lab));
+    scenarios.run("an instance outside the mesh, by IPv6", || an_ipv6_instance_without_an_agent(&lab));
+    scenarios.run("IPv6", || allocations_by_ipv6(&lab));
+    scenarios.run("another IPv6 address of a node", || another_ipv6_address(&lab));
+    scenarios.run("what operators see", || reports::all(&lab));
+    scenarios.run("what people use", || clients::all(&lab));
+    scenarios.run("the API through a node", || forwarding::every_route_is_served_or_forwarded(lab.node(1)));
+    scenarios.run("HTTP routes", || ingress::all(&mut lab));
+    scenarios.run("route trace", || trace_predicts_forwarding(&lab));
+    scenarios.run("route drops", || drops_are_reported(&lab));
+    scenarios.run("a replaced uplink", || replaced_uplink_forwards(&lab));
+
+    // The jobs so far have an instance on every node, and so would hold up a drain.
+    if let Err(error) = purge_jobs(&lab) {
+        scenarios.add_failure("failed to purge the jobs", &error);
+    }
+    scenarios.run("further kinds of tasks", || tasks::all(&lab));
+    scenarios.run("the example", || example::all(&lab));
+    scenarios.run("after the agents", || nothing_is_left(&mut lab));
+    scenarios.run("an uplink with another program", || foreign_program_is_left_alone(&mut lab));
+    scenarios.finish()?;
     lab.cluster.lab.passed();
     the_machine_is_left_clean(lab).context("after the lab")
 }
@@ -609,13 +619,13 @@ fn replaced_uplink_forwards(lab: &Services) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the jobs so far, which have an instance on every node and so would hold up a drain.
-fn other_jobs(lab: &Services) -> Result<()> {
-    for job in ["bridged", "hosted", "whole", "shop"] {
-        lab.cluster.meshctl(&["job", "stop", "-detach", "-purge", job])?;
+fn purge_jobs(lab: &Services) -> Result<()> {
+    let jobs: Vec<Value> = serde_json::from_value(netns::mesh::api(&lab.cluster, "/v1/jobs")?)?;
+    for job in &jobs {
+        let id = job["ID"].as_str().context("a job without an ID")?;
+        lab.cluster.meshctl(&["job", "stop", "-detach", "-purge", id])?;
     }
-    tasks::all(lab).context("further kinds of tasks")?;
-    example::all(lab).context("the example")
+    Ok(())
 }
 
 fn nothing_is_left(lab: &mut Services) -> Result<()> {

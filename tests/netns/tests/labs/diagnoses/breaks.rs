@@ -4,7 +4,7 @@
 use super::{broken_jobs, broken_traffic, daemons, finish, write};
 use anyhow::{Context, Result, ensure};
 use netns::browser::Browser;
-use netns::scenarios::run_one;
+use netns::scenarios::Scenarios;
 use netns::{app, mesh, wait_for};
 use serde_json::json;
 
@@ -37,11 +37,12 @@ fn the_first_cause_of_each_break_is_the_true_one() -> Result<()> {
     let browser = Browser::open(&cluster.lab, &cluster.servers[0].machine)?;
     browser.visit(cluster.meshctl(&["ui", "-authenticate"])?.trim())?;
     browser.see("Healthy jobs")?;
-    let mut failures = broken_traffic::check(&cluster, &browser)?;
-    failures.extend(broken_jobs::check(&mut cluster, &browser)?);
-    failures.extend(run_one("crashed daemon", || daemons::a_crash_is_an_event_of_its_node(&mut cluster)));
+    let scenarios = Scenarios::from_env();
+    broken_traffic::check(&cluster, &browser, &scenarios)?;
+    broken_jobs::check(&mut cluster, &browser, &scenarios)?;
+    scenarios.run("crashed daemon", || daemons::a_crash_is_an_event_of_its_node(&mut cluster));
     drop(browser);
-    finish(cluster, &failures)
+    finish(cluster, scenarios)
 }
 
 /// Waits until the text that `read` returns has all of these parts.

@@ -4,7 +4,7 @@ use super::breaks::{expect_on_page, expect_parts};
 use super::write;
 use anyhow::{Context, Result, ensure};
 use netns::browser::Browser;
-use netns::scenarios::run_one;
+use netns::scenarios::Scenarios;
 use netns::{Cluster, app};
 use std::net::TcpListener;
 
@@ -264,32 +264,34 @@ const SATURATED: Break = Break {
     ..WORKS
 };
 
-/// Returns the failures. The third node is down afterwards, and the first one has a new agent.
-pub fn check(cluster: &mut Cluster, browser: &Browser) -> Result<Vec<String>> {
+/// The third node is down afterwards, and the first one has a new agent.
+pub fn check(cluster: &mut Cluster, browser: &Browser, scenarios: &Scenarios) -> Result<()> {
     let other_program = cluster.nodes[0].machine.enter(|| TcpListener::bind("0.0.0.0:7500"))?;
     let _other_program = other_program.join().ok().flatten().context("the listener's thread panicked")??;
     cluster.meshctl(&["var", "put", "nomad/jobs/misspelt-key", "password=secret"])?;
     let breaks: Vec<&Break> = BREAKS.iter().chain([&FULL_DISK]).collect();
     breaks.iter().chain([&&VOLUME_DOWN]).try_for_each(|one| one.submit(cluster))?;
-    let mut failures = Vec::from_iter(breaks.iter().filter_map(|one| one.check(cluster, browser)));
-    failures.extend(run_one("one traceback", || {
+    for one in &breaks {
+        one.check(cluster, browser, scenarios);
+    }
+    scenarios.run("one traceback", || {
         let status = cluster.meshctl(&["job", "status", "crash-at-start"])?;
         ensure!(status.matches("KeyError").count() == 1, "{status}");
         Ok(())
-    }));
+    });
     breaks.iter().try_for_each(|one| cluster.meshctl(&["job", "stop", "-detach", one.name]).map(drop))?;
 
     cluster.disconnect(&cluster.nodes[2].machine)?;
-    failures.extend(VOLUME_DOWN.check(cluster, browser));
+    VOLUME_DOWN.check(cluster, browser, scenarios);
 
     let settings = write(cluster, "cpu.hcl", "client {\n pressure { max_cpu_wait_percent = 1 }\n}\n")?;
     cluster.agent_flags.extend(["--config".to_owned(), settings]);
     cluster.nodes[0].agent.take().context("no agent")?.stop()?;
     cluster.start_agent(0, None)?;
     [SATURATED, NEIGHBOUR].iter().try_for_each(|one| one.submit(cluster))?;
-    failures.extend(SATURATED.check(cluster, browser));
+    SATURATED.check(cluster, browser, scenarios);
     cluster.meshctl(&["job", "stop", "-detach", NEIGHBOUR.name])?;
-    Ok(failures)
+    Ok(())
 }
 
 impl Break {
@@ -314,8 +316,8 @@ impl Break {
         app::submit_text(cluster, name, &text).with_context(|| format!("failed to submit {name}"))
     }
 
-    fn check(&self, cluster: &Cluster, browser: &Browser) -> Option<String> {
-        run_one(self.name, || {
+    fn check(&self, cluster: &Cluster, browser: &Browser, scenarios: &Scenarios) {
+        scenarios.run(self.name, || {
             let cause = expect_parts("the first cause", self.expected, || {
                 let status = cluster.meshctl(&["job", "status", self.name])?;
                 let causes = status.split_once("\nCauses\n* ").with_context(|| format!("no cause in:\n{status}"))?.1;
@@ -324,6 +326,6 @@ impl Break {
             })?;
             println!("{cause}");
             expect_on_page(browser, &format!("jobs/{}", self.name), ".causes > *", self.expected)
-        })
+        });
     }
 }

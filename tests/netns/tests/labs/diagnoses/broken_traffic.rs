@@ -5,7 +5,7 @@ use super::{start_apps, with_requests, write};
 use anyhow::{Context, Result};
 use netns::app::{self, App};
 use netns::browser::Browser;
-use netns::scenarios::run_one;
+use netns::scenarios::Scenarios;
 use netns::{Cluster, instances, mesh};
 use std::time::{Duration, SystemTime};
 
@@ -55,8 +55,7 @@ const BREAKS: [(&str, &str, &[&str]); 7] = [
 const FIREWALL: &str = "table inet own {\n chain input {\n type filter hook input priority 0\n \
                         iifname != lo tcp dport 7421 reject with tcp reset\n}\n}\n";
 
-/// Returns the failures.
-pub fn check(cluster: &Cluster, browser: &Browser) -> Result<Vec<String>> {
+pub fn check(cluster: &Cluster, browser: &Browser, scenarios: &Scenarios) -> Result<()> {
     app::submit_together(cluster, "pairs", &PAIRS)?;
     start_apps(cluster, "calls", &APPS)?;
     ["uneven", "flaky"].iter().try_for_each(|service| instances::wait_for_backends(cluster, service, 2))?;
@@ -65,13 +64,15 @@ pub fn check(cluster: &Cluster, browser: &Browser) -> Result<Vec<String>> {
     cluster.nodes[2].machine.run(&["nft", "-f", &write(cluster, "firewall.nft", FIREWALL)?])?;
 
     let paths = ["/denied", "/outside", "/limited", "/uneven", "/flaky"];
-    let mut failures = with_requests(cluster, &paths, || {
-        let check = |(name, service, expected)| run_one(name, || expect_cause(cluster, browser, service, expected));
-        Ok(Vec::from_iter(BREAKS.into_iter().filter_map(check)))
+    with_requests(cluster, &paths, || {
+        for (name, service, expected) in BREAKS {
+            scenarios.run(name, || expect_cause(cluster, browser, service, expected));
+        }
+        Ok(())
     })?;
-    failures.extend(run_one("expired certificate", || a_certificate_expires(cluster, browser)));
+    scenarios.run("expired certificate", || a_certificate_expires(cluster, browser));
     ["pairs", "calls"].iter().try_for_each(|job| cluster.meshctl(&["job", "stop", "-detach", job]).map(drop))?;
-    Ok(failures)
+    Ok(())
 }
 
 fn expect_cause(cluster: &Cluster, browser: &Browser, service: &str, expected: &[&str]) -> Result<()> {

@@ -3,7 +3,7 @@
 use super::{finish, start_apps, wire, with_requests, write};
 use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};
-use netns::scenarios::run_one;
+use netns::scenarios::Scenarios;
 use netns::{Cluster, ClusterOptions, Machine, artifacts, mesh, wait_for};
 
 const OPTIONS: ClusterOptions = ClusterOptions { servers: 1, nodes: 2 };
@@ -189,24 +189,24 @@ fn check(cluster: Cluster, clients: &[Client]) -> Result<()> {
     };
     let local = Client { machine: cluster.nodes[0].machine.clone(), options: Vec::new() };
 
-    let mut failures = Vec::from_iter(run_one("families", || names_have_only_the_family_that_listens(&local)));
+    let scenarios = Scenarios::from_env();
+    scenarios.run("families", || names_have_only_the_family_that_listens(&local));
     for mode in ["off", "strict"] {
         mesh::set_mode(&cluster, None, mode)?;
         with_requests(&cluster, &["/web", "/cron"], || {
-            failures.extend(run_one(&format!("wire, {mode}"), || {
-                wire::trace_and_plain_agree_with_the_wire(&cluster, mode)
-            }));
+            scenarios.run(&format!("wire, {mode}"), || wire::trace_and_plain_agree_with_the_wire(&cluster, mode));
             let everywhere = [lines(COMMANDS), OTHER_LINES.iter().map(|line| (*line).to_owned()).collect()].concat();
             let runs =
                 clients.iter().map(|client| (client, everywhere.clone())).chain([(&local, lines(LOCAL_COMMANDS))]);
             for (client, lines) in runs {
-                let complaints = lines.iter().filter_map(|line| client.expect_no_complaint(line).err());
-                failures.extend(complaints.map(|error| format!("mesh {mode}: {error:#}")));
+                for line in lines {
+                    scenarios.run(&format!("{line}, mesh {mode}"), || client.expect_no_complaint(&line));
+                }
             }
             Ok(())
         })?;
     }
-    finish(cluster, &failures)
+    finish(cluster, scenarios)
 }
 
 /// `lab-app` listens on IPv4 only.

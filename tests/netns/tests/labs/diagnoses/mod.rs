@@ -9,8 +9,9 @@ mod daemons;
 mod healthy;
 mod wire;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use netns::app::{self, App};
+use netns::scenarios::Scenarios;
 use netns::{Cluster, mesh};
 use std::fs;
 use std::net::SocketAddr;
@@ -49,8 +50,8 @@ fn with_requests<T>(cluster: &Cluster, paths: &[&str], work: impl FnOnce() -> Re
     })
 }
 
-fn finish(mut cluster: Cluster, failures: &[String]) -> Result<()> {
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+fn finish(mut cluster: Cluster, scenarios: Scenarios) -> Result<()> {
+    scenarios.finish()?;
     cluster.lab.passed();
     Ok(())
 }

@@ -8,9 +8,9 @@ mod members;
 mod services;
 mod web;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use netns::federation::{Access, Federation, Quality, RegionOptions};
-use netns::scenarios;
+use netns::scenarios::Scenarios;
 
 const US: usize = 0;
 const EU: usize = 1;
@@ -37,11 +37,11 @@ type Scenario = fn(&mut Federation) -> Result<()>;
 #[ignore = "needs lab, nft, vde, chromium"]
 fn regions_share_services_and_jobs() -> Result<()> {
     let mut federation = Federation::start(Quality::DISTANT, &REGIONS)?;
-    let failures: Vec<String> = SCENARIOS
-        .iter()
-        .filter_map(|(name, scenario)| scenarios::run_one(name, || scenario(&mut federation)))
-        .collect();
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    let scenarios = Scenarios::from_env();
+    for (name, scenario) in SCENARIOS {
+        scenarios.run(name, || scenario(&mut federation));
+    }
+    scenarios.finish()?;
     federation.passed();
     Ok(())
 }

@@ -16,9 +16,9 @@ mod strict;
 mod transparency;
 mod visible;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use netns::docker::Engine;
-use netns::scenarios::{self, Scenario};
+use netns::scenarios::{Scenario, Scenarios};
 use netns::{Cluster, app};
 
 /// These run at the same time, while the cluster's mode is off. Each changes the settings of its own services only.
@@ -80,9 +80,12 @@ fn containers_gateways_and_certificates_work_in_the_mesh() -> Result<()> {
 }
 
 fn run(mut cluster: Cluster, side_by_side: &[Scenario<Cluster>], alone: &[(&str, Exclusive)]) -> Result<()> {
-    let mut failures = scenarios::run(&cluster, side_by_side);
-    failures.extend(alone.iter().filter_map(|(name, scenario)| scenarios::run_one(name, || scenario(&mut cluster))));
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    let scenarios = Scenarios::from_env();
+    scenarios.run_together(&cluster, side_by_side);
+    for (name, scenario) in alone {
+        scenarios.run(name, || scenario(&mut cluster));
+    }
+    scenarios.finish()?;
     cluster.lab.passed();
     Ok(())
 }

@@ -15,8 +15,8 @@ mod task_logs;
 mod web;
 mod web_live;
 
-use anyhow::{Result, ensure};
-use netns::scenarios::run;
+use anyhow::Result;
+use netns::scenarios::Scenarios;
 use shop::Shop;
 
 type Scenario = netns::scenarios::Scenario<Shop>;
@@ -57,20 +57,20 @@ const WITH_OWN_JOBS: &[Scenario] = &[
 #[ignore = "needs lab, chromium, prometheus, prometheus-consul"]
 fn traffic_and_failures_are_visible_from_anywhere() -> Result<()> {
     let mut shop = Shop::open()?;
-    let mut failures = run(&shop, FIRST);
+    let scenarios = Scenarios::from_env();
+    scenarios.run_together(&shop, FIRST);
     std::thread::scope(|scope| {
-        let others = scope.spawn(|| run(&shop, WITH_OWN_JOBS));
-        failures.extend(run(&shop, WHILE_HEALTHY));
+        scope.spawn(|| scenarios.run_together(&shop, WITH_OWN_JOBS));
+        scenarios.run_together(&shop, WHILE_HEALTHY);
         let crashed = netns::app::crash(&shop.cluster, "payments");
         shop.broken.get_or_init(|| ());
         match crashed {
-            Ok(()) => failures.extend(run(&shop, ONCE_BROKEN)),
-            Err(error) => failures.push(format!("failed to break payments: {error:#}")),
+            Ok(()) => scenarios.run_together(&shop, ONCE_BROKEN),
+            Err(error) => scenarios.add_failure("failed to break payments", &error),
         }
-        failures.extend(others.join().expect("`run` catches panics"));
     });
-    failures.extend(run(&shop, LAST));
-    ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
+    scenarios.run_together(&shop, LAST);
+    scenarios.finish()?;
     shop.cluster.lab.passed();
     Ok(())
 }
