@@ -46,6 +46,14 @@ pub fn volume_settings() -> Result<String> {
     Ok(format!("client {{\n  host_volume \"lab\" {{\n    path = {directory:?}\n    read_only = true\n  }}\n}}\n"))
 }
 
+/// Lets the agents that start from now on run the application.
+pub fn add_volume(cluster: &mut Cluster) -> Result<()> {
+    let settings = cluster.lab.dir().join("volume.hcl");
+    std::fs::write(&settings, volume_settings()?)?;
+    cluster.agent_flags.extend(["--config".to_owned(), settings.display().to_string()]);
+    Ok(())
+}
+
 /// Starts one server, and nodes that can run the application.
 pub fn start_cluster(purpose: &str, nodes: usize) -> Result<Cluster> {
     let mut cluster = start_without_agents(purpose, nodes)?;
@@ -56,9 +64,7 @@ pub fn start_cluster(purpose: &str, nodes: usize) -> Result<Cluster> {
 /// As [`start_cluster`], for a caller that starts the agents itself.
 pub fn start_without_agents(purpose: &str, nodes: usize) -> Result<Cluster> {
     let mut cluster = Cluster::create(purpose, ClusterOptions { servers: 1, nodes })?;
-    let settings = cluster.lab.dir().join("volume.hcl");
-    std::fs::write(&settings, volume_settings()?)?;
-    cluster.agent_flags = vec!["--config".to_owned(), settings.display().to_string()];
+    add_volume(&mut cluster)?;
     cluster.stop_captures();
     cluster.start_servers()?;
     Ok(cluster)

@@ -14,6 +14,7 @@ mod containers;
 mod dataplane;
 mod dev;
 mod diagnoses;
+mod essentials;
 mod federation;
 mod firewalls;
 mod host_networks;
