@@ -73,14 +73,15 @@ pub fn check() -> Result<()> {
     let recorded = Record::read()?;
     let current = Record::current()?;
     lint()?;
+    // Another compiler is no excuse: nothing else shows that the objects are made of these sources.
+    let mut cause = String::new();
     if recorded.compiler != current.compiler {
-        println!("skipped 1 check: {OBJECTS} is by {}, and this is {}", recorded.compiler, current.compiler);
-        return Ok(());
+        cause = format!(" (it was built by {}, and this is {})", recorded.compiler, current.compiler);
     }
     for (path, object) in fresh_objects()? {
         let stored = fs::read(&path)?;
         let is_equal = stored.len() == object.len() && without_btf(&stored)? == without_btf(&object)?;
-        ensure!(is_equal, "{} differs from a fresh build: {ADVICE}", path.display());
+        ensure!(is_equal, "{} differs from a fresh build{cause}: {ADVICE}", path.display());
     }
     println!("ebpf: the checked-in objects equal a fresh build");
     Ok(())

@@ -69,7 +69,7 @@ pub fn run(selection: &Selection, speed: Speed) -> Result<()> {
     built?;
     ensure!(failures.is_empty(), "tests failed:\n  {}", failures.join("\n  "));
     ensure!(passed + skips.total() > 0 || selection.has_whole_packages(), "no test matches the selection");
-    ensure!(skips.unable == 0 || !is_ci(), "CI is set, so every test must run: provide what is listed above");
+    ensure!(skips.avoidable == 0 || !is_ci(), "CI is set, so every test must run: provide what is listed above");
     Ok(())
 }
 
@@ -78,7 +78,8 @@ pub fn set_up() -> Result<()> {
     let workspace = workspace::packages()?;
     let conditions = selected_conditions(&Selection::default(), &Vec::from_iter(&workspace))?;
     let missing = plan(&conditions, Speed::Normal)?.carry_out();
-    ensure!(missing.lines().is_empty(), "some tests will be skipped:\n  {}", missing.lines().join("\n  "));
+    let is_ready = !conditions.iter().any(|condition| missing.has_avoidable(&condition.needs));
+    ensure!(is_ready, "some tests will be skipped:\n  {}", missing.lines().join("\n  "));
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use super::packages::{self, Package};
 use super::privileges;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// What a machine lacks, each with a line that says why, and how to get it.
 #[derive(Debug, Default)]
@@ -48,6 +49,9 @@ impl Plan {
                 Need::Package(package) if !package.is_installed() => {
                     format!("{}: install it; Debian 12 has it in the package {}", package.provides(), package.name)
                 }
+                Need::V1Freezer if !Path::new("/sys/fs/cgroup/freezer/tasks").exists() => {
+                    "the freezer of cgroup version 1: boot with systemd.unified_cgroup_hierarchy=0".to_owned()
+                }
                 Need::Download(download) => match download.install() {
                     Ok(()) => continue,
                     Err(error) => format!("{}: {error:#}", download.name()),
@@ -72,6 +76,12 @@ impl Missing {
             }
         }
         lines
+    }
+
+    /// Whether it lacks one of these needs that a CI service can be expected to provide. The way that its machines boot
+    /// is not among them.
+    pub fn has_avoidable(&self, needs: &BTreeSet<Need>) -> bool {
+        self.0.keys().any(|need| needs.contains(need) && *need != Need::V1Freezer)
     }
 
     pub fn lines(&self) -> Vec<&str> {

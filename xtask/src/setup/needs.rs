@@ -12,6 +12,8 @@ pub enum Need {
     Root,
     /// A kernel that runs the data path, and bpffs.
     Ebpf,
+    /// The freezer of cgroup version 1. Most machines boot without it.
+    V1Freezer,
     Package(Package),
     Download(Download),
     /// The `meshctl` binary and the other programs of this workspace that tests start.
@@ -29,6 +31,7 @@ const NEEDS: &[(&str, Need)] = &[
     ("root", Need::Root),
     ("ebpf", Need::Root),
     ("ebpf", Need::Ebpf),
+    ("v1-freezer", Need::V1Freezer),
     ("meshctl", Need::Binaries),
     ("bird", package("bird2", "bird", "the lab's router, and a node's routing daemon")),
     ("bpftool", package("bpftool", "bpftool", "tells a test which programs are attached")),

@@ -9,7 +9,9 @@ use std::fmt;
 #[derive(Debug, Default)]
 pub(super) struct Skips {
     /// Tests that lack something.
-    pub unable: usize,
+    unable: usize,
+    /// Those of them that fail a run of CI.
+    pub avoidable: usize,
     /// How many tests lack each thing. A test may lack several.
     by_cause: BTreeMap<String, usize>,
     slow: usize,
@@ -31,6 +33,7 @@ impl Skips {
                 continue;
             }
             self.unable += 1;
+            self.avoidable += usize::from(missing.has_avoidable(&test.condition.needs));
             for cause in causes {
                 *self.by_cause.entry(cause.to_owned()).or_default() += 1;
             }
@@ -79,6 +82,7 @@ mod tests {
         let (runnable, skips) = check(Speed::Normal);
         assert_eq!(runnable, ["needs root"]);
         assert_eq!(skips.total(), 4);
+        assert_eq!(skips.avoidable, 2);
         let expected = "skipped 2 for what this machine lacks:\n     1  eBPF: too old\n     1  no binary\n\
                         skipped 2 as slow: `cargo xtask slow-tests` runs them\n";
         assert_eq!(skips.to_string(), expected);

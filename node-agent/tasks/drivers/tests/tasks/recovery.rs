@@ -150,14 +150,11 @@ async fn tasks_inherit_no_files_or_signal_settings_from_the_agent() {
 /// As on machines without version 2, or with a kernel that lacks `cgroup.kill`. The kill arrives while
 /// the shell is in only some of the hierarchies.
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root, v1-freezer"]
 fn the_freezer_kills_what_keeps_forking() {
     let bench = Bench::new();
     let found = Hierarchies::detect().expect("detects");
-    if !found.v1.contains_key("freezer") {
-        println!("no v1 freezer here: v2 alone is used, and tested by all other tests");
-        return;
-    }
+    assert!(found.v1.contains_key("freezer"), "this machine has no freezer of cgroup version 1");
     let on = Hierarchies { v2: None, ..found };
     let path: PathBuf = ["meshctl", &bench.node.id.short(), "freeze.t"].iter().collect();
     let cgroup = Cgroup::claim(&on, &path).expect("claims");
