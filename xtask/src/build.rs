@@ -28,6 +28,12 @@ pub fn lab_programs() -> Result<()> {
     run(cargo().args(["build", "--locked", "--workspace", "--bin", "lab-app", "--bin", "storage"]))
 }
 
+/// Builds the program that loads eBPF objects, and returns its path.
+pub fn object_loader() -> Result<PathBuf> {
+    run(cargo().args(["build", "--locked", "--workspace", "--bin", "load-objects"]))?;
+    Ok(binary(Arch::HOST, "debug").with_file_name("load-objects"))
+}
+
 /// Builds a release, and returns the path of the stripped binary. Its symbols are beside it, in `.debug`.
 pub fn release(arch: Arch) -> Result<PathBuf> {
     let linked = unstripped_release(arch)?;

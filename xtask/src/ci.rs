@@ -3,7 +3,7 @@
 use crate::build::{self, cargo, run};
 use crate::setup::{self, Package};
 use crate::suite::{Selection, Speed};
-use crate::{differential, ebpf, figures, suite, tidy, ui_lint, workspace};
+use crate::{differential, ebpf, figures, suite, tidy, ui_lint, vm, workspace};
 use anyhow::Result;
 use std::process::Command;
 
@@ -18,6 +18,7 @@ pub fn tidy() -> Result<()> {
     differential::check_docs()?;
     figures::check_pages()?;
     ebpf::check_sources()?;
+    vm::verifier::check_record()?;
     tidy::run()
 }
 

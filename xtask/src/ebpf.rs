@@ -19,7 +19,7 @@ const LAB_OBJECTS: &str = "tests/netns/objects";
 const RECORD: &str = "node-agent/kernel/bpf-loader/objects/built-from.txt";
 const PROGRAMS: &str = "ebpf/programs";
 const OBJCOPY: &str = "/usr/lib/llvm-22/bin/llvm-objcopy";
-const ADVICE: &str = "run `cargo xtask ebpf` and commit the result";
+const ADVICE: &str = "run `cargo xtask ebpf` and `cargo xtask kernels`, and commit the result";
 
 /// Everything in the repository that the objects are made of.
 const SOURCES: [&str; 8] = [
@@ -52,7 +52,7 @@ pub fn update() -> Result<()> {
 
 /// Rebuilds the checked-in objects.
 pub fn rebuild() -> Result<()> {
-    println!("building the kernel programs into {OBJECTS} and {LAB_OBJECTS}; commit them with their sources");
+    println!("building the kernel programs into {OBJECTS} and {LAB_OBJECTS}; run `cargo xtask kernels`, then commit");
     for (path, object) in fresh_objects()? {
         write_if_changed(&path, &object)?;
     }

@@ -1,6 +1,6 @@
 //! The project's own commands. `dev` shows a first request, `test` runs the tests, `dist` makes a release. Each installs
-//! what it needs. Only `fix`, `docs`, `figures` and `screenshots` change the tree, and whatever rebuilds the checked-in
-//! eBPF objects after their sources changed.
+//! what it needs. Only `fix`, `docs`, `figures`, `kernels` and `screenshots` change the tree, and whatever rebuilds the
+//! checked-in eBPF objects after their sources changed.
 
 mod aws;
 mod bench;
@@ -57,6 +57,9 @@ enum Command {
         #[arg(long)]
         check: bool,
     },
+    /// Load every program of every eBPF object on the kernels of Debian 12 and 13, in virtual machines: a few minutes.
+    /// `tidy` fails for an object that has changed since.
+    Kernels,
     /// Compile the meshctl binary. Needs no root and installs nothing.
     Build {
         /// Optimised and stripped, as for releases.
@@ -204,6 +207,7 @@ fn main() -> Result<ExitCode> {
         Command::Setup => suite::set_up(),
         Command::Ebpf { check: true } => ebpf::check(),
         Command::Ebpf { check: false } => ebpf::rebuild(),
+        Command::Kernels => vm::verifier::run(),
         Command::Build { release: true } => build::release(Arch::HOST).map(print_path),
         Command::Build { release: false } => build::meshctl().map(print_path),
         Command::Dist { arch } => dist::run(&arch),

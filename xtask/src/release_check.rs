@@ -116,7 +116,9 @@ fn parts() -> Vec<Part> {
     if let Some((newest, _)) = releases::earlier().last() {
         parts.push(Part { name: "upgrade-strict-mesh".to_owned(), ..Part::new(&["upgrade", newest, "--strict-mesh"]) });
     }
-    parts.extend([["demo"], ["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)));
+    parts.extend(
+        [["kernels"], ["demo"], ["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)),
+    );
     parts.push(Part { name: "fuzz".to_owned(), ..Part::new(&["fuzz", "--seconds", FUZZ_SECONDS]) });
     for &benchmark in Benchmark::value_variants() {
         parts.push(Part { benchmark: Some(benchmark), ..Part::new(&["bench", &benchmark.name()]) });

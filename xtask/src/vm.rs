@@ -9,6 +9,7 @@
 pub mod containers;
 mod debian;
 mod qemu;
+pub mod verifier;
 
 pub use debian::Debian;
 pub use qemu::Qemu;
@@ -154,13 +155,23 @@ impl Kernel {
         }
     }
 
-    fn passes(self, tests: &[suite::Program]) -> Result<bool> {
-        let home = root().join("target/vm").join(self.version());
-        let packages = home.join("packages");
+    fn home(self) -> PathBuf {
+        root().join("target/vm").join(self.version())
+    }
+
+    /// The directory with the kernel's unpacked packages, which are fetched the first time.
+    fn packages(self) -> Result<PathBuf> {
+        let packages = self.home().join("packages");
         if !packages.join("boot").is_dir() {
             println!("fetching kernel {}", self.version());
-            self.fetch(&home, &packages)?;
+            self.fetch(&self.home(), &packages)?;
         }
+        Ok(packages)
+    }
+
+    fn passes(self, tests: &[suite::Program]) -> Result<bool> {
+        let home = self.home();
+        let packages = self.packages()?;
         let kernel = only(&packages.join("boot"), "vmlinuz-")?;
         let archive = home.join("initramfs");
         pack(&packages, tests, &home.join("root"), &archive)?;

@@ -50,15 +50,21 @@ pub fn owner<'a>(packages: &'a [Package], file: &Path) -> Option<&'a Package> {
 /// All Rust files of the repository, including those that are not committed yet.
 pub fn sources() -> Result<Vec<Source>> {
     let mut sources = Vec::new();
-    for file in git_paths(&["ls-files", "-z", "--cached", "--others", "--exclude-standard", "*.rs"])? {
-        let path = root().join(&file);
-        // git still lists a file whose deletion is not staged.
-        if path.exists() {
-            let text = std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", file.display()))?;
-            sources.push((file, text));
-        }
+    for file in files("*.rs")? {
+        let text = std::fs::read_to_string(root().join(&file))
+            .with_context(|| format!("failed to read {}", file.display()))?;
+        sources.push((file, text));
     }
     Ok(sources)
+}
+
+/// The files of the repository that match a pattern, including those that are not committed yet.
+pub fn files(pattern: &str) -> Result<Vec<PathBuf>> {
+    let mut files = git_paths(&["ls-files", "-z", "--cached", "--others", "--exclude-standard", pattern])?;
+    // git still lists a file whose deletion is not staged.
+    files.retain(|file| root().join(file).exists());
+    files.sort();
+    Ok(files)
 }
 
 /// Whether a file contains only tests, by its name.
