@@ -8,13 +8,16 @@
 #   MESHCTL_BOOTSTRAP_EXPECT  how many servers form the cluster [default: the number of MESHCTL_SERVERS]
 #   MESHCTL_INTERFACE         the interface to other machines [default: that of the default route]
 #   MESHCTL_DATACENTER        [default: dc1]
-#   MESHCTL_URL               URL or directory with SHA256SUMS and the tarballs [default: this script's directory]
+#   MESHCTL_URL               URL or directory with SHA256SUMS and the tarballs
+#                             [default: this script's directory if it has SHA256SUMS, or else RELEASE_URL]
 #   MESHCTL_SKIP_DOWNLOAD=1   configure and start the meshctl that a package has installed
 #   MESHCTL_UPGRADE=1         replace the program of an earlier run, keep its configuration, restart its units
 #
 # Every check comes before the first change. A second run with the same settings changes nothing.
 set -eu
 
+# Where this release is published, if it is. merge-release.sh sets it.
+RELEASE_URL=''
 PREFIX=/usr/local
 CONFIG=/etc/meshctl
 # Where the agent's HTTP API listens if a server on the same machine has 4646.
@@ -131,7 +134,11 @@ fetch() {
 
 download() {
 	url=${MESHCTL_URL:-}
-	[ -n "$url" ] || [ ! -f "$0" ] || url=$(dirname "$0")
+	# Files beside the script come first, for machines without internet access.
+	if [ -z "$url" ] && [ -f "$0" ] && [ -f "$(dirname "$0")/SHA256SUMS" ]; then
+		url=$(dirname "$0")
+	fi
+	url=${url:-$RELEASE_URL}
 	[ -n "$url" ] || fail "set MESHCTL_URL to the URL or directory of a release"
 	url=${url%/}
 	fetch SHA256SUMS

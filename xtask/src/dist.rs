@@ -85,7 +85,7 @@ pub fn run(architectures: &[Arch]) -> Result<()> {
 }
 
 fn maintainer() -> String {
-    std::env::var("MESHCTL_MAINTAINER").unwrap_or_else(|_| MAINTAINER.to_owned())
+    std::env::var("MESHCTL_MAINTAINER").ok().filter(|name| !name.is_empty()).unwrap_or_else(|| MAINTAINER.to_owned())
 }
 
 fn sha256(file: &Path) -> Result<String> {

@@ -69,8 +69,11 @@ impl Host {
 
     /// Returns what it printed, or its complaint as the error.
     fn install(&self, settings: Settings<'_>) -> Result<String> {
-        let script = artifacts::repository_file("packaging/install.sh");
-        let mut command = self.machine.command(&["unshare", "--mount", "sh", "-c", ENTER, &script]);
+        self.run_script(&artifacts::repository_file("packaging/install.sh"), settings)
+    }
+
+    fn run_script(&self, script: &str, settings: Settings<'_>) -> Result<String> {
+        let mut command = self.machine.command(&["unshare", "--mount", "sh", "-c", ENTER, script]);
         command.current_dir(self.lab.dir()).env("MESHCTL_URL", self.path("release")).envs(settings.iter().copied());
         netns::run(command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.path("bin").display())))
     }
@@ -204,6 +207,41 @@ fn servers_expect_as_many_as_are_named() -> Result<()> {
     assert!(config.contains("bootstrap_expect = 3") && config.contains("\"10.9.0.5\""), "{config}");
     assert_eq!(host.read("etc/meshctl/secret")?.trim(), secret);
     assert!(!host.path("root/etc/meshctl/agent.hcl").exists());
+    host.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn the_installer_of_a_published_release_downloads_from_it() -> Result<()> {
+    const URL: &str = "http://127.0.0.1:8080/published";
+    let mut host = Host::set_up()?;
+    let packaging = artifacts::repository_file("packaging");
+    let shell = |line: &str| netns::run(Command::new("sh").args(["-ec", line, &packaging]).current_dir(host.lab.dir()));
+    for arch in ["amd64", "arm64"] {
+        shell(&format!(
+            "mkdir {arch}; cd {arch}; cp ../release/*-{arch}.tar.gz \"$0/install.sh\" .; sha256sum * >SHA256SUMS"
+        ))?;
+    }
+    let merge = |version: &str| shell(&format!("\"$0/merge-release.sh\" {version} {URL} published amd64 arm64"));
+    assert!(merge("1.0.1").unwrap_err().to_string().contains("amd64 has no files of 1.0.1"));
+    merge("1.0.0")?;
+    assert_eq!(shell("cd published; sha256sum --check SHA256SUMS")?.lines().count(), 3);
+
+    let directory = host.lab.dir().display().to_string();
+    let _server =
+        host.lab.spawn(&host.machine, "httpd", &["busybox", "httpd", "-f", "-p", "8080", "-h", &directory])?;
+    let download = format!("curl -fsS -o {directory}/install.sh {URL}/install.sh");
+    netns::wait_for("the web server", netns::cluster::START_TIMEOUT, || host.machine.sh(&download).map(Some))?;
+    let secret = "ab".repeat(32);
+    let settings = [
+        ("MESHCTL_URL", ""),
+        ("MESHCTL_ROLE", "server"),
+        ("MESHCTL_SERVERS", "a,b,c"),
+        ("MESHCTL_JOIN_TOKEN", &secret),
+    ];
+    host.run_script("install.sh", &settings)?;
+    assert!(host.read("local/bin/meshctl")?.contains("first"));
     host.lab.passed();
     Ok(())
 }
