@@ -111,6 +111,11 @@ pub fn idle(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// This program. Unlike its path, the link survives a command that compiles xtask again.
+pub fn own_program() -> String {
+    format!("/proc/{}/exe", std::process::id())
+}
+
 fn cargo_program() -> OsString {
     std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }

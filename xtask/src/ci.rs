@@ -1,13 +1,38 @@
 //! Checks and tests.
 
+pub mod remainder;
+mod rustdoc;
+
 use crate::build::{self, cargo, run};
 use crate::setup::{self, Package};
 use crate::suite::{Selection, Speed};
 use crate::{differential, ebpf, figures, suite, tidy, ui_lint, vm, workspace};
 use anyhow::Result;
+use clap::ValueEnum;
 use std::process::Command;
 
+const ACTIONLINT: &str = "1.7.12";
+const CARGO_DENY: &str = "0.19.0";
 const RUFF: &str = "0.17.8";
+
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Check {
+    /// The same as `cargo xtask tidy`
+    Tidy,
+    /// The same as `cargo xtask ebpf --check`
+    Ebpf,
+    /// The same as `cargo xtask ui-lint`
+    Ui,
+    /// GitHub's workflows, with actionlint
+    Workflows,
+    /// Licences, bans and sources, with cargo-deny
+    Dependencies,
+    Clippy,
+    /// Links and markup in doc comments
+    Rustdoc,
+    /// That they compile
+    Benchmarks,
+}
 
 /// What needs no build: format and rules.
 pub fn tidy() -> Result<()> {
@@ -22,22 +47,31 @@ pub fn tidy() -> Result<()> {
     tidy::run()
 }
 
-/// Format, rules, lints, docs and licences.
-pub fn check() -> Result<()> {
-    tidy()?;
-    ebpf::check()?;
-    ui_lint::run()?;
-    run(cargo().args(["clippy", "--quiet", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]))?;
-    let docs = ["doc", "--quiet", "--workspace", "--no-deps", "--locked", "--document-private-items"];
-    run(cargo().args(docs).env("RUSTDOCFLAGS", "-D warnings"))?;
-    deny()
+/// Runs these checks, or all.
+pub fn check(checks: &[Check]) -> Result<()> {
+    for check in if checks.is_empty() { Check::value_variants() } else { checks } {
+        match check {
+            Check::Tidy => tidy(),
+            Check::Ebpf => ebpf::check(),
+            Check::Ui => ui_lint::run(),
+            Check::Workflows => run(&mut Command::new(setup::conda_tool("actionlint", ACTIONLINT)?)),
+            Check::Dependencies => deny(&["bans", "licenses", "sources"]),
+            Check::Clippy => {
+                run(cargo().args(["clippy", "--quiet", "--workspace", "--all-targets", "--locked", "--", "-Dwarnings"]))
+            }
+            Check::Rustdoc => rustdoc::run(),
+            Check::Benchmarks => run(cargo().args(["build", "--quiet", "--workspace", "--locked", "--bench", "*"])),
+        }?;
+    }
+    Ok(())
 }
 
 /// Runs ShellCheck on the scripts that users and virtual machines run.
 fn lint_shell_scripts() -> Result<()> {
     setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
-    let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/dist/acceptance/*.sh xtask/src/setup/*.sh \
-                   xtask/src/aws/stand-ins/* tests/netns/stand-ins/* tests/netns/tests/labs/firewalls/*.sh";
+    let scripts = "packaging/*.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/dist/acceptance/*.sh xtask/src/setup/*.sh \
+                   xtask/src/aws/stand-ins/* tests/netns/stand-ins/* tests/netns/tests/labs/firewalls/*.sh \
+                   xtask/src/vm/verifier.sh .ci/run";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
 
@@ -48,14 +82,10 @@ fn lint_python() -> Result<()> {
     run(Command::new(&ruff).args(["format", "--check", "--quiet", "--no-cache"]))
 }
 
-/// Checks licences, sources and bans of deny.toml if cargo-deny is installed: building it would take longer
-/// than all other checks.
-fn deny() -> Result<()> {
-    if !cargo().args(["deny", "--version"]).output().is_ok_and(|output| output.status.success()) {
-        println!("skipped 1 check: cargo-deny is not installed (cargo install cargo-deny)");
-        return Ok(());
-    }
-    run(cargo().args(["deny", "check", "--hide-inclusion-graph", "bans", "licenses", "sources"]))
+/// Runs checks of cargo-deny, as deny.toml sets them up.
+pub fn deny(checks: &[&str]) -> Result<()> {
+    let mut deny = Command::new(setup::conda_tool("cargo-deny", CARGO_DENY)?);
+    run(deny.args(["--locked", "--log-level", "error", "check", "--hide-inclusion-graph"]).args(checks))
 }
 
 /// Runs the tests that the changes since a revision can affect.
@@ -64,13 +94,16 @@ pub fn test_changed(revision: &str) -> Result<()> {
     ebpf::update()?;
     let workspace = workspace::packages()?;
     let affected = suite::changed::since(revision, &workspace)?;
-    if affected.is_empty() {
+    if affected.packages.is_empty() {
         println!("no test depends on what has changed since {revision}");
         return Ok(());
     }
-    let packages: Vec<String> = affected.iter().map(|package| package.name.clone()).collect();
+    let packages: Vec<String> = affected.packages.iter().map(|package| package.name.clone()).collect();
     println!("testing {}", packages.join(", "));
-    suite::run(&Selection { packages, ..Selection::default() }, Speed::Normal)
+    if !affected.labs.is_empty() {
+        println!("with the labs {}", Vec::from_iter(affected.labs.iter().copied()).join(", "));
+    }
+    suite::run(&Selection { packages, labs: Some(affected.labs), ..Selection::default() }, Speed::Normal)
 }
 
 /// Runs the tests that compare docs/reference/ with the code, and lets them rewrite it.

@@ -8,6 +8,7 @@ mod book;
 mod build;
 mod chaos;
 mod ci;
+mod costs;
 mod demo;
 mod dev;
 mod differential;
@@ -32,7 +33,7 @@ use build::arch::Arch;
 use clap::{Parser, Subcommand};
 use release_check::Passed;
 use std::process::ExitCode;
-use suite::{Selection, Speed};
+use suite::{Selection, Speed, Tier};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "meshctl's build, test and demo commands")]
@@ -44,12 +45,13 @@ struct Options {
 #[derive(Subcommand)]
 enum Command {
     /// Build meshctl and run `meshctl dev -example`: as root if sudo allows it, and otherwise without the kernel's data path.
+    /// The first build takes 10 to 20 minutes on two cores.
     Dev {
         /// Passed on to `meshctl dev`, e.g. `--uplink eth0`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Install what the tests need, without running them. A second run does nothing.
+    /// Install what `test --all` needs, without running it. A second run does nothing.
     Setup,
     /// Compile the kernel programs into the objects that are checked in.
     Ebpf {
@@ -66,7 +68,8 @@ enum Command {
         #[arg(long)]
         release: bool,
     },
-    /// Make tarballs, packages, container images and the installer in target/dist/.
+    /// Make tarballs, packages, container images and the installer in target/dist/. On two cores, the first build takes
+    /// 30 to 70 minutes for each architecture.
     Dist {
         /// Only for this architecture.
         #[arg(long, value_enum)]
@@ -108,9 +111,12 @@ enum Command {
         #[arg(long, conflicts_with = "keep")]
         regions: bool,
     },
-    /// Run the tests that this machine can run, except the slow ones, and list what the others lack. As root on Debian 12,
+    /// Run the quick tests, or those that you name, and list what this machine lacks for them. As root on Debian 12,
     /// install that first.
     Test {
+        /// All tests but the slow ones. They take about half an hour, and need Docker, a browser and many other programs.
+        #[arg(long, conflicts_with = "changed")]
+        all: bool,
         /// Only the tests that the changes since this revision can affect; by default, the uncommitted changes.
         #[arg(long, value_name = "REVISION", num_args = 0..=1, default_missing_value = "HEAD", conflicts_with = "Selection")]
         changed: Option<String>,
@@ -137,8 +143,8 @@ enum Command {
     },
     /// Take the screenshots in docs/images/ again, of a lab with real traffic: about five minutes.
     Screenshots,
-    /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
-    /// killed 200 times, diagnoses of broken clusters.
+    /// Run the tests that `test --all` leaves out because they take minutes: podman's containers, 10 GB of output, an
+    /// agent killed 200 times, diagnoses of broken clusters.
     SlowTests(Selection),
     /// Run tests of the kernel programs, and a job, on the kernels of Debian 11, 12 and 13, in a virtual machine: some
     /// minutes for each.
@@ -192,8 +198,16 @@ enum Command {
     Tidy,
     /// Print the product's lines by crate and, after a release build, the size of the binary and the slowest crates.
     Weight,
-    /// Format, lints, docs, rules and licences.
-    Check,
+    /// Format, lints, docs, rules and licences. Needs micromamba.
+    Check {
+        /// Only these checks.
+        #[arg(value_enum)]
+        checks: Vec<ci::Check>,
+    },
+    /// Look for security advisories about the dependencies. Needs micromamba and the internet.
+    Advisories,
+    /// Run what CI runs after `tidy` and `test`: all other tests but the slow ones, and the other checks beside them.
+    CiRest,
     /// Format, and apply clippy's automatic fixes.
     Fix,
 }
@@ -220,6 +234,9 @@ fn main() -> Result<ExitCode> {
         Command::Demo { keep: true, .. } => demo::run(demo::Ending::Keep),
         Command::Demo { .. } => demo::run(demo::Ending::CleanUp),
         Command::Test { changed: Some(revision), .. } => ci::test_changed(&revision),
+        Command::Test { all: false, selection, .. } if selection.names_nothing() => {
+            suite::run(&Selection { tier: Tier::Quick, ..selection }, Speed::Normal)
+        }
         Command::Test { selection, .. } => suite::run(&selection, Speed::Normal),
         Command::SlowTests(selection) => suite::run(&selection, Speed::Slow),
         Command::Vm { containers: true, .. } => vm::containers::run(),
@@ -239,7 +256,9 @@ fn main() -> Result<ExitCode> {
         Command::Upgrade(arguments) => upgrade::run(&arguments),
         Command::Tidy => ci::tidy(),
         Command::Weight => weight::run(),
-        Command::Check => ci::check(),
+        Command::Check { checks } => ci::check(&checks),
+        Command::Advisories => ci::deny(&["advisories"]),
+        Command::CiRest => ci::remainder::run(),
         Command::Fix => ci::fix(),
     }?;
     Ok(ExitCode::SUCCESS)

@@ -160,8 +160,7 @@ impl Part {
 
     fn run(&self) -> Result<Verdict> {
         let log = File::create(root().join(self.log())).with_context(|| format!("failed to create {}", self.log()))?;
-        // Unlike its path, this link survives a part that compiles xtask again.
-        let program = format!("/proc/{}/exe", std::process::id());
+        let program = build::own_program();
         let mut xtask = if self.stage == Stage::Build { build::idle(program) } else { Command::new(program) };
         xtask.args(&self.arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         if xtask.status().with_context(|| format!("failed to start {}", self.name))?.success() {

@@ -91,6 +91,8 @@ fn install_bpf_linker() -> Result<()> {
     let mut cargo = crate::build::cargo();
     cargo
         .args(["install", "bpf-linker", "--quiet", "--force", "--version", BPF_LINKER])
+        // LLVM does its work, so optimising it would only take time.
+        .args(["--debug", "--config", "profile.dev.debug=false"])
         .args(["--no-default-features", "--features", "llvm-22"])
         .current_dir("/")
         .env("LLVM_PREFIX", "/usr/lib/llvm-22")

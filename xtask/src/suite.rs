@@ -8,19 +8,22 @@
 pub mod changed;
 mod condition;
 mod job;
+mod labs;
 mod program;
 mod queue;
 mod selection;
 mod skips;
+mod tier;
 
 pub use condition::Speed;
 pub use program::{Program, build};
 pub use selection::Selection;
+pub use tier::Tier;
 
 use crate::build::{self, idle_cargo};
-use crate::ebpf;
-use crate::setup::machine::{Missing, Plan};
+use crate::setup::machine::Plan;
 use crate::workspace::{self, Package};
+use crate::{costs, ebpf};
 use anyhow::{Result, ensure};
 use condition::Condition;
 use job::{Job, Tally};
@@ -30,7 +33,9 @@ use queue::Queue;
 use skips::Skips;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
+use std::sync::mpsc;
 use std::thread;
+use std::time::{Duration, Instant};
 
 /// Runs the selected tests of one speed that this machine can run, also after a failure. Prints the output of each job
 /// when it ends. At the end, it repeats the failures, and lists what the skipped tests lack.
@@ -43,12 +48,14 @@ pub fn run(selection: &Selection, speed: Speed) -> Result<()> {
         packages = with_slow_tests(packages)?;
     }
     ebpf::update()?;
-    let missing = prepare(&selected_conditions(selection, &packages)?, speed)?;
+    let packages = &packages[..];
+    let plan = plan(&selected_conditions(selection, packages)?, speed)?;
 
-    let mut skips = Skips::default();
+    let began = Instant::now();
+    let mut phases = Vec::new();
     let queue = Queue::default();
     let tally = Mutex::new(Tally::default());
-    let built = thread::scope(|scope| {
+    let (built, skips) = thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(job) = queue.next() {
@@ -57,20 +64,61 @@ pub fn run(selection: &Selection, speed: Speed) -> Result<()> {
                 }
             });
         }
-        let built = build_each(selection, &packages, |program, tests| {
-            queue.extend(Job::split(&program, skips.runnable(tests, speed, &missing)));
-        });
-        queue.close();
-        built
-    });
 
-    let Tally { passed, failures, failure_output } = tally.into_inner();
-    println!("{failure_output}{skips}{passed} passed, {} failed, {} skipped", failures.len(), skips.total());
-    built?;
+        // Installing mostly waits for downloads, and building needs none of them.
+        let needs_binaries = plan.needs_binaries();
+        let (sender, programs) = mpsc::channel();
+        let dispatcher = scope.spawn(|| {
+            let missing = plan.carry_out();
+            let installed_after = began.elapsed();
+            let mut skips = Skips::default();
+            for (program, tests) in programs {
+                queue.extend(Job::split(&program, skips.runnable(tests, speed, &missing)));
+            }
+            (skips, installed_after)
+        });
+
+        let binaries = if needs_binaries { build::meshctl().and_then(|_| build::lab_programs()) } else { Ok(()) };
+        phases.push(("building the binaries", began.elapsed()));
+        // A send fails only if the dispatcher has panicked, which joining it reports.
+        let built = binaries
+            .and_then(move |()| build_each(selection, packages, |program, tests| drop(sender.send((program, tests)))));
+        phases.push(("building the tests", began.elapsed()));
+
+        let dispatched = dispatcher.join();
+        queue.close();
+        let (skips, installed_after) = dispatched.unwrap_or_else(|panic| resume_unwind(panic));
+        phases.push(("installing", installed_after));
+        (built, skips)
+    });
+    phases.push(("running the tests", began.elapsed()));
+
+    let Tally { passed, failures, failure_output, costs } = tally.into_inner();
+    print_phases(phases);
+    costs::print_costliest("jobs", costs);
+    println!("\n{failure_output}{skips}{passed} passed, {} failed, {} skipped", failures.len(), skips.total());
+    let left_out = built?;
+    if selection.tier == Tier::Quick {
+        let crates = Selection::default().choose_packages(&workspace)?.len() - packages.len();
+        println!(
+            "These were the quick tests. Left out: the tests of {crates} other crates, and {left_out} labs and tests \
+             that take long or need other programs.\n`cargo xtask test --all` runs them too: it takes about half an \
+             hour on two cores, and as root installs Docker, a browser and more."
+        );
+    }
     ensure!(failures.is_empty(), "tests failed:\n  {}", failures.join("\n  "));
     ensure!(passed + skips.total() > 0 || selection.has_whole_packages(), "no test matches the selection");
     ensure!(skips.avoidable == 0 || !is_ci(), "CI is set, so every test must run: provide what is listed above");
     Ok(())
+}
+
+/// The phases overlap, so each has the time from the start to its end.
+fn print_phases(mut phases: Vec<(&str, Duration)>) {
+    phases.sort_by_key(|(_, end)| *end);
+    println!("  ended  phase");
+    for (name, end) in phases {
+        println!("{:>5} s  {name}", end.as_secs());
+    }
 }
 
 /// Installs what all tests but the slow ones need, without building anything.
@@ -97,10 +145,11 @@ fn with_slow_tests(packages: Vec<&Package>) -> Result<Vec<&Package>> {
 /// For whole packages, the sources give the answer at once. Which tests a filter selects, only the built programs know.
 fn selected_conditions(selection: &Selection, packages: &[&Package]) -> Result<Vec<Condition>> {
     let mut conditions = Vec::new();
-    if selection.has_whole_packages() {
+    if selection.has_whole_packages() && selection.labs.as_ref().is_none_or(|chosen| *chosen == labs::all()) {
         for package in packages {
             conditions.extend(condition::in_sources(package)?);
         }
+        conditions.retain(|condition| selection.tier != Tier::Quick || tier::is_modest(condition));
     } else {
         build_each(selection, packages, |_, tests| conditions.extend(tests.into_iter().map(|test| test.condition)))?;
     }
@@ -112,27 +161,14 @@ fn plan(conditions: &[Condition], speed: Speed) -> Result<Plan> {
     Plan::new(&selected.map(|condition| condition.needs.clone()).collect())
 }
 
-/// Installs and builds the programs that the tests start.
-fn prepare(conditions: &[Condition], speed: Speed) -> Result<Missing> {
-    let plan = plan(conditions, speed)?;
-    if !plan.needs_binaries() {
-        return Ok(plan.carry_out());
-    }
-    // Installing mostly waits for downloads, and building needs none of them.
-    thread::scope(|scope| {
-        let installer = scope.spawn(|| plan.carry_out());
-        build::meshctl()?;
-        build::lab_programs()?;
-        Ok(installer.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    })
-}
-
 /// Builds the selected test programs, and passes each to `on_built`, with its selected tests, as soon as it can run.
+/// Returns how many of their tests are left to another tier or to other labs.
 fn build_each(
     selection: &Selection,
     packages: &[&Package],
     mut on_built: impl FnMut(Program, Vec<Test>),
-) -> Result<()> {
+) -> Result<usize> {
+    let mut left_out = 0;
     // The second build reports the programs of the first one again.
     let mut seen = BTreeSet::new();
     for targets in [selection.waiting_targets(packages), selection.all_targets(packages)] {
@@ -141,15 +177,22 @@ fn build_each(
         }
         let arguments = [package_arguments(packages), targets].concat();
         program::build_each(idle_cargo(), &arguments, |program| {
-            let is_selected = packages.iter().any(|package| program.belongs_to(package));
-            if is_selected && seen.insert(program.path.clone()) {
-                let tests = program.tests(&[&selection.filters[..], &selection.harness_arguments].concat())?;
-                on_built(program, tests);
+            let Some(package) = packages.iter().find(|package| program.belongs_to(package)) else { return Ok(()) };
+            if !seen.insert(program.path.clone()) {
+                return Ok(());
             }
+            let tests = program.tests(&[&selection.filters[..], &selection.harness_arguments].concat())?;
+            let (tests, others): (Vec<Test>, Vec<Test>) =
+                tests.into_iter().partition(|test| selection.has_test(package, &program, test));
+            left_out += others.iter().filter(|test| test.condition.speed == Speed::Normal).count();
+            if selection.tier == Tier::Quick && selection.has_whole_packages() && program.is(job::LABS) {
+                tier::check_labs(&tests)?;
+            }
+            on_built(program, tests);
             Ok(())
         })?;
     }
-    Ok(())
+    Ok(left_out)
 }
 
 /// Cargo chooses the features of libraries from the packages that a command names. Naming the binary and `features` as

@@ -56,12 +56,12 @@ pub fn failures() -> String {
     built("netns")
 }
 
-/// A Python with the API clients of tests/conformance, which `cargo xtask test` installs.
+/// A Python with the API clients of tests/conformance, which `cargo xtask setup` installs.
 pub fn python() -> String {
     built("tools/python-clients/bin/python")
 }
 
-/// The server of Vault or of OpenBao: the one that `cargo xtask test` installs if it can, or one on the PATH.
+/// The server of Vault or of OpenBao: the one that `cargo xtask setup` installs if it can, or one on the PATH.
 pub fn vault() -> Option<String> {
     let own = built("tools/vault-2.0.1/bin/vault");
     let path = std::env::var("PATH").unwrap_or_default();
@@ -69,12 +69,12 @@ pub fn vault() -> Option<String> {
     std::iter::once(own).chain(on_path).find(|file| Path::new(file).is_file())
 }
 
-/// The Prometheus that `cargo xtask test` installs if it can. Unlike Debian's, it has Consul's service discovery.
+/// The Prometheus that `cargo xtask setup` installs if it can. Unlike Debian's, it has Consul's service discovery.
 pub fn prometheus() -> Option<String> {
     Some(built("tools/prometheus-2.34.0/bin/prometheus")).filter(|file| Path::new(file).is_file())
 }
 
-/// The directory into which `cargo xtask test` installs the npm package `oidc-provider`.
+/// The directory into which `cargo xtask setup` installs the npm package `oidc-provider`.
 pub fn oidc_provider() -> Option<String> {
     Some(built("tools/oidc-provider")).filter(|home| Path::new(home).join("node_modules/oidc-provider").is_dir())
 }

@@ -2,18 +2,19 @@
 
 use super::program::{Program, Test};
 use crate::build::root;
+use crate::costs::{self, Cost};
 use crate::setup;
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 /// The program with the tests in network namespaces. Each of its modules is a job.
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 23] = [
+const LONGEST: [&str; 27] = [
     "dataplane",
     "chaos",
     "cluster",
@@ -21,6 +22,10 @@ const LONGEST: [&str; 23] = [
     "addresses",
     "autoscaling",
     "zero",
+    "manual",
+    "compose",
+    "repairs",
+    "essentials",
     "traffic",
     "mesh",
     "federation",
@@ -41,7 +46,6 @@ const LONGEST: [&str; 23] = [
 
 /// A job that takes longer has a test that hangs. The longest needs a third of this.
 const TIME_LIMIT: Duration = Duration::from_secs(900);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How much of a failed job's output is repeated after all jobs. Some CI services keep only the end of a long log.
 const EXCERPT_LINES_MAX: usize = 60;
@@ -72,6 +76,7 @@ pub(super) struct Tally {
     pub failures: Vec<String>,
     /// The output of the failed jobs, without the lines of tests that passed.
     pub failure_output: String,
+    pub costs: Vec<Cost>,
 }
 
 impl Job {
@@ -96,11 +101,10 @@ impl Job {
 
     /// Runs the job, and prints its output at the end, so that concurrent jobs do not mix their lines.
     pub fn run(&self, harness_arguments: &[String]) -> Tally {
-        let began = Instant::now();
         match self.execute(harness_arguments) {
-            Ok((status, output)) => {
-                println!("     Running {self} ({:.1} s)\n{output}", began.elapsed().as_secs_f64());
-                Tally::of(&self.to_string(), status, &output)
+            Ok((status, output, cost)) => {
+                println!("     Running {self} ({:.1} s)\n{output}", cost.elapsed.as_secs_f64());
+                Tally { costs: vec![cost], ..Tally::of(&self.to_string(), status, &output) }
             }
             Err(error) => Tally { failures: vec![format!("{self}: {error:#}")], ..Tally::default() },
         }
@@ -114,8 +118,8 @@ impl Job {
         self.tests.iter().any(|test| !test.condition.needs.is_empty()).then_some(THREADS_WITH_NEEDS)
     }
 
-    /// Returns the exit status, which is `None` if the process was killed at the time limit, and the output.
-    fn execute(&self, harness_arguments: &[String]) -> Result<(Option<ExitStatus>, String)> {
+    /// Returns the exit status, which is `None` if the process was killed at the time limit, the output and the cost.
+    fn execute(&self, harness_arguments: &[String]) -> Result<(Option<ExitStatus>, String, Cost)> {
         let Program { path, package, .. } = &self.program;
         let mut command = Command::new(path);
         command.args(["--include-ignored", "--exact"]).args(self.tests.iter().map(|test| &test.name));
@@ -133,8 +137,8 @@ impl Job {
         let output = tempfile::NamedTempFile::new()?;
         command.stdout(output.as_file().try_clone()?).stderr(output.as_file().try_clone()?);
         let child = command.spawn().with_context(|| format!("failed to start {}", path.display()))?;
-        let status = wait(child)?;
-        Ok((status, String::from_utf8_lossy(&std::fs::read(output.path())?).into_owned()))
+        let (status, cost) = costs::wait(&self.to_string(), child, TIME_LIMIT)?;
+        Ok((status, String::from_utf8_lossy(&std::fs::read(output.path())?).into_owned(), cost))
     }
 }
 
@@ -152,6 +156,7 @@ impl fmt::Display for Job {
 impl Tally {
     pub fn add(&mut self, other: Tally) {
         self.passed += other.passed;
+        self.costs.extend(other.costs);
         self.failures.extend(other.failures);
         self.failure_output.push_str(&other.failure_output);
     }
@@ -169,7 +174,7 @@ impl Tally {
             Some(_) => {}
         }
         let failure_output = if failures.is_empty() { String::new() } else { excerpt(job, output) };
-        Tally { passed: number_before(" passed;", summary), failures, failure_output }
+        Tally { passed: number_before(" passed;", summary), failures, failure_output, costs: Vec::new() }
     }
 }
 
@@ -185,20 +190,6 @@ fn excerpt(job: &str, output: &str) -> String {
 fn number_before(word: &str, summary: &str) -> usize {
     let number = summary.split_once(word).and_then(|(before, _)| before.rsplit(' ').next()?.parse().ok());
     number.unwrap_or(0)
-}
-
-/// `None` if the process was killed at the time limit.
-fn wait(mut child: Child) -> Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + TIME_LIMIT;
-    while Instant::now() < deadline {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    child.kill()?;
-    child.wait()?;
-    Ok(None)
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
 //! Which tests to run. The flags have the meaning that they have for `cargo test`.
 
 use super::job::LABS;
+use super::program::{Program, Test};
+use super::tier::Tier;
 use crate::workspace::{Package, Target};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use std::collections::BTreeSet;
 
 /// Integration test programs that mostly wait.
 const BUILT_FIRST: [&str; 4] = [LABS, "cluster", "tasks", "volumes"];
@@ -24,6 +27,11 @@ pub struct Selection {
     /// Passed on to the test programs, e.g. `-- --nocapture`.
     #[arg(last = true)]
     pub harness_arguments: Vec<String>,
+    #[arg(skip)]
+    pub tier: Tier,
+    /// Of the labs, only these modules.
+    #[arg(skip)]
+    pub labs: Option<BTreeSet<&'static str>>,
 }
 
 impl Selection {
@@ -41,11 +49,30 @@ impl Selection {
             let is_known = self.targets(&chosen).any(|target| target.kind == "test" && target.name == *name);
             ensure!(is_known, "the selected crates have no test program named {name}");
         }
+        chosen.retain(|package| self.tier.has_package(&package.name));
         chosen.retain(|package| package.targets.iter().any(|target| self.has_target(target)));
         Ok(chosen)
     }
 
-    /// Whether every test of the selected packages is selected.
+    /// Whether it names no crate, program or test. After `--`, a word that is no flag may be a test's name.
+    pub fn names_nothing(&self) -> bool {
+        let has_only_flags =
+            self.harness_arguments.iter().all(|word| word.starts_with('-') || word.parse::<u32>().is_ok());
+        self.packages.is_empty() && !self.lib && self.programs.is_empty() && self.filters.is_empty() && has_only_flags
+    }
+
+    /// Whether a test that has passed the filters is of the selected tier and labs.
+    pub(super) fn has_test(&self, package: &Package, program: &Program, test: &Test) -> bool {
+        let lab = program.is(LABS).then_some(test.name.as_str());
+        if let Some(module) = lab.and_then(|name| name.split("::").next())
+            && self.labs.as_ref().is_some_and(|labs| !labs.contains(module))
+        {
+            return false;
+        }
+        self.tier.has_test(&package.name, lab, &test.condition)
+    }
+
+    /// Whether no program or test is picked from the selected packages by its name.
     pub fn has_whole_packages(&self) -> bool {
         !self.lib && self.programs.is_empty() && self.filters.is_empty() && self.harness_arguments.is_empty()
     }

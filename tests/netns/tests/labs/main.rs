@@ -1,5 +1,6 @@
 //! Tests with real processes in network namespaces. Each says in its `ignore` attribute what it needs. Run them with
-//! `cargo xtask test`, which provides that where it can, and starts this program once for each module.
+//! `cargo xtask test --test labs`, which provides that where it can, and starts this program once for each module. A new
+//! module needs a row in xtask/src/suite/labs.rs.
 
 mod addresses;
 mod alb;

@@ -180,7 +180,7 @@ impl Site {
 #[test]
 #[ignore = "needs lab, chromium, oidc-provider"]
 fn people_and_ci_jobs_log_in_get_their_roles_and_are_audited() -> Result<()> {
-    let packages = artifacts::oidc_provider().context("oidc-provider is missing; `cargo xtask test` installs it")?;
+    let packages = artifacts::oidc_provider().context("oidc-provider is missing; `cargo xtask setup` installs it")?;
     let mut site = Site(Cluster::create("sso", ClusterOptions { servers: 1, nodes: 1 })?);
     let machine = site.0.servers[0].machine.clone();
     let script = artifacts::repository_file("tests/netns/oidc/provider.js");

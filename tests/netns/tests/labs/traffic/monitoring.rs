@@ -64,7 +64,7 @@ pub fn promtool_accepts_all_metrics(shop: &Shop) -> Result<()> {
 
 pub fn dashboards_and_rules_find_their_data(shop: &Shop) -> Result<()> {
     // Debian's build lacks Consul's service discovery, with which the configuration finds the nodes.
-    artifacts::prometheus().context("conda-forge's Prometheus is missing; `cargo xtask test` installs it")?;
+    artifacts::prometheus().context("conda-forge's Prometheus is missing; `cargo xtask setup` installs it")?;
     let config = write_config(shop)?;
     let prometheus = Prometheus::start(&shop.cluster.lab, &shop.cluster.nodes[0].machine, &config)?;
     wait_for("Prometheus to scrape the server and both nodes", TIMEOUT, || {
