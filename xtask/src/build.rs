@@ -18,6 +18,9 @@ pub fn root() -> PathBuf {
 /// once for both. Returns its path.
 pub fn meshctl() -> Result<PathBuf> {
     ebpf::update()?;
+    if !binary(Arch::HOST, "debug").exists() {
+        eprintln!("the first build takes 10 to 20 minutes on two cores; later ones compile only what has changed");
+    }
     run(cargo().args(["build", "--locked", "--package", "meshctl", "--package", "features"]))?;
     Ok(binary(Arch::HOST, "debug"))
 }
@@ -46,6 +49,9 @@ pub fn release(arch: Arch) -> Result<PathBuf> {
 /// Builds a release, and returns the path of the binary as the linker wrote it.
 pub fn unstripped_release(arch: Arch) -> Result<PathBuf> {
     ebpf::update()?;
+    if !binary(arch, "release").exists() {
+        eprintln!("the first optimised build for {} takes 30 to 70 minutes on two cores", arch.debian());
+    }
     run(&mut release_command(arch)?)?;
     Ok(binary(arch, "release"))
 }

@@ -62,6 +62,12 @@ pub fn directory() -> PathBuf {
 /// Makes the files for these architectures, or for all.
 pub fn run(architectures: &[Arch]) -> Result<()> {
     let architectures = if architectures.is_empty() { Arch::value_variants() } else { architectures };
+    if architectures.iter().any(|arch| *arch != Arch::HOST) {
+        eprintln!(
+            "each architecture is a build of its own; `--arch {}` makes only this machine's",
+            Arch::HOST.debian()
+        );
+    }
     let native = build::release(Arch::HOST)?;
     let work = empty_directory(root().join("target/dist-work"))?;
     let share = work.join("share");
