@@ -264,7 +264,7 @@ struct Bench {
 }
 
 impl Bench {
-    #[expect(clippy::disallowed_methods, reason = "this is no node, and a failure ends the benchmark")]
+    #[expect(clippy::disallowed_methods, reason = "a failed load ends the benchmark with its error")]
     fn load(object: &str, entry_bits: u32) -> Result<Self> {
         let bytes = fs::read(object)
             .map_err(|error| format!("failed to read {object}: {error}; `cargo xtask bench datapath` builds one"))?;
