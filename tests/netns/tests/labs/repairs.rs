@@ -57,6 +57,9 @@ const DAMAGE: [Row; 27] = [
 ];
 
 /// Prints what the agent has set up, without what may differ after a repair: indices, order and counters.
+///
+/// Errors are left out: `ip` reads every entry of /run/netns, and complains about those that other labs are just creating or
+/// deleting. An object that is gone shows as a missing line.
 const INVENTORY: &str = r#"{
     ip route show proto static; ip -6 route show proto static
     ip -o address | awk '$2 != "br9" {print $2, $4}'
@@ -67,7 +70,7 @@ const INVENTORY: &str = r#"{
     nft --stateless list ruleset | sed '/chain relaxed-/,+1d; /^$/d'
     sysctl net.ipv4.conf.eth0.forwarding net.ipv4.conf.$VETH.forwarding net.ipv4.conf.$OVERLAY.forwarding
     find $PINS/links $PINS/maps -mindepth 1 | sed 's/-[0-9]*$//'
-} 2>&1 | sort"#;
+} 2>/dev/null | sort"#;
 
 struct Lab {
     cluster: Cluster,
