@@ -42,5 +42,8 @@ pub use convert::{ConvertError, ConvertErrorKind};
 /// The schema as an encoded `FileDescriptorSet`, for tests that go through all fields.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// The header in which a server tells an agent where its session comes from. That reveals NAT between them.
+pub const SOURCE_ADDRESS_HEADER: &str = "meshctl-source-address";
+
 #[cfg(test)]
 mod tests;

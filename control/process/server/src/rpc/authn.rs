@@ -106,5 +106,10 @@ pub(super) fn valid_until<T>(request: &Request<T>) -> Option<SystemTime> {
 
 /// The caller's address, as a field of a log line.
 pub(super) fn peer_address<T>(request: &Request<T>) -> Option<DisplayValue<SocketAddr>> {
-    request.extensions().get::<Peer>()?.address.map(tracing::field::display)
+    source_address(request).map(tracing::field::display)
+}
+
+/// The address from which the caller's connection arrives.
+pub(super) fn source_address<T>(request: &Request<T>) -> Option<SocketAddr> {
+    request.extensions().get::<Peer>()?.address
 }

@@ -1,6 +1,6 @@
 //! The gRPC services. Each method authenticates its caller and passes the request to the subsystem that owns it.
 
-use super::authn::{peer_address, valid_until};
+use super::authn::{peer_address, source_address, valid_until};
 use super::connections::Peer;
 use super::http::{ForwardedHttp, HttpApi, NodePlace};
 use super::watch::{self, WatchContext};
@@ -132,9 +132,13 @@ impl Agents for Service {
         let _permit = permit
             .ok_or_else(|| Status::resource_exhausted("too many concurrent session handshakes from this node"))?;
         let certificate_until = valid_until(&request);
-        Ok(Response::new(
-            sessions::open(Arc::clone(&self.sessions), node_id, certificate_until, request.into_inner()).await,
-        ))
+        let source = source_address(&request).and_then(|source| source.ip().to_canonical().to_string().parse().ok());
+        let stream = sessions::open(Arc::clone(&self.sessions), node_id, certificate_until, request.into_inner()).await;
+        let mut response = Response::new(stream);
+        if let Some(source) = source {
+            response.metadata_mut().insert(wire::SOURCE_ADDRESS_HEADER, source);
+        }
+        Ok(response)
     }
 
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::RenewReply>, Status> {
