@@ -153,7 +153,7 @@ fn fresh_objects() -> Result<Vec<(PathBuf, Vec<u8>)>> {
     for name in ["egress", "http", "masquerade", "syn"] {
         objects.push((path(name), compile(name, "")?));
     }
-    for name in ["pass", "wheel"] {
+    for name in ["cramped", "pass", "wheel"] {
         objects.push((root().join(LAB_OBJECTS).join(format!("{name}.bpf.o")), compile(name, "")?));
     }
     for &arch in Arch::value_variants() {

@@ -124,12 +124,13 @@ impl AgentOptions {
     ) -> Result<AgentConfig> {
         let named = uplink.or_else(|| settings.client.as_ref()?.network_interface.clone());
         // Not taken from the interface, as that may be what is wrong.
-        let advertise = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let follows_uplink = settings.advertise.http.is_none();
+        let advertise = follows_uplink.then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let uplink = Some(named.clone().unwrap_or_default());
         // The token file is not read, as the user may lack permission.
         let token = Some(String::new());
         let config = Self { uplink, servers, advertise, token, ..Self::default() }.config(settings)?;
-        Ok(AgentConfig { uplink: named, ..config })
+        Ok(AgentConfig { uplink: named, follows_uplink, ..config })
     }
 
     /// The agent's configuration: flags take precedence over files, and files over defaults.

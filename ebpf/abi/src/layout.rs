@@ -180,7 +180,7 @@ mod tests {
             ("backend_resets", 0x8bc4_10c1_ca95_1457),
             ("reasons", 0x0318_42f9_489a_3e9f),
             ("programs", 0xcf65_2fab_ea9a_c070),
-            ("tc_programs", 0x4208_07b6_d613_dde6),
+            ("tc_programs", 0x41fe_0fb6_d60b_96f9),
             ("parked", 0xef0e_0a08_d686_a76d),
             ("scope", 0xdd11_0ffb_1cef_6cb4),
             ("dns_answers", 0x76ec_598b_ebaa_b2ac),

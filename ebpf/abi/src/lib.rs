@@ -126,6 +126,8 @@ pub const UPLINK_NO_DSR: u32 = 64;
 /// [`Uplink::flags`]: [`maps::MESH_PORTS`] has entries. The loader sets this itself; that of a release without these
 /// maps clears it, so their stale contents do not apply after the next upgrade.
 pub const UPLINK_MESH: u32 = 128;
+/// [`Uplink::flags`]: the machine has addresses on other interfaces, so the way to a client may lead through one of them.
+pub const UPLINK_OTHER_INTERFACES: u32 = 256;
 /// [`Node::flags`]: packets to this node's allocations follow the kernel's routes, without a tunnel.
 pub const NODE_ROUTED: u16 = 1;
 /// The bits of [`Node::flags`] above this many hold the node's MTU, if that is smaller than this node's; else zero.
@@ -133,6 +135,12 @@ const NODE_MTU_SHIFT: u32 = 1;
 /// The smallest MTU that another node is taken to have: its tunnels carry the 576 bytes that every host accepts (RFC
 /// 791).
 pub const MTU_MIN: u16 = 638;
+/// The MTU that every IPv6 network supports (RFC 8200, section 5).
+pub const MTU_MIN_IPV6: u32 = 1_280;
+/// Stands for the MAC addresses that a layer-3 device and its neighbours lack.
+pub const LAYER_3_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0];
+/// The number of a probe whose reply this node's program wraps and sends to the peer again.
+pub const PROOF_NONCE: u64 = u64::from_be_bytes(*b"meshwrap");
 
 /// The identity of allocations without services, in [`maps::WORKLOADS`].
 pub const WORKLOAD_NO_SERVICE: u32 = 0;
@@ -798,6 +806,11 @@ pub mod maps {
     /// The map's declared size is part of its layout hash, so it stays, and the loader grows the map beyond it.
     pub const RING_SLOTS_MAX: u32 = 16 * RING_SLOT_PAIRS;
 
+    /// `address -> interface index`, for the interfaces besides the uplink that have kernel ports. IPv4 addresses are
+    /// IPv4-mapped. The map is not pinned: each load fills its own.
+    pub const PORT_ADDRESSES: &str = "port_addresses";
+    pub const PORT_ADDRESSES_MAX: u32 = 64;
+
     macro_rules! maps {
         ($($(#[$doc:meta])* $konst:ident $name:literal $kind:ident<$($type:tt),*> $size:ident = $max:expr;)+) => {
             $(
@@ -907,7 +920,7 @@ pub mod maps {
         /// XDP programs that others tail-call, at the indices in [`crate::programs`].
         PROGRAMS "programs" ProgramArray<u32> PROGRAMS_MAX = 32;
         /// TC programs that others tail-call. XDP and TC programs cannot share one program array.
-        TC_PROGRAMS "tc_programs" ProgramArray<u32> TC_PROGRAMS_MAX = 16;
+        TC_PROGRAMS "tc_programs" ProgramArray<u32> TC_PROGRAMS_MAX = 48;
         /// `0 -> TailCallState`, per CPU.
         TAIL_CALL_STATE "parked" PerCpuArray<TailCallState> TAIL_CALL_STATE_MAX = 1;
         /// `netns cookie -> address`: the network namespaces whose sockets are connected to backends, with their
@@ -957,8 +970,14 @@ pub mod programs {
     pub const TC_VETH: &str = "tc_veth";
     /// TC egress at the uplink.
     pub const TC_UPLINK: &str = "tc_uplink";
-    /// TC ingress at the uplink that drops everything: attached while the uplink's XDP program is being replaced.
-    pub const TC_DROP_ALL: &str = "tc_drop_all";
+    /// TC ingress at the uplink in TC mode, and at further interfaces with kernel ports.
+    pub const TC_INGRESS: &str = "tc_ingress";
+    /// [`TC_INGRESS`] for a layer-3 device.
+    pub const TC_L3_INGRESS: &str = "tc_l3_ingress";
+    /// TC egress at other interfaces than the uplink by which replies to clients may leave.
+    pub const TC_EGRESS: &str = "tc_egress";
+    /// [`TC_EGRESS`] and [`TC_UPLINK`] for a layer-3 device.
+    pub const TC_L3_EGRESS: &str = "tc_l3_egress";
     /// TC ingress at the uplink: attached while the node's own network has strict ports.
     pub const TC_STRICT: &str = "tc_strict";
     /// TC ingress at the WireGuard device. It and the next two are attached only if the node uses WireGuard.
@@ -1060,8 +1079,10 @@ pub mod programs {
     pub const V6_SNAT_ICMP: u32 = 25;
     /// [`TC_DNS`] for clients outside the node.
     pub const DNS: u32 = 26;
+    /// For the agent's test of the uplink's driver.
+    pub const PROOF: u32 = 27;
     /// The XDP programs that others tail-call, with their indices in [`super::maps::PROGRAMS`].
-    pub const XDP_TAIL_CALLS: [(u32, &str); 27] = [
+    pub const XDP_TAIL_CALLS: [(u32, &str); 28] = [
         (ADMIT, "xdp_admit"),
         (DELIVER, "xdp_deliver"),
         (OPTIONS, "xdp_options"),
@@ -1089,6 +1110,38 @@ pub mod programs {
         (V6_SNAT_REPLY, "xdp_v6_snat_reply"),
         (V6_SNAT_ICMP, "xdp_v6_snat_icmp"),
         (DNS, "xdp_dns"),
+        (PROOF, "xdp_proof"),
+    ];
+    /// Where the indices of [`TC_INGRESS_TAIL_CALLS`] begin in [`super::maps::TC_PROGRAMS`].
+    pub const TC_INGRESS_BASE: u32 = 16;
+    /// The twins of [`XDP_TAIL_CALLS`]. TC needs none for [`VLAN`] and [`PROOF`].
+    pub const TC_INGRESS_TAIL_CALLS: [(u32, &str); 26] = [
+        (ADMIT, "tc_in_admit"),
+        (DELIVER, "tc_in_deliver"),
+        (OPTIONS, "tc_in_options"),
+        (FRAGMENT, "tc_in_fragment"),
+        (ICMP, "tc_in_icmp"),
+        (TUNNEL_ICMP_FRAG, "tc_in_tunnel_icmp_frag"),
+        (ICMP_ERROR, "tc_in_icmp_error"),
+        (POLICY, "tc_in_policy"),
+        (RECIRCULATE, "tc_in_uplink"),
+        (SNAT, "tc_in_snat"),
+        (SNAT_FORWARD, "tc_in_snat_forward"),
+        (SNAT_REPLY, "tc_in_snat_reply"),
+        (ROUTED, "tc_in_routed"),
+        (SNAT_ICMP, "tc_in_snat_icmp"),
+        (REPLY_ICMP, "tc_in_reply_icmp"),
+        (V6, "tc_in_v6"),
+        (V6_TUNNEL, "tc_in_v6_tunnel"),
+        (V6_ADMIT, "tc_in_v6_admit"),
+        (V6_DELIVER, "tc_in_v6_deliver"),
+        (V6_ICMP, "tc_in_v6_icmp"),
+        (V6_FRAGMENT, "tc_in_v6_fragment"),
+        (V6_TUNNEL_ICMP_FRAG, "tc_in_v6_tunnel_icmp_frag"),
+        (V6_SNAT_FORWARD, "tc_in_v6_snat_forward"),
+        (V6_SNAT_REPLY, "tc_in_v6_snat_reply"),
+        (V6_SNAT_ICMP, "tc_in_v6_snat_icmp"),
+        (DNS, "tc_in_dns"),
     ];
 
     /// [`TC_VETH`] for IPv6 packets.
@@ -1121,8 +1174,10 @@ pub mod programs {
     pub const TC_OPTIONS: u32 = 13;
     /// Sends an IPv6 packet to an external backend, from the port that [`TC_SNAT`] selected.
     pub const TC_V6_SNAT: u32 = 14;
+    /// [`TC_UPLINK`], for [`TC_EGRESS`] and [`TC_L3_EGRESS`].
+    pub const TC_HOST_EGRESS: u32 = 15;
     /// The TC programs that others tail-call, with their indices in [`super::maps::TC_PROGRAMS`].
-    pub const TC_TAIL_CALLS: [(u32, &str); 15] = [
+    pub const TC_TAIL_CALLS: [(u32, &str); 16] = [
         (TC_V6, "tc_v6"),
         (TC_V6_UPLINK, "tc_v6_uplink"),
         (TC_ICMP_FRAG, "tc_icmp_frag"),
@@ -1138,6 +1193,7 @@ pub mod programs {
         (TC_DNS, "tc_dns"),
         (TC_OPTIONS, "tc_options"),
         (TC_V6_SNAT, "tc_v6_snat"),
+        (TC_HOST_EGRESS, TC_UPLINK),
     ];
 }
 

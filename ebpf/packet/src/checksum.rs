@@ -66,6 +66,15 @@ const fn pseudo_header(addresses: u32, proto: u8, len: u16) -> Be16 {
     Be16::from_raw(folded(addresses + Be16::new(proto as u16).raw() as u32 + Be16::new(len).raw() as u32))
 }
 
+/// A checksum for a UDP header without a payload that stays the same when a card completes it. `header` is the rest of
+/// the header.
+///
+/// The card writes `-(header + field)`, so the field is half of `-header`. In one's complement, halving is a rotation.
+#[inline(always)]
+pub fn stable_udp_checksum(header: &[u8; 6]) -> Be16 {
+    Be16::from_raw((!folded(sum(header))).rotate_right(1))
+}
+
 /// The sum of the four 16-bit words in `long`.
 #[inline(always)]
 pub(crate) const fn words(long: u64) -> u32 {

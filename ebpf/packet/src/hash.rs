@@ -61,9 +61,9 @@ impl FlowHash {
     }
 
     /// The tunnel's source port. It depends on the flow, so that networks spread flows over paths and queues (RFC
-    /// 8926, section 3.3).
+    /// 8926, section 3.3). There are only 256, because stateful firewalls such as EC2's track a flow for each.
     #[inline(always)]
     pub const fn tunnel_port(self) -> Be16 {
-        Be16::new(0xc000 | (self.0 >> 16) as u16 & 0x3fff)
+        Be16::new(0xc000 | (self.0 >> 16) as u16 & 0xff)
     }
 }

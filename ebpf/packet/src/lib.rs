@@ -36,7 +36,7 @@ mod tests;
 mod tunnel;
 
 pub use bytes::Bytes;
-pub use checksum::{Checksum, partial_checksum, partial_checksum_v6};
+pub use checksum::{Checksum, partial_checksum, partial_checksum_v6, stable_udp_checksum};
 pub use dns::{DNS_PORT, DNS_QUERY_MAX, Query, has_valid_checksums};
 pub use fast_path::{parse_fast_ipv4, parse_fast_ipv6};
 pub use fragment::{Fragmentation, has_more_fragments, may_fragment};
@@ -49,8 +49,8 @@ pub use rewrite::{
     Rewrite, checksum_at, decrement_ttl, rewrite, rewrite_addrs, set_destination, set_macs, set_source, swap_macs,
 };
 pub use tunnel::{
-    ENCAP, GENEVE_PORT, Inner, Kind, OUTER, Outer, Target, TunnelError, encap_headers, make_probe_reply, parse_tunnel,
-    tunnel_to,
+    ENCAP, GENEVE_PORT, Inner, Kind, OUTER, Outer, Target, TunnelError, encap_headers, is_proof_request,
+    make_probe_reply, parse_tunnel, tunnel_to,
 };
 
 /// Where the network header starts in a frame that begins with Ethernet.

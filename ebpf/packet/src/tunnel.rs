@@ -1,9 +1,9 @@
 //! The tunnel between nodes: Geneve (RFC 8926) with one option that says what the inner frame is for.
 
-use abi::{Be16, Be32, Node, Tunnel, UPLINK_READY, Uplink};
+use abi::{Be16, Be32, Node, PROOF_NONCE, Tunnel, UPLINK_READY, Uplink};
 
 use crate::{
-    Bytes, ETHERNET, IPV4, Ipv4, Skip, UDP,
+    Bytes, ETHERNET, IPV4, Ipv4, Skip, Transport, UDP,
     bytes::{part, set},
     checksum, swap_macs,
 };
@@ -226,6 +226,14 @@ pub fn parse_tunnel<B: Bytes + ?Sized>(frame: &B) -> Result<Inner, TunnelError> 
 
 /// The option type of an answer to [`Kind::Probe`].
 const PROBE_REPLY: u8 = 5;
+
+/// Whether the packet is the reply to a probe whose number is [`PROOF_NONCE`].
+#[inline(always)]
+pub fn is_proof_request<B: Bytes + ?Sized>(frame: &B, l4: &Transport) -> bool {
+    !l4.is_tcp()
+        && l4.src_port == GENEVE_PORT
+        && frame.get::<8>(OPTION_AT + 4).is_some_and(|nonce| u64::from_be_bytes(nonce) == PROOF_NONCE)
+}
 
 /// Turns a probe into its reply, addressed to the sender.
 #[inline(always)]

@@ -8,8 +8,8 @@
 //! a process on a node ── connect4 rewrites the destination ──> backend, without NAT
 //! ```
 //!
-//! Start with `xdp/uplink.rs` for a client's packet, `tc/veth.rs` for its reply, and
-//! `sock/socket_lb.rs` for a connection inside the cluster. [`xdp`], [`tc`] and [`sock`] list their
+//! Start with `uplink/classify.rs` for a client's packet, `tc/veth.rs` for its reply, and
+//! `sock/socket_lb.rs` for a connection inside the cluster. [`uplink`], [`tc`] and [`sock`] list their
 //! programs. All three build on [`shared`], which has the maps and the tables.
 //!
 //! # Terms
@@ -67,7 +67,7 @@ mod bench;
 mod shared;
 mod sock;
 mod tc;
-mod xdp;
+mod uplink;
 
 /// The kernel allows GPL-only helpers only to programs with a compatible license.
 #[unsafe(link_section = "license")]

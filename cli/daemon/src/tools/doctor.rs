@@ -40,8 +40,15 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let settings = options.files.read()?;
     let config = AgentOptions::doctor_config(&settings, options.uplink.clone(), options.servers.clone())?;
     let running = config.http_bind.map(Endpoint::local).filter(is_running);
-    let mut findings = evaluate(&gather(&config, running.is_some(), options.try_xdp));
-    findings.extend(running.iter().flat_map(agent_findings));
+    let routes = running.as_ref().map_or(Ok(None), |endpoint| endpoint.get_optional::<RouteReport>("/v1/mesh/routes"));
+    let mut facts = gather(&config, running.is_some(), options.try_xdp);
+    if let (Some(uplink), Ok(Some(report))) = (&mut facts.uplink, &routes)
+        && !report.uplink_mode_reason.is_empty()
+    {
+        uplink.running_mode = Some((report.uplink_mode.clone(), report.uplink_mode_reason.clone()));
+    }
+    let mut findings = evaluate(&facts);
+    findings.extend(agent_findings(routes));
     if options.json {
         print_json(&findings.iter().map(finding_json).collect());
     } else {
@@ -57,8 +64,8 @@ fn is_running(endpoint: &Endpoint) -> bool {
 }
 
 /// What the running agent knows about its data path. A server has none.
-fn agent_findings(endpoint: &Endpoint) -> Vec<Finding> {
-    match endpoint.get_optional::<RouteReport>("/v1/mesh/routes") {
+fn agent_findings(routes: Result<Option<RouteReport>>) -> Vec<Finding> {
+    match routes {
         Ok(None) => Vec::new(),
         Ok(Some(report)) => {
             let addresses = report.addresses.iter().map(address_finding);

@@ -59,6 +59,9 @@ pub fn render_additions(report: &RouteReport, cluster: &ClusterRoutes) -> String
 /// The text about services, between what concerns the whole node.
 fn around(report: &RouteReport, services: impl IntoIterator<Item = String>) -> String {
     let mut parts = vec![format!("Node {}, generation {}", report.node, report.generation)];
+    if report.uplink_mode == "tc" {
+        parts.push(format!("uplink mode: tc ({})", single_line(&report.uplink_mode_reason)));
+    }
     parts.extend(report.notices.iter().map(|notice| format!("notice: {}", single_line(notice))));
     parts.extend(render_ingress_settings(&report.ingress));
     parts.extend(services);

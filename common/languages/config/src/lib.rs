@@ -23,7 +23,7 @@ pub use blocks::certificates::{Acme, Certificates, IssuedHosts, VaultKv, VaultPk
 pub use blocks::client::{
     AgentMode, ArtifactLimits, BackupStore, Client, ClientGateway, CniDirectories, ContainerConfig, ContainerRuntime,
     DataPathConfig, DiskLimits, DriverFilter, DynamicVolumes, GcLimits, MasqueradeMode, NetworkRule, NodeConfig,
-    NodeLimits, PressureLimits, Registry, TaskConfig,
+    NodeLimits, PressureLimits, Registry, TaskConfig, UplinkModeSetting,
 };
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};

@@ -3,7 +3,10 @@
 
 use crate::{
     tc::veth,
-    xdp::{frame::Frame, uplink},
+    uplink::{
+        classify::try_uplink,
+        frame::xdp::{XdpFrame, verdict},
+    },
 };
 use aya_ebpf::{
     bindings::{
@@ -68,12 +71,12 @@ pub fn bench_uplink(ctx: XdpContext) -> u32 {
 // function that made the tail call.
 #[inline(never)]
 fn uplink(ctx: &XdpContext) -> u32 {
-    uplink::run(ctx)
+    verdict(try_uplink(&mut XdpFrame::new(ctx)))
 }
 
 #[inline(never)]
 fn nothing(ctx: &XdpContext, moves: i32) -> u32 {
-    if moves != 0 && Frame::new(ctx).adjust_head(moves).is_some() { XDP_TX } else { XDP_PASS }
+    if moves != 0 && XdpFrame::new(ctx).adjust_head(moves).is_some() { XDP_TX } else { XDP_PASS }
 }
 
 /// Writes the next packet, runs `inner` on it, counts the action, and undoes a move of the frame's
@@ -86,7 +89,7 @@ fn wrap(ctx: &XdpContext, inner: impl Fn(&XdpContext, &Plan) -> u32) -> u32 {
     }
     let action = inner(ctx, plan);
     count(action);
-    if action == XDP_TX && plan.moves != 0 && Frame::new(ctx).adjust_head(-plan.moves).is_none() {
+    if action == XDP_TX && plan.moves != 0 && XdpFrame::new(ctx).adjust_head(-plan.moves).is_none() {
         return 0;
     }
     action
@@ -103,7 +106,7 @@ fn count(action: u32) {
 #[inline(always)]
 fn write_packet(ctx: &XdpContext, plan: &Plan) -> Option<()> {
     let flow = next_flow(plan)?;
-    let mut frame = Frame::new(ctx);
+    let mut frame = XdpFrame::new(ctx);
     let mut i = 0;
     // For a copy of this size, the compiler would call a function that copies byte by byte.
     while i < WORDS {

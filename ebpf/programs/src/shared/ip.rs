@@ -43,3 +43,16 @@ pub fn redirect(ifindex: u32) -> u32 {
     // SAFETY: the helper has no preconditions.
     unsafe { bpf_redirect(ifindex, 0) as u32 }
 }
+
+/// The argument of `bpf_fib_lookup`. The compiler fills it in words of 64 bits, which the verifier
+/// wants aligned.
+#[repr(align(8))]
+pub struct RouteQuery(pub aya_ebpf::bindings::bpf_fib_lookup);
+
+impl RouteQuery {
+    #[inline(always)]
+    pub const fn empty() -> Self {
+        // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
+        unsafe { core::mem::zeroed() }
+    }
+}

@@ -1,4 +1,4 @@
-//! Maps, tables and logic that programs of several hooks use. Nothing here depends on `xdp`, `tc`
+//! Maps, tables and logic that programs of several hooks use. Nothing here depends on `uplink`, `tc`
 //! or `sock`.
 
 pub mod admission;
@@ -14,6 +14,7 @@ pub mod lookup;
 pub mod maps;
 pub mod mtu;
 pub mod policy;
+pub mod port_interfaces;
 pub mod snat;
 pub mod telemetry;
 pub mod wake;

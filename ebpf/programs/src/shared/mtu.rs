@@ -7,8 +7,8 @@
 //! (`tc_icmp_error`, `xdp_icmp_error`).
 
 use crate::shared::{lookup, maps::NODES};
-use abi::{Be32, Uplink};
-use packet::{ENCAP, TCP};
+use abi::{Be32, MTU_MIN_IPV6, Uplink};
+use packet::{ENCAP, TCP, ipv6::IPV6};
 
 /// The largest inner packet for the tunnel to the node with this index.
 #[inline(always)]
@@ -36,8 +36,9 @@ pub const fn mss(mtu: u32, ip_len: usize) -> u16 {
 }
 
 /// The MSS for flows that come through this entry node, if its MTU is smaller than this node's.
+/// Also if the tunnel is too small for IPv6, whose stacks never offer less than fits 1,280 bytes.
 #[inline(always)]
 pub fn lower_mss(entry: Be32, ip_len: usize, uplink: &Uplink) -> Option<u16> {
     let mtu = NODES.get(lookup::node(entry)?)?.mtu(uplink);
-    (mtu < uplink.mtu).then_some(mss(inner(mtu), ip_len))
+    (mtu < uplink.mtu || ip_len == IPV6 && inner(mtu) < MTU_MIN_IPV6).then_some(mss(inner(mtu), ip_len))
 }

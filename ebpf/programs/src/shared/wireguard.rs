@@ -11,6 +11,8 @@
 //!                                                   ├─ transmitted ─> TC end ─> the uplink's egress
 //!                                                   └─ passed ─> the uplink's ingress
 //! ```
+//!
+//! In TC mode, the logic runs at the WireGuard device itself, and the pair is idle.
 
 // The indices of the three interfaces in the picture, set by the loader.
 #[unsafe(no_mangle)]
@@ -23,9 +25,6 @@ static WIREGUARD_XDP_END: u32 = 0;
 /// The destination MAC address of frames that XDP has tunnelled. Their headers alone do not tell: a
 /// service's reply to a forged client can look the same.
 pub const ENCRYPT_MAC: [u8; 6] = *b"\x02meshE";
-/// The source MAC address of frames that XDP has passed after their decryption. An uplink in
-/// generic mode runs the program on them again.
-pub const PASSED_MAC: [u8; 6] = *b"\x02meshP";
 
 #[inline(always)]
 pub fn is_enabled() -> bool {

@@ -95,6 +95,6 @@ fn send(ctx: &TcContext, [to, from]: [[u8; 6]; 2], uplink: &Uplink) -> Option<i3
     if redirect_flags == BPF_F_INGRESS as u64 {
         set_macs(&mut Skb { ctx }, to, from).map(|()| tc::reflect(ctx))
     } else {
-        set_macs(&mut Skb { ctx }, uplink.mac, uplink.mac).map(|()| tc::to_uplink_ingress(uplink))
+        set_macs(&mut Skb { ctx }, uplink.mac, uplink.mac).map(|()| tc::to_ingress(ctx, uplink.ifindex))
     }
 }

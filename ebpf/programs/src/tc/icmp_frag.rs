@@ -78,7 +78,7 @@ fn on_echo(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
     }
     let mut skb = Skb { ctx };
     make_echo_reply(&mut skb, L3, ip).and_then(|()| swap_macs(&mut skb)).ok_or(Reason::Truncated)?;
-    Ok(if tc::ifindex(ctx) == uplink.ifindex { tc::to_uplink_ingress(uplink) } else { tc::reflect(ctx) })
+    Ok(if tc::ifindex(ctx) == uplink.ifindex { tc::to_ingress(ctx, uplink.ifindex) } else { tc::reflect(ctx) })
 }
 
 /// Forwards a backend's ICMP error about a client's packet, rewritten to quote that packet as the

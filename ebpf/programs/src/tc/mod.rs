@@ -7,6 +7,7 @@
 //!   ├─ tc_dns                                                queries to the node's name server
 //!   └─ tc_options, tc_icmp_frag, tc_fragment, tc_local_reply, tc_snat, tc_v6*
 //! tc_uplink    packets from the node's own stack (tc_icmp_error, tc_v6_uplink)
+//! tc_ingress, tc_egress, tc_l3_*    lead the packets of the machine's interfaces to the logic
 //! tc_wireguard_*    frames on their way to and from the WireGuard device
 //! ```
 //!
@@ -14,32 +15,37 @@
 //! reverse NAT of replies, the check of source addresses, and the tunnel ([`encapsulate`]).
 
 mod dns;
-mod drop_all;
 mod fragment;
 mod icmp_error;
 mod icmp_frag;
+mod interfaces;
 mod ip_options;
 mod ipv6;
 pub mod offload;
-mod pmtu;
+pub mod pmtu;
 mod service;
 mod snat;
 mod uplink;
 pub mod veth;
-mod wireguard;
+pub mod wireguard;
 
 use crate::shared::{
     flow_table::FlowEntry,
+    ip::{AF_INET, RouteQuery, to_words},
     lookup::{self, endpoint},
     maps::{BLOCKS, NODES, TC_PROGRAMS},
     telemetry::metrics,
 };
-use abi::{Be16, Be32, Endpoint, FlowKey, NODE_SELF, Node, Reason, UPLINK_INTENTIONS, UPLINK_VLANS, Uplink, block_of};
+use abi::{
+    Be16, Be32, Endpoint, FlowKey, NODE_SELF, Node, Reason, UPLINK_INTENTIONS, UPLINK_OTHER_INTERFACES, UPLINK_VLANS,
+    Uplink, block_of,
+};
 use aya_ebpf::{
     bindings::{
-        BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L4_UDP,
+        __sk_buff, BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L4_UDP,
         BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_FIB_LKUP_RET_FRAG_NEEDED,
-        BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_fib_lookup as FibLookup,
+        BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_OUTPUT, TC_ACT_SHOT, TC_ACT_UNSPEC,
+        bpf_fib_lookup as FibLookup,
     },
     helpers::{bpf_fib_lookup, bpf_redirect, bpf_skb_change_tail, bpf_skb_vlan_pop},
     programs::TcContext,
@@ -61,10 +67,14 @@ const TCP_MAX: usize = 60;
 const PORTS: usize = L3 + IPV4;
 /// Offset of the destination port behind an IPv4 header without options.
 pub const DESTINATION_PORT: usize = PORTS + 2;
-/// The mark of frames that this node's programs have put into a tunnel, on their way to the
-/// uplink's program. Packets lose marks when they leave a network namespace, and processes of the
-/// node need CAP_NET_ADMIN to set one.
-pub const TUNNELLED: u32 = 0x6d65_7368;
+/// The mark of frames that this node's programs have finished, such as those in a tunnel, on their
+/// way to the program at an interface's egress. Packets lose marks when they leave a network
+/// namespace, and processes of the node need CAP_NET_ADMIN to set one.
+const FINISHED: u32 = 0x6d65_7368;
+/// The `tc_index` of packets that pass a hook for the second time. These keep their mark, which may
+/// be another tool's.
+const HANDLED: u32 = 0x6d63;
+pub const ETHER_TYPE_VLAN: Be16 = Be16::new(0x8100);
 
 /// The final TC action. A packet with a [`Reason`] is counted and dropped.
 #[inline(always)]
@@ -94,12 +104,43 @@ pub fn tail_call_or_pass(ctx: &TcContext, program: u32) -> i32 {
     TC_ACT_UNSPEC
 }
 
+/// The address of the packet's first byte.
+#[inline(always)]
+pub fn data(ctx: &TcContext) -> usize {
+    packet_pointer::<{ core::mem::offset_of!(__sk_buff, data) }>(ctx)
+}
+
+/// The address behind the packet's linear part.
+#[inline(always)]
+pub fn data_end(ctx: &TcContext) -> usize {
+    packet_pointer::<{ core::mem::offset_of!(__sk_buff, data_end) }>(ctx)
+}
+
+/// The context declares these pointers as 32-bit numbers. Where paths meet, the compiler would copy
+/// them as such, and the verifier would no longer take them for pointers.
+#[inline(always)]
+fn packet_pointer<const FIELD: usize>(ctx: &TcContext) -> usize {
+    let pointer;
+    // SAFETY: the instruction reads a field of the context that the program was called with.
+    unsafe {
+        core::arch::asm!(
+            "{pointer} = *(u32 *)({ctx} + {field})",
+            pointer = lateout(reg) pointer,
+            ctx = in(reg) ctx.skb.skb,
+            field = const FIELD,
+            options(pure, readonly, nostack),
+        );
+    }
+    pointer
+}
+
 /// Moves the first `len` bytes into linear memory, or the whole packet if it is shorter. Only
 /// linear memory can be accessed directly.
 #[inline(always)]
 pub fn pull(ctx: &TcContext, len: usize) {
-    if ctx.data() + len > ctx.data_end() {
-        let _ = ctx.pull_data(ctx.len().min(len as u32));
+    let len = ctx.len().min(len as u32);
+    if data_end(ctx) - data(ctx) < len as usize {
+        let _ = ctx.pull_data(len);
     }
 }
 
@@ -222,11 +263,66 @@ pub fn reflect(ctx: &TcContext) -> i32 {
     unsafe { bpf_redirect(ifindex(ctx), 0) as i32 }
 }
 
-/// Redirects the packet to the uplink's ingress.
+/// Gives the packet to the node's stack, as if it had arrived at this interface.
 #[inline(always)]
-pub fn to_uplink_ingress(uplink: &Uplink) -> i32 {
+pub fn to_ingress(ctx: &TcContext, ifindex: u32) -> i32 {
+    set_handled(ctx);
     // SAFETY: the helper has no preconditions.
-    unsafe { bpf_redirect(uplink.ifindex, BPF_F_INGRESS as u64) as i32 }
+    unsafe { bpf_redirect(ifindex, BPF_F_INGRESS as u64) as i32 }
+}
+
+#[inline(always)]
+fn set_handled(ctx: &TcContext) {
+    // SAFETY: as in [`ifindex`].
+    unsafe { (&raw mut (*ctx.skb.skb).tc_index).write_volatile(HANDLED) };
+}
+
+/// Whether [`set_handled`] was called, which this undoes.
+#[inline(always)]
+fn take_handled(ctx: &TcContext) -> bool {
+    // SAFETY: as in [`ifindex`].
+    unsafe {
+        let index = &raw mut (*ctx.skb.skb).tc_index;
+        let is_handled = index.read_volatile() == HANDLED;
+        if is_handled {
+            index.write_volatile(0);
+        }
+        is_handled
+    }
+}
+
+/// Sends the frame out of an interface, past the checks of our program there.
+#[inline(always)]
+pub fn send_finished(ctx: &TcContext, ifindex: u32) -> i32 {
+    ctx.set_mark(FINISHED);
+    // SAFETY: the helper has no preconditions.
+    unsafe { bpf_redirect(ifindex, 0) as i32 }
+}
+
+/// Whether the frame comes from [`send_finished`]. Its mark is removed, so that it does not affect
+/// other tools.
+#[inline(always)]
+fn take_finished(ctx: &TcContext) -> bool {
+    // SAFETY: as in [`ifindex`].
+    let is_finished = unsafe { (&raw const (*ctx.skb.skb).mark).read_volatile() } == FINISHED;
+    if is_finished {
+        ctx.set_mark(0);
+    }
+    is_finished
+}
+
+#[inline(always)]
+fn has_tag(ctx: &TcContext) -> bool {
+    // SAFETY: as in [`ifindex`].
+    unsafe { (&raw const (*ctx.skb.skb).vlan_present).read_volatile() != 0 }
+}
+
+/// Removes the packet's VLAN tag, if it has one.
+#[inline(always)]
+pub fn remove_tag(ctx: &TcContext) -> Result<(), Reason> {
+    // SAFETY: the context is the one the program was called with; every access reloads the packet's
+    // pointers.
+    if has_tag(ctx) && unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 { Err(Reason::AdjustRoomFailed) } else { Ok(()) }
 }
 
 /// Drops packets from an allocation that carry another allocation's or a node's source address.
@@ -274,7 +370,7 @@ pub fn resize(ctx: &TcContext, len: usize) -> Result<(), i64> {
 #[inline(always)]
 pub fn clamp_mss(ctx: &TcContext, at: usize, max: u16) -> Result<(), i64> {
     let len = (ctx.len() as usize).min(at + TCP_MAX);
-    if ctx.data() + len > ctx.data_end() {
+    if data(ctx) + len > data_end(ctx) {
         let _ = ctx.pull_data(len as u32);
     }
     let Some(mss) = find_mss(&Skb { ctx }, at).filter(|mss| mss.value.get() > max) else { return Ok(()) };
@@ -298,11 +394,19 @@ pub fn hash_of(ip: &Ipv4, flow: &FlowEntry) -> FlowHash {
     FlowHash::of(ip.dst, flow.original_src_port(), flow.original_dst(), flow.original_dst_port())
 }
 
-/// The interface through which a client is reached: the uplink, or a VLAN interface on top of it.
+/// The interface through which a client is reached: a VLAN interface on top of the uplink, else the
+/// uplink if it has any route there, else that of the best route.
 #[inline(always)]
 pub fn egress_ifindex(ctx: &TcContext, family: u8, client: [u32; 4], uplink: &Uplink) -> u32 {
-    if uplink.flags & UPLINK_VLANS == 0 {
+    if uplink.flags & (UPLINK_VLANS | UPLINK_OTHER_INTERFACES) == 0 {
         return uplink.ifindex;
+    }
+    if uplink.flags & UPLINK_VLANS == 0 {
+        // Rules may choose the routing table by the source.
+        let from = if family == AF_INET { [uplink.addr.raw(), 0, 0, 0] } else { to_words(uplink.external_ipv6) };
+        if let Some(ifindex) = lookup_route(ctx, family, [from, client], BPF_FIB_LOOKUP_OUTPUT, uplink) {
+            return ifindex;
+        }
     }
     route(ctx, family, client, uplink).unwrap_or(uplink.ifindex)
 }
@@ -311,15 +415,19 @@ pub fn egress_ifindex(ctx: &TcContext, family: u8, client: [u32; 4], uplink: &Up
 /// uplink.
 #[inline(always)]
 pub fn route(ctx: &TcContext, family: u8, to: [u32; 4], uplink: &Uplink) -> Option<u32> {
-    // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
-    let mut fib: FibLookup = unsafe { core::mem::zeroed() };
-    let ingress = uplink.ifindex;
+    lookup_route(ctx, family, [[0; 4], to], 0, uplink)
+}
+
+#[inline(always)]
+fn lookup_route(ctx: &TcContext, family: u8, [from, to]: [[u32; 4]; 2], flags: u32, uplink: &Uplink) -> Option<u32> {
+    let RouteQuery(fib) = &mut RouteQuery::empty();
     fib.family = family;
-    fib.ifindex = ingress;
-    // The field is a union, in which an IPv4 address is the first word.
+    fib.ifindex = uplink.ifindex;
+    // These fields are unions, in which an IPv4 address is the first word.
+    fib.__bindgen_anon_3.ipv6_src = from;
     fib.__bindgen_anon_4.ipv6_dst = to;
     // SAFETY: both pointers are valid for the call, the size is the structure's.
-    let found = unsafe { bpf_fib_lookup(ctx.skb.skb.cast(), &raw mut fib, size_of::<FibLookup>() as i32, 0) };
+    let found = unsafe { bpf_fib_lookup(ctx.skb.skb.cast(), fib, size_of::<FibLookup>() as i32, flags) };
     match found as u32 {
         // These results all name an interface, which is all that is needed here.
         BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_FRAG_NEEDED => Some(fib.ifindex),
@@ -396,13 +504,6 @@ pub fn encapsulate(
         metrics::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
     }
-    // SAFETY: the context is the one the program was called with.
-    if unsafe { (*ctx.skb.skb).vlan_present != 0 } {
-        // The packet was on its way to a client in a VLAN, but nodes are in none.
-        // SAFETY: as above; every access reloads the packet's pointers.
-        let popped = unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
-        (popped == 0).then_some(()).ok_or(Reason::AdjustRoomFailed)?;
-    }
     // Callers have already fragmented the packet or sent an ICMP error, where possible.
     if payload.total_len as usize + ENCAP > node.mtu(uplink) as usize && !is_gso(ctx) {
         return Err(Reason::TooBig);
@@ -417,6 +518,15 @@ pub fn encapsulate(
         kind,
         target,
     };
+    make_room_for_tunnel(ctx)?;
+    write_headers(ctx, &outer, uplink, payload.ether_type).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// Makes room for the tunnel's headers, behind the frame's Ethernet header.
+#[inline(always)]
+pub fn make_room_for_tunnel(ctx: &TcContext) -> Result<(), Reason> {
+    // Clients may be in a VLAN, but nodes are in none.
+    remove_tag(ctx)?;
     // The flags describe the tunnel, so that the kernel can segment a GSO packet inside it.
     // Segments keep their size, which already leaves room for the tunnel.
     let flags = (BPF_F_ADJ_ROOM_FIXED_GSO
@@ -424,8 +534,7 @@ pub fn encapsulate(
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
         | BPF_F_ADJ_ROOM_ENCAP_L2_ETH) as u64
         | (ETHERNET as u64) << ENCAP_L2_SHIFT;
-    ctx.adjust_room(OUTER as i32, ADJ_ROOM_MAC, flags).map_err(|_| Reason::AdjustRoomFailed)?;
-    write_headers(ctx, &outer, uplink, payload.ether_type).ok_or(Reason::AdjustRoomFailed)
+    ctx.adjust_room(OUTER as i32, ADJ_ROOM_MAC, flags).map_err(|_| Reason::AdjustRoomFailed)
 }
 
 /// Writes the outer headers and the inner Ethernet header. The room for them is behind the frame's
@@ -435,8 +544,8 @@ pub fn encapsulate(
 /// verifier allows no unaligned words.
 #[inline(always)]
 fn write_headers(ctx: &TcContext, outer: &Outer, uplink: &Uplink, ether_type: u16) -> Option<()> {
-    let start = ctx.data();
-    if start + OUTER + ETHERNET > ctx.data_end() {
+    let start = data(ctx);
+    if start + OUTER + ETHERNET > data_end(ctx) {
         return None;
     }
     let [m0, m1, m2, m3, m4, m5] = uplink.mac;
@@ -459,16 +568,16 @@ pub struct Skb<'a> {
 impl Bytes for Skb<'_> {
     #[inline(always)]
     fn get<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
-        let start = self.ctx.data() + offset;
+        let start = data(self.ctx) + offset;
         // SAFETY: the N bytes lie inside the linear part; byte arrays need no alignment.
-        (start + N <= self.ctx.data_end()).then(|| unsafe { *(start as *const [u8; N]) })
+        (start + N <= data_end(self.ctx)).then(|| unsafe { *(start as *const [u8; N]) })
     }
 
     #[inline(always)]
     fn put<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> Option<()> {
-        let start = self.ctx.data() + offset;
+        let start = data(self.ctx) + offset;
         // SAFETY: as in `get`; the kernel unclones the packet for a program that writes to it.
-        (start + N <= self.ctx.data_end()).then(|| unsafe { *(start as *mut [u8; N]) = bytes })
+        (start + N <= data_end(self.ctx)).then(|| unsafe { *(start as *mut [u8; N]) = bytes })
     }
 
     #[inline(always)]

@@ -5,7 +5,7 @@
 //! rest. The rewrites of `packet` take every checksum for complete, so a program that has used one
 //! calls [`repair`] or [`repair_v6`].
 
-use crate::tc::{self, Skb};
+use crate::tc::Skb;
 use abi::Reason;
 use aya_ebpf::programs::TcContext;
 use packet::{Bytes, IPV4, Ipv4, L3, Transport, checksum_at, ipv6::Ipv6, partial_checksum, partial_checksum_v6};
@@ -17,10 +17,6 @@ use packet::{Bytes, IPV4, Ipv4, L3, Transport, checksum_at, ipv6::Ipv6, partial_
 /// the field has moved.
 #[inline(always)]
 pub fn is_partial(ctx: &TcContext, sum_at: usize) -> bool {
-    // A packet that is segmented later always has a partial checksum.
-    if tc::is_gso(ctx) {
-        return true;
-    }
     let Some(before) = Skb { ctx }.get::<2>(sum_at) else { return false };
     if ctx.l4_csum_replace(sum_at, 0, 1, 0).is_err() {
         return false;

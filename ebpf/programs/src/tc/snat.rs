@@ -1,5 +1,5 @@
 //! SNAT for packets from allocations to external backends. Replies are translated back by
-//! `xdp::snat`.
+//! `uplink::snat`.
 
 use crate::{
     shared::{

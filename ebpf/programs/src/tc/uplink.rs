@@ -15,7 +15,7 @@ use crate::{
         ip::{AF_INET, redirect},
         lookup, mtu,
     },
-    tc::{self, Payload, ReturnPath, Skb, pmtu},
+    tc::{self, Payload, ReturnPath, Skb, interfaces::send_by_port_interface, pmtu},
 };
 use abi::{Be16, Be32, PROTO_ICMP, PROTO_UDP, Reason, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
@@ -31,6 +31,9 @@ pub fn tc_uplink(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
+    if tc::take_finished(ctx) {
+        return Ok(TC_ACT_UNSPEC);
+    }
     let Some(uplink) = lookup::uplink() else { return Ok(TC_ACT_UNSPEC) };
     let skb = Skb { ctx };
     tc::pull(ctx, tc::HEADERS);
@@ -98,10 +101,10 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::AdjustRoomFailed)?;
     }
     if !is_tunnelled {
-        return Ok(TC_ACT_UNSPEC);
+        return Ok(send_by_port_interface(ctx, uplink).unwrap_or(TC_ACT_UNSPEC));
     }
     tc::encapsulate_reply(ctx, Payload::ipv4(&ip), &ReturnPath::of(&ip, &l4, &flow, uplink), uplink)
-        .map(|()| tc::wireguard::encrypt_or_pass())
+        .map(|()| tc::wireguard::encrypt_or_pass(ctx, uplink))
 }
 
 /// Whether the program at a veth has sent the packet here, and so has translated it already.
@@ -135,16 +138,7 @@ fn resolver_response(ctx: &TcContext, uplink: &Uplink) -> Option<Ipv4> {
 /// a process or a container in Docker's own network sent it.
 #[inline(always)]
 fn is_spoofed(ctx: &TcContext, ip: &Ipv4, src_port: Be16, uplink: &Uplink) -> bool {
-    // SAFETY: the context is the one the program was called with. The load stays separate, as in
-    // `tc::ifindex`.
-    let mark = unsafe { (&raw const (*ctx.skb.skb).mark).read_volatile() };
     let ingress_ifindex = tc::ingress_ifindex(ctx);
-    // This node's programs have made the frame. The mark has served its purpose, and must not
-    // affect other tools.
-    if mark == tc::TUNNELLED {
-        ctx.set_mark(0);
-        return false;
-    }
     // A packet without padding, such as a liveness probe, is too short to contain a frame.
     if ctx.len() as usize <= OUTER {
         return false;

@@ -20,7 +20,7 @@ use crate::{
         telemetry::events,
         wireguard,
     },
-    tc::{self, Payload, ReturnPath, Skb, offload, pmtu, service},
+    tc::{self, Payload, ReturnPath, Skb, interfaces::send_by_port_interface, offload, pmtu, service},
 };
 use abi::{Be16, Be32, NODE_ROUTED, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VipKey, block_of, programs};
 use aya_ebpf::{
@@ -159,6 +159,11 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry, up
 /// Sends a reverse-translated reply to its client, along the path of its flow.
 #[inline(always)]
 pub fn send_reply(ctx: &TcContext, ip: &Ipv4, path: &ReturnPath, uplink: &Uplink) -> Result<i32, Reason> {
+    if path.entry.is_zero()
+        && let Some(action) = send_by_port_interface(ctx, uplink)
+    {
+        return Ok(action);
+    }
     if path.entry.is_zero() && ip.src == uplink.addr {
         // The node's own stack is already sending it to the right place.
         return Ok(TC_ACT_UNSPEC);
@@ -248,9 +253,7 @@ pub fn send_tunnelled(ctx: &TcContext, uplink: &Uplink) -> i32 {
         // SAFETY: the helper has no preconditions.
         return unsafe { bpf_redirect(wireguard::device(), 0) as i32 };
     }
-    ctx.set_mark(tc::TUNNELLED);
-    // SAFETY: the helper has no preconditions.
-    unsafe { bpf_redirect(uplink.ifindex, 0) as i32 }
+    tc::send_finished(ctx, uplink.ifindex)
 }
 
 /// Fails if the packet may not be forwarded any further.

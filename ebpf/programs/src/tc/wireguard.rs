@@ -4,14 +4,12 @@ use crate::{
     shared::{ip::redirect, lookup, wireguard},
     tc::{self, Skb},
 };
-use abi::Reason;
-use aya_ebpf::{bindings::TC_ACT_UNSPEC, helpers::bpf_skb_change_head, macros::classifier, programs::TcContext};
-use packet::{Bytes, ETHERNET, set_macs};
+use abi::{Reason, Uplink, programs};
+use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
+use packet::{Bytes, set_macs};
 
-/// The Ethernet header of a decrypted packet. Tunnels are IPv4, and peers may send nothing else.
-const HEADER: [u8; ETHERNET] = [2, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0x08, 0x00];
-
-/// Gives a decrypted packet an Ethernet header, and sends it through the veth pair to `xdp_uplink`.
+/// Gives a decrypted packet an Ethernet header. It then goes to `tc_in_uplink` if that is loaded,
+/// and otherwise through the veth pair to `xdp_uplink`.
 #[classifier]
 pub fn tc_wireguard_decrypted(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_wireguard_decrypted(&ctx))
@@ -19,12 +17,9 @@ pub fn tc_wireguard_decrypted(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn try_tc_wireguard_decrypted(ctx: &TcContext) -> Result<i32, Reason> {
-    // SAFETY: the context is the one the program was called with; every access reloads its
-    // pointers.
-    if unsafe { bpf_skb_change_head(ctx.skb.skb, ETHERNET as u32, 0) } != 0 {
-        return Err(Reason::AdjustRoomFailed);
-    }
-    Skb { ctx }.put(0, HEADER).ok_or(Reason::AdjustRoomFailed)?;
+    tc::interfaces::add_ethernet(ctx).ok_or(Reason::AdjustRoomFailed)?;
+    tc::pull(ctx, tc::HEADERS);
+    tc::tail_call_or_pass(ctx, programs::TC_INGRESS_BASE + programs::RECIRCULATE);
     Ok(redirect(wireguard::tc_end()) as i32)
 }
 
@@ -46,18 +41,27 @@ fn try_tc_wireguard_sent(ctx: &TcContext) -> Result<i32, Reason> {
 /// does without WireGuard, so that the same firewall rules and programs apply.
 #[classifier]
 pub fn tc_wireguard_passed(ctx: TcContext) -> i32 {
-    tc::verdict(try_tc_wireguard_passed(&ctx))
+    pass_decrypted(&ctx)
 }
 
 #[inline(always)]
-fn try_tc_wireguard_passed(ctx: &TcContext) -> Result<i32, Reason> {
+pub fn pass_decrypted(ctx: &TcContext) -> i32 {
+    tc::verdict(try_pass_decrypted(ctx))
+}
+
+#[inline(always)]
+fn try_pass_decrypted(ctx: &TcContext) -> Result<i32, Reason> {
     let uplink = lookup::uplink().ok_or(Reason::ProgramMissing)?;
-    set_macs(&mut Skb { ctx }, uplink.mac, wireguard::PASSED_MAC).ok_or(Reason::Truncated)?;
-    Ok(tc::to_uplink_ingress(uplink))
+    set_macs(&mut Skb { ctx }, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
+    Ok(tc::to_ingress(ctx, uplink.ifindex))
 }
 
-/// The action for a frame that was tunnelled at the uplink's egress.
+/// The action for a frame that was tunnelled at an egress, which need not be the uplink's.
 #[inline(always)]
-pub fn encrypt_or_pass() -> i32 {
-    if wireguard::is_enabled() { redirect(wireguard::device()) as i32 } else { TC_ACT_UNSPEC }
+pub fn encrypt_or_pass(ctx: &TcContext, uplink: &Uplink) -> i32 {
+    if wireguard::is_enabled() || tc::ifindex(ctx) != uplink.ifindex {
+        tc::veth::send_tunnelled(ctx, uplink)
+    } else {
+        TC_ACT_UNSPEC
+    }
 }

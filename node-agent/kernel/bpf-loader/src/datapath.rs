@@ -5,6 +5,7 @@ pub(crate) mod clsact;
 pub(crate) mod config;
 pub(crate) mod features;
 pub(crate) mod growth;
+pub(crate) mod interfaces;
 pub(crate) mod migrate;
 pub(crate) mod pin_keeper;
 pub(crate) mod pins;
@@ -38,7 +39,7 @@ use dataplane::{
 };
 
 use crate::{
-    Config, FlowPressure, KernelError, PreflightError,
+    Config, FlowPressure, KernelError, PreflightError, UplinkMode,
     datapath::{
         clsact::Hook,
         growth::Demand,
@@ -59,17 +60,6 @@ use crate::{
 
 /// Maximum number of threads that load programs, to leave CPUs for the node's tasks.
 const LOADERS_MAX: usize = 4;
-
-/// Where the uplink's XDP program runs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UplinkMode {
-    /// In the driver, before the kernel allocates a packet buffer.
-    Native,
-    /// After the driver, which is several times slower. `reason` says why native mode is impossible.
-    Generic { reason: String },
-    /// There is no uplink.
-    Absent,
-}
 
 /// What the uplink's program decided about a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +85,10 @@ pub struct Datapath {
     maps: Maps,
     pins: Pins,
     mode: UplinkMode,
+    /// The modes whose programs are loaded.
+    loaded_modes: Vec<UplinkMode>,
+    /// Why the driver has refused native XDP.
+    refusal: Option<String>,
     adopted: bool,
     config: Config,
     /// Older programs still use maps of another layout: the new programs are attached once the new maps are
@@ -114,9 +108,7 @@ impl Datapath {
 
     /// Loads the programs with the node's pinned maps, or new ones, and attaches them.
     pub fn attach(config: &Config) -> Result<Self, KernelError> {
-        let mut datapath = Self::attach_variant(config, false, Demand::default())?;
-        datapath.retry_native_mode()?;
-        Ok(datapath)
+        Self::attach_variant(config, false, Demand::default())
     }
 
     fn attach_variant(config: &Config, events_enabled: bool, demand: Demand) -> Result<Self, KernelError> {
@@ -127,10 +119,6 @@ impl Datapath {
         let mut object = load(&pins, tables, config, events_enabled)?;
         pins.pin_load_state(&object)?;
         let mut maps = Maps::take(&mut object)?;
-        for (index, program) in name::XDP_TAIL_CALLS {
-            let xdp: &mut Xdp = self::program(&mut object, program)?;
-            maps.set_program(index, xdp.fd().map_err(|e| error::load(program, e))?)?;
-        }
         for (index, program) in name::TC_TAIL_CALLS {
             let tc: &mut SchedClassifier = self::program(&mut object, program)?;
             maps.set_tc_program(index, tc.fd().map_err(|e| error::load(program, e))?)?;
@@ -150,12 +138,16 @@ impl Datapath {
             maps,
             pins,
             mode,
+            loaded_modes: Vec::new(),
+            refusal: None,
             adopted,
             config,
             is_migrating: waiting,
             events_enabled,
             netns: current_netns()?,
         };
+        datapath.load_mode(datapath.config.interfaces.mode)?;
+        datapath.write_port_addresses()?;
         if !waiting {
             datapath.attach_all()?;
         }
@@ -172,15 +164,30 @@ impl Datapath {
         self.is_migrating
     }
 
-    pub fn uplink_mode(&self) -> &UplinkMode {
-        &self.mode
+    /// Loads the programs for arriving packets in this mode, unless they are loaded. Most nodes need only one mode's.
+    pub fn load_mode(&mut self, mode: UplinkMode) -> Result<(), KernelError> {
+        if self.loaded_modes.contains(&mode) {
+            return Ok(());
+        }
+        load_programs(&mut self.object, tail_calls_of(mode).iter().map(|(_, name)| *name))?;
+        for &(index, name) in tail_calls_of(mode) {
+            let program = self.object.program(name).ok_or(KernelError::Missing { what: "program", name })?;
+            let fd = program.fd().map_err(|e| error::load(name, e))?;
+            if mode == UplinkMode::Native {
+                self.maps.set_program(index, fd)?;
+            } else {
+                self.maps.set_tc_program(name::TC_INGRESS_BASE + index, fd)?;
+            }
+        }
+        self.loaded_modes.push(mode);
+        Ok(())
     }
 
     /// Attaches to a new interface that has replaced the uplink under the same name.
     pub fn reattach_uplink(&mut self, interface: &str) -> Result<(), KernelError> {
         self.netns = current_netns()?;
         self.attach_egress(interface)?;
-        self.mode = self.attach_uplink(interface)?;
+        self.attach_interfaces(interface)?;
         self.sync_strict_ingress(interface)
     }
 
@@ -246,8 +253,7 @@ impl Datapath {
             return Ok(());
         }
         let migrated = self.pins.migrate_flows().and_then(|()| self.attach_all());
-        migrated.inspect_err(|_| self.is_migrating = true)?;
-        self.retry_native_mode()
+        migrated.inspect_err(|_| self.is_migrating = true)
     }
 
     /// Pinned objects that this version does not know, probably of another version. They are not touched.
@@ -448,9 +454,7 @@ impl Datapath {
     pub fn set_event_filter(&mut self, to: Option<&EventSelector>) -> Result<(), KernelError> {
         self.maps.event_filter(to.map(EventFilter::from).unwrap_or_default())?;
         if self.events_enabled != to.is_some() {
-            let mode = self.mode.clone();
             *self = Self::attach_variant(&self.config, to.is_some(), Demand::default())?;
-            self.mode = mode;
         }
         Ok(())
     }
@@ -463,9 +467,16 @@ impl Datapath {
     /// Runs the uplink's actual program on a frame. This has the same effects on counters and flows as a
     /// real packet.
     pub fn trace(&mut self, frame: &[u8]) -> Result<Trace, KernelError> {
+        self.load_mode(UplinkMode::Native)?;
         let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
         let (value, frame) = run(program, frame)?;
         Ok(Trace { action: action_of(value), frame })
+    }
+
+    /// The first program of TC mode, for tests that run it with options of their own.
+    pub fn tc_ingress_program(&mut self) -> Result<&mut SchedClassifier, KernelError> {
+        self.load_mode(UplinkMode::Tc)?;
+        loading::program(&mut self.object, name::TC_INGRESS)
     }
 
     /// Predicts what the uplink's program would do with a packet, without affecting the node's flows,
@@ -500,7 +511,7 @@ impl Datapath {
             let info = program.info().map_err(|e| error::load(name, e))?;
             Ok((name, info.verified_instruction_count().unwrap_or(0)))
         };
-        program_names().map(verified).collect()
+        program_names(&self.loaded_modes).map(verified).collect()
     }
 }
 
@@ -530,7 +541,7 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
         loader.map_pin_path(map, pins.map(map));
     }
     let mut object = loading::object("datapath", &mut loader, &crate::adapted_to(config.features, crate::object()))?;
-    load_programs(&mut object)?;
+    load_programs(&mut object, program_names(&[config.interfaces.mode]))?;
     Ok(object)
 }
 
@@ -542,18 +553,27 @@ fn own_cgroup(root: &Path) -> Option<u64> {
 }
 
 /// The programs that serve packets and sockets. The largest come first.
-fn program_names() -> impl Iterator<Item = &'static str> {
-    let tail_calls = name::TC_TAIL_CALLS.into_iter().chain(name::XDP_TAIL_CALLS).map(|(_, name)| name);
-    let others = [name::TC_VETH, name::TC_UPLINK, name::SOCKET_STATS, name::INTENTIONS_HOOK];
+fn program_names(modes: &[UplinkMode]) -> impl Iterator<Item = &'static str> {
+    let of_modes = modes.iter().flat_map(|mode| tail_calls_of(*mode));
+    let tail_calls = name::TC_TAIL_CALLS.iter().chain(of_modes).map(|(_, name)| *name);
+    let others = [name::TC_VETH, name::SOCKET_STATS, name::INTENTIONS_HOOK];
     tail_calls.chain(name::SOCKET_HOOKS).chain(others).chain(name::TRAFFIC_HOOKS)
+}
+
+fn tail_calls_of(mode: UplinkMode) -> &'static [(u32, &'static str)] {
+    match mode {
+        UplinkMode::Native => &name::XDP_TAIL_CALLS,
+        UplinkMode::Tc => &name::TC_INGRESS_TAIL_CALLS,
+        UplinkMode::Absent => &[],
+    }
 }
 
 /// Loads several programs at a time. The kernel verifies each on the thread that loads it, which takes most of an
 /// agent's start.
-fn load_programs(object: &mut Ebpf) -> Result<(), KernelError> {
+fn load_programs(object: &mut Ebpf, names: impl Iterator<Item = &'static str>) -> Result<(), KernelError> {
     let mut programs: BTreeMap<&str, &mut Program> = object.programs_mut().collect();
     let take = |name| Ok((name, programs.remove(name).ok_or(KernelError::Missing { what: "program", name })?));
-    let waiting = program_names().map(take).collect::<Result<Vec<_>, KernelError>>()?;
+    let waiting = names.map(take).collect::<Result<Vec<_>, KernelError>>()?;
     let threads = thread::available_parallelism().map_or(1, usize::from).min(LOADERS_MAX);
     let waiting = Mutex::new(waiting.into_iter());
     let next = || waiting.lock().next();
@@ -621,6 +641,9 @@ mod tests {
         let is_exchange = |instruction: &[u8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
         assert!(ARM64.0.chunks_exact(8).any(is_exchange));
         let report = trial::of_object(ARM64.0.to_vec(), trial::Options::Off);
-        assert!(report.failures.is_empty() && report.loaded > program_names().count(), "{report:?}");
+        assert!(
+            report.failures.is_empty() && report.loaded > program_names(&[UplinkMode::Native, UplinkMode::Tc]).count(),
+            "{report:?}"
+        );
     }
 }

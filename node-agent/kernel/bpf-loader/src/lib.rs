@@ -4,6 +4,7 @@
 //! ```text
 //! <pin_root>/<node id>/maps/<map>-<layout>      the programs' data
 //! <pin_root>/<node id>/links/<link>             attachments to interfaces and cgroups
+//! <pin_root>/<node id>/interfaces/<link>        those of TC mode, and at other interfaces than the uplink
 //! ```
 //!
 //! Everything is pinned, so that packets are forwarded while the agent is down. The next [`Datapath::attach`] adopts
@@ -33,15 +34,17 @@ mod trace;
 pub use abi::http::Listener as HttpListener;
 pub use abi::traffic::Counting;
 pub use abi::{
-    BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Latency, Reason, TrafficCounters, TrafficKey,
+    BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, LAYER_3_MAC, Latency, MTU_MIN, MTU_MIN_IPV6,
+    PROOF_NONCE, Reason, TrafficCounters, TrafficKey,
 };
 pub use datapath::config::{Config, DnsListener, PreflightError, Sizes, check_permission};
 pub use datapath::features::{Features, missing_requirements};
+pub use datapath::interfaces::{Interfaces, UplinkMode};
 pub use datapath::pin_keeper::PinKeeper;
-pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
+pub use datapath::pins::{detach_all, process_using_maps, program_of, recorded_verdict};
 pub use datapath::strict_ingress::HOST_NETNS;
 pub use datapath::wireguard::WireguardInterfaces;
-pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
+pub use datapath::{Datapath, Trace, TraceAction};
 pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};
 pub use error::KernelError;
 pub use http_hooks::{HookError, HookedInterface, HttpConnection, HttpHooks, remove_http_filters};
@@ -76,7 +79,7 @@ pub const SNAT_PORT_MIN: u16 = *abi::SNAT_PORTS.start();
 /// The eBPF object file, for tests and benchmarks that load it without [`Datapath`].
 pub fn object() -> Vec<u8> {
     const COMPRESSED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/datapath.deflate"));
-    // `malloc` aligns it for the ELF structures. It is not cached, because it is loaded rarely and has 3 MB.
+    // `malloc` aligns it for the ELF structures. It is not cached, because it is loaded rarely and has 5 MB.
     let mut object = Vec::new();
     flate2::bufread::DeflateDecoder::new(COMPRESSED).read_to_end(&mut object).expect("the build has compressed it");
     object

@@ -22,7 +22,7 @@ use crate::{KernelError, error};
 static FAILURES: Mutex<BTreeMap<&'static str, String>> = Mutex::new(BTreeMap::new());
 
 /// The statistics with which the verifier ends its log, after its verdict.
-const LOG_TRAILERS: [&str; 3] = ["processed ", "verification time ", "stack depth "];
+const LOG_TRAILERS: [&str; 4] = ["processed ", "subprog ", "verification time ", "stack depth "];
 
 /// What this process has failed to load, and has not loaded since. One line for each.
 pub fn load_failures() -> Vec<String> {

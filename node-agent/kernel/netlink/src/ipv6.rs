@@ -156,13 +156,14 @@ fn is_on(link: &str, name: &str) -> bool {
 }
 
 /// Enables forwarding. The kernel then ignores router advertisements, unless `accept_ra` is 2: with
-/// that, the node keeps its own address and default route.
+/// that, the node keeps its own address and default route. The kernel removes such routes from all
+/// interfaces, whichever one is changed (`rt6_purge_dflt_routers`).
 pub(crate) fn enable_forwarding(device: &str) -> Result<(), Error> {
-    let links: Vec<String> = if device == ALL { all_links() } else { vec![device.to_owned()] };
-    for link in links {
+    for link in all_links().into_iter().filter(|link| link == device || !is_on(link, "forwarding")) {
         let path = format!("{CONF_DIR}/{link}/accept_ra");
         if fs::read_to_string(&path).is_ok_and(|text| text.trim() == "1") {
-            sysctl(&path, "2")?;
+            // The interface may have gone since it was listed.
+            sysctl(&path, "2").or_else(|error| if Path::new(&path).exists() { Err(error) } else { Ok(()) })?;
         }
     }
     set_forwarding(device, "1")

@@ -35,8 +35,9 @@ pub use alloc::veth::{Attached, Attachment, ExistingNetwork};
 pub use drift::{Expected, ExpectedLink, KernelState};
 pub use error::Error;
 pub use firewall::{
-    BlockingChain, Direction, ForwardedPort, Handover, HandoverScope, Offload, OverlayAddresses, PublishedPort,
-    RulesetWatch, SavedState, TrackingCause, missing_reservation,
+    BlockingChain, Direction, ForwardedPort, Handover, HandoverScope, Offload, OtherLinks, OverlayAddresses,
+    PublishedPort, RulesetWatch, SavedState, TrackingCause, arp_competitor, ipv4_subnets, is_link_down,
+    machine_addresses, missing_reservation,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Neighbour, NextHop};

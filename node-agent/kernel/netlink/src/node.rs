@@ -6,6 +6,7 @@ use crate::{Mac, Network, link_mac, link_mtu};
 use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use rtnetlink::packet_route::link::LinkLayerType;
 use rtnetlink::{Handle, LinkUnspec};
 use std::fs;
 use std::net::IpAddr;
@@ -16,7 +17,8 @@ use std::ops::RangeInclusive;
 pub struct Uplink {
     pub name: String,
     pub ifindex: u32,
-    pub mac: Mac,
+    /// `None` for a layer-3 device, such as a VPN's.
+    pub mac: Option<Mac>,
     pub mtu: u32,
     /// Without those from address pools.
     pub addresses: Vec<IpAddr>,
@@ -62,7 +64,10 @@ impl Network {
 
     pub async fn uplink(&self, name: &str) -> Result<Uplink, Error> {
         let link = self.find_link(name).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))?;
-        let mac = link_mac(&link).filter(|mac| *mac != [0; 6]).ok_or_else(|| Error::NotEthernet(name.to_owned()))?;
+        let mac = link_mac(&link).filter(|mac| *mac != [0; 6]);
+        if mac.is_none() && link.header.link_layer_type != LinkLayerType::None {
+            return Err(Error::NotEthernet(name.to_owned()));
+        }
         let ifindex = link.header.index;
         let addresses = self.addresses(ifindex).await?;
         Ok(Uplink { name: name.to_owned(), ifindex, mac, mtu: link_mtu(&link).unwrap_or(1500), addresses })

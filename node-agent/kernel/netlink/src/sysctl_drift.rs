@@ -2,7 +2,7 @@
 //! `sysctl --system` does for each of its files, also resets those of single interfaces, even if the
 //! global value stays the same.
 
-use crate::firewall::{ForwardedPort, missing_reservation};
+use crate::firewall::{OtherLinks, missing_reservation};
 use crate::node::{forwarding_path, links};
 use crate::{CONTAINER_MARK, Network, ipv6, overlay::link};
 use std::collections::BTreeSet;
@@ -18,8 +18,9 @@ pub struct RequiredSysctls<'a> {
     pub ipv6: bool,
     /// Ports of frontends, which must be reserved.
     pub ports: Option<&'a BTreeSet<u16>>,
-    /// Ports that are forwarded to allocations.
-    pub forwarded: Option<&'a BTreeSet<ForwardedPort>>,
+    pub others: &'a OtherLinks,
+    /// Further interfaces at which clients reach backends in the node's own network.
+    pub with_ports: &'a BTreeSet<String>,
 }
 
 impl Network {
@@ -27,11 +28,18 @@ impl Network {
     /// functions correct them.
     pub fn drifted_sysctls(&self, required: RequiredSysctls<'_>) -> BTreeSet<String> {
         let own = self.own_links();
-        let others = required.forwarded.into_iter().flatten().filter_map(ForwardedPort::extra_link);
+        let others = required.others.with_ipv4.iter().map(String::as_str);
         let forwarding = own.iter().map(String::as_str).chain(required.egress_link).chain(others).map(forwarding_path);
-        let ipv6 = required.egress_link.map(ipv6::forwarding_paths).into_iter().flatten();
+        let ipv6 = required
+            .others
+            .with_ipv6
+            .iter()
+            .map(String::as_str)
+            .chain(required.egress_link)
+            .flat_map(ipv6::forwarding_paths);
         let ipv6 = ipv6.chain(self.ipv6_links(&own).map(ipv6::force_forwarding_path)).filter(|_| required.ipv6);
-        let strict = required.egress_link.filter(|uplink| required.is_uplink && link::is_strict(uplink));
+        let uplink = required.egress_link.filter(|_| required.is_uplink);
+        let strict = required.with_ports.iter().map(String::as_str).chain(uplink).filter(|name| link::is_strict(name));
         let is_off = |path: &String| fs::read_to_string(path).is_ok_and(|value| value.trim() == "0");
         let mut drifted: BTreeSet<String> = forwarding.chain(ipv6).filter(is_off).collect();
         drifted.extend(strict.map(link::reverse_path));

@@ -237,7 +237,7 @@ fn an_uplink_has_an_ethernet_address_and_loopback_is_none() {
         let wanted = both_families("10.64.9.8");
         let attached = network.attach(&wanted).await.expect("attaches");
         let uplink = network.uplink(&attached.link).await.expect("a link");
-        assert_eq!((uplink.ifindex, uplink.mac, uplink.mtu), (attached.ifindex, attached.host_mac, 1_500));
+        assert_eq!((uplink.ifindex, uplink.mac, uplink.mtu), (attached.ifindex, Some(attached.host_mac), 1_500));
         sh(&format!(
             "ip addr add 192.0.2.5 peer 192.0.2.1 dev {0}
              ip addr add 2001:db8::5/64 dev {0} nodad; ip addr add 2001:db8::1/64 dev {0} nodad preferred_lft 0",
@@ -459,7 +459,7 @@ fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
             to: "10.64.9.13:8080".parse().expect("an address"),
             allow: allow.map(|range| vec![range.parse().expect("a range")]),
         };
-        assert!(dial(80).is_err() && !forwards("up0"));
+        assert!(dial(80).is_err());
         for allow in [None, Some("192.0.2.0/24")] {
             network.forward_ports(&[port(allow)].into()).expect("forwards");
             let client = dial(80).expect("reaches the allocation");
@@ -473,13 +473,17 @@ fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
         network.forward_ports(&[port(Some("198.51.100.0/24"))].into()).expect("forwards");
         assert!(dial(80).is_err(), "only others may");
         network.forward_ports(&[ForwardedPort { is_uplink: true, ..port(None) }].into()).expect("forwards");
-        assert!(dial(80).is_err() && !forwards("up0"), "what comes in by the uplink is for the programs");
+        assert!(dial(80).is_err(), "what comes in by the uplink is for the programs");
+        let elsewhere = ForwardedPort { link: "up1".to_owned(), is_uplink: true, ..port(None) };
+        network.forward_ports(&[elsewhere].into()).expect("forwards");
+        assert!(dial(80).is_err() && forwards("up0"), "without ports of its own, an interface only brings replies");
         network.forward_ports(&BTreeSet::new()).expect("forwards nothing");
-        assert!(dial(80).is_err() && !forwards("up0") && !refuses_from("up0"), "as it was before");
+        assert!(dial(80).is_err() && refuses_from("up0"));
         network.forward_ports(&[port(None)].into()).expect("forwards");
         let marks = network.saved_state().expect("lists");
         sh("nft flush ruleset");
         network.restore(&marks).expect("restores");
+        network.apply_firewall(None).expect("guards");
         network.forward_ports(&[port(None)].into()).expect("forwards");
         assert!(dial(80).is_ok() && refuses_from("up0"), "as before somebody flushed the rules");
         network.remove_firewall().expect("removes the rules");
@@ -529,7 +533,8 @@ fn drifted_sysctls_are_reported_and_restored() {
                 is_uplink: true,
                 ipv6: true,
                 ports: Some(&ports),
-                forwarded: None,
+                others: &network.other_links(),
+                with_ports: &BTreeSet::new(),
             };
             network.drifted_sysctls(needs)
         };

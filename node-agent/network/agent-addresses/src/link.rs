@@ -44,7 +44,7 @@ impl Link {
         probes.set_nonblocking(true)?;
         Ok(Self {
             ifindex: uplink.ifindex,
-            mac: uplink.mac,
+            mac: uplink.mac.ok_or_else(|| io::Error::other("a layer-3 device cannot hold the addresses of pools"))?,
             adverts: packet_socket(&address, advert::ETHER_TYPE)?,
             arp: packet_socket(&address, neighbour::ETHER_TYPE_ARP)?,
             icmpv6: netlink::has_ipv6().then(|| icmpv6_socket(&uplink.name)).transpose()?,

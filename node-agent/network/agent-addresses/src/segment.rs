@@ -66,7 +66,7 @@ impl Segment {
     /// Opens the sockets for the uplink as it is now. Fails with the reason if the node cannot hold any address.
     pub async fn check_link(&mut self, name: &str) -> Result<(), Obstacle> {
         let uplink = self.network.uplink(name).await?;
-        if self.link.as_ref().is_none_or(|link| (link.ifindex, link.mac) != (uplink.ifindex, uplink.mac)) {
+        if self.link.as_ref().is_none_or(|link| (link.ifindex, Some(link.mac)) != (uplink.ifindex, uplink.mac)) {
             let opened = Link::open(&uplink, self.own);
             self.link =
                 Some(opened.map_err(|error| Obstacle::Sockets { uplink: name.to_owned(), source: Arc::new(error) })?);

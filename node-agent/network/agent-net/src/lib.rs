@@ -20,7 +20,7 @@
 //! - `overlay`: the node's overlay address, next hops, plain routes and WireGuard
 //! - `policy`: intentions, the service mesh and the ACL for DNS, from the servers
 //! - `report`: `meshctl route` and its subcommands
-//! - `uplink`: the interface with the node's address
+//! - `uplink`: the interface with the node's address, its mode, and the machine's other interfaces
 
 mod allocs;
 mod connections;
@@ -36,7 +36,7 @@ mod stack;
 mod tests;
 mod uplink;
 
-use agent_core::config::{DataPathConfig, DnsServerConfig};
+use agent_core::config::{DataPathConfig, DnsServerConfig, UplinkModeSetting};
 use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, DataPath, NetError, NetworkRequest};
 use agent_core::node::repairs::Repairs;
 use agent_core::util::pulse::Pulse;
@@ -62,6 +62,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use uplink::UplinkConfig;
 pub use uplink::limits;
+pub use uplink::mode::safety_of;
 
 /// Commands that may wait while the stack is busy; further senders block.
 const QUEUE_MAX: usize = 256;
@@ -102,7 +103,9 @@ impl NetConfig {
             name: self.uplink.clone(),
             address: self.address,
             follows_address: self.follows_uplink,
-            tune: self.data_path.tune_uplink,
+            tune: self.data_path.tune_uplink
+                && self.data_path.uplink_mode != UplinkModeSetting::Tc
+                && self.data_path.kernel_port_interfaces.is_empty(),
             encryption_overhead: if self.data_path.wireguard { overlay::wireguard::OVERHEAD } else { 0 },
         }
     }

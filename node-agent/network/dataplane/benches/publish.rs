@@ -108,6 +108,8 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
         uplink: Some(Uplink {
             address_ipv6: None,
             secondary_addresses_ipv6: BTreeSet::new(),
+            kernel_port_addresses: [].into(),
+            closed_addresses: [].into(),
             seed: 1,
             address: ip(0x0a4d_0001),
             ifindex: 2,

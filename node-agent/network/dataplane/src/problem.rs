@@ -27,6 +27,11 @@ pub enum RouteProblemKind {
          {own}; omit the address, or use {own} or a secondary IPv6 address of the node"
     )]
     FirstIpv6 { port: u16, first: Ipv6Addr, own: IpAddr },
+    #[error(
+        "{at} is closed, because its interface {interface} is not the uplink; add that to \
+         `client.kernel_port_interfaces` on this node"
+    )]
+    ClosedInterface { at: SocketAddr, interface: String },
     #[error("port {port} is reserved for the node itself; choose another port")]
     PortReserved { port: u16 },
     #[error(

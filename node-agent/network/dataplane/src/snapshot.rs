@@ -45,6 +45,10 @@ pub struct Uplink {
     pub address_ipv6: Option<Ipv6Addr>,
     /// Additional ones. Empty if the overlay has no IPv6.
     pub secondary_addresses_ipv6: BTreeSet<Ipv6Addr>,
+    /// Those of the additional addresses that belong to further interfaces. They have kernel ports, but no host ports.
+    pub kernel_port_addresses: BTreeSet<IpAddr>,
+    /// The machine's addresses that have no kernel ports, with their interfaces.
+    pub closed_addresses: BTreeMap<IpAddr, String>,
     /// Random hash seed. It must not change while the kernel remembers flows.
     pub seed: u64,
     pub ifindex: u32,
@@ -82,6 +86,8 @@ impl Uplink {
             network_addresses: BTreeSet::new(),
             address_ipv6: None,
             secondary_addresses_ipv6: BTreeSet::new(),
+            kernel_port_addresses: BTreeSet::new(),
+            closed_addresses: BTreeMap::new(),
             seed: 0,
             ifindex: 0,
             mac: Mac::default(),

@@ -1,8 +1,10 @@
 //! Checks that run before anything on the machine changes. Every error names the configuration key and
 //! the remedy.
 
-use agent_core::config::AgentConfig;
+use agent_core::config::{AgentConfig, UplinkModeSetting};
+use agent_core::datapath::NAT_ADVICE;
 use agent_core::node::data_dir::{DataDir, DataDirError};
+use bpf_loader::netdev::nic::{self, LinkType};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -35,7 +37,10 @@ pub enum PreflightError {
         key.trim_end_matches("_bind")
     )]
     PortInUse { key: &'static str, address: SocketAddr, source: io::Error },
-    #[error("address: {address} is not an address of this machine; use the address at which other nodes reach it")]
+    #[error(
+        "address: {address} is not an address of this machine; use one that other nodes reach directly. \
+         If a router translates it: {NAT_ADVICE}"
+    )]
     ForeignAddress { address: std::net::IpAddr, source: io::Error },
     #[error("address: {0} is an IPv6 address, which is not supported yet; use an IPv4 address")]
     NotIpv4(std::net::IpAddr),
@@ -45,12 +50,19 @@ pub enum PreflightError {
     WireguardWithPlainRoutes,
     #[error("client.gateway: a gateway needs the data path; run the agent as root, in mode `full`")]
     GatewayWithoutDataPath,
-    #[error("uplink: interface `{0}` not found; list the interfaces with `ip link`")]
-    NoInterface(String),
+    #[error("{key}: interface `{name}` not found; list the interfaces with `ip link`")]
+    NoInterface { key: &'static str, name: String },
     #[error(
-        "uplink: `{0}` is not an Ethernet interface; choose the interface through which other nodes and clients connect"
+        "{key}: `{name}` is not an Ethernet interface, a tun device or a WireGuard device; choose the interface through \
+         which other nodes and clients connect"
     )]
-    NotEthernet(String),
+    UnsupportedInterface { key: &'static str, name: String },
+    #[error("client.uplink_mode: the layer-3 device `{0}` cannot run native XDP; remove the setting")]
+    NativeAtLayer3(String),
+    #[error(
+        "client.kernel_port_interfaces: `{0}` is the uplink, where kernel ports are always open; list only the others"
+    )]
+    UplinkAmongFurther(String),
     #[error(
         "address: {address} is not an address of the uplink `{uplink}`; list its addresses with `ip addr` and set one with --advertise"
     )]
@@ -77,6 +89,7 @@ pub enum PreflightError {
 /// Performs all checks; read-only.
 pub fn check(config: &AgentConfig) -> Result<(), PreflightError> {
     check_values(config)?;
+    check_identity(config)?;
     check_machine(config)?;
     let data_dir = DataDir::inspect(&config.data_dir)?;
     // In compatibility mode, the agent waits in the background and says why it cannot join.
@@ -87,12 +100,20 @@ pub fn check(config: &AgentConfig) -> Result<(), PreflightError> {
     Ok(())
 }
 
-fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
+/// The values that are usually among the agent's flags, which `meshctl doctor` does not see.
+fn check_identity(config: &AgentConfig) -> Result<(), PreflightError> {
     // Nomad and Consul name a node after its host by default, with the domain.
     let is_host_name = || config.compatibility_mode && config.name.len() <= 253 && config.name.split('.').all(is_label);
     if !is_label(&config.name) && !is_host_name() {
         return Err(PreflightError::Name(config.name.clone()));
     }
+    if config.servers.is_empty() && !config.compatibility_mode {
+        return Err(PreflightError::NoServers);
+    }
+    Ok(())
+}
+
+fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     let exposed = |key| move |exposed| PreflightError::Exposed { key, exposed };
     let needs_tokens = config.acl.protects_nomad_api();
     config
@@ -126,9 +147,6 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     if config.topology.gateway.is_some() && !config.mode.has_data_path() {
         return Err(PreflightError::GatewayWithoutDataPath);
     }
-    if config.servers.is_empty() && !config.compatibility_mode {
-        return Err(PreflightError::NoServers);
-    }
     Ok(())
 }
 
@@ -148,10 +166,15 @@ fn check_machine(config: &AgentConfig) -> Result<(), PreflightError> {
     if config.mode.runs_tasks() && !config.supervisor.is_file() {
         return Err(PreflightError::NoSupervisor(config.supervisor.clone()));
     }
+    check_certificates(config)?;
+    check_addresses(config)
+}
+
+fn check_certificates(config: &AgentConfig) -> Result<(), PreflightError> {
     for files in config.http_tls.iter().chain(config.consul_https.iter().map(|(_, files)| files)) {
         files.read().map_err(PreflightError::Tls)?;
     }
-    check_addresses(config)
+    Ok(())
 }
 
 /// Whether this process, on this machine, can attach the data path.
@@ -161,7 +184,7 @@ pub fn check_data_path_support(config: &AgentConfig) -> Result<(), PreflightErro
         return Err(PreflightError::NotIpv4(config.address));
     }
     check_bpffs(&config.data_path.pin_root)?;
-    config.uplink.as_deref().map_or(Ok(()), |uplink| check_uplink(uplink, config.address))?;
+    check_interfaces(config)?;
     check_datapath(config)
 }
 
@@ -173,19 +196,47 @@ pub fn check_privileges() -> Result<(), PreflightError> {
     Ok(bpf_loader::check_permission()?)
 }
 
-fn check_uplink(name: &str, address: IpAddr) -> Result<(), PreflightError> {
-    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    let own: Vec<_> = all.filter(|entry| entry.interface_name == name).filter_map(|entry| entry.address).collect();
-    if nix::net::if_::if_nametoindex(name).is_err() {
-        return Err(PreflightError::NoInterface(name.to_owned()));
+/// The checks of [`check`] that `meshctl doctor` has no finding of its own for. They hold beside a running agent too.
+pub(crate) fn check_configuration(config: &AgentConfig) -> Result<(), PreflightError> {
+    check_values(config)?;
+    check_certificates(config)
+}
+
+/// Whether the data path can use the configured interfaces and address.
+pub(crate) fn check_interfaces(config: &AgentConfig) -> Result<(), PreflightError> {
+    let Some(uplink) = &config.uplink else { return Ok(()) };
+    if link_type("uplink", uplink)? == LinkType::Layer3 && config.data_path.uplink_mode == UplinkModeSetting::Native {
+        return Err(PreflightError::NativeAtLayer3(uplink.clone()));
     }
-    if !own.iter().filter_map(|found| found.as_link_addr()?.addr()).any(|mac| mac != [0; 6]) {
-        return Err(PreflightError::NotEthernet(name.to_owned()));
+    for name in &config.data_path.kernel_port_interfaces {
+        if name == uplink {
+            return Err(PreflightError::UplinkAmongFurther(name.clone()));
+        }
+        // A VPN's interface may come after the agent.
+        if nix::net::if_::if_nametoindex(name.as_str()).is_ok() {
+            link_type("client.kernel_port_interfaces", name)?;
+        }
     }
-    if !own.iter().filter_map(|found| found.as_sockaddr_in()).any(|found| IpAddr::V4(found.ip()) == address) {
-        return Err(PreflightError::NotOnUplink { address, uplink: name.to_owned() });
+
+    let address = config.address;
+    check_is_local(address)?;
+    let of_uplink = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|entry| entry.interface_name == *uplink);
+    if !of_uplink.filter_map(|entry| Some(entry.address?.as_sockaddr_in()?.ip())).any(|found| found == address) {
+        return Err(PreflightError::NotOnUplink { address, uplink: uplink.clone() });
     }
     Ok(())
+}
+
+fn link_type(key: &'static str, name: &str) -> Result<LinkType, PreflightError> {
+    match nic::link_type(name) {
+        Ok(LinkType::Unsupported) => Err(PreflightError::UnsupportedInterface { key, name: name.to_owned() }),
+        Ok(link_type) => Ok(link_type),
+        Err(_) => Err(PreflightError::NoInterface { key, name: name.to_owned() }),
+    }
+}
+
+fn check_is_local(address: IpAddr) -> Result<(), PreflightError> {
+    UdpSocket::bind((address, 0)).map(drop).map_err(|source| PreflightError::ForeignAddress { address, source })
 }
 
 /// Checks the requirements of the data path. They are checked again when it is attached, once the node
@@ -199,6 +250,7 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
         pin_root,
         node_id,
         uplink,
+        interfaces: bpf_loader::Interfaces::default(),
         cgroup_root,
         sizes: bpf_loader::Sizes::default(),
         snat_port_min: config.data_path.snat_port_min,
@@ -224,7 +276,7 @@ fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
     let address = config.address;
     // Without tunnels, the address may be one that a NAT translates.
     if config.mode.has_data_path() {
-        UdpSocket::bind((address, 0)).map_err(|source| PreflightError::ForeignAddress { address, source })?;
+        check_is_local(address)?;
     }
     let in_use = |key, address| move |source| PreflightError::PortInUse { key, address, source };
     if let Some(http_bind) = config.http_bind {

@@ -18,10 +18,13 @@ pub struct RouteReport {
     /// Node-wide warnings, with suggested fixes.
     #[serde(default)]
     pub notices: Vec<String>,
-    /// How the uplink's XDP program is attached: `native` (in the driver) or `generic` (after it). Empty without
-    /// an uplink.
+    /// Where arriving packets are handled: `native` (XDP in the driver) or `tc`. Agents before 0.5.0 also report
+    /// `generic`. Empty without an uplink.
     #[serde(default)]
     pub uplink_mode: String,
+    /// Why the node has that mode.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub uplink_mode_reason: String,
     /// What masquerades allocations' traffic, and why: `ebpf`, `nftables` or `none`, a colon, and the reason.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub masquerade: String,

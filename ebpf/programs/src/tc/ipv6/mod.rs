@@ -15,7 +15,9 @@ use crate::{
         mtu,
     },
     tc::{
-        self, Payload, ReturnPath, Skb, pmtu, service,
+        self, Payload, ReturnPath, Skb,
+        interfaces::send_by_port_interface,
+        pmtu, service,
         veth::{redirect_neigh, send_tunnelled, to_local_client},
     },
 };
@@ -33,7 +35,7 @@ use packet::{
 };
 
 /// How much of a frame has to be in linear memory.
-const HEADERS: usize = ETHERNET + IPV6 + TCP;
+pub const HEADERS: usize = ETHERNET + IPV6 + TCP;
 /// Offset of the hop limit in a frame.
 const HOP_LIMIT: usize = L3 + 7;
 
@@ -132,7 +134,8 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let is_from_host = if from_mapped {
         header.src.embedded_ipv4() == uplink.addr
     } else {
-        external_addrs::ipv4_key(uplink, header.src).is_some()
+        // The maps lack the addresses of interfaces without kernel ports.
+        tc::ingress_ifindex(ctx) == 0 || external_addrs::ipv4_key(uplink, header.src).is_some()
     };
     if !is_from_host {
         return Ok(TC_ACT_UNSPEC);
@@ -164,9 +167,9 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     reverse_nat(ctx, &ip, &l4, &flow, src, uplink).map_err(|_| Reason::AdjustRoomFailed)?;
     let path = return_path(&ip, &l4, &flow, entry, uplink);
     if path.entry.is_zero() || path.entry == uplink.addr {
-        return Ok(TC_ACT_UNSPEC);
+        return Ok(send_by_port_interface(ctx, uplink).unwrap_or(TC_ACT_UNSPEC));
     }
-    tc::encapsulate_reply(ctx, payload_v6(&ip), &path, uplink).map(|()| tc::wireguard::encrypt_or_pass())
+    tc::encapsulate_reply(ctx, payload_v6(&ip), &path, uplink).map(|()| tc::wireguard::encrypt_or_pass(ctx, uplink))
 }
 
 /// Whether this is an ICMPv6 error (RFC 4443, section 2.1). It may be about a packet for a backend.
@@ -213,6 +216,11 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv6, l4: &Transport, flow: &FlowEntry, up
 /// Sends a reverse-translated reply to its client, along the path of its flow.
 #[inline(always)]
 pub fn send_reply(ctx: &TcContext, ip: &Ipv6, path: &ReturnPath, uplink: &Uplink) -> Result<i32, Reason> {
+    if path.entry.is_zero()
+        && let Some(action) = send_by_port_interface(ctx, uplink)
+    {
+        return Ok(action);
+    }
     if path.entry.is_zero() && !ip.src.has_same_prefix(uplink.ipv6_prefix) {
         // The node's own stack is already sending it to the right place.
         return Ok(TC_ACT_UNSPEC);

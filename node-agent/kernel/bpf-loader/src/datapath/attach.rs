@@ -16,15 +16,15 @@ use nix::{
     net::if_::{if_indextoname, if_nametoindex},
 };
 
-use super::{Datapath, UplinkMode, program};
+use super::{Datapath, interfaces, program};
 use crate::{
-    KernelError, PreflightError,
+    KernelError, PreflightError, UplinkMode,
     datapath::{
         clsact::{self, Hook},
         pins, tc_link,
     },
     error, loading,
-    netdev::{rtnetlink, settings},
+    netdev::nic::{self, LinkType},
     sys,
 };
 
@@ -55,19 +55,13 @@ impl Datapath {
 
     /// Attaches the programs whose links or filters are gone, except those at veths and in namespaces.
     pub fn reattach(&mut self) -> Result<(), KernelError> {
-        let before = self.mode.clone();
-        self.attach_all()?;
-        // A link that was only kept does not say why it is in generic mode.
-        if self.mode == (UplinkMode::Generic { reason: String::new() }) {
-            self.mode = before;
-        }
-        Ok(())
+        self.attach_all()
     }
 
     /// Whether the removal of an interface's filters with this priority concerns ours. 0 stands for all priorities.
-    pub fn may_have_filter(&self, priority: u16) -> bool {
+    pub fn may_have_filter(&self, ifindex: u32, priority: u16) -> bool {
         let own = [0, clsact::PRIORITY, tc_link::FIRST_AT_INGRESS.priority, crate::masquerade::PRIORITY];
-        !self.config.features.tcx && own.contains(&priority)
+        !self.config.features.tcx && (own.contains(&priority) || interfaces::has_filter(&self.pins, ifindex, priority))
     }
 
     fn attach_hook(&mut self, hook: &'static str) -> Result<(), KernelError> {
@@ -119,7 +113,8 @@ impl Datapath {
     /// For packets from the node's own stack. An existing link may belong to an earlier uplink.
     pub(super) fn attach_egress(&mut self, interface: &str) -> Result<(), KernelError> {
         let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
-        self.attach_tcx(name::TC_UPLINK, ifindex, TcAttachType::Egress, &self.pins.link(pins::EGRESS))
+        let name = if nic::link_type(interface)? == LinkType::Layer3 { name::TC_L3_EGRESS } else { name::TC_UPLINK };
+        self.attach_tcx(name, ifindex, TcAttachType::Egress, &self.pins.link(pins::EGRESS))
     }
 
     /// Attaches a program to an interface, unless it is attached already.
@@ -130,7 +125,7 @@ impl Datapath {
         direction: TcAttachType,
         path: &Path,
     ) -> Result<(), KernelError> {
-        let program: &mut SchedClassifier = program(&mut self.object, name)?;
+        let program: &mut SchedClassifier = loading::program(&mut self.object, name)?;
         if !self.config.features.tcx {
             let place = Hook { ifindex, direction };
             return clsact::attach(program, name, place, &self.config.node_id, &self.pins.link(&place.pin()));
@@ -201,10 +196,10 @@ impl Datapath {
 
     /// An earlier agent may have had an uplink.
     fn detach_uplink(&mut self) -> Result<UplinkMode, KernelError> {
-        for mode in [UplinkMode::Native, UplinkMode::Generic { reason: String::new() }] {
-            pins::remove(&self.pins.link(mode.pin()))?;
+        for link in [pins::XDP_NATIVE, pins::XDP_GENERIC, pins::EGRESS] {
+            pins::remove(&self.pins.link(link))?;
         }
-        pins::remove(&self.pins.link(pins::EGRESS))?;
+        interfaces::detach_others(&self.pins, &self.config.node_id, &[])?;
         let outgoing = |pin: &PathBuf| Hook::of_pin(pin).is_some_and(|place| place.direction == TcAttachType::Egress);
         self.pins
             .filters()
@@ -212,92 +207,6 @@ impl Datapath {
             .filter(|pin| outgoing(pin))
             .try_for_each(|pin| clsact::detach(pin, &self.config.node_id))?;
         Ok(UplinkMode::Absent)
-    }
-
-    pub(super) fn attach_uplink(&mut self, interface: &str) -> Result<UplinkMode, KernelError> {
-        let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
-        let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
-        for mode in [UplinkMode::Native, UplinkMode::Generic { reason: String::new() }] {
-            let fd = program.fd().map_err(|e| error::load(name::XDP_UPLINK, e))?;
-            if pins::replace_xdp_at(&self.pins.link(mode.pin()), ifindex, fd, self.config.features)? {
-                return Ok(mode);
-            }
-        }
-        self.attach_best_mode(interface, ifindex)
-    }
-
-    /// Attaches the uplink's program in native mode if the driver supports it, else in generic mode.
-    fn attach_best_mode(&mut self, interface: &str, ifindex: u32) -> Result<UplinkMode, KernelError> {
-        let settings = self.settings_of(interface);
-        let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
-        let (mode, link) = match attach_xdp(program, ifindex, interface, XdpMode::Driver) {
-            Ok(link) => {
-                self.pins.clear_native_xdp_error()?;
-                (UplinkMode::Native, link)
-            }
-            Err(refused) => {
-                let fd = program.fd().map_err(|e| error::load(name::XDP_UPLINK, e))?;
-                let reason =
-                    rtnetlink::native_xdp_error(ifindex, fd.as_fd()).unwrap_or_else(|| usertext::one_line(&refused));
-                let link = attach_xdp(program, ifindex, interface, XdpMode::Skb)?;
-                self.pins.record_native_xdp_error(&settings, &reason)?;
-                (UplinkMode::Generic { reason }, link)
-            }
-        };
-        pins::pin(link, &self.pins.link(mode.pin()))?;
-        Ok(mode)
-    }
-
-    /// Retries native mode after an earlier agent had to use generic mode, but only if the interface's
-    /// settings have changed since.
-    pub(super) fn retry_native_mode(&mut self) -> Result<(), KernelError> {
-        let was_adopted = matches!(&self.mode, UplinkMode::Generic { reason } if reason.is_empty());
-        let Some(uplink) = self.config.uplink.clone().filter(|_| was_adopted) else { return Ok(()) };
-        self.mode = match self.pins.native_xdp_error(&self.settings_of(&uplink)) {
-            Some(reason) => UplinkMode::Generic { reason },
-            None => self.detach_and_attach(&uplink)?,
-        };
-        Ok(())
-    }
-
-    /// Everything that may influence whether the driver accepts the program, including the program's
-    /// version.
-    fn settings_of(&self, interface: &str) -> String {
-        let version = env!("CARGO_PKG_VERSION");
-        let fragments = self.config.features.multi_buffer;
-        format!("{version},fragments={fragments},{}", settings(interface))
-    }
-
-    /// Attaches the program again. An existing generic program must be detached first, because the kernel rejects
-    /// native mode beside it.
-    fn detach_and_attach(&mut self, interface: &str) -> Result<UplinkMode, KernelError> {
-        let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
-        let _dropping = self.drop_ingress(interface)?;
-        pins::detach(&self.pins.link(pins::XDP_GENERIC))?;
-        self.attach_best_mode(interface, ifindex)
-    }
-
-    /// Drops all incoming packets until the returned link is dropped, even if this process is killed.
-    /// `None` if the kernel does not support such links.
-    fn drop_ingress(&mut self, interface: &str) -> Result<Option<FdLink>, KernelError> {
-        if !self.config.features.tcx {
-            return Ok(None);
-        }
-        let program: &mut SchedClassifier = loading::program(&mut self.object, name::TC_DROP_ALL)?;
-        let failed = |e| error::attach(name::TC_DROP_ALL, interface, e);
-        let options = TcAttachOptions::TcxOrder(aya::programs::LinkOrder::default());
-        let link = program.attach_with_options(interface, TcAttachType::Ingress, options).map_err(failed)?;
-        let link = program.take_link(link).map_err(failed)?;
-        link.try_into().map(Some).map_err(|_| KernelError::NoLink(name::TC_DROP_ALL))
-    }
-}
-
-impl UplinkMode {
-    fn pin(&self) -> &'static str {
-        match self {
-            Self::Generic { .. } => pins::XDP_GENERIC,
-            Self::Native | Self::Absent => pins::XDP_NATIVE,
-        }
     }
 }
 

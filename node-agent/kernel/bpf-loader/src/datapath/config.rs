@@ -9,7 +9,7 @@ use std::{
 use nix::libc::{EACCES, ENOSYS, EPERM};
 use nix::sys::statfs::statfs;
 
-use crate::{Counting, Features, WireguardInterfaces, sys};
+use crate::{Counting, Features, Interfaces, WireguardInterfaces, sys};
 
 /// Configuration for attaching the data path.
 #[derive(Clone, Debug)]
@@ -20,6 +20,7 @@ pub struct Config {
     pub node_id: String,
     /// The interface towards clients and other nodes. `None` serves only sockets on this node.
     pub uplink: Option<String>,
+    pub interfaces: Interfaces,
     /// The root of a cgroup2 hierarchy.
     pub cgroup_root: PathBuf,
     pub sizes: Sizes,
@@ -173,6 +174,7 @@ mod tests {
             pin_root: "/sys/fs/bpf/meshctl".into(),
             node_id: "n-1".into(),
             uplink: None,
+            interfaces: Interfaces::default(),
             cgroup_root: "/sys/fs/cgroup".into(),
             sizes: Sizes::default(),
             snat_port_min: crate::SNAT_PORT_MIN,

@@ -5,7 +5,7 @@
 //! | feature | since | without it |
 //! |---|---|---|
 //! | tcx links | 6.6 | filters of a clsact qdisc are used, which are also persistent and can be replaced atomically |
-//! | multi-buffer XDP frames that can be redirected | 6.3 | with an MTU above about 3,500 bytes, the uplink's program runs in generic mode |
+//! | multi-buffer XDP frames that can be redirected | 6.3 | with an MTU above about 3,500 bytes, the uplink is in TC mode |
 //! | `bpf_set_retval` | 5.18 | connecting to a service without instances: "not permitted" instead of "refused" |
 
 use std::{
@@ -47,7 +47,7 @@ impl Features {
     pub fn missing(self) -> Vec<&'static str> {
         let parts = [
             (self.tcx, "no tcx (kernel 6.6): using clsact filters instead"),
-            (self.multi_buffer, "no redirects of multi-buffer XDP frames (kernel 6.3): large MTUs need generic XDP"),
+            (self.multi_buffer, "no redirects of multi-buffer XDP frames (kernel 6.3): large MTUs need TC mode"),
             (
                 self.set_retval,
                 "no bpf_set_retval (kernel 5.18): connecting to a service without backends fails with EPERM instead of ECONNREFUSED",

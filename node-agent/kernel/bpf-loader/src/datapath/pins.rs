@@ -24,6 +24,7 @@ use crate::{
     datapath::{
         clsact::{self, Hook},
         growth::{Demand, Halvings},
+        interfaces,
         migrate::{FLOW_TABLES, INDEX_TABLES, Layout, migrate},
         pin_keeper::remove_own,
         strict_ingress, wireguard,
@@ -60,7 +61,7 @@ const NEW: &str = "new-";
 
 const LINKS: &str = "links";
 
-/// Link of an uplink program in generic mode.
+/// Link of an uplink program in generic mode, which releases before 0.5.0 used.
 pub(crate) const XDP_GENERIC: &str = "uplink-generic";
 
 /// Link of an uplink program in native mode.
@@ -73,9 +74,9 @@ pub(crate) const EGRESS: &str = "uplink-egress";
 pub(crate) const SOCKET_STATS: &str = "sockets_tally";
 const INTENTIONS_LINK_PREFIX: &str = "guard-";
 
-/// Records why the driver refused the program, with the interface's settings at that time. Stored as
-/// the target of a symbolic link, because a bpffs has no regular files.
-const NATIVE_XDP_ERROR: &str = "uplink-refusal";
+/// Records whether native XDP has worked, with the interface's settings at that time. Stored as the target of a symbolic
+/// link, because a bpffs has no regular files.
+const VERDICT: &str = "uplink-refusal";
 const REASON_MAX: usize = 1_000;
 
 /// The directories with the pins of one node.
@@ -291,23 +292,13 @@ impl Pins {
         self.link(&format!("{INTENTIONS_LINK_PREFIX}{ifindex}"))
     }
 
-    /// Records why the driver refused the program, for as long as it runs in generic mode.
-    pub fn record_native_xdp_error(&self, settings: &str, reason: &str) -> Result<(), KernelError> {
-        self.clear_native_xdp_error()?;
-        let path = self.link(NATIVE_XDP_ERROR);
-        let reason = reason.chars().take(REASON_MAX).collect::<String>();
-        symlink(format!("{settings} {reason}"), &path).map_err(|source| KernelError::Path { path, source })
-    }
-
-    pub fn clear_native_xdp_error(&self) -> Result<(), KernelError> {
-        remove(&self.link(NATIVE_XDP_ERROR))
-    }
-
-    /// The recorded reason, if the interface's settings have not changed since.
-    pub fn native_xdp_error(&self, settings: &str) -> Option<String> {
-        let text = fs::read_link(self.link(NATIVE_XDP_ERROR)).ok()?;
-        let (before, reason) = text.to_str()?.split_once(' ')?;
-        (before == settings).then(|| reason.to_owned())
+    /// Stores a text for [`recorded_verdict`], or removes it. `settings` is one word.
+    pub fn record_verdict(&self, settings: &str, verdict: Option<&str>) -> Result<(), KernelError> {
+        let path = self.link(VERDICT);
+        remove(&path)?;
+        let Some(verdict) = verdict else { return Ok(()) };
+        let verdict: String = verdict.chars().take(REASON_MAX).collect();
+        symlink(format!("{settings} {verdict}"), &path).map_err(|source| KernelError::Path { path, source })
     }
 
     /// Removes maps of other layouts and loads, once no program uses them.
@@ -328,6 +319,7 @@ impl Pins {
             crate::egress::DIRECTORY,
             crate::http_hooks::DIRECTORY,
             crate::masquerade::DIRECTORY,
+            interfaces::DIRECTORY,
             strict_ingress::DIRECTORY,
             wireguard::DIRECTORY,
         ];
@@ -375,6 +367,7 @@ impl Pins {
 pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     let pins = Pins::of(pin_root, node_id);
     pins.filters().iter().try_for_each(|pin| clsact::detach(pin, node_id))?;
+    interfaces::detach_others(&pins, node_id, &[])?;
     strict_ingress::detach(&pins.directory(strict_ingress::DIRECTORY), node_id)?;
     crate::masquerade::detach(&pins.directory(crate::masquerade::DIRECTORY), node_id)?;
     remove_directory(&pins.node)?;
@@ -405,10 +398,11 @@ pub fn process_using_maps(pin_root: &Path, node_id: &str) -> Option<u32> {
     })
 }
 
-/// Whether the uplink program of any node runs in generic mode.
-pub fn uses_generic_xdp(pin_root: &Path) -> bool {
-    let nodes = fs::read_dir(pin_root).into_iter().flatten();
-    nodes.flatten().any(|node| node.path().join(LINKS).join(XDP_GENERIC).exists())
+/// What [`crate::Datapath::record_verdict`] has stored since the machine booted, if the settings are still the same.
+pub fn recorded_verdict(pin_root: &Path, node_id: &str, settings: &str) -> Option<String> {
+    let text = fs::read_link(Pins::of(pin_root, node_id).link(VERDICT)).ok()?;
+    let (before, verdict) = text.to_str()?.split_once(' ')?;
+    (before == settings).then(|| verdict.to_owned())
 }
 
 /// Id of the program that the link pinned at `path` attaches.
@@ -499,7 +493,7 @@ fn is_map(path: &Path) -> bool {
 
 fn is_link(path: &Path) -> bool {
     let name = file_name(path);
-    let known = [XDP_GENERIC, XDP_NATIVE, EGRESS, NATIVE_XDP_ERROR, SOCKET_STATS];
+    let known = [XDP_GENERIC, XDP_NATIVE, EGRESS, VERDICT, SOCKET_STATS];
     known.contains(&&*name)
         || programs::SOCKET_HOOKS.contains(&&*name)
         || programs::TRAFFIC_HOOKS.contains(&&*name)

@@ -1,4 +1,4 @@
-//! Attaches TC programs of other objects than the data path's, for as long as their interface exists.
+//! Attaches TC programs at a position among those of an interface, for as long as their interface exists.
 
 use std::{mem::ManuallyDrop, path::Path};
 
@@ -11,10 +11,11 @@ use aya::{
 };
 use nix::net::if_::if_indextoname;
 
-use super::{clsact, pins};
+use super::{clsact, interfaces, pins};
 use crate::{Config, KernelError, error, loading};
 
 /// Where a program runs at an interface. One with a lower priority than the data path's comes first, and others last.
+/// Only the program that stands in for XDP stays ahead of it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {
     pub direction: TcAttachType,
@@ -58,7 +59,12 @@ pub(crate) fn attach(
         if pins::replace_at(pin, ifindex, program.fd().map_err(failed)?)? {
             return Ok(());
         }
-        let order = if priority < clsact::PRIORITY { LinkOrder::first() } else { LinkOrder::last() };
+        let leader = interfaces::ingress_program(interface).filter(|_| direction == TcAttachType::Ingress);
+        let order = match &leader {
+            _ if priority >= clsact::PRIORITY => LinkOrder::last(),
+            Some(leader) => LinkOrder::after_program(leader).map_err(failed)?,
+            None => LinkOrder::first(),
+        };
         let link =
             program.attach_with_options(interface, direction, TcAttachOptions::TcxOrder(order)).map_err(failed)?;
         let link = program.take_link(link).map_err(failed)?;

@@ -13,7 +13,7 @@ use super::{
     clsact::{self, Hook},
     pins, program,
 };
-use crate::{KernelError, error, loading, sys};
+use crate::{KernelError, UplinkMode, error, loading, sys};
 
 pub(crate) const DIRECTORY: &str = "wireguard";
 const INTERFACE: &str = "the WireGuard veth pair";
@@ -37,6 +37,7 @@ impl Datapath {
             return pins::remove_directory(&directory);
         };
         fs::create_dir_all(&directory).map_err(failed)?;
+        self.load_mode(UplinkMode::Native)?;
         self.attach_ingress(name::TC_WIREGUARD_SENT, tc_end, &directory)?;
         self.attach_ingress(name::TC_WIREGUARD_PASSED, xdp_end, &directory)?;
         attach_pass(tc_end, &directory.join(PASS), self.config.features.multi_buffer)?;

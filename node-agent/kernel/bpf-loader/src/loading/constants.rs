@@ -1,6 +1,6 @@
 //! The settings that the data path's programs get as constants. The verifier skips the code that they switch off.
 
-use crate::{Config, Counting, DnsListener, Features, WireguardInterfaces, sys};
+use crate::{Config, Counting, DnsListener, Features, WireguardInterfaces, netdev::nic, sys};
 
 pub(crate) struct Constants {
     pub features: Features,
@@ -9,12 +9,17 @@ pub(crate) struct Constants {
     pub counting: Counting,
     pub dns: Option<DnsListener>,
     pub wireguard: Option<WireguardInterfaces>,
+    pub has_port_interfaces: bool,
+    pub has_bridge: bool,
 }
 
 impl Constants {
     pub fn of(config: &Config, events_enabled: bool) -> Self {
         let Config { features, snat_port_min, counting, dns, wireguard, .. } = *config;
-        Self { features, events_enabled, snat_port_min, counting, dns, wireguard }
+        let has_port_interfaces = !config.interfaces.with_ports.is_empty();
+        let mut receiving = config.uplink.iter().chain(config.interfaces.with_ports.keys());
+        let has_bridge = receiving.any(|name| nic::read(name).is_ok_and(|card| card.driver == "bridge"));
+        Self { features, events_enabled, snat_port_min, counting, dns, wireguard, has_port_interfaces, has_bridge }
     }
 
     /// By their names in the object. Those that are left out keep the object's value.
@@ -26,6 +31,8 @@ impl Constants {
             ("EVENTS_ENABLED", self.events_enabled.into()),
             ("SNAT_PORT_MIN", self.snat_port_min.into()),
             ("COUNTING", self.counting as u32),
+            ("HAS_PORT_INTERFACES", self.has_port_interfaces.into()),
+            ("HAS_BRIDGE", self.has_bridge.into()),
         ];
         if let Some(dns) = self.dns {
             values.push(("DNS_LISTEN_ADDR", dns.address.ip().to_bits()));

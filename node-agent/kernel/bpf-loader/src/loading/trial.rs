@@ -11,7 +11,7 @@ use crate::{Counting, DnsListener, Features, WireguardInterfaces, egress, http_h
 /// Which of the data path's optional code the verifier sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Options {
-    /// No events, DNS listener or WireGuard.
+    /// No events, DNS listener, WireGuard, bridge or further interface.
     Off,
     On,
 }
@@ -86,6 +86,8 @@ fn constants(options: Options) -> Constants {
     Constants {
         features: Features::probe(),
         events_enabled: is_on,
+        has_port_interfaces: is_on,
+        has_bridge: is_on,
         snat_port_min: crate::SNAT_PORT_MIN,
         counting: Counting::Packets,
         dns: is_on.then_some(DnsListener { address: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 53), rate_limit: 1000 }),

@@ -118,16 +118,6 @@ pub fn rss_hashes_udp_ports(interface: &str) -> Option<bool> {
     Some(spread & PORTS == PORTS)
 }
 
-/// The interface settings that influence whether its driver accepts an XDP program, as a single word.
-pub(crate) fn settings(interface: &str) -> String {
-    // If a driver does not report a value, the default is the same each time.
-    let mtu = socket().and_then(|socket| sys::interface_mtu(socket, interface)).unwrap_or_default();
-    let queues = socket().and_then(|socket| sys::nic::Channels::read(socket, interface)).unwrap_or_default().used;
-    let sys::Offloads(offloads) =
-        socket().and_then(|socket| sys::ethtool_offloads(socket, interface)).unwrap_or_default();
-    format!("mtu={mtu},queues={queues:?},offloads={offloads:x?}").replace(' ', "")
-}
-
 fn set(netns: &Path, interface: &str, setting: &'static str, command: u32, on: bool) -> Result<(), InterfaceError> {
     let change = || socket().and_then(|socket| sys::ethtool_set(socket, interface, command, on.into()));
     in_netns(netns, change)?.map_err(setting_error(setting, interface))

@@ -46,6 +46,15 @@ pub struct Queues {
     pub combined: u32,
 }
 
+/// What an interface's packets begin with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkType {
+    Ethernet,
+    /// The IP header, as with tun and WireGuard devices.
+    Layer3,
+    Unsupported,
+}
+
 /// The mode of the XDP program on an interface, whoever attached it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum XdpMode {
@@ -83,6 +92,15 @@ pub fn read(interface: &str) -> Result<Nic, InterfaceError> {
         })
     };
     read(enabled_features(interface)?).map_err(setting_error("the driver's settings", interface))
+}
+
+pub fn link_type(interface: &str) -> Result<LinkType, InterfaceError> {
+    ifindex(interface).and_then(rtnetlink::link_type).map_err(setting_error("the type", interface))
+}
+
+/// Whether GRO may make packets whose length no IP header can hold (BIG TCP).
+pub fn merges_beyond_64_kib(interface: &str) -> bool {
+    ifindex(interface).and_then(rtnetlink::gro_size_max).is_ok_and(|size| size > 1 << 16)
 }
 
 pub fn set_mtu(interface: &str, mtu: u32) -> Result<(), InterfaceError> {

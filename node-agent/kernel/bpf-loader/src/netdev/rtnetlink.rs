@@ -1,4 +1,4 @@
-//! Requests to an interface's driver by rtnetlink(7): its XDP mode, its MTU, and why it refuses an XDP program.
+//! Requests to an interface's driver by rtnetlink(7): its type, its XDP mode, its MTU, and why it refuses an XDP program.
 //!
 //! Attaching by a link returns only an error number, which has many possible reasons. The older
 //! rtnetlink interface fails in the same way, but also returns the driver's message.
@@ -11,7 +11,7 @@ use std::{
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 
 use crate::{
-    netdev::nic::XdpMode,
+    netdev::nic::{LinkType, XdpMode},
     netlink::{ACK, ERROR, HEADER, NESTED, REQUEST, attribute, find, message},
     sys,
 };
@@ -21,6 +21,7 @@ const GET_LINK: u16 = 18;
 const SET_LINK: u16 = 19;
 const MTU: u16 = 4;
 const XDP: u16 = 43;
+const GRO_SIZES_MAX: [u16; 2] = [58, 64];
 const XDP_FD: u16 = 1;
 const XDP_ATTACHED: u16 = 2;
 const XDP_FLAGS: u16 = 3;
@@ -73,6 +74,24 @@ pub(crate) fn set_mtu(ifindex: u32, mtu: u32) -> io::Result<()> {
     request(SET_LINK, REQUEST | ACK, ifindex, &attribute(MTU, &mtu.to_ne_bytes()))
         .map(drop)
         .map_err(Failure::into_error)
+}
+
+pub(crate) fn link_type(ifindex: u32) -> io::Result<LinkType> {
+    let link = request(GET_LINK, REQUEST, ifindex, &[]).map_err(Failure::into_error)?;
+    let &[_, _, first, second] = link.first_chunk().ok_or(io::ErrorKind::InvalidData)?;
+    Ok(match u16::from_ne_bytes([first, second]) {
+        nix::libc::ARPHRD_ETHER => LinkType::Ethernet,
+        nix::libc::ARPHRD_NONE => LinkType::Layer3,
+        _ => LinkType::Unsupported,
+    })
+}
+
+/// The length to which GRO may merge packets of either family. Zero if the kernel has no such setting.
+pub(crate) fn gro_size_max(ifindex: u32) -> io::Result<u32> {
+    let link = request(GET_LINK, REQUEST, ifindex, &[]).map_err(Failure::into_error)?;
+    let attributes = link.get(LINK_HEADER..).unwrap_or_default();
+    let sizes = GRO_SIZES_MAX.into_iter().filter_map(|kind| find(attributes, kind)?.first_chunk());
+    Ok(sizes.map(|size| u32::from_ne_bytes(*size)).max().unwrap_or(0))
 }
 
 pub(crate) fn xdp_mode(ifindex: u32) -> io::Result<Option<XdpMode>> {

@@ -181,7 +181,7 @@ impl DatapathLab {
         let mut datapath = self.attach_link(node, within(self.ns(node), || Pooled::take(Some("eth0"))), veth);
         datapath.publish(&diff(&MapImage::default(), image)).unwrap();
         let fits_driver = image.uplink.mtu < JUMBO || Features::probe().multi_buffer;
-        assert_eq!(*datapath.uplink_mode() == UplinkMode::Native, fits_driver, "{:?}", datapath.uplink_mode());
+        assert_eq!(datapath.uplink_mode() == UplinkMode::Native, fits_driver, "{:?}", datapath.uplink_mode());
         datapath
     }
 
@@ -195,7 +195,7 @@ impl DatapathLab {
             datapath
         });
         datapath.publish(&diff(&MapImage::default(), image)).unwrap();
-        assert_eq!(*datapath.uplink_mode(), UplinkMode::Native);
+        assert_eq!(datapath.uplink_mode(), UplinkMode::Native);
         (rig, datapath)
     }
 

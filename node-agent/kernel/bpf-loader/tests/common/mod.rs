@@ -5,7 +5,7 @@ pub mod lab;
 pub mod model;
 pub mod netns;
 mod pool;
-mod sys;
+pub mod sys;
 
 use std::{
     fs,
@@ -47,6 +47,7 @@ impl Rig {
             pin_root: format!("/sys/fs/bpf/meshctl-test-{}-{n}", process::id()).into(),
             node_id: "node".into(),
             uplink: uplink.map(str::to_owned),
+            interfaces: bpf_loader::Interfaces::default(),
             cgroup_root: cgroup2(),
             sizes: bpf_loader::Sizes::default(),
             snat_port_min: bpf_loader::SNAT_PORT_MIN,

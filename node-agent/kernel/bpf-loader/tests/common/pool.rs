@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use bpf_loader::Datapath;
+use bpf_loader::{Datapath, UplinkMode};
 use dataplane::{MapImage, diff};
 use parking_lot::Mutex;
 
@@ -63,10 +63,12 @@ impl Load {
     }
 
     /// Sockets that the socket hooks have translated still count into the maps when they close, and filters cannot be
-    /// detached from outside their namespace.
+    /// detached from outside their namespace. A load that has fallen back to TC stays there.
     fn is_reusable(&self) -> bool {
         let has_filters = self.rig.config.uplink.is_some() && !self.rig.config.features.tcx;
-        !has_filters && self.datapath.allowed_netns().unwrap().is_empty()
+        !has_filters
+            && self.datapath.uplink_mode() != UplinkMode::Tc
+            && self.datapath.allowed_netns().unwrap().is_empty()
     }
 
     fn detach_interfaces(&self) {

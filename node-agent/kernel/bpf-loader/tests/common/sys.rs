@@ -1,4 +1,4 @@
-//! System calls that the pool needs and aya lacks.
+//! System calls that tests need and aya lacks.
 #![expect(unsafe_code, reason = "system calls without a wrapper")]
 
 use std::{
@@ -50,6 +50,21 @@ pub fn detach_link(pin: &Path) {
         let link = owned(bpf(bpf_cmd::BPF_OBJ_GET, &mut [path.as_ptr() as u64]));
         checked(bpf(bpf_cmd::BPF_LINK_DETACH, &mut [link.as_raw_fd() as u64])).unwrap();
     }
+}
+
+/// Runs a TC program, and returns its verdict and the frame. With `has_sum`, the frame comes with a card's sum over all
+/// its bytes, and the run fails with `EBADMSG` unless the program keeps that right. That needs Linux 6.11.
+pub fn run_tc(program: &impl AsFd, frame: &[u8], has_sum: bool) -> io::Result<(u32, Vec<u8>)> {
+    const CHECKSUM_COMPLETE: u64 = 1 << 2;
+    let mut out = vec![0_u8; 4096];
+    let sizes = frame.len() as u64 | (out.len() as u64) << 32;
+    let flags = if has_sum { CHECKSUM_COMPLETE } else { 0 };
+    let program = program.as_fd().as_raw_fd() as u64;
+    let mut run = [program, sizes, frame.as_ptr() as u64, out.as_mut_ptr() as u64, 0, 0, 0, 0, flags];
+    // SAFETY: both buffers have the stated sizes.
+    checked(unsafe { bpf(bpf_cmd::BPF_PROG_TEST_RUN, &mut run) })?;
+    out.truncate((run[1] >> 32) as usize);
+    Ok(((run[0] >> 32) as u32, out))
 }
 
 /// Returns a map to the state in which the kernel created it.

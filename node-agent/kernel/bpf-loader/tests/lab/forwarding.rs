@@ -4,7 +4,7 @@
 use std::{
     io::{Read, Write},
     net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    os::{fd::AsRawFd, unix::fs::MetadataExt},
+    os::fd::AsRawFd,
     path::PathBuf,
     process::{Command, Stdio},
     thread,
@@ -779,28 +779,21 @@ fn next_agent_retries_native_xdp() {
     let lab = DatapathLab::new();
     lab.widen();
     let rig = Rig::new(Some("eth0"));
-    let attach = |fragments: bool| {
-        let mut config = rig.config.clone();
-        config.features.multi_buffer = fragments;
-        within(lab.ns("n1"), move || Datapath::attach(&config).unwrap().uplink_mode().clone())
-    };
-    let link = rig.config.pin_root.join(&rig.config.node_id).join("links/uplink-generic");
-    let link = || std::fs::metadata(&link).unwrap().ino();
-    let mode = attach(false);
-    assert!(
-        matches!(&mode, UplinkMode::Generic { reason } if reason.contains("MTU")),
-        "the driver's own words: {mode:?}"
-    );
-    assert!(bpf_loader::uses_generic_xdp(&rig.config.pin_root));
-    let before = link();
-    assert_eq!((attach(false), link()), (mode.clone(), before), "nothing has changed: no packet is lost for a try");
-    sh(&format!("ip -n {}n1 link set eth0 mtu {}", lab.prefix, JUMBO - 1));
-    assert_eq!(attach(false), mode);
-    assert_ne!(link(), before, "it was tried again");
-    assert_eq!(attach(true), UplinkMode::Native, "as if the MTU had been lowered");
-    assert!(!bpf_loader::uses_generic_xdp(&rig.config.pin_root));
-    assert_eq!(attach(true), UplinkMode::Native);
-    assert_eq!(attach(false), mode, "earlier releases used multi-buffer XDP on more kernels");
+    // Kernels without tcx get filters instead of links.
+    for tcx in [rig.config.features.tcx, false] {
+        for multi_buffer in [false, true, false] {
+            let mut config = rig.config.clone();
+            config.features.multi_buffer = multi_buffer;
+            config.features.tcx = tcx;
+            let mut datapath = within(lab.ns("n1"), move || Datapath::attach(&config).unwrap());
+            assert_eq!(datapath.uplink_mode(), if multi_buffer { UplinkMode::Native } else { UplinkMode::Tc });
+            assert_eq!(datapath.take_refusal().is_none(), multi_buffer);
+            assert_eq!(rig.config.pin_root.join("node/interfaces").exists(), !multi_buffer);
+        }
+        let pin_root = rig.config.pin_root.clone();
+        within(lab.ns("n1"), move || bpf_loader::detach_all(&pin_root, "node").unwrap());
+        assert_eq!(::netns::sh(&format!("tc -n {}n1 filter show dev eth0 ingress", lab.prefix)).unwrap(), "");
+    }
 }
 
 /// Writes and checks that the connection is reset, either by this or by an earlier acknowledgement.

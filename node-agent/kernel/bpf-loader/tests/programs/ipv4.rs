@@ -430,7 +430,8 @@ fn allocations_flows_to_one_another_spread_and_each_keeps_its_order() {
         datapath.trace_reply(&frame).unwrap().1[34..36].to_vec()
     };
     let queues: std::collections::BTreeSet<_> = (50_000..50_064).map(|port| queue(port, false)).collect();
-    assert!(queues.len() > 60, "{queues:?}");
+    // Random choices among 256 ports would give 57.
+    assert!(queues.len() > 50 && queues.iter().all(|port| port[0] == 0xc0), "{queues:?}");
     assert_eq!(queue(50_000, false), queue(50_000, false));
     assert_eq!(queue(50_000, true), queue(50_001, true), "later fragments have no ports");
 }
@@ -855,7 +856,7 @@ fn per_packet_cost_of_the_uplink_program_is_bounded() {
     let cases = [
         ("for no service", segment(443, ACK).frame(), 2, 112, 2),
         ("of a connection, through the tunnel", segment(82, ACK).frame(), 3, 270, 5),
-        ("of one by IPv6", v6, 3, 325, 6),
+        ("of one by IPv6", v6, 3, 330, 6),
         ("a new connection, through the tunnel", segment(82, SYN).frame(), 3, 700, 10),
         ("a datagram", datagram(82), 3, 268, 5),
         ("of a connection, to an allocation here", segment(80, ACK).frame(), 4, 352, 5),

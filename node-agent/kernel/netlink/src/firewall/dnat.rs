@@ -5,20 +5,18 @@
 //! another interface, also a container's ─ prerouting: destination NAT ─ forward ─ veth mc… ─ allocation
 //! ```
 
-use super::nftables::{Batch, Chain, FORWARD, Hook, PREROUTING};
+use super::nftables::{Batch, Chain, Hook, PREROUTING};
 use super::rules::{Action, Match, Rule};
-use super::{
-    FILTER_PRIORITY, FORWARD_CHAIN, ForwardingMarks, IPV4, NFPROTO_IPV4, drop_transit, forwarding_marks, from,
-    from_link, list,
-};
+use super::{IPV4, NFPROTO_IPV4, forwarding_marks, from, from_link, list, recorded_links};
 use crate::Network;
 use crate::error::Error;
 use ipnet::Ipv4Net;
-use ordered::CollectMap;
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
 
 const INCOMING: &str = "incoming";
+/// Prefix of the chains that record which interfaces besides the uplink have such ports.
+const WITH_PORTS: &str = "host-network-";
 pub(super) const DESTINATION_NAT_PRIORITY: i32 = -100;
 
 /// A port of the node that is forwarded to an allocation.
@@ -45,11 +43,6 @@ impl ForwardedPort {
             Some(ranges) => ranges.iter().map(|range| rule(vec![at.clone(), Match::Source(*range)])).collect(),
         }
     }
-
-    /// The interface from which forwarding has to be enabled, unless that is the uplink, from which it always is.
-    pub(crate) fn extra_link(&self) -> Option<&str> {
-        (!self.is_uplink).then_some(&*self.link)
-    }
 }
 
 /// Rules for new connections. `prefix`: of the allocations' interfaces.
@@ -63,9 +56,14 @@ fn incoming(prefix: &str, ports: &BTreeSet<ForwardedPort>) -> Vec<Rule> {
     rules
 }
 
+/// The interfaces besides the uplink that have ports. Releases before 0.5.0 recorded them by their forwarding marks.
+pub(super) fn host_network_links(chains: &[Chain]) -> BTreeSet<String> {
+    recorded_links(chains, WITH_PORTS).into_iter().chain(forwarding_marks(chains).into_keys()).collect()
+}
+
 impl Network {
-    /// Forwards exactly these ports to allocations, and enables forwarding from their interfaces. Established
-    /// connections continue. Must be called in the node's network namespace, after [`Self::apply_firewall`].
+    /// Forwards exactly these ports to allocations. Established connections continue. Must be called in the node's
+    /// network namespace, after [`Self::apply_firewall`].
     pub fn forward_ports(&self, ports: &BTreeSet<ForwardedPort>) -> Result<(), Error> {
         // Everything is handed over only if there is no other interface, from which a client could come.
         let ports = if self.hands_over_all() { &BTreeSet::new() } else { ports };
@@ -78,30 +76,31 @@ impl Network {
             return Ok(());
         }
         let table = self.dnat_table();
-        let before = forwarding_marks(&chains);
-        let links: BTreeSet<&str> = ports.iter().filter_map(ForwardedPort::extra_link).collect();
-        let marked = |link: &&str| Some(((*link).to_owned(), IPV4.mark(link, before.get(*link).copied())?));
-        let opened: ForwardingMarks = links.iter().filter_map(marked).collect_map();
+        let links: BTreeSet<String> =
+            ports.iter().filter(|port| !port.is_uplink).map(|port| port.link.clone()).collect();
         let mut batch = Batch::begin(NFPROTO_IPV4);
         batch.add_table(&table);
         batch.remove_table(&table);
         if !ports.is_empty() {
             batch.add_table(&table);
-            let hook = |number, priority, kind| Some(Hook { number, priority, kind });
-            batch.add_chain(&table, INCOMING, hook(PREROUTING, DESTINATION_NAT_PRIORITY, "nat"));
-            batch.add_chain(&table, FORWARD_CHAIN, hook(FORWARD, FILTER_PRIORITY, "filter"));
-            opened.iter().for_each(|(link, mark)| batch.add_chain(&table, &format!("{mark}{link}"), None));
+            let hook = Hook { number: PREROUTING, priority: DESTINATION_NAT_PRIORITY, kind: "nat" };
+            batch.add_chain(&table, INCOMING, Some(hook));
+            links.iter().for_each(|link| batch.add_chain(&table, &format!("{WITH_PORTS}{link}"), None));
             let incoming = incoming(&self.link_prefix(), ports);
             incoming.iter().for_each(|rule| batch.add_rule(&table, INCOMING, rule.expressions()));
-            let others = opened.keys().map(|link| drop_transit(&self.link_prefix(), link));
-            others.for_each(|rule| batch.add_rule(&table, FORWARD_CHAIN, rule.expressions()));
         }
         batch.commit().map_err(Error::firewall("forward ports to allocations"))?;
-        before
+        let taken_over = self.forwarding_marks(&IPV4)?;
+        if links != host_network_links(&chains) && !taken_over.is_empty() {
+            self.rewrite_rules(&IPV4, &self.reserved_ports()?)?;
+        }
+
+        // Undo what an older release has recorded here, unless the node's main table has taken that over.
+        let recorded = forwarding_marks(&chains);
+        recorded
             .iter()
-            .filter(|(link, _)| !opened.contains_key(*link))
-            .try_for_each(|entry| IPV4.restore_forwarding(entry))?;
-        links.into_iter().try_for_each(IPV4.enable_forwarding)
+            .filter(|(link, _)| !taken_over.contains_key(*link))
+            .try_for_each(|entry| IPV4.restore_forwarding(entry))
     }
 
     pub(super) fn dnat_chains(&self) -> Result<Vec<Chain>, Error> {

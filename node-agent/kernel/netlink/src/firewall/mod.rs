@@ -3,8 +3,8 @@
 //! node's own; only `foreign` modifies others.
 //!
 //! ```text
-//! allocation ─ veth mc… ─ forward: invalid? drop ─ postrouting: leaves by no mc… ─> masquerade ─> uplink
-//! uplink ─ forward: established? accept : drop ─> veth mc… ─ allocation
+//! allocation ─ veth mc… ─ forward: invalid? drop ─ postrouting: leaves by no mc… ─> masquerade ─> any interface
+//! any interface ─ forward: established? accept : drop ─> veth mc… ─ allocation
 //! another interface ─ `dnat` ─ forward: translated? accept : drop ─> veth mc… ─ allocation
 //! container in Docker's own network ─ forward: accept ─ postrouting ─> masquerade ─> veth mc… ─ allocation
 //! ```
@@ -26,6 +26,7 @@ mod listing;
 mod loopback;
 mod nftables;
 mod offloads;
+mod other_links;
 mod placement;
 mod pool_guard;
 mod ports;
@@ -44,6 +45,7 @@ pub use handover::{Handover, HandoverScope};
 use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
+pub use other_links::{OtherLinks, arp_competitor, ipv4_subnets, is_link_down, machine_addresses};
 pub use published::PublishedPort;
 use rules::{Action, Match, Rule, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,6 +107,9 @@ impl SavedState {
     }
 }
 
+/// Prefix of the chains that record on which interfaces besides the uplink forwarding was enabled.
+const FURTHER: &str = "further-";
+
 /// Interfaces for which forwarding was enabled, with the prefix under which each is recorded.
 type ForwardingMarks = BTreeMap<String, &'static str>;
 
@@ -157,29 +162,40 @@ impl Family {
 }
 
 impl Network {
-    /// Writes the firewall rules, replacing existing ones, and enables forwarding from the uplink to
+    /// Writes the firewall rules, replacing existing ones, and enables forwarding from the machine's interfaces to
     /// allocations. Does not enable any other forwarding. Must be called in the node's network namespace.
     pub fn apply_firewall(&self, uplink: Option<&str>) -> Result<(), Error> {
-        self.apply_family(&IPV4, uplink)?;
+        self.apply_family(&IPV4, uplink, &self.other_links().with_ipv4)?;
         self.enable_own_forwarding()
     }
 
     /// Like [`Self::apply_firewall`], for IPv6.
     pub fn apply_firewall_ipv6(&self, uplink: Option<&str>) -> Result<(), Error> {
-        self.apply_family(&IPV6, uplink)?;
+        self.apply_family(&IPV6, uplink, &self.other_links().with_ipv6)?;
         self.ipv6_links(&self.own_links()).try_for_each(ipv6::forward_ipv6_from)
     }
 
-    fn apply_family(&self, family: &Family, uplink: Option<&str>) -> Result<(), Error> {
+    fn apply_family(&self, family: &Family, uplink: Option<&str>, others: &BTreeSet<String>) -> Result<(), Error> {
         let device = uplink.map(family.forwarding_link);
-        let before = self.forwarding_marks(family)?;
+        let others: BTreeSet<String> = others.iter().map(|link| (family.forwarding_link)(link)).collect();
+        let mut before = self.forwarding_marks(family)?;
+        if family.number == NFPROTO_IPV4 {
+            // Releases before 0.5.0 recorded the interfaces of host networks there.
+            before.extend(forwarding_marks(&self.dnat_chains()?));
+        }
         let marked = |link: &String| Some((link.clone(), family.mark(link, before.get(link).copied())?));
-        let marks_by_link: ForwardingMarks = device.iter().filter_map(marked).collect_map();
-        self.write_rules(family, &marks_by_link, &self.reserved_ports()?)?;
+        let marks_by_link: ForwardingMarks = device.iter().chain(&others).filter_map(marked).collect_map();
+        let further = marks_by_link.keys().filter(|link| Some(*link) != device.as_ref()).cloned().collect();
+        self.write_rules(family, &marks_by_link, &further, &self.reserved_ports()?)?;
         before
             .iter()
             .filter(|(link, _)| !marks_by_link.contains_key(*link))
             .try_for_each(|recorded| family.restore_forwarding(recorded))?;
+        for link in others.iter().filter(|link| marks_by_link.contains_key(*link)) {
+            if let Err(error) = (family.enable_forwarding)(link) {
+                tracing::warn!(link, %error, "failed to enable forwarding, so allocations get no replies from there");
+            }
+        }
         device.map_or(Ok(()), |device| (family.enable_forwarding)(&device))
     }
 
@@ -238,7 +254,7 @@ impl Network {
         ports::reserve(&(&others | &kept))?;
         for family in [&IPV4, &IPV6] {
             if !self.own_chains(family)?.is_empty() {
-                self.write_rules(family, &self.forwarding_marks(family)?, &kept)?;
+                self.rewrite_rules(family, &kept)?;
             }
         }
         Ok(())
@@ -305,7 +321,19 @@ impl Network {
         batch.commit().map_err(Error::firewall("remove the node's firewall rules"))
     }
 
-    fn write_rules(&self, family: &Family, marks_by_link: &ForwardingMarks, kept: &BTreeSet<u16>) -> Result<(), Error> {
+    /// Writes the rules for the interfaces that are recorded.
+    fn rewrite_rules(&self, family: &Family, kept: &BTreeSet<u16>) -> Result<(), Error> {
+        let further = recorded_links(&self.own_chains(family)?, FURTHER);
+        self.write_rules(family, &self.forwarding_marks(family)?, &further, kept)
+    }
+
+    fn write_rules(
+        &self,
+        family: &Family,
+        marks_by_link: &ForwardingMarks,
+        further: &BTreeSet<String>,
+        kept: &BTreeSet<u16>,
+    ) -> Result<(), Error> {
         let table = self.table();
         let prefix = self.link_prefix();
         let before = self.own_chains(family)?;
@@ -324,6 +352,16 @@ impl Network {
         let others = offloads::chains(&before).chain(reverse_path::chains(&before));
         others.for_each(|name| batch.add_chain(&table, name, None));
         let mut rules: Vec<Rule> = self.handover.iter().flat_map(|handover| handover.forward_rules(&prefix)).collect();
+        if !marks_by_link.is_empty() {
+            rules.extend(other_links::bridges().iter().map(|bridge| accept_bridged(bridge)));
+        }
+        // Only IPv4 has destination NAT.
+        if family.number == NFPROTO_IPV4 && !further.is_empty() {
+            further.iter().for_each(|link| batch.add_chain(&table, &format!("{FURTHER}{link}"), None));
+            for link in further.difference(&dnat::host_network_links(&self.dnat_chains()?)) {
+                rules.extend(only_replies(&prefix, link));
+            }
+        }
         rules.extend(forward_rules(&prefix, marks_by_link));
         if self.needs_tracking() {
             batch.add_chain(&table, POSTROUTING_CHAIN, hook(POSTROUTING, SOURCE_NAT_PRIORITY, "nat"));
@@ -413,6 +451,22 @@ fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
     rules.push(rule(vec![from(prefix, true), to(prefix, false), Match::State(State::Invalid)], Action::Drop));
     rules.extend(marks_by_link.keys().map(|link| drop_transit(prefix, link)));
     rules
+}
+
+/// Forwarding from this interface must not open the host ports at the node's other addresses.
+fn only_replies(prefix: &str, link: &str) -> [Rule; 2] {
+    let inwards = vec![from_link(link), to(prefix, true)];
+    let replies = [inwards.clone(), vec![Match::State(State::Established)]].concat();
+    [Rule { matches: replies, action: Action::Accept }, Rule { matches: inwards, action: Action::Drop }]
+}
+
+fn recorded_links(chains: &[Chain], prefix: &str) -> BTreeSet<String> {
+    chains.iter().filter_map(|chain| chain.name.strip_prefix(prefix)).map(str::to_owned).collect()
+}
+
+/// With br_netfilter, the frames that a bridge switches between its ports pass the forward hook too.
+fn accept_bridged(bridge: &str) -> Rule {
+    Rule { matches: vec![from_link(bridge), Match::ToLink(bridge.to_owned())], action: Action::Accept }
 }
 
 /// Keeps an interface that forwards for us from forwarding transit traffic.

@@ -207,6 +207,6 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// Asks for the objects of all address families.
-fn dump_request(kind: u16) -> Vec<u8> {
+pub(super) fn dump_request(kind: u16) -> Vec<u8> {
     message(kind, REQUEST | DUMP, 1, 0, 0, &Attributes::default())
 }

@@ -10,8 +10,10 @@ use crate::problem::Problem;
 use ipnet::Ipv6Net;
 use model::mesh::mtls::TUNNEL_LISTENER_PORT;
 use netlink::{
-    BlockingChain, Direction, ForwardedPort, Network, OverlayAddresses, RequiredSysctls, RulesetWatch, SavedState,
+    BlockingChain, Direction, ForwardedPort, Network, OtherLinks, OverlayAddresses, RequiredSysctls, RulesetWatch,
+    SavedState,
 };
+use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddrV4};
 use std::time::Duration;
@@ -31,6 +33,10 @@ pub struct Firewall {
     is_uplink: bool,
     /// Whether the machine forwarded IPv4 and IPv6 by itself when the rules were written.
     is_router: [bool; 2],
+    /// The machine's interfaces at that time.
+    others: OtherLinks,
+    /// Further interfaces with kernel ports.
+    with_ports: BTreeSet<String>,
     /// Kernel parameters that could not be corrected.
     uncorrectable: BTreeSet<String>,
     /// Why replies from the overlay are dropped, if they are.
@@ -73,15 +79,27 @@ pub struct Firewall {
 
 impl Firewall {
     /// Writes the rules. Without an uplink, the interface of the default route is the egress interface.
-    pub async fn start(network: &Network, uplink: Option<&str>, saved_settings: Option<SavedSettingsFile>) -> Self {
+    pub async fn start(
+        network: &Network,
+        uplink: Option<&str>,
+        with_ports: BTreeSet<String>,
+        saved_settings: Option<SavedSettingsFile>,
+    ) -> Self {
         let egress_link = match uplink {
             Some(uplink) => Some(uplink.to_owned()),
             None => network.egress_link(crate::overlay::next_hops::DEFAULT_ROUTE_PROBE).await.ok(),
         };
         let watch = RulesetWatch::open(network).inspect_err(|error| on_watch_failure(error)).ok();
         let saved = saved_settings.as_ref().map(SavedSettingsFile::load).unwrap_or_default();
-        let mut firewall =
-            Self { egress_link, is_uplink: uplink.is_some(), watch, saved, saved_settings, ..Self::default() };
+        let mut firewall = Self {
+            egress_link,
+            is_uplink: uplink.is_some(),
+            with_ports,
+            watch,
+            saved,
+            saved_settings,
+            ..Self::default()
+        };
         firewall.apply(network);
         firewall.was_excluded_since_start = false;
         firewall
@@ -90,6 +108,7 @@ impl Firewall {
     /// Writes the rules again; established connections continue.
     pub fn apply(&mut self, network: &Network) {
         self.is_router = network.is_router(self.egress_link.as_deref());
+        self.others = network.other_links();
         let outcome = network.restore(&self.saved).and_then(|()| network.apply_firewall(self.egress_link.as_deref()));
         if outcome.is_err()
             && let Some(Err(error)) = self.egress_link.as_deref().map(|uplink| network.forward_without_firewall(uplink))
@@ -123,6 +142,9 @@ impl Firewall {
         if network.is_router(self.egress_link.as_deref()) != self.is_router {
             tracing::info!("global IP forwarding was enabled or disabled; updating the firewall rules");
             self.apply(network);
+        } else if network.other_links() != self.others {
+            tracing::debug!("the machine's interfaces have changed; updating the firewall rules");
+            self.apply(network);
         }
         &self.drifted_sysctls(network) - &self.uncorrectable
     }
@@ -139,15 +161,18 @@ impl Firewall {
             is_uplink: self.is_uplink,
             ipv6: self.ipv6_problem.is_some(),
             ports: self.reserved_ports.as_ref(),
-            forwarded: self.forwarded.as_ref(),
+            others: &self.others,
+            with_ports: &self.with_ports,
         })
     }
 
     /// Relaxes the reverse path filter for replies from the overlay: they arrive by the uplink, while packets
-    /// to their senders leave by the overlay link.
+    /// to their senders leave by the overlay link. Likewise, the best route to a client need not lead through the interface
+    /// whose kernel port it uses.
     fn relax_reverse_path_filter(&mut self, network: &Network) {
         let uplink = self.egress_link.as_deref().filter(|_| self.is_uplink);
-        let outcome = uplink.map_or(Ok(()), |uplink| network.loosen_reverse_path(uplink));
+        let further = self.with_ports.iter().map(String::as_str).filter(|link| if_nametoindex(*link).is_ok());
+        let outcome = uplink.into_iter().chain(further).try_for_each(|link| network.loosen_reverse_path(link));
         self.strict_reverse_path.record(
             outcome,
             "failed to relax rp_filter on the uplink, so this node's processes cannot reach services on other nodes",

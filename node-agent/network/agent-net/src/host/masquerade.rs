@@ -104,6 +104,7 @@ impl Masquerade {
             _ if !self.outline.is_needed => (remaining, "none: no allocation has a network of its own".to_owned()),
             (MasqueradeMode::Nftables, _) => (remaining, "nftables: `client.masquerade` says so".to_owned()),
             (_, None) => (remaining, "nftables: the node has no uplink".to_owned()),
+            (_, Some(Uplink { mac: None, .. })) => (remaining, "nftables: the uplink is a layer-3 device".to_owned()),
             (mode, Some(uplink)) => match network.tracking_cause(uplink.ifindex)? {
                 None => (HandoverScope::All, "ebpf: nothing needs connection tracking".to_owned()),
                 Some(cause) if mode == MasqueradeMode::Ebpf => (
@@ -115,7 +116,7 @@ impl Masquerade {
         };
 
         let Some(uplink) = uplink else { return Ok((None, description)) };
-        if scope == remaining && !self.has_flows()? {
+        if uplink.mac.is_none() || scope == remaining && !self.has_flows()? {
             self.programs.detach()?;
             self.forget_attached();
             self.pressure = None;

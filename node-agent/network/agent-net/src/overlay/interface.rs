@@ -109,7 +109,7 @@ impl OverlayInterface {
         // The routes name the overlay address.
         let no_routes = BTreeSet::new();
         let routed = if self.address.is_some() { &self.routed } else { &no_routes };
-        all.extend(Expected::of_overlay_link(link, uplink.mtu(), routed));
+        all.extend(Expected::of_overlay_link(link, uplink.link_mtu(), routed));
         all.extend(self.ipv6.iter().flat_map(|ipv6| Expected::of_overlay_ipv6(link, ipv6)));
         all
     }
@@ -198,7 +198,7 @@ impl OverlayInterface {
     /// Applies the uplink's new MTU to the link. The routes through it have to be recreated.
     pub async fn update_mtu(&mut self, network: &Network, uplink: &WatchedUplink) -> Result<(), NetError> {
         self.ipv6 = None;
-        self.link = Some(network.create_overlay_link(uplink.mtu(), uplink.path_mtu()).await?);
+        self.link = Some(network.create_overlay_link(uplink.link_mtu(), uplink.path_mtu()).await?);
         Ok(())
     }
 
@@ -216,7 +216,7 @@ async fn create_link(
     datapath: &mut Datapath,
     uplink: &WatchedUplink,
 ) -> Result<OverlayLink, NetError> {
-    let link = network.create_overlay_link(uplink.mtu(), uplink.path_mtu()).await?;
+    let link = network.create_overlay_link(uplink.link_mtu(), uplink.path_mtu()).await?;
     bpf_loader::set_tx_checksum_offload(Path::new(OWN_NETNS), &link.entry, false)?;
     // The uplink's program sends packets into this link for fragmentation.
     bpf_loader::set_gro(Path::new(OWN_NETNS), &link.exit, true)?;

@@ -5,7 +5,7 @@
 
 use super::client_hops::ClientHops;
 use imbl::OrdMap;
-use netlink::{Mac, Neighbour, Network, NextHop};
+use netlink::{Mac, Neighbour, Network, NextHop, Uplink};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -34,6 +34,8 @@ pub struct NextHops {
     read_at: Instant,
     /// The neighbour table, or a next hop, has changed since the table was last read.
     is_stale: bool,
+    /// The index of the uplink if that is a layer-3 device, whose next hops need no resolving.
+    layer_3: Option<u32>,
 }
 
 impl Default for NextHops {
@@ -46,6 +48,7 @@ impl Default for NextHops {
             macs: OrdMap::new(),
             read_at: Instant::now(),
             is_stale: false,
+            layer_3: None,
         }
     }
 }
@@ -165,7 +168,7 @@ impl NextHops {
     }
 
     fn is_permanent(&self, hop: &NextHop) -> bool {
-        matches!(self.neighbours.get(hop), Some(Neighbour::Permanent(_)))
+        self.layer_3 == Some(hop.ifindex) || matches!(self.neighbours.get(hop), Some(Neighbour::Permanent(_)))
     }
 
     /// Makes the kernel resolve the next hop towards an address and keep it resolved.
@@ -199,8 +202,9 @@ impl NextHops {
             return self.resolve(network, address).await;
         }
         let outcome = match network.next_hop(address).await {
-            // Resolving it just once would clear its managed flag.
-            Ok(hop) if self.is_managed(&hop) => Ok(()),
+            Ok(hop) if self.is_permanent(&hop) => Ok(()),
+            // Its entry may have been flushed. Resolving it just once would clear its managed flag.
+            Ok(hop) if self.is_managed(&hop) => network.resolve(hop).await,
             Ok(hop) if self.clients.insert(hop, Instant::now()) => network.resolve(hop).await,
             Ok(hop) => network.resolve_once(hop).await,
             Err(error) => Err(error),
@@ -222,8 +226,9 @@ impl NextHops {
         }
     }
 
-    /// Forgets the next hops towards nodes, after the uplink was replaced.
-    pub fn clear(&mut self) {
+    /// Forgets the next hops towards nodes, which were those of another uplink.
+    pub fn set_uplink(&mut self, uplink: Option<&Uplink>) {
+        self.layer_3 = uplink.filter(|uplink| uplink.mac.is_none()).map(|uplink| uplink.ifindex);
         self.by_destination.clear();
         self.is_stale = true;
     }
@@ -258,7 +263,8 @@ impl NextHops {
 
     fn on_read(&mut self, found: BTreeMap<NextHop, Neighbour>) -> bool {
         self.neighbours = with_last_known(found, &self.neighbours, self.by_destination.values());
-        let mac = |hop| self.neighbours.get(hop)?.mac();
+        // A VPN may add its route to a node only later, so every node counts as behind a layer-3 uplink.
+        let mac = |hop| self.layer_3.map(|_| bpf_loader::LAYER_3_MAC).or_else(|| self.neighbours.get(hop)?.mac());
         let macs = self.by_destination.iter().filter_map(|(address, hop)| Some((*address, mac(hop)?)));
         // An unchanged map stays shared with the compiler's copy, so that the two need not be compared.
         let has_changed = macs.clone().ne(self.macs.iter().map(|(address, mac)| (*address, *mac)));

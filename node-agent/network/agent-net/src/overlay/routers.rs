@@ -54,10 +54,10 @@ impl RouterProbes {
         }
         self.awaits_replies = false;
         self.routers.retain(|address, _| routers.contains_key(address));
-        if routers.is_empty() {
+        let Some(own_mac) = uplink.mac.filter(|_| !routers.is_empty()) else {
             self.socket = None;
             return Ok(Vec::new());
-        }
+        };
         if self.socket.as_ref().is_none_or(|(ifindex, _)| *ifindex != uplink.ifindex) {
             self.socket = Some((uplink.ifindex, open(&uplink.name)?));
         }
@@ -74,7 +74,7 @@ impl RouterProbes {
                 (false, false) => continue,
             };
             router.has_broadcast = to == BROADCAST;
-            socket.send(&request(to, uplink.mac, own, *address))?;
+            socket.send(&request(to, own_mac, own, *address))?;
             self.awaits_replies = true;
         }
         Ok(replaced)

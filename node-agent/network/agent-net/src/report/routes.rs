@@ -40,19 +40,11 @@ pub fn report(
     }
 }
 
-/// The name of the uplink program's mode, and a message for the operator if it is not the best one.
-pub fn describe_uplink_mode(mode: &bpf_loader::UplinkMode) -> (&'static str, Option<String>) {
+pub fn mode_name(mode: bpf_loader::UplinkMode) -> &'static str {
     match mode {
-        bpf_loader::UplinkMode::Native => ("native", None),
-        bpf_loader::UplinkMode::Absent => ("", None),
-        bpf_loader::UplinkMode::Generic { reason } => {
-            let notice = format!(
-                "the uplink's XDP program runs in generic mode, several times slower than in native mode: {reason}; \
-                 unless the uplink is a VLAN, fix the cause (often the MTU or the number of queues) and restart the \
-                 agent"
-            );
-            ("generic", Some(notice))
-        }
+        bpf_loader::UplinkMode::Native => "native",
+        bpf_loader::UplinkMode::Tc => "tc",
+        bpf_loader::UplinkMode::Absent => "",
     }
 }
 

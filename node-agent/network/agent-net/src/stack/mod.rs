@@ -2,7 +2,7 @@
 //! and regular maintenance one after the other.
 //!
 //! The submodules handle allocations' networks (`allocs`), those of single containers (`containers`),
-//! the routing and the uplink (`nodes`), the enforcement of
+//! the routing and the uplink (`nodes`), its mode and the other interfaces (`interfaces`), the enforcement of
 //! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), repairs (`repair`), reports (`reports`) and
 //! `route trace` (`traces`).
 
@@ -10,6 +10,7 @@ mod allocs;
 mod containers;
 mod egress;
 mod intentions;
+mod interfaces;
 mod mesh;
 mod nodes;
 mod repair;
@@ -38,7 +39,7 @@ use super::policy::egress::EgressPolicies;
 use super::policy::mesh::MeshPublisher;
 use super::problem::Problem;
 use super::report::events::Subscribers;
-use super::report::routes::{describe_uplink_mode, unknown_pins};
+use super::report::routes::{mode_name, unknown_pins};
 use super::report::socket_lb::TrafficTotals;
 use super::uplink::{self, WatchedUplink, addresses};
 use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
@@ -242,6 +243,7 @@ struct Stack {
     /// Addresses in `routing` that stand for ports of 127.0.0.1; see [`super::host::loopback`].
     loopback: BTreeSet<SocketAddrV4>,
     uplink: WatchedUplink,
+    interfaces: interfaces::InterfaceState,
     overlay: OverlayInterface,
     next_hops: NextHops,
     router_probes: RouterProbes,
@@ -279,9 +281,14 @@ impl Stack {
         let at_start = network.kernel_state().await?;
         let mut masquerade = Masquerade::new(config.data_path.masquerade, &kernel);
         masquerade.sync(&mut network, uplink.as_ref());
-        let firewall = Firewall::start(&network, config.uplink.as_deref(), config.saved_settings.clone()).await;
+        let with_ports = config.data_path.kernel_port_interfaces.clone();
+        let firewall =
+            Firewall::start(&network, config.uplink.as_deref(), with_ports, config.saved_settings.clone()).await;
         let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
         uplink.tune();
+        let interfaces = interfaces::InterfaceState::read(&config, &network).await;
+        uplink.set_other_mtus(&interfaces.others);
+        kernel.interfaces = interfaces.attachments();
         let wireguard = if config.data_path.wireguard {
             Wireguard::connect(&network, uplink.mtu()).await?
         } else {
@@ -323,6 +330,7 @@ impl Stack {
             routing: None,
             loopback: BTreeSet::new(),
             uplink,
+            interfaces,
             overlay,
             next_hops: NextHops::default(),
             router_probes: RouterProbes::default(),
@@ -352,6 +360,7 @@ impl Stack {
         stack.sync_offloads().await;
         stack.check_ports_in_use();
         stack.assign_addresses().await;
+        stack.next_hops.set_uplink(stack.uplink.get());
         stack.next_hops.read(&stack.network).await;
         stack.next_hops.resolve_default_routers(&stack.network).await;
         // Tuning may have changed the MTU.
@@ -470,6 +479,7 @@ impl Stack {
             self.ensure_masquerade();
         }
         if changes.addresses {
+            self.check_closed_addresses();
             self.check_uplink().await?;
         }
         if !changes.neighbours.is_empty() || changes.is_incomplete {
@@ -491,6 +501,7 @@ impl Stack {
         }
         self.retry_addresses().await;
         self.check_sources();
+        self.test_uplink();
         self.publisher.changed.nodes |= self.next_hops.catch_up(&self.network).await;
         self.dispatch_events();
         self.publisher.mark_due();
@@ -584,7 +595,10 @@ impl Stack {
 
     fn node_view(&self, routing: RoutingSnapshot) -> NodeView {
         const LOOPBACK: u32 = 1;
-        let external = self.uplink.get().map(|uplink| [uplink.ifindex, self.overlay.link_ends().0]);
+        // The hooks for HTTP need Ethernet headers.
+        let external =
+            self.uplink.get().into_iter().chain(self.interfaces.others.all()).filter(|link| link.mac.is_some());
+        let overlay = self.uplink.get().map(|_| self.overlay.link_ends().0);
         NodeView {
             routing,
             namespaces: self
@@ -592,7 +606,7 @@ impl Stack {
                 .all()
                 .map(|alloc| (alloc.address, (alloc.netns.clone(), alloc.ifindex)))
                 .collect_map(),
-            host_interfaces: external.into_iter().flatten().chain([LOOPBACK]).collect(),
+            host_interfaces: external.map(|link| link.ifindex).chain(overlay).chain([LOOPBACK]).collect(),
             overlay_address: self.overlay.address(),
         }
     }
@@ -635,19 +649,30 @@ impl Stack {
     fn uplink_settings(&self, uplink: &Uplink) -> dataplane::Uplink {
         let (host_veth, host_veth_peer) = self.overlay.link_ends();
         let (address_ipv6, mut more_addresses_ipv6) = addresses::served_ipv6(&uplink.addresses, self.publisher.image());
+        let mut secondary_addresses = addresses::secondary_ipv4(self.config.address, &uplink.addresses);
+        let further = self.interfaces.others.addresses().filter(|address| !uplink.addresses.contains(address));
+        let kernel_port_addresses: BTreeSet<IpAddr> = further.collect();
+        for address in &kernel_port_addresses {
+            match *address {
+                IpAddr::V4(address) => secondary_addresses.insert(address),
+                IpAddr::V6(address) => more_addresses_ipv6.insert(address),
+            };
+        }
         if self.routing.as_ref().is_none_or(|routing| routing.ipv6_prefix.is_none()) {
             more_addresses_ipv6.clear();
         }
         dataplane::Uplink {
             address: self.config.address,
-            secondary_addresses: addresses::secondary_ipv4(self.config.address, &uplink.addresses),
+            secondary_addresses,
+            kernel_port_addresses,
+            closed_addresses: self.interfaces.closed_addresses.clone(),
             network_addresses: self.host_networks.addresses(),
             address_ipv6,
             secondary_addresses_ipv6: more_addresses_ipv6,
             seed: self.seed,
             ifindex: uplink.ifindex,
-            mac: uplink.mac,
-            mtu: u16::try_from(uplink.mtu).unwrap_or(u16::MAX),
+            mac: uplink.mac.unwrap_or(bpf_loader::LAYER_3_MAC),
+            mtu: u16::try_from(self.uplink.mtu()).unwrap_or(u16::MAX),
             encryption_overhead: self.uplink.encryption_overhead(),
             reserved_ports: self.ports.reserved().clone(),
             withheld_ports: self.config.withheld_ports.clone(),
@@ -688,7 +713,12 @@ impl Stack {
         let found = self.uplink.get().map_or(&[][..], |uplink| &uplink.addresses[..]);
         let more = addresses::secondary_ipv4(self.config.address, found).into_iter().map(IpAddr::V4);
         let more_ipv6 = addresses::served_ipv6(found, self.publisher.image()).1.into_iter().map(IpAddr::V6);
-        [self.config.address].into_iter().chain(more).chain(more_ipv6).collect()
+        [self.config.address]
+            .into_iter()
+            .chain(more)
+            .chain(more_ipv6)
+            .chain(self.interfaces.others.addresses())
+            .collect()
     }
 
     fn reply_after_publish<T: 'static>(&mut self, reply: Reply<T>, value: T) {
@@ -708,9 +738,8 @@ fn log_attached(datapath: &Datapath, features: bpf_loader::Features, adopted: us
     for part in features.missing() {
         tracing::info!("this kernel has {part}");
     }
-    let (mode, slow) = describe_uplink_mode(datapath.uplink_mode());
-    tracing::info!(adopted, mode, "data path attached");
-    for problem in slow.into_iter().chain(unknown_pins(&datapath.unknown_pins())) {
+    tracing::info!(adopted, mode = mode_name(datapath.uplink_mode()), "data path attached");
+    if let Some(problem) = unknown_pins(&datapath.unknown_pins()) {
         tracing::warn!("{problem}");
     }
 }
@@ -732,6 +761,7 @@ fn kernel_config(config: &NetConfig) -> Result<bpf_loader::Config, NetError> {
         pin_root: config.data_path.pin_root.clone(),
         node_id: config.node_id.to_string(),
         uplink: config.uplink.clone(),
+        interfaces: bpf_loader::Interfaces::default(),
         cgroup_root: cgroup2_root().ok_or(NetError::NoCgroup2)?,
         sizes: config.data_path.flows.map(bpf_loader::Sizes::of).unwrap_or_default(),
         snat_port_min: config.data_path.snat_port_min,

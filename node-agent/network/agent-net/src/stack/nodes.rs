@@ -302,6 +302,7 @@ impl Stack {
         self.publisher.all_changed |= self.host_networks.refresh();
         let Some(Change { mtu_changed: resized, replaced }) = self.uplink.refresh(&self.network).await? else {
             self.uplink.retry_attach(&mut self.datapath);
+            self.check_interfaces().await;
             return Ok(());
         };
         self.publisher.all_changed = true;
@@ -314,15 +315,16 @@ impl Stack {
             self.uplink.attach(&mut self.datapath);
             // The new interface has kernel parameters of its own.
             self.firewall.apply(&self.network);
-            self.next_hops.clear();
+            self.next_hops.set_uplink(self.uplink.get());
             self.next_hops.resolve_default_routers(&self.network).await;
             self.resolve_peers_again().await;
         }
+        self.check_interfaces().await;
         Ok(())
     }
 
     /// Applies the uplink's new MTU.
-    async fn update_mtu(&mut self) {
+    pub(super) async fn update_mtu(&mut self) {
         self.update_alloc_mtus().await;
         if let Err(error) = self.wireguard.update_mtu(&self.network, self.uplink.mtu()).await {
             tracing::error!(error = one_line(&error), "failed to update the MTU of the WireGuard device");

@@ -132,9 +132,9 @@ impl Stack {
         }
         // Kernels without tcx have filters in place of links.
         for &(ifindex, priority) in &changes.removed_filters {
-            let is_uplink = self.uplink.get().is_some_and(|uplink| uplink.ifindex == ifindex);
-            let is_own = is_uplink || self.has_veth(ifindex) || self.overlay.link_ends().1 == ifindex;
-            if is_own && self.datapath.may_have_filter(priority) {
+            let is_external = self.interfaces.others.all().chain(self.uplink.get()).any(|link| link.ifindex == ifindex);
+            let is_own = is_external || self.has_veth(ifindex) || self.overlay.link_ends().1 == ifindex;
+            if is_own && self.datapath.may_have_filter(ifindex, priority) {
                 let description = format!("a filter of interface {ifindex} was removed");
                 self.repair.lost_programs.insert(Damage::new(DamageKind::Program, description));
                 self.repair.schedule();
@@ -144,7 +144,7 @@ impl Stack {
 
     /// Looks for the damage of which the kernel sends no notification.
     pub(super) fn poll_for_damage(&mut self) {
-        self.config.repairs.set_uplink_problem(self.uplink.problem());
+        self.config.repairs.set_uplink_problem(self.uplink.problem().or_else(|| self.misrouted_peer()));
         let modified_at = std::fs::metadata(netlink::NETNS_DIR).and_then(|directory| directory.modified()).ok();
         let has_namespace_changed =
             std::mem::replace(&mut self.repair.namespaces_modified_at, modified_at) != modified_at;

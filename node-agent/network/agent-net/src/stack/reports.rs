@@ -2,7 +2,7 @@
 
 use super::super::Reply;
 use super::super::maps::usage;
-use super::super::report::routes::{self, Counters, describe_uplink_mode, report, unknown_pins};
+use super::super::report::routes::{self, Counters, mode_name, report, unknown_pins};
 use super::super::report::socket_lb::SocketLister;
 use super::super::report::{flows, socket_lb};
 use super::{Stack, send_reply};
@@ -52,11 +52,12 @@ impl Stack {
         let generation = self.routing.as_ref().map_or(0, |routing| routing.generation.0);
         let tables = self.tables()?;
         let notices = self.notices(&tables);
-        let (uplink_mode, _) = describe_uplink_mode(self.datapath.uplink_mode());
         let compilation = self.publisher.compilation().or(adopted);
         let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
         self.uplink.add_tx_errors(&mut report);
-        (report.notices, report.uplink_mode) = (notices, uplink_mode.to_owned());
+        report.notices = notices;
+        report.uplink_mode = mode_name(self.datapath.uplink_mode()).to_owned();
+        report.uplink_mode_reason = self.interfaces.wanted().1;
         report.masquerade = self.masquerade.description().to_owned();
         self.sites.add_to_report(&mut report);
         Ok(report)
@@ -64,12 +65,14 @@ impl Stack {
 
     /// Messages for the operator.
     fn notices(&self, tables: &usage::Tables) -> Vec<String> {
-        let (_, slow) = describe_uplink_mode(self.datapath.uplink_mode());
         let unknown = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
         let notices = notices.chain(self.egress_problem.notice()).chain(self.wireguard.notices());
         let notices = notices.chain(self.masquerade.notices()).chain(bpf_loader::load_failures());
-        let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
+        let notices = notices
+            .chain(usage::notices(tables).into_values())
+            .chain(self.interface_notices())
+            .chain(self.ports.notice());
         let notices = notices.chain(self.repair.notices()).chain(self.config.repairs.notices());
         notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()
     }

@@ -595,7 +595,7 @@ async fn routes_follow_nodes_that_join_and_leave_and_stay_for_a_replacement() {
 /// Network cards beneath a bridge merge segments before the program there sees them.
 #[tokio::test(flavor = "current_thread")]
 #[ignore = "needs root, ebpf, ip"]
-async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
+async fn uploads_work_over_a_bridge_with_gro_left_on() {
     let lab = NetStackLab::new();
     sh(&format!(
         "ip -n {0}n1 addr flush dev u0; ip -n {0}n1 link add b0 type bridge; ip -n {0}n1 link set u0 master b0
@@ -604,8 +604,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
     ));
     let node = lab.netns("n1");
     bpf_loader::set_gro(&node, "u0", true).expect("a card that does so");
-    let start = || lab.start_as(1, NetConfig { uplink: Some("b0".to_owned()), ..lab.config(1) });
-    let one = start();
+    let one = lab.start_as(1, NetConfig { uplink: Some("b0".to_owned()), ..lab.config(1) });
     let two = lab.start(2);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     two.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
@@ -618,19 +617,8 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
 
     assert_eq!(upload(&lab.netns("c"), 0), "0", "the next hop is resolved");
     assert_eq!(upload(&lab.netns("c"), 1 << 20), (1 << 20).to_string());
-    let merges =
-        || within(&node, || bpf_loader::enabled_features("u0").expect("its features").contains(&"rx-gro".to_owned()));
-    assert!(!merges());
-    drop((one, two));
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    // As after an upgrade that stores something in another way.
-    sh(&format!("find {} -name 'edges-*' -delete", lab.pins().display()));
-    let one = start();
-    one.attached().await.expect("attached");
-    assert!(!merges(), "the old program serves until the first routing");
-    drop(one);
-    within(&node, || block_on(purge(lab.nodes[0], &lab.pins(), None))).expect("is taken away");
-    assert!(merges());
+    let features = within(&node, || bpf_loader::enabled_features("u0").expect("its features"));
+    assert!(features.contains(&"rx-gro".to_owned()));
 }
 
 /// Otherwise the uplink's program would answer clients in VLANs without their tag.
@@ -639,8 +627,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
 fn vlan_stripping_is_off_while_the_uplink_has_vlans() {
     let lab = NetStackLab::new();
     let removes = || bpf_loader::enabled_features("u0").expect("its features").contains(&"rx-vlan-hw-parse".to_owned());
-    let served =
-        |has_vlans| Some(crate::uplink::offloads::AttachedUplink { name: "u0", is_generic_xdp: false, has_vlans });
+    let served = |has_vlans| Some(crate::uplink::offloads::AttachedUplink { name: "u0", needs_tags: has_vlans });
     let node = lab.nodes[0];
     within(&lab.netns("n1"), || {
         block_on(async {

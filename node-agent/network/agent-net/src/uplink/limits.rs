@@ -1,4 +1,4 @@
-//! What common drivers require for native XDP, and the changes that make a card meet it. Pure.
+//! What common drivers require for native XDP, the changes that make a card meet it, and where it is safe. Pure.
 //!
 //! Each entry of the table names the function in the driver's source that checks it. Kernel versions are those of
 //! mainline Linux. A kernel with a lower number may have a backport, which only an attempt shows.
@@ -36,6 +36,16 @@ pub enum Support {
     Unknown,
 }
 
+/// Whether native XDP may be used without having been tested.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Safety {
+    Safe,
+    /// Only a test with a peer can tell.
+    Unknown,
+    /// It is absent or would do harm, for this reason.
+    Unsafe(String),
+}
+
 /// A change of one of the card's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adjustment {
@@ -67,14 +77,11 @@ pub fn support(card: &Nic) -> Support {
         ("ena", version) => (MtuLimit::Fixed(one_page(22)), version.is_none_or(|version| version < (2, 17)), &[]),
         // `virtnet_xdp_set`. Older kernels accept a larger MTU, but drop frames that do not fit.
         ("virtio_net", _) => (before((6, 3), one_page(14)), false, &[]),
-        // The kernel's own gve calls itself 1.0.
-        ("gve", version) if !card.multi_buffer && version.is_none_or(|version| version == (1, 0)) => {
-            return Support::Impossible("it supports XDP from Linux 6.4 on");
-        }
-        // `verify_xdp_configuration`
-        ("gve", _) => (MtuLimit::Fixed(2032), true, MERGING),
-        // `mlx5e_xdp_allowed`, with the default kind of receive queue
-        ("mlx5_core", _) => (before((6, 4), one_page(22)), false, MERGING),
+        // `GVE_RX_PAD` is all the headroom that its GQI queues have.
+        ("gve", _) => return Support::Impossible("it leaves no room for the tunnel's headers"),
+        // `mlx5e_xdp_allowed`. From Linux 6.4 on it accepts more, but then leaves the buffer empty in which XDP looks for
+        // the headers (`mlx5e_skb_from_cqe_mpwrq_nonlinear`).
+        ("mlx5_core", _) => (MtuLimit::Fixed(one_page(22)), false, MERGING),
         // `ixgbe_xdp_setup`, `ixgbe_change_mtu`
         ("ixgbe", _) => (MtuLimit::Fixed(intel), false, &["rx-lro"]),
         // `i40e_xdp_setup`
@@ -88,6 +95,33 @@ pub fn support(card: &Nic) -> Support {
         return Support::Impossible("it needs a card with at least two queues");
     }
     Support::Limited(limits)
+}
+
+/// Judges a card with its present settings. Drivers accept more than they can do.
+pub fn safety(card: &Nic) -> Safety {
+    let driver = card.driver.as_str();
+    let has_jumbo_frames = card.mtu > card.page_size.saturating_sub(PAGE_OVERHEAD + 14);
+    match (driver, support(card)) {
+        ("bridge" | "802.1Q VLAN Support" | "macvlan" | "ipvlan" | "team" | "openvswitch", _) => {
+            Safety::Unsafe(format!("the {driver} driver has no native XDP"))
+        }
+        // What matters is the peer's offload, which cannot be read from here. Both ends usually have the same.
+        ("veth", _) if card.features.iter().any(|feature| feature == "tx-checksum-ip-generic") => {
+            Safety::Unsafe("a veth with checksum offload gives XDP unfinished checksums".to_owned())
+        }
+        ("veth", _) => Safety::Safe,
+        // The receive ring keeps its buffers without headroom, and `mergeable_xdp_get_buf` drops the large frames that
+        // arrive in them. TCP backs off for as long as it takes to use them up.
+        ("virtio_net", _) if has_jumbo_frames && card.multi_buffer => {
+            Safety::Unsafe("virtio_net loses the machine's jumbo frames after XDP is attached".to_owned())
+        }
+        (_, Support::Limited(Limits { mtu: MtuLimit::Fixed(max), .. })) if card.mtu > max => {
+            Safety::Unsafe(format!("MTU {} is above {max}, the limit of {driver} for native XDP", card.mtu))
+        }
+        (_, Support::Limited(_)) => Safety::Safe,
+        (_, Support::Impossible(reason)) => Safety::Unsafe(format!("{driver} cannot run native XDP: {reason}")),
+        (_, Support::Unknown) => Safety::Unknown,
+    }
 }
 
 impl Limits {
@@ -222,25 +256,24 @@ mod tests {
     }
 
     #[test]
-    fn gve_needs_equal_halves_of_its_separate_queues() {
-        let apart = |rx, tx| Queues { rx, tx, combined: 0 };
-        let card = |kernel, mtu, queues| Nic {
-            driver_version: "1.0.0".to_owned(),
-            mtu,
-            queues,
-            queues_max: apart(16, 16),
-            ..jumbo_card("gve", kernel)
-        };
-        check(card("6.8.0", 8896, apart(16, 16)), &["ip link set dev eth0 mtu 2032", "ethtool -L eth0 rx 8 tx 8"]);
-        check(card("6.8.0", 1460, apart(4, 8)), &["ethtool -L eth0 rx 4 tx 4"]);
-        check(with("rx-lro", card("6.8.0", 1460, apart(8, 8))), &["ethtool -K eth0 rx-lro off"]);
-        assert!(matches!(support(&card("6.1.0", 1460, apart(8, 8))), Support::Impossible(_)));
+    fn drivers_that_accept_more_than_they_can_do_are_unsafe() {
+        let of = |driver, kernel, mtu| safety(&Nic { mtu, ..jumbo_card(driver, kernel) });
+        for (driver, kernel, mtu) in [
+            ("gve", "6.8.0", 1460),
+            ("mlx5_core", "6.12.0", 9000),
+            ("virtio_net", "6.1.0", 9000),
+            ("virtio_net", "6.12.0", 9000),
+        ] {
+            assert!(matches!(of(driver, kernel, mtu), Safety::Unsafe(_)), "{driver} on {kernel}");
+        }
+        assert_eq!([of("mlx5_core", "6.12.0", 1500), of("virtio_net", "6.1.0", 1500)], [Safety::Safe, Safety::Safe]);
+        assert_eq!(of("bnxt_en", "6.12.0", 1500), Safety::Unknown);
     }
 
     #[test]
-    fn mlx5_needs_merging_off_and_takes_jumbo_frames_from_linux_6_4() {
+    fn mlx5_needs_merging_off_and_never_takes_jumbo_frames() {
         check(jumbo_card("mlx5_core", "6.1.0"), &[MTU_3498]);
-        check(with("rx-gro-hw", jumbo_card("mlx5_core", "6.4.0")), &["ethtool -K eth0 rx-gro-hw off"]);
+        check(with("rx-gro-hw", jumbo_card("mlx5_core", "6.4.0")), &[MTU_3498, "ethtool -K eth0 rx-gro-hw off"]);
     }
 
     #[test]
@@ -256,8 +289,8 @@ mod tests {
 
     #[test]
     fn a_kernel_with_backports_is_asked_whatever_its_number() {
-        let card = Nic { multi_buffer: true, ..jumbo_card("mlx5_core", "5.14.0-570.el9.x86_64") };
-        check(card, &[&format!("or {MTU_3498}")]);
+        let card = Nic { multi_buffer: true, ..jumbo_card("i40e", "5.14.0-570.el9.x86_64") };
+        check(card, &["or ip link set dev eth0 mtu 3046"]);
     }
 
     #[test]

@@ -3,12 +3,14 @@
 
 pub mod addresses;
 pub mod limits;
+pub mod mode;
 pub mod offloads;
+pub mod others;
 pub(super) mod tuning;
 mod tx_errors;
 
 use super::problem::Problem;
-use agent_core::datapath::NetError;
+use agent_core::datapath::{NetError, TUNNEL_OVERHEAD, node_mtu};
 use bpf_loader::{Datapath, ReasonKind};
 use netlink::{Network, Uplink};
 use nomad_api::routes::RouteReport;
@@ -20,8 +22,6 @@ use tokio::time::Instant;
 use tuning::Tuner;
 use usertext::one_line;
 
-/// Size of the tunnel headers: outer Ethernet, IPv4, UDP, Geneve and its option.
-const TUNNEL_OVERHEAD: u32 = 62;
 /// The MTU to assume without an uplink: Ethernet's.
 const MTU_DEFAULT: u32 = 1_500;
 /// How long the uplink must have had another address in place of the node's own. A DHCP client may remove an address
@@ -59,6 +59,10 @@ pub struct WatchedUplink {
     is_unattached: bool,
     offloads: Offloads,
     tuner: Tuner,
+    /// The largest MTU of the other interfaces that have a program.
+    other_mtu: u32,
+    /// The smallest of those that have kernel ports.
+    port_mtu: Option<u32>,
 }
 
 /// What has changed about an uplink besides its addresses.
@@ -82,6 +86,8 @@ impl WatchedUplink {
             is_unattached: false,
             offloads,
             tuner,
+            other_mtu: 0,
+            port_mtu: None,
         }
     }
 
@@ -107,8 +113,26 @@ impl WatchedUplink {
         self.unusable.notice()
     }
 
+    /// See [`node_mtu`].
     pub fn mtu(&self) -> u32 {
+        node_mtu(self.interface_mtu(), self.port_mtu.into_iter())
+    }
+
+    fn interface_mtu(&self) -> u32 {
         self.current.as_ref().map_or(MTU_DEFAULT, |uplink| uplink.mtu)
+    }
+
+    /// The MTU of the overlay link, which takes the packets of any interface that have to be fragmented.
+    pub fn link_mtu(&self) -> u32 {
+        self.interface_mtu().max(self.other_mtu)
+    }
+
+    /// Returns whether [`Self::mtu`] or [`Self::link_mtu`] has changed.
+    pub fn set_other_mtus(&mut self, others: &others::OtherInterfaces) -> bool {
+        let before = (self.mtu(), self.link_mtu());
+        self.port_mtu = others.with_ports().map(|interface| interface.mtu).min();
+        self.other_mtu = others.all().map(|interface| interface.mtu).max().unwrap_or(0);
+        (self.mtu(), self.link_mtu()) != before
     }
 
     /// Largest packet that fits into the tunnel.

@@ -1,10 +1,8 @@
-//! Disables receive offloads of the uplink and of the devices beneath it that would hide from its XDP program
-//! what arrived.
+//! Disables the stripping of VLAN tags at the uplink and the devices beneath it, while XDP needs to see them.
 //!
-//! Beneath a bridge, bond, team or VLAN, the program runs behind the driver, after the cards have merged received
-//! segments. Clients whose packets fit would get ICMP errors saying that they are too large. And cards that remove VLAN
-//! tags pass them on beside the packet, where the program cannot see them: its own answers would leave without one. The
-//! offloads are enabled again when this is no longer needed.
+//! A card that removes a tag passes it on beside the packet, where XDP cannot see it: the program's answers would leave
+//! without one. TC needs no offload disabled. Those that are no longer in the way are enabled again, also the GRO that
+//! older releases have disabled for generic XDP.
 
 use crate::problem::Problem;
 use agent_core::datapath::NetError;
@@ -14,9 +12,6 @@ use nix::net::if_::if_nametoindex;
 use std::collections::BTreeSet;
 use usertext::one_line;
 
-/// Features that merge segments: in the kernel and in the card. The kernel itself disables `rx-lro`
-/// when an XDP program is attached.
-const MERGING: [&str; 2] = ["rx-gro", "rx-gro-hw"];
 /// The feature that removes VLAN tags.
 const UNTAGGING: &str = "rx-vlan-hw-parse";
 
@@ -24,29 +19,19 @@ const UNTAGGING: &str = "rx-vlan-hw-parse";
 #[derive(Clone, Copy, Debug)]
 pub struct AttachedUplink<'a> {
     pub name: &'a str,
-    pub is_generic_xdp: bool,
-    pub has_vlans: bool,
+    pub needs_tags: bool,
 }
 
 impl<'a> AttachedUplink<'a> {
     /// `None` until this agent's program is attached.
-    pub fn of(mode: &UplinkMode, name: &'a str, has_vlans: bool) -> Option<Self> {
-        let is_generic_xdp = match mode {
-            UplinkMode::Native => false,
-            UplinkMode::Generic { .. } => true,
-            UplinkMode::Absent => return None,
-        };
-        Some(Self { name, is_generic_xdp, has_vlans })
+    pub fn of(mode: UplinkMode, name: &'a str, has_vlans: bool) -> Option<Self> {
+        (mode != UplinkMode::Absent).then_some(Self { name, needs_tags: has_vlans && mode == UplinkMode::Native })
     }
 
     /// The features that must be disabled.
     fn incompatible(&self, lower: &BTreeSet<String>) -> BTreeSet<Offload> {
-        let merging = if self.is_generic_xdp { &MERGING[..] } else { &[] };
-        let untagging = if self.has_vlans { &[UNTAGGING][..] } else { &[] };
-        let of = |link: &str, feature: &str| Offload { link: link.to_owned(), feature: feature.to_owned() };
-        let merge = lower.iter().flat_map(|link| merging.iter().map(|feature| of(link, feature)));
-        let links = || lower.iter().map(String::as_str).chain([self.name]);
-        merge.chain(untagging.iter().flat_map(|feature| links().map(|link| of(link, feature)))).collect()
+        let links = lower.iter().map(String::as_str).chain([self.name]).filter(|_| self.needs_tags);
+        links.map(|link| Offload { link: link.to_owned(), feature: UNTAGGING.to_owned() }).collect()
     }
 }
 
@@ -65,18 +50,13 @@ impl Offloads {
 
     /// Enables or disables the offloads as needed. Returns whether the list in the firewall table has changed.
     pub async fn sync(&mut self, network: &Network, uplink: Option<AttachedUplink<'_>>) -> bool {
-        if self.disabled.is_empty() && uplink.is_none_or(|uplink| !uplink.is_generic_xdp && !uplink.has_vlans) {
+        if self.disabled.is_empty() && uplink.is_none_or(|uplink| !uplink.needs_tags) {
             return false;
         }
         let before = self.disabled.clone();
         let failures = self.apply(network, uplink).await.unwrap_or_else(|error| vec![one_line(&error)]);
         self.failure.set((!failures.is_empty()).then(|| {
-            let failures = failures.join("; ");
-            format!(
-                "failed to disable NIC offloads, so uploads may hang ({}) or clients in VLANs get no reply \
-                 ({UNTAGGING}): {failures}",
-                MERGING.join(", ")
-            )
+            format!("failed to disable {UNTAGGING}, so clients in VLANs get no reply: {}", failures.join("; "))
         }));
         self.disabled != before
     }
@@ -169,31 +149,21 @@ mod tests {
 
     #[test]
     fn a_removed_nic_does_not_hide_the_others() {
-        let lower = ["gone0", "lo"].map(str::to_owned).into();
-        let bridge = AttachedUplink { name: "lo", is_generic_xdp: true, has_vlans: false };
-        let (found, failures) = enabled(&bridge.incompatible(&lower));
+        let offloads = ["gone0", "lo"].map(|link| Offload { link: link.to_owned(), feature: "rx-gro".to_owned() });
+        let (found, failures) = enabled(&offloads.into());
         assert!(found.iter().all(|offload| offload.link == "lo") && !found.is_empty(), "{found:?}");
         assert!(failures.len() == 1 && failures[0].contains("gone0"), "{failures:?}");
     }
 
     #[test]
-    fn the_mode_is_unknown_until_this_agent_has_attached() {
-        let is_generic_xdp = |mode| AttachedUplink::of(&mode, "bond0", false).map(|served| served.is_generic_xdp);
-        assert_eq!(is_generic_xdp(UplinkMode::Absent), None);
-        assert_eq!(is_generic_xdp(UplinkMode::Native), Some(false));
-        assert_eq!(is_generic_xdp(UplinkMode::Generic { reason: String::new() }), Some(true));
-    }
-
-    #[test]
-    fn tags_stay_on_packets_only_where_the_uplink_has_vlans() {
-        let incompatible = |is_generic_xdp, has_vlans| {
-            let uplink = AttachedUplink { name: "bond0", is_generic_xdp, has_vlans };
-            let incompatible = uplink.incompatible(&["eth0".to_owned()].into());
-            incompatible.iter().map(|offload| format!("{} {}", offload.link, offload.feature)).collect::<Vec<_>>()
+    fn tags_stay_on_packets_only_for_xdp_at_an_uplink_with_vlans() {
+        let disabled = |mode, has_vlans| {
+            AttachedUplink::of(mode, "bond0", has_vlans)
+                .map(|uplink| uplink.incompatible(&["eth0".to_owned()].into()).len())
         };
-        assert_eq!(incompatible(false, false), [""; 0]);
-        assert_eq!(incompatible(false, true), ["bond0 rx-vlan-hw-parse", "eth0 rx-vlan-hw-parse"]);
-        assert_eq!(incompatible(true, false), ["eth0 rx-gro", "eth0 rx-gro-hw"]);
-        assert_eq!(incompatible(true, true).len(), 4);
+        assert_eq!(disabled(UplinkMode::Absent, true), None);
+        assert_eq!(disabled(UplinkMode::Native, false), Some(0));
+        assert_eq!(disabled(UplinkMode::Native, true), Some(2));
+        assert_eq!(disabled(UplinkMode::Tc, true), Some(0));
     }
 }

@@ -21,6 +21,15 @@ impl<'a> Compiler<'a> {
     pub(super) fn add_kernel_ports(&mut self, service: &'a RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
         let requested = self.kernel_port_routes(service);
         let Some(uplink) = &self.snapshot.uplink else { return Vec::new() };
+        for route in requested.keys() {
+            if let Some((address, interface)) =
+                route.address.and_then(|only| uplink.closed_addresses.get_key_value(&only))
+            {
+                let at = (*address, route.port.port).into();
+                self.report(&service.name, RouteProblemKind::ClosedInterface { at, interface: interface.clone() });
+            }
+        }
+
         let settings = balancing(service);
         let mut frontends = Vec::new();
         for ((port, addr), request) in self.kernel_port_requests(uplink, &requested) {

@@ -238,11 +238,13 @@ impl<'a> Compiler<'a> {
         let no_direct = if uplink.no_direct_replies { abi::UPLINK_NO_DSR } else { 0 };
         let ready = if uplink.has_interface() { abi::UPLINK_READY } else { 0 };
         let external_addrs = if self.image.external_addrs.is_empty() { 0 } else { abi::UPLINK_EXTERNAL_ADDRS };
+        let is_only_interface = uplink.kernel_port_addresses.is_empty() && uplink.closed_addresses.is_empty();
+        let other_interfaces = if is_only_interface { 0 } else { abi::UPLINK_OTHER_INTERFACES };
         self.image.uplink = abi::Uplink {
             addr,
             overlay_addr: self.snapshot.overlay_address.and_then(be32).unwrap_or_default(),
             ifindex: uplink.ifindex,
-            flags: ready | no_direct | routed | external_addrs,
+            flags: ready | no_direct | routed | external_addrs | other_interfaces,
             mac: uplink.mac,
             mtu: uplink.mtu.saturating_sub(uplink.encryption_overhead),
             seed: uplink.seed,

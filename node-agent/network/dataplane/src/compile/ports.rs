@@ -121,14 +121,22 @@ pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<Po
     mappings
 }
 
-/// The addresses at which a host port is served: that of its host network, or all that belong to none.
+/// The addresses at which a host port is served: that of its host network, or all of the uplink's that belong to none.
 fn addresses_of(uplink: &Uplink, port: &AllocatedPort) -> Vec<Be32> {
     match port.address {
         // The scheduler lets no allocation with a network of its own have ports there.
         Some(address) if address.is_loopback() => Vec::new(),
         Some(address) => be32(address).into_iter().collect(),
-        None => uplink.addresses().filter(|addr| !uplink.network_addresses.contains(&(*addr).into())).collect(),
+        None => uplink.addresses().filter(|addr| has_default_host_ports(uplink, *addr)).collect(),
     }
+}
+
+fn has_default_host_ports(uplink: &Uplink, key: Be32) -> bool {
+    let is_further = uplink.kernel_port_addresses.iter().any(|address| match *address {
+        IpAddr::V4(address) => Be32::from(address) == key,
+        IpAddr::V6(address) => abi::Ip6::from(address).surrogate() == key,
+    });
+    !is_further && !uplink.network_addresses.contains(&key.into())
 }
 
 /// A host port at one of its addresses. The programs only see what comes in by the uplink, so the kernel has to forward

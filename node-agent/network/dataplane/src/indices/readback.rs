@@ -63,6 +63,15 @@ pub fn kernel_ports(image: &MapImage) -> BTreeSet<KernelPort> {
     on_node.map(|(frontend_key, _)| port(frontend_key)).collect()
 }
 
+/// Whether a kernel port leads to an instance in the node's own network namespace.
+pub fn has_host_instance_at_kernel_port(image: &MapImage) -> bool {
+    let in_host = image.backends.iter().filter(|(_, backend)| backend.addr == image.uplink.addr);
+    let ids: BTreeSet<u32> = in_host.map(|(id, _)| *id).collect();
+    let ports = image.vips.values().filter(|vip| vip.flags & abi::VIP_NODE_ADDR != 0);
+    let mut rings = ports.filter_map(|vip| image.rings.get(&vip.ring));
+    !ids.is_empty() && rings.any(|ring| ring.slots.iter().any(|id| ids.contains(id)))
+}
+
 /// Whether an image has a frontend for this address and port of the node.
 pub fn is_frontend(image: &MapImage, address: IpAddr, port: KernelPort) -> bool {
     let KernelPort { port, proto } = port;

@@ -81,6 +81,8 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
             address: ip("10.77.0.11"),
             address_ipv6: None,
             secondary_addresses_ipv6: BTreeSet::new(),
+            kernel_port_addresses: [].into(),
+            closed_addresses: [].into(),
             seed: 1,
             ifindex: 7,
             mac: [2, 0, 0, 0, 0, 1],

@@ -2,7 +2,7 @@
 //! damage on the node itself comes first, because it would also explain those.
 
 use crate::cluster::{SessionStatus, probes};
-use crate::datapath::{TUNNEL_PORT, WIREGUARD_META_KEY};
+use crate::datapath::{NAT_ADVICE, TUNNEL_PORT, WIREGUARD_META_KEY};
 use crate::node::description::NodeDescription;
 use crate::node::repairs::Repairs;
 use liveness::{PACKET_BYTES_MIN, PathFault, PathSurvey};
@@ -55,7 +55,8 @@ pub async fn run(
 
         // A new attribute starts a new session, which must not count as a loss of the servers and clear it again.
         let damage = repairs.traffic_problem().map(|problem| format!("on {}, {problem}", own.name));
-        let problem = damage.or_else(|| check.problem(&own.name));
+        let seen_from = status.borrow().seen_from;
+        let problem = damage.or_else(|| check.problem(&own.name, seen_from));
         if is_connected && problem != published {
             match &problem {
                 Some(problem) => tracing::warn!("{problem}"),
@@ -65,6 +66,10 @@ pub async fn run(
             published = problem;
         }
     }
+}
+
+fn is_local(address: IpAddr) -> bool {
+    std::net::UdpSocket::bind((address, 0)).is_ok()
 }
 
 async fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
@@ -140,13 +145,20 @@ impl PathCheck {
     }
 
     /// One line for the operator, or `None` if all paths work.
-    fn problem(&self, own_name: &str) -> Option<String> {
+    fn problem(&self, own_name: &str, seen_from: Option<IpAddr>) -> Option<String> {
         let describe = |(peer, fault): (NodeId, PathFault)| {
             let between = format!("between `{own_name}` and `{}`", self.peers[&peer].name);
             match fault {
-                PathFault::Blocked => {
-                    format!("nothing passes at UDP port {TUNNEL_PORT} {between}; allow that port in both directions")
-                }
+                PathFault::Blocked => match seen_from.filter(|address| !is_local(*address)) {
+                    Some(translated) => format!(
+                        "nothing passes at UDP port {TUNNEL_PORT} {between}, and `{own_name}` is behind NAT: the servers \
+                         see it at {translated}; {NAT_ADVICE}"
+                    ),
+                    None => format!(
+                        "nothing passes at UDP port {TUNNEL_PORT} {between}; allow that port in both directions, or use \
+                         gateways if NAT lies between them"
+                    ),
+                },
                 PathFault::SmallerMtu { passes, expected } => format!(
                     "only packets of up to {passes} bytes pass {between}, whose MTU is {expected}; raise the MTU of \
                      the network between them, or lower that of their uplinks"

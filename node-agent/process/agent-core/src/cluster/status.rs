@@ -1,6 +1,6 @@
 //! The state of the session, as other subsystems see it.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,6 +16,8 @@ pub struct SessionStatus {
     pub last_error: Option<String>,
     /// The cluster's feature level. 0 without a session.
     pub feature_level: u32,
+    /// The address from which the servers have last seen this node connect.
+    pub seen_from: Option<IpAddr>,
 }
 
 impl SessionStatus {

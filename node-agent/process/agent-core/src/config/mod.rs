@@ -10,7 +10,7 @@ mod sections;
 
 pub use config::{
     AgentMode, CniDirectories, DataPathConfig, Definition, GcLimits, HostLabel, MasqueradeMode, NetworkRule,
-    NodeConfig, NodeLimits, TaskConfig, Telemetry,
+    NodeConfig, NodeLimits, TaskConfig, Telemetry, UplinkModeSetting,
 };
 pub use consul::{ConsulConfig, NomadServerPorts, ScriptChecks};
 pub use dns::DnsServerConfig;

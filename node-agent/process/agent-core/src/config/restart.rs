@@ -28,6 +28,11 @@ impl AgentConfig {
             ("client.masquerade", self.data_path.masquerade != other.data_path.masquerade),
             ("client.inspect_traffic", self.data_path.inspect_traffic != other.data_path.inspect_traffic),
             ("client.tune_uplink", self.data_path.tune_uplink != other.data_path.tune_uplink),
+            ("client.uplink_mode", self.data_path.uplink_mode != other.data_path.uplink_mode),
+            (
+                "client.kernel_port_interfaces",
+                self.data_path.kernel_port_interfaces != other.data_path.kernel_port_interfaces,
+            ),
             ("client.vip_clients", self.data_path.vip_clients != other.data_path.vip_clients),
             ("client.host_network", self.data_path.host_networks != other.data_path.host_networks),
             ("client.containers", self.tasks.containers != other.tasks.containers),

@@ -20,10 +20,21 @@ use tokio::sync::mpsc;
 
 /// UDP port of the tunnels between nodes (Geneve).
 pub const TUNNEL_PORT: u16 = 6081;
+/// Size of the tunnel headers: outer Ethernet, IPv4, UDP, Geneve and its option.
+pub const TUNNEL_OVERHEAD: u32 = 62;
+/// What to do about NAT between nodes.
+pub const NAT_ADVICE: &str = "the overlay cannot cross NAT, so give the nodes on each side their own `client.network`, and \
+                              connect these with gateways (`client.gateway`)";
 /// The UDP port at which nodes that use WireGuard exchange packets. Its usual one is left to the operator's own.
 pub const WIREGUARD_PORT: u16 = 6082;
 /// The node's meta value that holds its public WireGuard key, because the routing carries meta to every node.
 pub const WIREGUARD_META_KEY: &str = "unique.wireguard.public_key";
+
+/// The MTU that a node and its peers work with: its uplink's, or less, so that each reply out of the tunnel also fits its
+/// further interfaces with kernel ports.
+pub fn node_mtu(uplink: u32, further: impl Iterator<Item = u32>) -> u32 {
+    further.map(|mtu| mtu.saturating_add(TUNNEL_OVERHEAD)).fold(uplink, u32::min)
+}
 
 /// An allocation's network. All fields are empty in host mode, all but `netns` in mode
 /// `none`.

@@ -241,9 +241,10 @@ impl NodeDescription {
     pub async fn follow_mtu(self: Arc<Self>) {
         const KEY: &str = "unique.network.mtu";
         let Some(uplink) = self.state.lock().config.uplink.clone() else { return };
+        let further = self.state.lock().config.data_path.kernel_port_interfaces.clone();
         loop {
             // The network stack reports an uplink that is missing.
-            if let Ok(mtu) = bpf_loader::interface_mtu(&uplink).map(|mtu| mtu.to_string())
+            if let Some(mtu) = super::fingerprint::mtu_attribute(&uplink, &further)
                 && self.node().attributes.get(KEY) != Some(&mtu)
             {
                 self.add_attributes([(KEY.to_owned(), mtu)].into());

@@ -83,7 +83,11 @@ impl Machine {
             cores: usable_cores(),
             memory_mb: memory_mb(&read("/proc/meminfo")),
             disk_mb: disk.map_or(0, |found| found.blocks().saturating_mul(found.fragment_size()) >> 20),
-            uplink: config.uplink.iter().flat_map(|uplink| network_attributes(uplink)).collect(),
+            uplink: config
+                .uplink
+                .iter()
+                .flat_map(|uplink| network_attributes(uplink, &config.data_path.kernel_port_interfaces))
+                .collect(),
             networks: host_networks::inventory(config).0,
             cni_networks: cni_networks(config),
             host_resources: HostResources::detect(config, prober),
@@ -97,7 +101,9 @@ pub fn machine_attributes(config: &AgentConfig) -> BTreeMap<String, String> {
     attributes.extend(core_attributes(config));
     attributes.extend(storage_attributes(config));
     attributes.extend(cni_networks(config).iter().map(|name| (cni_attribute(name), "true".to_owned())));
-    attributes.extend(config.uplink.iter().flat_map(|uplink| network_attributes(uplink)));
+    attributes.extend(
+        config.uplink.iter().flat_map(|uplink| network_attributes(uplink, &config.data_path.kernel_port_interfaces)),
+    );
     attributes
 }
 
@@ -179,16 +185,21 @@ fn kernel_features() -> [(&'static str, bool); 3] {
 
 /// Attributes of the uplink. The speed is left out if the driver does not report it, as with virtual
 /// interfaces.
-fn network_attributes(uplink: &str) -> Vec<(String, String)> {
+fn network_attributes(uplink: &str, further: &BTreeSet<String>) -> Vec<(String, String)> {
     let of = |file: &str| read(&format!("/sys/class/net/{uplink}/{file}")).trim().to_owned();
     let speed = Some(of("speed")).filter(|speed| speed.parse::<u64>().is_ok());
     let pairs = [
         ("addresses", Some(addresses_of(uplink))),
         ("interface", Some(uplink.to_owned())),
-        ("mtu", bpf_loader::interface_mtu(uplink).ok().map(|mtu| mtu.to_string())),
+        ("mtu", mtu_attribute(uplink, further)),
         ("speed", speed),
     ];
     pairs.into_iter().filter_map(|(key, value)| Some((format!("unique.network.{key}"), value?))).collect()
+}
+
+pub(super) fn mtu_attribute(uplink: &str, further: &BTreeSet<String>) -> Option<String> {
+    let further = further.iter().filter_map(|name| bpf_loader::interface_mtu(name).ok());
+    Some(crate::datapath::node_mtu(bpf_loader::interface_mtu(uplink).ok()?, further).to_string())
 }
 
 /// The interface's addresses as a list for `set_contains` constraints.

@@ -158,7 +158,7 @@ pub(super) mod tests {
                 .map(|(reason, count)| (reason.to_owned(), count))
                 .into(),
             drop_kinds: BTreeMap::from([("told_too_big".to_owned(), "answered".to_owned())]),
-            uplink_mode: "generic".to_owned(),
+            uplink_mode: "tc".to_owned(),
             tables: BTreeMap::from([("backends".to_owned(), TableFill { used: 1, capacity: 65_536 })]),
             ..RouteReport::default()
         };

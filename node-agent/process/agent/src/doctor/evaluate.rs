@@ -22,6 +22,13 @@ const SERVER_LATENCY_MAX: Duration = Duration::from_millis(50);
 pub fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = vec![privileges(facts), kernel(facts), jit(facts), bpffs(facts), cgroups(facts), clock(facts)];
     findings.extend(facts.programs.as_ref().map(programs));
+    if let Some(problem) = &facts.config_problem {
+        findings.push(Finding::problem("configuration", "the agent would refuse it", problem.to_string()));
+    }
+    for name in &facts.missing_interfaces {
+        let advice = "correct `client.kernel_port_interfaces`, unless the interface comes later";
+        findings.push(Finding::warning("kernel ports", format!("interface {name} not found"), advice));
+    }
     findings.extend(match &facts.uplink {
         Some(uplink) => network(uplink, facts),
         None => vec![Finding::warning("uplink", "no interface is configured or detected", "set it with -uplink")],
@@ -135,6 +142,13 @@ fn network(uplink: &Uplink, facts: &Facts) -> Vec<Finding> {
         let advice = format!("add one with `ip address add ADDRESS/LENGTH dev {name}`");
         return vec![Finding::problem("uplink", format!("{name} has no IPv4 address"), advice)];
     };
+    if let Some(problem) = &uplink.problem {
+        return vec![Finding::problem(
+            "uplink",
+            "the agent would refuse its interfaces or its address",
+            problem.to_string(),
+        )];
+    }
     vec![
         Finding::good("uplink", format!("{name} has {address}")),
         mtu(uplink),
@@ -346,7 +360,10 @@ mod tests {
                 mtu: 1500,
                 reverse_path_filter: 0,
                 queues: 4,
-                is_generic_xdp: false,
+                problem: None,
+                safety: limits::Safety::Unknown,
+                is_tc_configured: false,
+                running_mode: None,
                 hashes_udp_ports: Some(true),
                 card: None,
                 xdp_mode: None,
@@ -367,6 +384,8 @@ mod tests {
             servers: vec![("10.0.0.1:4647".to_owned(), Ok(Duration::from_millis(1)))],
             is_running: false,
             tune_uplink: false,
+            config_problem: None,
+            missing_interfaces: Vec::new(),
         }
     }
 
@@ -452,7 +471,7 @@ mod tests {
         );
         check(uplink(|uplink| uplink.queues = 1), &[("queues", Warning, "ethtool -L eth0")]);
         check(uplink(|uplink| uplink.hashes_udp_ports = Some(false)), &[("queues", Warning, "ethtool -N eth0")]);
-        check(uplink(|uplink| uplink.is_generic_xdp = true), &[("xdp", Warning, "meshctl route")]);
+        check(|facts| facts.missing_interfaces.push("ts0".into()), &[("kernel ports", Warning, "comes later")]);
         check(|facts| facts.files_max = 1024, &[("open files", Warning, "LimitNOFILE")]);
         check(|facts| facts.ports[2].is_free = false, &[("port 8500", Warning, "without Consul's API")]);
         check(|facts| facts.uplink = None, &[("uplink", Warning, "-uplink")]);
@@ -498,7 +517,8 @@ mod tests {
         check(ec2("2.17.2g", refused), &[("xdp", Warning, "run `ip link set dev eth0 mtu 3498`")]);
         check(ec2("6.12.0", |uplink| uplink.trial = Some(Ok(NativeXdpTrial::Accepted))), &[]);
         check(ec2("6.12.0", |uplink| uplink.xdp_mode = Some(XdpMode::Native)), &[]);
-        check(uplink(refused), &[("xdp", Warning, "dmesg")]);
+        check(uplink(refused), &[]);
+        check(ec2("6.12.0", |uplink| uplink.is_tc_configured = true), &[]);
         check(
             uplink(|uplink| uplink.trial = Some(Err(io::ErrorKind::PermissionDenied.into()))),
             &[("xdp", Warning, "root")],

@@ -1,11 +1,12 @@
 //! Collects facts about the machine.
 
 use super::port_owner;
-use crate::preflight;
-use agent_core::config::AgentConfig;
+use crate::preflight::{self, PreflightError};
+use agent_core::config::{AgentConfig, UplinkModeSetting};
 use agent_core::datapath::TUNNEL_PORT;
 use agent_core::node::host_resources::{DirProber, HostResources};
 use agent_core::node::{driver_set, host_networks};
+use agent_net::limits::Safety;
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
 use bpf_loader::trial;
 use cgroups::Hierarchies;
@@ -55,6 +56,10 @@ pub struct Facts {
     /// One of our agents or servers answers on this machine.
     pub is_running: bool,
     pub tune_uplink: bool,
+    /// Why the agent would refuse its configuration.
+    pub config_problem: Option<PreflightError>,
+    /// Those of `client.kernel_port_interfaces` that do not exist.
+    pub missing_interfaces: Vec<String>,
 }
 
 /// What the kernel says to the eBPF programs.
@@ -73,8 +78,13 @@ pub struct Uplink {
     /// The stricter value of the interface's own setting and the global one.
     pub reverse_path_filter: u8,
     pub queues: usize,
-    /// The XDP program of a node on this machine runs in generic mode.
-    pub is_generic_xdp: bool,
+    /// Why the agent would refuse its interfaces or its address.
+    pub problem: Option<PreflightError>,
+    pub safety: Safety,
+    /// The configuration rules native XDP out.
+    pub is_tc_configured: bool,
+    /// The mode of the running agent, and its reason.
+    pub running_mode: Option<(String, String)>,
     /// Whether the network card distributes UDP flows over its queues by port; `None` if it does not report it.
     pub hashes_udp_ports: Option<bool>,
     /// `None` if the driver does not report it.
@@ -124,7 +134,7 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         has_bpffs: preflight::is_on_bpffs(&config.data_path.pin_root),
         cgroup_problem: cgroup_problem(),
         clock_error: syscalls::clock_error(),
-        uplink: uplink_name.map(|name| uplink(&name, &config.data_path.pin_root, try_xdp)),
+        uplink: uplink_name.map(|name| uplink(&name, config, try_xdp)),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         files_max: getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard),
         disk: disk(&config.data_dir),
@@ -136,6 +146,8 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         servers: probe_servers(&config.servers),
         is_running,
         tune_uplink: config.data_path.tune_uplink,
+        config_problem: preflight::check_configuration(config).err(),
+        missing_interfaces: missing_interfaces(config),
     }
 }
 
@@ -158,10 +170,15 @@ fn default_interface() -> Option<String> {
     host_networks::default_interfaces(&read("/proc/net/route")?).next().map(str::to_owned)
 }
 
-fn uplink(name: &str, pin_root: &Path, try_xdp: bool) -> Uplink {
-    let is_generic_xdp = bpf_loader::uses_generic_xdp(pin_root);
-    // A node that has fallen back has had its answer from the driver, and is forwarding packets.
-    let trial = (try_xdp && !is_generic_xdp).then(|| nic::try_native_xdp(name));
+fn missing_interfaces(config: &AgentConfig) -> Vec<String> {
+    let listed = config.data_path.kernel_port_interfaces.iter();
+    listed.filter(|name| nix::net::if_::if_nametoindex(name.as_str()).is_err()).cloned().collect()
+}
+
+fn uplink(name: &str, config: &AgentConfig, try_xdp: bool) -> Uplink {
+    // Where native XDP is unsafe, even a program that passes everything can harm the machine's traffic.
+    let safety = agent_net::safety_of(name, &config.data_path);
+    let trial = (try_xdp && !matches!(safety, Safety::Unsafe(_))).then(|| nic::try_native_xdp(name));
     let of_interface = Path::new("/sys/class/net").join(name);
     let filter = |name: &str| {
         read(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).and_then(|value| value.parse().ok()).unwrap_or(0)
@@ -169,14 +186,22 @@ fn uplink(name: &str, pin_root: &Path, try_xdp: bool) -> Uplink {
     let queues = fs::read_dir(of_interface.join("queues")).into_iter().flatten().flatten();
     let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let mut own = addresses.filter(|entry| entry.interface_name == name);
+    let first_address = own.find_map(|entry| Some(IpAddr::V4(entry.address?.as_sockaddr_in()?.ip())));
+    let address = if config.follows_uplink { first_address } else { Some(config.address) };
+    let as_agent =
+        AgentConfig { uplink: Some(name.to_owned()), address: address.unwrap_or(config.address), ..config.clone() };
     Uplink {
         name: name.to_owned(),
-        exists: of_interface.exists(),
-        address: own.find_map(|entry| Some(IpAddr::V4(entry.address?.as_sockaddr_in()?.ip()))),
-        mtu: read(of_interface.join("mtu")).and_then(|value| value.parse().ok()).unwrap_or(0),
+        exists: nix::net::if_::if_nametoindex(name).is_ok(),
+        address,
+        mtu: bpf_loader::interface_mtu(name).unwrap_or(0),
         reverse_path_filter: filter("all").max(filter(name)),
         queues: queues.filter(|entry| entry.file_name().to_string_lossy().starts_with("rx-")).count(),
-        is_generic_xdp,
+        problem: preflight::check_interfaces(&as_agent).err().filter(|_| config.mode.has_data_path()),
+        safety,
+        is_tc_configured: config.data_path.uplink_mode == UplinkModeSetting::Tc
+            || !config.data_path.kernel_port_interfaces.is_empty(),
+        running_mode: None,
         hashes_udp_ports: bpf_loader::rss_hashes_udp_ports(name),
         card: nic::read(name).ok(),
         xdp_mode: nic::xdp_mode(name).ok().flatten(),

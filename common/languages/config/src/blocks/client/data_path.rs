@@ -15,6 +15,9 @@ pub struct DataPathConfig {
     pub wireguard: bool,
     /// Whether the agent changes the uplink's MTU, queues and offloads to what its driver needs for native XDP.
     pub tune_uplink: bool,
+    pub uplink_mode: UplinkModeSetting,
+    /// Interfaces besides the uplink at whose addresses kernel ports are open.
+    pub kernel_port_interfaces: BTreeSet<String>,
     /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
     pub inspect_traffic: bool,
     pub masquerade: MasqueradeMode,
@@ -30,6 +33,16 @@ pub struct DataPathConfig {
     pub container_subnet: Ipv4Net,
     /// A directory on bpffs. The node's maps and links are pinned in a subdirectory of their own.
     pub pin_root: PathBuf,
+}
+
+/// The hook at which the data path handles packets that arrive at the uplink.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum UplinkModeSetting {
+    /// Native XDP where it is known or shown to work, and TC elsewhere.
+    #[default]
+    Auto,
+    Native,
+    Tc,
 }
 
 /// What translates the traffic that allocations send out of the uplink.
@@ -55,6 +68,8 @@ impl Default for DataPathConfig {
             plain_routes: false,
             wireguard: false,
             tune_uplink: false,
+            uplink_mode: UplinkModeSetting::Auto,
+            kernel_port_interfaces: BTreeSet::new(),
             inspect_traffic: true,
             masquerade: MasqueradeMode::Auto,
             vip_clients: Vec::new(),
@@ -79,10 +94,13 @@ pub struct NetworkRule {
 
 pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dynamic_port: u16) -> DataPathConfig {
     let default = DataPathConfig::default();
+    let uplink_mode = uplink_mode(client, reader).unwrap_or(default.uplink_mode);
     DataPathConfig {
         plain_routes: reader.flag(client, "plain_routes").unwrap_or(default.plain_routes),
         wireguard: reader.flag(client, "wireguard").unwrap_or(default.wireguard),
         tune_uplink: reader.flag(client, "tune_uplink").unwrap_or(default.tune_uplink),
+        uplink_mode,
+        kernel_port_interfaces: kernel_port_interfaces(client, reader, uplink_mode),
         inspect_traffic: reader.flag(client, "inspect_traffic").unwrap_or(default.inspect_traffic),
         masquerade: masquerade(client, reader).unwrap_or(default.masquerade),
         vip_clients: reader.cidrs(client, "vip_clients").unwrap_or(default.vip_clients),
@@ -92,6 +110,32 @@ pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dyna
         container_subnet: container_subnet(client, reader).unwrap_or(default.container_subnet),
         pin_root: reader.path(client, "pin_root").unwrap_or(default.pin_root),
     }
+}
+
+fn uplink_mode(client: &mut Section, reader: &mut Reader<'_>) -> Option<UplinkModeSetting> {
+    reader.parsed(client, "uplink_mode", "\"auto\", \"native\" or \"tc\"", None, |text| match text {
+        "auto" => Some(UplinkModeSetting::Auto),
+        "native" => Some(UplinkModeSetting::Native),
+        "tc" => Some(UplinkModeSetting::Tc),
+        _ => None,
+    })
+}
+
+fn kernel_port_interfaces(client: &mut Section, reader: &mut Reader<'_>, mode: UplinkModeSetting) -> BTreeSet<String> {
+    /// The kernel's `IFNAMSIZ`, without the final zero.
+    const NAME_BYTES_MAX: usize = 15;
+    let mut names = BTreeSet::new();
+    for (at, name) in reader.texts(client, "kernel_port_interfaces").unwrap_or_default() {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains([' ', '/', ':', ',', '*']) {
+            let text = format!("`kernel_port_interfaces`: {name:?} is not an interface name");
+            reader.problem(at, text, Some("`ip link` lists them".to_owned()));
+        } else if mode == UplinkModeSetting::Native {
+            let hint = "remove `uplink_mode`: XDP cannot reliably send replies through another card";
+            reader.problem(at, "`kernel_port_interfaces` needs the mode \"tc\"", Some(hint.to_owned()));
+        }
+        names.insert(name);
+    }
+    names
 }
 
 fn masquerade(client: &mut Section, reader: &mut Reader<'_>) -> Option<MasqueradeMode> {

@@ -14,7 +14,7 @@ mod tasks;
 
 pub use backups::BackupStore;
 pub use containers::{ContainerConfig, ContainerRuntime, Registry};
-pub use data_path::{DataPathConfig, MasqueradeMode, NetworkRule};
+pub use data_path::{DataPathConfig, MasqueradeMode, NetworkRule, UplinkModeSetting};
 pub use mode::AgentMode;
 pub use node::{NodeConfig, NodeLimits};
 pub use tasks::{

@@ -29,7 +29,7 @@ fn overlay_prefix() -> Ip6 {
 
 /// The tables' services for an overlay with IPv6. IPv6-only services become IPv4-only, and the allowed clients have an
 /// IPv6 network.
-fn services_ipv6() -> MapImage {
+pub fn services_ipv6() -> MapImage {
     let mut image = services();
     (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) =
         (overlay_prefix(), NODE_V6.into(), 0x5eed);
@@ -47,7 +47,7 @@ fn services_ipv6() -> MapImage {
 }
 
 /// The IPv6 counterpart of an IPv4 packet with TCP, UDP or ICMP. Options and fragments have headers of their own.
-fn counterpart(frame: &[u8]) -> Vec<u8> {
+pub fn counterpart(frame: &[u8]) -> Vec<u8> {
     let ip = &frame[L3..];
     let at = L3 + 4 * usize::from(frame[L3] & 0xf);
     let frag = u16::from_be_bytes([ip[6], ip[7]]) & 0x3fff;
@@ -212,7 +212,7 @@ fn ipv6_packets_get_the_verdict_of_their_ipv4_counterparts() {
 }
 
 /// Packets without a counterpart.
-fn others_ipv6() -> Vec<(&'static str, Vec<u8>, &'static str)> {
+pub fn others_ipv6() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let vip = Ipv6Addr::from(overlay_prefix().map_ipv4(addr(VIP)));
     let message = |to: Ipv6Addr, kind: u8, behind: &[u8]| {
         let body = [&[kind, 0, 0, 0, 0, 0, 5, 0][..], behind].concat();

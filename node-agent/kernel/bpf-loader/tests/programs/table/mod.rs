@@ -2,6 +2,7 @@
 //! same map image (`common::model`), and the loaded programs. Random frames are compared between the
 //! latter two.
 
+mod hooks;
 mod ipv6;
 
 use std::{

@@ -243,8 +243,14 @@ impl Session {
     fn set_disconnected(&self, error: String, dialer: &Dialer) {
         let servers = dialer.servers.clone();
         // A cluster's feature level never falls.
-        let feature_level = self.status.borrow().feature_level;
-        self.status.send_replace(SessionStatus { servers, last_error: Some(error), feature_level, connected_to: None });
+        let SessionStatus { feature_level, seen_from, .. } = *self.status.borrow();
+        self.status.send_replace(SessionStatus {
+            servers,
+            last_error: Some(error),
+            feature_level,
+            seen_from,
+            connected_to: None,
+        });
     }
 
     /// Dials a server. If it accepts this node, keeps the session for as long as possible.
@@ -310,8 +316,10 @@ impl Session {
         dialer.on_welcome(server, servers);
         tracing::info!(%server, "session opened");
         let servers = dialer.servers.clone();
+        let seen_from = self.status.borrow().seen_from;
         self.status.send_replace(SessionStatus {
             connected_to: Some(server),
+            seen_from,
             servers,
             last_error: None,
             feature_level,
@@ -349,6 +357,9 @@ impl Session {
             .max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);
         let reply = client.session(ReceiverStream::new(queue)).await.map_err(SessionError::Rpc)?;
+        let source = reply.metadata().get(wire::SOURCE_ADDRESS_HEADER);
+        let seen_from = source.and_then(|source| source.to_str().ok()?.parse().ok());
+        self.status.send_if_modified(|status| std::mem::replace(&mut status.seen_from, seen_from) != seen_from);
         Ok((Inbound { stream: reply.into_inner(), chunks: Reassembler::default() }, messages))
     }
 

@@ -9,41 +9,35 @@ use crate::{
         maps::DNS_ZONE,
         telemetry::{events, metrics},
     },
-    xdp::{
-        frame::{Frame, verdict},
-        vlan,
-    },
+    uplink::frame::{Frame, PASS, entry_points},
 };
 use abi::Reason;
-use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
 use packet::{Ipv4, L3, Query, Transport, has_valid_checksums};
 
-/// Answers a UDP query to the resolver's port, or passes it to the resolver.
-#[xdp(frags)]
-pub fn xdp_dns(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_dns(&ctx))
+entry_points! {
+    /// Answers a UDP query to the resolver's port, or passes it to the resolver.
+    xdp_dns, tc_in_dns => try_dns
 }
 
 #[inline(always)]
-fn try_xdp_dns(ctx: &XdpContext) -> Result<u32, Reason> {
+fn try_dns(frame: &mut impl Frame) -> Result<u32, Reason> {
     if dns_leases::port().is_none() {
         // The verifier knows the port at load time, so this spares it the rest of the program.
-        return Ok(XDP_PASS);
+        return Ok(PASS);
     }
-    let mut frame = Frame::new(ctx);
-    let ip = Ipv4::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+    let ip = Ipv4::parse(frame, L3).map_err(|_| Reason::Truncated)?;
     if events::is_enabled() {
-        events::set_packet(ip.src, ip.dst, &Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?);
+        events::set_packet(ip.src, ip.dst, &Transport::parse(frame, L3, &ip).map_err(|_| Reason::Truncated)?);
     }
 
     // Decide whether to answer. Until the frame is resized, it can still go to the resolver.
     let Some(lease) = Lease::of(ip.src, ip.dst) else { return pass(Reason::DnsXdpPassed) };
     // The response's checksum is derived from the query's, which a sender on a virtual link may
     // have left incomplete.
-    if !has_valid_checksums(&frame, &ip) {
+    if !has_valid_checksums(frame, &ip) {
         return pass(Reason::DnsXdpPassed);
     }
-    let Some(query) = Query::parse(&frame, &ip) else { return pass(Reason::DnsXdpPassed) };
+    let Some(query) = Query::parse(frame, &ip) else { return pass(Reason::DnsXdpPassed) };
     let Some(answer) = dns_answers::lookup(&query.name) else { return pass(Reason::DnsXdpPassed) };
     let Some(zone) = DNS_ZONE.get(0) else { return pass(Reason::DnsXdpPassed) };
     if !lease.take_answer() {
@@ -55,14 +49,15 @@ fn try_xdp_dns(ctx: &XdpContext) -> Result<u32, Reason> {
         return pass(Reason::DnsXdpPassed);
     }
     let first = dns_answers::first_address(&answer);
-    query.respond(&mut frame, &ip, &answer, zone, first).ok_or(Reason::AdjustRoomFailed)?;
+    query.respond(frame, &ip, &answer, zone, first).ok_or(Reason::AdjustRoomFailed)?;
+    frame.repair_checksum(ip.proto)?;
     metrics::reason(Reason::DnsXdpAnswered);
-    vlan::transmit(&mut frame)
+    frame.send_back()
 }
 
 /// Counts why the query was not answered here, and leaves it to the resolver.
 #[inline(always)]
 fn pass(reason: Reason) -> Result<u32, Reason> {
     metrics::reason(reason);
-    Ok(XDP_PASS)
+    Ok(PASS)
 }

@@ -12,50 +12,44 @@ use crate::{
         policy, snat,
         telemetry::{events, metrics},
     },
-    xdp::{
-        forward::{Arrival, check_ttl, deliver_to, next_hop, send_out, send_to_node},
-        frame::{Frame, tail_call, verdict},
+    uplink::{
+        classify::{self, Next},
+        forward::{Arrival, check_ttl, deliver_to, route, send_to_node},
+        frame::{Frame, PASS, entry_points, tail_call},
         icmp_error::redirect_for_fragmentation,
         snat::on_later_reply_fragment,
-        uplink::{self, Next},
     },
 };
 use abi::{Backend, Fragment, NODE_SELF, Reason, Uplink, VipKey, programs};
-use aya_ebpf::{
-    bindings::{BPF_ANY, xdp_action::XDP_PASS},
-    macros::xdp,
-    programs::XdpContext,
-};
+use aya_ebpf::bindings::BPF_ANY;
 use packet::{ENCAP, FlowHash, Ipv4, Kind, L3, Skip, Target, Transport, rewrite_addrs};
 
-/// Handles every IPv4 fragment that arrives at the uplink outside a tunnel.
-#[xdp(frags)]
-pub fn xdp_fragment(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_fragment(&ctx))
+entry_points! {
+    /// Handles every IPv4 fragment that arrives at the uplink outside a tunnel.
+    xdp_fragment, tc_in_fragment => try_fragment
 }
 
 #[inline(always)]
-fn try_xdp_fragment(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let Some(uplink) = uplink() else { return Ok(XDP_PASS) };
-    match Ipv4::parse_first(&frame, L3) {
-        Ok(ip) => on_first_fragment(&mut frame, ip, uplink),
-        Err(Skip::Fragment) => on_later_fragment(&mut frame, uplink),
+fn try_fragment(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let Some(uplink) = uplink() else { return Ok(PASS) };
+    match Ipv4::parse_first(frame, L3) {
+        Ok(ip) => on_first_fragment(frame, ip, uplink),
+        Err(Skip::Fragment) => on_later_fragment(frame, uplink),
         Err(_) => Err(Reason::Truncated),
     }
 }
 
 /// Balances the first fragment, and records its backend for the later ones.
 #[inline(always)]
-fn on_first_fragment(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -> Result<u32, Reason> {
+fn on_first_fragment(frame: &mut impl Frame, ip: Ipv4, uplink: &'static Uplink) -> Result<u32, Reason> {
     let Ok(l4) = Transport::parse(frame, L3, &ip) else { return Err(Reason::Fragment) };
     let original_dst = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&original_dst) else {
         // The datagram is for no service, but it may be the reply of an external backend.
         return Ok(if snat::is_snat_port(l4.dst_port) {
-            tail_call(frame, programs::SNAT_REPLY).unwrap_or(XDP_PASS)
+            tail_call(frame, programs::SNAT_REPLY).unwrap_or(PASS)
         } else {
-            XDP_PASS
+            PASS
         });
     };
     events::set_packet(ip.src, ip.dst, &l4);
@@ -66,7 +60,7 @@ fn on_first_fragment(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -
         let destination = Fragment { backend: choice.id, ..Fragment::default() };
         let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
     }
-    match uplink::load_balance(frame, ip, l4, uplink, choice, policy::is_dsr(&vip))? {
+    match classify::load_balance(frame, ip, l4, uplink, choice, policy::is_dsr(&vip))? {
         Next::Done(action) => Ok(action),
         Next::Deliver(delivery) => delivery.deliver(frame),
     }
@@ -74,7 +68,7 @@ fn on_first_fragment(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -
 
 /// Sends a later fragment to where the first fragment of its datagram went.
 #[inline(always)]
-fn on_later_fragment(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u32, Reason> {
+fn on_later_fragment(frame: &mut impl Frame, uplink: &'static Uplink) -> Result<u32, Reason> {
     let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::Truncated)?;
     let key = fragment_key(frame, &ip).ok_or(Reason::Truncated)?;
     // SAFETY: the value is copied at once; if the IP id was reused, the receiver's reassembly
@@ -95,16 +89,15 @@ fn on_later_fragment(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u
         return deliver_to(frame, backend.addr, uplink, Arrival::Direct);
     }
     if snat::is_needed(backend, ip.src) {
-        let hop = next_hop(frame, uplink, [uplink.addr, backend.addr], ip.proto)?;
         rewrite_addrs(frame, L3, &ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
-        return send_out(frame, uplink, hop);
+        return route(frame, uplink, [uplink.addr, backend.addr], ip.proto);
     }
     to_node(frame, &ip, uplink, backend)
 }
 
 /// Tunnels a later fragment to its backend's node.
 #[inline(always)]
-fn to_node(frame: &mut Frame<'_>, ip: &Ipv4, uplink: &Uplink, backend: &Backend) -> Result<u32, Reason> {
+fn to_node(frame: &mut impl Frame, ip: &Ipv4, uplink: &Uplink, backend: &Backend) -> Result<u32, Reason> {
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     if ip.total_len as usize + ENCAP > node.mtu(uplink) as usize {
         // No ICMP error is sent here, because the first fragment has caused one already.

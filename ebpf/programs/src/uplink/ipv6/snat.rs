@@ -23,17 +23,13 @@ use crate::{
             translate_fragment_v6, translate_v6,
         },
     },
-    xdp::{
-        frame::{Frame, tail_call, tail_call_with, verdict},
+    uplink::{
+        frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
         ipv6::{parse_transport, send_routed},
     },
 };
 use abi::{Be16, Be32, FlowKey, Fragment, FragmentKey, Ip6, Reason, TailCallState, Uplink, programs};
-use aya_ebpf::{
-    bindings::{BPF_ANY, xdp_action::XDP_PASS},
-    macros::xdp,
-    programs::XdpContext,
-};
+use aya_ebpf::bindings::BPF_ANY;
 use packet::{
     L3, Skip, Target,
     ipv6::{
@@ -42,51 +38,48 @@ use packet::{
     },
 };
 
-/// Sends a packet to an external backend, from the port that `xdp_snat` has selected.
-#[xdp(frags)]
-pub fn xdp_v6_snat_forward(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_snat_forward(&ctx))
+entry_points! {
+    /// Sends a packet to an external backend, from the port that `xdp_snat` has selected.
+    xdp_v6_snat_forward, tc_in_v6_snat_forward => try_v6_snat_forward
 }
 
 #[inline(always)]
-fn try_xdp_v6_snat_forward(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_v6_snat_forward(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
     // The previous program has parsed this header already, so this does not fail in practice.
-    let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let (ip, l4) = parse_transport(&header, &frame).map_err(|_| Reason::Truncated)?;
-    let dst = translate_v6(&mut frame, &ip, &l4, state, uplink)?;
-    send_routed(&mut frame, &Ipv6 { dst, ..ip }, uplink.external_ipv6, uplink)
+    let header = Ipv6::parse(frame, L3).map_err(|_| Reason::Truncated)?;
+    let (ip, l4) = parse_transport(&header, frame).map_err(|_| Reason::Truncated)?;
+    let dst = translate_v6(frame, &ip, &l4, state, uplink)?;
+    frame.repair_checksum_v6(ip.transport_offset(), l4.proto)?;
+    send_routed(frame, &Ipv6 { dst, ..ip }, uplink.external_ipv6, uplink)
 }
 
-/// Handles packets to this node's SNAT ports.
-#[xdp(frags)]
-pub fn xdp_v6_snat_reply(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_snat_reply(&ctx))
+entry_points! {
+    /// Handles packets to this node's SNAT ports.
+    xdp_v6_snat_reply, tc_in_v6_snat_reply => try_v6_snat_reply
 }
 
 #[inline(always)]
-fn try_xdp_v6_snat_reply(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
-    let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+fn try_v6_snat_reply(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let Some(uplink) = uplink_v6() else { return Ok(PASS) };
+    let header = Ipv6::parse(frame, L3).map_err(|_| Reason::Truncated)?;
     if header.dst != uplink.external_ipv6 {
-        return Ok(XDP_PASS);
+        return Ok(PASS);
     }
-    let (ip, l4) = match parse_transport(&header, &frame) {
+    let (ip, l4) = match parse_transport(&header, frame) {
         Ok(found) => found,
-        Err(Skip::Transport) => return on_error(&mut frame, &header, uplink),
-        Err(_) => return Ok(XDP_PASS),
+        Err(Skip::Transport) => return on_error(frame, &header, uplink),
+        Err(_) => return Ok(PASS),
     };
 
     // Find the flow. A packet without one is for a socket of the node that uses the same port.
-    let Some(key) = key_towards(ip.src, [l4.dst_port, l4.src_port], l4.proto, uplink) else { return Ok(XDP_PASS) };
-    let Some(flow) = flow_table::lookup_host_reply(key, &l4)? else { return Ok(XDP_PASS) };
+    let Some(key) = key_towards(ip.src, [l4.dst_port, l4.src_port], l4.proto, uplink) else { return Ok(PASS) };
+    let Some(flow) = flow_table::lookup_host_reply(key, &l4)? else { return Ok(PASS) };
     let dst = client_v6(&key).ok_or(Reason::SnatClientUnknown)?;
     check_hop_limit(&ip)?;
     // Later fragments have no ports, so remember what they need.
-    if let Some(fragment) = FragmentHeader::parse(&frame, L3, &header) {
+    if let Some(fragment) = FragmentHeader::parse(frame, L3, &header) {
         let key = fragment.key(&header, uplink.seed);
         let destination = Fragment { original_dst: flow.original_dst(), entry: uplink.addr, ..Fragment::default() };
         let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
@@ -96,8 +89,10 @@ fn try_xdp_v6_snat_reply(ctx: &XdpContext) -> Result<u32, Reason> {
     // Reverse the translation.
     let src = original_dst_address(&flow, uplink);
     let restored = Rewrite { src, dst, src_port: flow.original_dst_port(), dst_port: flow.original_src_port() };
-    ipv6::rewrite(&mut frame, L3, &ip, &l4, &restored).ok_or(Reason::Truncated)?;
-    send_routed(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
+    ipv6::rewrite(frame, L3, &ip, &l4, &restored).ok_or(Reason::Truncated)?;
+    frame.discard_received_sum();
+    frame.repair_checksum_v6(ip.transport_offset(), l4.proto)?;
+    send_routed(frame, &Ipv6 { dst, ..ip }, src, uplink)
 }
 
 /// As [`flow_key_v6`], by the backend's real address. `None` if that is not a backend's: another
@@ -122,11 +117,11 @@ fn check_hop_limit(ip: &Ipv6) -> Result<(), Reason> {
 /// An ICMPv6 error about a packet to an external backend: forwarded to the client, rewritten as if
 /// about the packet that the client sent.
 #[inline(always)]
-fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
-    let Icmp::Error(quoted) = Icmp::parse(frame, L3, ip) else { return Ok(XDP_PASS) };
+fn on_error(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
+    let Icmp::Error(quoted) = Icmp::parse(frame, L3, ip) else { return Ok(PASS) };
     let ports = [quoted.src_port, quoted.dst_port];
-    let Some(key) = key_towards(quoted.dst, ports, quoted.proto, uplink) else { return Ok(XDP_PASS) };
-    let Some(flow) = flow_table::lookup(&key)? else { return Ok(XDP_PASS) };
+    let Some(key) = key_towards(quoted.dst, ports, quoted.proto, uplink) else { return Ok(PASS) };
+    let Some(flow) = flow_table::lookup(&key)? else { return Ok(PASS) };
     let client = client_v6(&key).ok_or(Reason::SnatClientUnknown)?;
     check_hop_limit(ip)?;
     let src_port = flow.original_src_port();
@@ -134,15 +129,15 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Re
     let new_quote =
         Quoted { src: client, dst: original_dst_address(&flow, uplink), src_port, dst_port, proto: quoted.proto };
     rewrite_error(frame, L3, ip, &quoted, [ip.src, client], &new_quote).ok_or(Reason::Truncated)?;
-    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+    frame.decrement_hop_limit(ip)?;
     send_routed(frame, &Ipv6 { dst: client, ..*ip }, ip.src, uplink)
 }
 
 /// Hands a client's ICMPv6 error about a reply to [`xdp_v6_snat_icmp`]. It is the IPv6 counterpart
-/// of `xdp::snat::on_client_error`.
+/// of `uplink::snat::on_client_error`.
 #[inline(always)]
 pub fn on_client_error(
-    frame: &Frame<'_>,
+    frame: &impl Frame,
     quoted: &Quoted,
     original_dst: Be32,
     backend: &Target,
@@ -163,33 +158,31 @@ pub fn on_client_error(
     tail_call_with(frame, programs::V6_SNAT_ICMP, &state)
 }
 
-/// Forwards a client's ICMPv6 error to an external backend. It tail-calls itself until it has found
-/// the flow's SNAT port.
-#[xdp(frags)]
-pub fn xdp_v6_snat_icmp(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_snat_icmp(&ctx))
+entry_points! {
+    /// Forwards a client's ICMPv6 error to an external backend. It tail-calls itself until it has found
+    /// the flow's SNAT port.
+    xdp_v6_snat_icmp, tc_in_v6_snat_icmp => try_v6_snat_icmp
 }
 
 #[inline(always)]
-fn try_xdp_v6_snat_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_v6_snat_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
-    let Some(port) = existing_port(state, uplink)? else { return tail_call(&frame, programs::V6_SNAT_ICMP) };
+    let Some(port) = existing_port(state, uplink)? else { return tail_call(frame, programs::V6_SNAT_ICMP) };
     let src = uplink.external_ipv6;
     let dst = external_backend(state.target).ok_or(Reason::BackendDown)?;
     // The previous program has parsed this header already, so this does not fail in practice.
-    let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let Icmp::Error(quoted) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
+    let ip = Ipv6::parse(frame, L3).map_err(|_| Reason::Truncated)?;
+    let Icmp::Error(quoted) = Icmp::parse(frame, L3, &ip) else { return Err(Reason::Truncated) };
     let new_quote = Quoted { src: dst, dst: src, src_port: state.target_port, dst_port: port, proto: quoted.proto };
-    rewrite_error(&mut frame, L3, &ip, &quoted, [src, dst], &new_quote).ok_or(Reason::Truncated)?;
-    ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
-    send_routed(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
+    rewrite_error(frame, L3, &ip, &quoted, [src, dst], &new_quote).ok_or(Reason::Truncated)?;
+    frame.decrement_hop_limit(&ip)?;
+    send_routed(frame, &Ipv6 { dst, ..ip }, src, uplink)
 }
 
 /// Forwards a later fragment to the external backend that the first one went to.
 #[inline(always)]
-pub fn on_later_fragment(frame: &mut Frame<'_>, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
+pub fn on_later_fragment(frame: &mut impl Frame, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
     let dst = translate_fragment_v6(frame, ip, backend, uplink)?;
     send_routed(frame, &Ipv6 { dst, ..*ip }, uplink.external_ipv6, uplink)
 }
@@ -197,7 +190,7 @@ pub fn on_later_fragment(frame: &mut Frame<'_>, ip: &Ipv6, backend: Be32, uplink
 /// Forwards a later fragment of a reply from an external backend, to where the first one went.
 #[inline(always)]
 pub fn on_later_reply_fragment(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     key: FragmentKey,
     original_dst: Be32,
@@ -206,6 +199,7 @@ pub fn on_later_reply_fragment(
     let dst = client_v6(&key_of_fragment(&key)).ok_or(Reason::Fragment)?;
     check_hop_limit(ip)?;
     let src = external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(original_dst));
+    frame.discard_received_sum();
     rewrite_addrs_v6(frame, ip, src, dst)?;
     send_routed(frame, &Ipv6 { dst, ..*ip }, src, uplink)
 }

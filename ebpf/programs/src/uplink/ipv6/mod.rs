@@ -21,34 +21,23 @@ use crate::{
         admission::{NextPrograms, find_or_admit, reject_flow, tail_call_state},
         backend_cache::{self, CacheHandle, on_port_unreachable_v6},
         external_addrs, host_sockets,
-        ip::{AF_INET6, from_words, launder_offset, redirect, to_words},
+        ip::{AF_INET6, RouteQuery, from_words, launder_offset, to_words},
         lookup::{self, endpoint, uplink_v6},
         maps::{BACKENDS, NODES},
         mtu, policy,
         snat::{client_key_v6, is_snat_port},
         telemetry::{events, metrics},
     },
-    xdp::{
-        forward::{encapsulate, read_mac},
-        frame::{Frame, tail_call, tail_call_with, verdict},
+    uplink::{
+        forward::{encapsulate, read_mac, send_out, vlan_of},
+        frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
         local_delivery::mac_of_word,
-        vlan,
     },
 };
 use abi::{
-    BACKEND_EXTERNAL, Be32, Ip6, NODE_SELF, Node, Reason, TailCallState, Uplink, VipKey, Vlan, is_entry_node_addr,
-    programs,
+    BACKEND_EXTERNAL, Be32, Ip6, NODE_SELF, Node, Reason, TailCallState, Uplink, VipKey, is_entry_node_addr, programs,
 };
-use aya_ebpf::{
-    bindings::{
-        BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
-        bpf_fib_lookup as FibLookup,
-        xdp_action::{XDP_PASS, XDP_TX},
-    },
-    helpers::bpf_fib_lookup,
-    macros::xdp,
-    programs::XdpContext,
-};
+use aya_ebpf::bindings::{BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS};
 use packet::{
     FlowHash, Kind, L3, Outer, Skip, Target, Transport, clamp_mss,
     ipv6::{
@@ -62,38 +51,36 @@ use packet::{
 /// Reads the transport header behind an IPv6 header and its extension headers, also in a first
 /// fragment. The IPv6 header that it returns has the transport's offset.
 #[inline(always)]
-pub fn parse_transport(header: &Ipv6, frame: &Frame<'_>) -> Result<(Ipv6, Transport), Skip> {
+pub fn parse_transport(header: &Ipv6, frame: &impl Frame) -> Result<(Ipv6, Transport), Skip> {
     launder_offset(header.parse_first_transport(frame, L3)?)
 }
 
-/// Handles an IPv6 frame from a client, which may be for a service.
-#[xdp(frags)]
-pub fn xdp_v6(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6(&ctx))
+entry_points! {
+    /// Handles an IPv6 frame from a client, which may be for a service.
+    xdp_v6, tc_in_v6 => try_v6
 }
 
 #[inline(always)]
-fn try_xdp_v6(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
-    let Ok(header) = Ipv6::parse(&frame, L3) else { return Err(Reason::Truncated) };
-    let Some(original_dst) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(XDP_PASS) };
-    let (ip, l4) = match header.parse_transport(&frame, L3).and_then(launder_offset) {
+fn try_v6(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let Some(uplink) = uplink_v6() else { return Ok(PASS) };
+    let Ok(header) = Ipv6::parse(frame, L3) else { return Err(Reason::Truncated) };
+    let Some(original_dst) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(PASS) };
+    let (ip, l4) = match header.parse_transport(frame, L3).and_then(launder_offset) {
         Ok(found) => found,
         Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => {
-            return Ok(tail_call(&frame, programs::V6_ICMP).unwrap_or(XDP_PASS));
+            return Ok(tail_call(frame, programs::V6_ICMP).unwrap_or(PASS));
         }
-        Err(Skip::Fragment) => return Ok(tail_call(&frame, programs::V6_FRAGMENT).unwrap_or(XDP_PASS)),
+        Err(Skip::Fragment) => return Ok(tail_call(frame, programs::V6_FRAGMENT).unwrap_or(PASS)),
         Err(skip) => return pass(skip),
     };
-    load_balance(&mut frame, &ip, &l4, original_dst, uplink, |_| {})
+    load_balance(frame, &ip, &l4, original_dst, uplink, |_| {})
 }
 
 /// Selects the packet's backend and sends the packet there, or tail-calls the program that rejects
 /// it. `on_selected` gets the backend's id.
 #[inline(always)]
 pub fn load_balance(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     l4: &Transport,
     original_dst: Be32,
@@ -104,9 +91,9 @@ pub fn load_balance(
     let key = VipKey { addr: original_dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&key) else {
         return Ok(if is_snat_port(l4.dst_port) {
-            tail_call(frame, programs::V6_SNAT_REPLY).unwrap_or(XDP_PASS)
+            tail_call(frame, programs::V6_SNAT_REPLY).unwrap_or(PASS)
         } else {
-            XDP_PASS
+            PASS
         });
     };
     events::set_packet_v6(ip.src, ip.dst, l4);
@@ -126,14 +113,14 @@ pub fn load_balance(
     let cache_key = digest.cache_key(l4.src_port, vip.frontend);
     // Connections that are older than the service stay with the node's own stack.
     if host_sockets::owns_v6(frame.ctx(), &vip, ip, l4, cache_key) {
-        return Ok(XDP_PASS);
+        return Ok(PASS);
     }
 
     // Select a backend, and reject the packet if it cannot go there.
     let slot = || ipv6::flow_hash(ip.src, l4.src_port, original_dst, l4.dst_port).slot();
     let client = policy::Client { key: ipv6::client_surrogate(ip.src), address: ip.src };
     let cache = CacheHandle::of(Digest::cache_hash(cache_key), cache_key);
-    let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, l4) else { return Ok(XDP_PASS) };
+    let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, l4) else { return Ok(PASS) };
     if choice.error == Reason::SourceDenied.code() {
         return Err(Reason::SourceDenied);
     }
@@ -176,7 +163,7 @@ pub fn load_balance(
     // A backend on another node: the packet goes through the tunnel, addressed to a mapped address.
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let len_max = mtu::inner(node.mtu(uplink));
-    if ip.total_len > len_max {
+    if frame.exceeds(ip.total_len, len_max) {
         state.mtu = len_max;
         return reject(frame, &mut state, Reason::TooBig);
     }
@@ -185,8 +172,9 @@ pub fn load_balance(
     if !is_dst_mapped {
         ipv6::dnat(frame, L3, ip, l4, uplink.ipv6_prefix.map_ipv4(original_dst), [l4.src_port, l4.dst_port])
             .ok_or(Reason::Truncated)?;
+        frame.repair_checksum_v6(ip.transport_offset(), l4.proto)?;
     }
-    let is_dsr = policy::is_dsr(&vip);
+    let is_dsr = policy::is_dsr(&vip) && frame.allows_dsr(uplink);
     let kind = if is_dsr && is_dst_mapped { Kind::ForwardDsr } else { Kind::Forward };
     let action = send_to_node_v6(frame, ip, uplink, node, choice.hash, kind, target)?;
     if is_dsr && !is_dst_mapped {
@@ -206,13 +194,13 @@ fn pass(skip: Skip) -> Result<u32, Reason> {
     match skip {
         Skip::Truncated => Err(Reason::Truncated),
         Skip::Options => Err(Reason::Ipv6Extensions),
-        _ => Ok(XDP_PASS),
+        _ => Ok(PASS),
     }
 }
 
 /// Tail-calls the program that sends a reset or an ICMP error.
 #[inline(always)]
-fn reject(frame: &Frame<'_>, state: &mut TailCallState, reason: Reason) -> Result<u32, Reason> {
+fn reject(frame: &impl Frame, state: &mut TailCallState, reason: Reason) -> Result<u32, Reason> {
     state.reject_reason = reason.code();
     tail_call_with(frame, programs::V6_DELIVER, state)
 }
@@ -220,7 +208,7 @@ fn reject(frame: &Frame<'_>, state: &mut TailCallState, reason: Reason) -> Resul
 /// Encapsulates an IPv6 packet that fits the tunnel, and sends it to the backend's node.
 #[inline(always)]
 pub fn send_to_node_v6(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     uplink: &Uplink,
     node: &Node,
@@ -234,7 +222,7 @@ pub fn send_to_node_v6(
         metrics::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
     }
-    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+    frame.decrement_hop_limit(ip)?;
     let outer = Outer {
         src_mac: uplink.mac,
         dst_mac: node.dmac,
@@ -248,34 +236,32 @@ pub fn send_to_node_v6(
     encapsulate(frame, &outer)
 }
 
-/// Handles IPv6 packets that another node sent through a tunnel. The tunnel's metadata is in the
-/// tail call state.
-#[xdp(frags)]
-pub fn xdp_v6_tunnel(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_tunnel(&ctx))
+entry_points! {
+    /// Handles IPv6 packets that another node sent through a tunnel. The tunnel's metadata is in the
+    /// tail call state.
+    xdp_v6_tunnel, tc_in_v6_tunnel => try_v6_tunnel
 }
 
 #[inline(always)]
-fn try_xdp_v6_tunnel(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_v6_tunnel(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::TunnelMalformed)?;
-    let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+    let ip = Ipv6::parse(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     if ip.hop_limit <= 1 {
         return Err(Reason::TtlExpired);
     }
     match state.kind {
         kind if kind == Kind::Forward as u32 || kind == Kind::ForwardDsr as u32 => {
-            on_forward(&mut frame, &ip, uplink, state)
+            on_forward(frame, &ip, uplink, state)
         }
-        kind if kind == Kind::Reply as u32 => on_reply(&mut frame, &ip, uplink),
-        _ => on_plain(&mut frame, &ip, uplink, state),
+        kind if kind == Kind::Reply as u32 => on_reply(frame, &ip, uplink),
+        _ => on_plain(frame, &ip, uplink, state),
     }
 }
 
 /// Prepares the admission of a client's packet for the local backend that the entry node chose.
 #[inline(always)]
-fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut TailCallState) -> Result<u32, Reason> {
+fn on_forward(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink, state: &mut TailCallState) -> Result<u32, Reason> {
     let (with_offset, l4) = match parse_transport(ip, frame) {
         Ok(found) => found,
         // The packet is an ICMP error or a later fragment.
@@ -318,11 +304,14 @@ fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut Tai
 /// Forwards a tunnelled reply to its client. The backend's node has translated it, but could not
 /// restore an external address of this node as its source.
 #[inline(always)]
-fn on_reply(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
+fn on_reply(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
     let src = external_addrs::to_external(uplink, ip.src);
     if src != ip.src {
         match parse_transport(ip, frame) {
-            Ok((with_offset, l4)) => ipv6::snat(frame, L3, &with_offset, &l4, src).ok_or(Reason::Truncated)?,
+            Ok((with_offset, l4)) => {
+                ipv6::snat(frame, L3, &with_offset, &l4, src).ok_or(Reason::Truncated)?;
+                frame.repair_checksum_v6(with_offset.transport_offset(), l4.proto)?;
+            }
             // The packet is an ICMP error or a later fragment.
             Err(_) => return tail_call(frame, programs::V6_TUNNEL_ICMP_FRAG),
         }
@@ -337,32 +326,32 @@ fn on_reply(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Re
     if ip.dst.has_same_prefix(uplink.ipv6_prefix) {
         return deliver_in_overlay(frame, ip, uplink);
     }
-    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+    frame.decrement_hop_limit(ip)?;
     send_routed(frame, ip, src, uplink)
 }
 
 /// Sends a packet to its destination by this node's routes and neighbours. `src` is the source
 /// address for the route lookup.
 #[inline(always)]
-pub fn send_routed(frame: &mut Frame<'_>, ip: &Ipv6, src: Ip6, uplink: &Uplink) -> Result<u32, Reason> {
-    // Ask the kernel's forwarding table (FIB), as `forward::next_hop` does. IPv6 results are not
+pub fn send_routed(frame: &mut impl Frame, ip: &Ipv6, src: Ip6, uplink: &Uplink) -> Result<u32, Reason> {
+    if let Some(action) = frame.send_by_port_interface(src, ip.dst, uplink) {
+        return Ok(action);
+    }
+
+    // Ask the kernel's forwarding table (FIB), as `forward::route` does. IPv6 results are not
     // cached.
-    // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
-    let mut fib: FibLookup = unsafe { core::mem::zeroed() };
+    let RouteQuery(fib) = &mut RouteQuery::empty();
     fib.family = AF_INET6;
     fib.l4_protocol = ip.proto;
     fib.ifindex = uplink.ifindex;
     fib.__bindgen_anon_3.ipv6_src = to_words(src);
     fib.__bindgen_anon_4.ipv6_dst = to_words(ip.dst);
-    // SAFETY: both pointers are valid for the call, the size is the structure's.
-    let found =
-        unsafe { bpf_fib_lookup(frame.ctx().ctx.cast(), &raw mut fib, core::mem::size_of::<FibLookup>() as i32, 0) };
-    match found as u32 {
+    match frame.lookup_route(fib) {
         BPF_FIB_LKUP_RET_SUCCESS => {}
         BPF_FIB_LKUP_RET_NO_NEIGH => {
             // SAFETY: the helper replaced the destination by the next hop's address.
             metrics::unresolved_v6(from_words(unsafe { fib.__bindgen_anon_4.ipv6_dst }));
-            return Err(Reason::NeighbourUnresolved);
+            return frame.send_unresolved(fib.ifindex);
         }
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Reason::ForwardingDisabled),
         _ => return Err(Reason::NoRoute),
@@ -370,16 +359,12 @@ pub fn send_routed(frame: &mut Frame<'_>, ip: &Ipv6, src: Ip6, uplink: &Uplink) 
 
     // Address the frame to the next hop, in that hop's VLAN if it has one.
     set_macs(frame, read_mac(&fib.dmac), read_mac(&fib.smac)).ok_or(Reason::Truncated)?;
-    let Vlan { uplink: egress, tag } = vlan::vlan_of(fib.ifindex);
-    if tag != 0 {
-        vlan::push_tag(frame, tag)?;
-    }
-    Ok(if egress == uplink.ifindex { XDP_TX } else { redirect(egress) })
+    send_out(frame, uplink, vlan_of(fib.ifindex))
 }
 
 /// Handles a packet from another node's allocation, which no service has balanced.
 #[inline(always)]
-fn on_plain(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut TailCallState) -> Result<u32, Reason> {
+fn on_plain(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink, state: &mut TailCallState) -> Result<u32, Reason> {
     // A socket at the wildcard address would answer a datagram to the node's overlay address from
     // the node's other address. Recording a flow, as for a service with that single instance, gets
     // the reply translated. `tc::service::to_wildcard_socket` does the same.
@@ -404,54 +389,51 @@ fn on_plain(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, state: &mut TailC
 
 /// Delivers a packet to an allocation here, or to this node itself.
 #[inline(always)]
-fn deliver_in_overlay(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
+fn deliver_in_overlay(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
     if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
         return Err(Reason::NotOurEndpoint);
     }
     let dst = ip.dst.embedded_ipv4();
     if let Some(endpoint) = endpoint(dst) {
-        ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+        frame.decrement_hop_limit(ip)?;
         set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
-        return Ok(redirect(endpoint.ifindex));
+        return frame.send_to_veth(endpoint.ifindex);
     }
     if dst == uplink.overlay_addr || dst == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         metrics::reason(Reason::TunnelToHost);
-        return Ok(XDP_PASS);
+        return Ok(frame.send_to_stack());
     }
     Err(Reason::NotOurEndpoint)
 }
 
-/// As `xdp_admit`, for IPv6: inserts the packet's flow into the flow table, unless it is there.
-#[xdp(frags)]
-pub fn xdp_v6_admit(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_admit(&ctx))
+entry_points! {
+    /// As `xdp_admit`, for IPv6: inserts the packet's flow into the flow table, unless it is there.
+    xdp_v6_admit, tc_in_v6_admit => try_v6_admit
 }
 
 #[inline(always)]
-fn try_xdp_v6_admit(ctx: &XdpContext) -> Result<u32, Reason> {
+fn try_v6_admit(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let client = Digest::from_word(state.digest);
     let next = find_or_admit(state, client, NextPrograms { retry: programs::V6_ADMIT, done: programs::V6_DELIVER })?;
-    tail_call(&Frame::new(ctx), next)
+    tail_call(frame, next)
 }
 
-/// Delivers admitted packets, and rejects those that cannot be forwarded.
-#[xdp(frags)]
-pub fn xdp_v6_deliver(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_deliver(&ctx))
+entry_points! {
+    /// Delivers admitted packets, and rejects those that cannot be forwarded.
+    xdp_v6_deliver, tc_in_v6_deliver => try_v6_deliver
 }
 
 #[inline(always)]
-fn try_xdp_v6_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_v6_deliver(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
     // The previous program has parsed this header already, so this does not fail in practice.
-    let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let (ip, l4) = parse_transport(&header, &frame).map_err(|_| Reason::Truncated)?;
+    let header = Ipv6::parse(frame, L3).map_err(|_| Reason::Truncated)?;
+    let (ip, l4) = parse_transport(&header, frame).map_err(|_| Reason::Truncated)?;
     if state.reject_reason != 0 {
-        return send_rejection(&mut frame, &ip, &l4, uplink, state);
+        return send_rejection(frame, &ip, &l4, uplink, state);
     }
 
     // Find the backend's link. Interface zero stands for the node's own stack.
@@ -460,7 +442,7 @@ fn try_xdp_v6_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
     } else if let Some(endpoint) = endpoint(state.target) {
         (endpoint.mac, endpoint.host_mac, endpoint.ifindex)
     } else {
-        return send_reset(&mut frame, &ip, &l4, uplink, state, Reason::NotOurEndpoint);
+        return send_reset(frame, &ip, &l4, uplink, state, Reason::NotOurEndpoint);
     };
     // The packet is counted by the node that selected its backend, so a tunnelled one has no id
     // here.
@@ -471,24 +453,25 @@ fn try_xdp_v6_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
 
     // Translate the packet for the backend.
     let dst = uplink.ipv6_prefix.map_ipv4(state.target);
-    ipv6::dnat(&mut frame, L3, &ip, &l4, dst, [state.source_port, state.target_port]).ok_or(Reason::Truncated)?;
-    ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
-    set_macs(&mut frame, dst_mac, src_mac).ok_or(Reason::Truncated)?;
+    ipv6::dnat(frame, L3, &ip, &l4, dst, [state.source_port, state.target_port]).ok_or(Reason::Truncated)?;
+    frame.decrement_hop_limit(&ip)?;
+    set_macs(frame, dst_mac, src_mac).ok_or(Reason::Truncated)?;
     // The backend's segments must fit the tunnel to the entry node. A SYN with extension headers
     // keeps its MSS.
     if l4.is_syn()
         && header.proto == Ipv6::PROTO_TCP
         && let Some(max) = mtu::lower_mss(state.entry, IPV6, uplink)
     {
-        clamp_mss(&mut frame, L3 + IPV6, max).ok_or(Reason::Truncated)?;
+        clamp_mss(frame, L3 + IPV6, max).ok_or(Reason::Truncated)?;
     }
-    Ok(if ifindex == 0 { XDP_PASS } else { redirect(ifindex) })
+    frame.repair_checksum_v6(ip.transport_offset(), l4.proto)?;
+    if ifindex == 0 { Ok(frame.send_to_stack()) } else { frame.send_to_veth(ifindex) }
 }
 
 /// Answers a packet with the ICMPv6 error or the reset that the tail call state asks for.
 #[inline(always)]
 fn send_rejection(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     l4: &Transport,
     uplink: &Uplink,
@@ -510,17 +493,16 @@ fn send_rejection(
     // quoted IPv6 header.
     let (error, counted) = error.ok_or(Reason::RingCorrupt)?;
     ipv6::put_ports_first(frame, L3, ip).ok_or(Reason::Truncated)?;
-    frame.adjust_head(-(ipv6::ERROR_HEADROOM as i32)).ok_or(Reason::AdjustRoomFailed)?;
+    frame.make_room_for_error(ipv6::ERROR_HEADROOM, ipv6::ERROR_LEN).ok_or(Reason::AdjustRoomFailed)?;
     ipv6::make_error(frame, ip, error).ok_or(Reason::AdjustRoomFailed)?;
-    frame.truncate(ipv6::ERROR_LEN).ok_or(Reason::AdjustRoomFailed)?;
     metrics::reason(counted);
-    vlan::transmit(frame)
+    frame.send_back()
 }
 
 /// Resets a connection without a backend. The reset takes the same path as replies.
 #[inline(always)]
 fn send_reset(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     l4: &Transport,
     uplink: &Uplink,
@@ -530,13 +512,14 @@ fn send_reset(
     let original_dst = VipKey { addr: state.original_dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let counted = reject_flow(Be32::default(), &original_dst, l4, reason)?;
     ipv6::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
+    frame.repair_checksum_v6(IPV6, l4.proto)?;
     frame.truncate(ipv6::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
     metrics::reset(counted, &original_dst);
 
     // Send it straight back if the packet came from the client, and through the tunnel if it came
     // from an entry node.
     if state.entry.is_zero() {
-        return vlan::reflect(frame);
+        return frame.reflect();
     }
     let outer = Outer {
         src_mac: uplink.mac,

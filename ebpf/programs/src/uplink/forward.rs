@@ -1,25 +1,19 @@
-//! The last step of a frame under XDP: into a tunnel, to a next hop, into an allocation, or to the
+//! The last step of a frame: into a tunnel, to a next hop, into an allocation, or to the
 //! node's stack.
 
 use crate::{
     shared::{
-        ip::{AF_INET, redirect},
+        ip::{AF_INET, RouteQuery, redirect},
         lookup::{self, endpoint},
+        maps::VLANS,
         telemetry::metrics,
         wireguard,
     },
-    xdp::{frame::Frame, vlan},
+    uplink::frame::{Frame, TRANSMIT},
 };
-use abi::{Be16, Be32, Endpoint, NextHop, Node, Reason, Uplink};
-use aya_ebpf::{
-    bindings::{
-        BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS,
-        bpf_fib_lookup as FibLookup,
-        xdp_action::{XDP_PASS, XDP_TX},
-    },
-    helpers::bpf_fib_lookup,
-};
-use packet::{Ipv4, Kind, L3, OUTER, Outer, Target, decrement_ttl, set_macs};
+use abi::{Be16, Be32, Endpoint, Ip6, Node, Reason, Uplink, Vlan};
+use aya_ebpf::bindings::{BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS};
+use packet::{Ipv4, Kind, L3, Outer, Target, decrement_ttl, set_macs};
 
 /// How a packet has reached this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +33,7 @@ impl Arrival {
 /// Delivers a translated packet to the backend with this address: an allocation, or the node's own
 /// stack.
 #[inline(always)]
-pub fn deliver_to(frame: &mut Frame<'_>, backend: Be32, uplink: &Uplink, arrival: Arrival) -> Result<u32, Reason> {
+pub fn deliver_to(frame: &mut impl Frame, backend: Be32, uplink: &Uplink, arrival: Arrival) -> Result<u32, Reason> {
     if backend == uplink.addr {
         return to_host(frame, uplink, arrival);
     }
@@ -48,19 +42,19 @@ pub fn deliver_to(frame: &mut Frame<'_>, backend: Be32, uplink: &Uplink, arrival
 
 /// Sends the packet into an allocation.
 #[inline(always)]
-pub fn to_endpoint(frame: &mut Frame<'_>, endpoint: Endpoint) -> Result<u32, Reason> {
+pub fn to_endpoint(frame: &mut impl Frame, endpoint: Endpoint) -> Result<u32, Reason> {
     set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
-    Ok(redirect(endpoint.ifindex))
+    frame.send_to_veth(endpoint.ifindex)
 }
 
 /// Passes the packet to the node's own stack. The stack accepts only frames that are addressed to
 /// the interface's MAC, which the inner frame of a tunnel is not.
 #[inline(always)]
-pub fn to_host(frame: &mut Frame<'_>, uplink: &Uplink, arrival: Arrival) -> Result<u32, Reason> {
+pub fn to_host(frame: &mut impl Frame, uplink: &Uplink, arrival: Arrival) -> Result<u32, Reason> {
     if arrival == Arrival::Tunnelled {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
     }
-    Ok(XDP_PASS)
+    Ok(frame.send_to_stack())
 }
 
 /// Fails if the packet may not be forwarded any further.
@@ -72,7 +66,7 @@ pub fn check_ttl(ip: &Ipv4) -> Result<(), Reason> {
 /// Encapsulates a packet that fits the tunnel, and sends it to the backend's node.
 #[inline(always)]
 pub fn send_to_node(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv4,
     uplink: &Uplink,
     node: &Node,
@@ -102,63 +96,68 @@ pub fn send_to_node(
 
 /// Puts the tunnel's headers in front of the frame, and sends it out of the uplink or to WireGuard.
 #[inline(always)]
-pub fn encapsulate(frame: &mut Frame<'_>, outer: &Outer) -> Result<u32, Reason> {
-    frame.adjust_head(-(OUTER as i32)).ok_or(Reason::AdjustRoomFailed)?;
-    packet::Bytes::put(frame, 0, outer.bytes()).ok_or(Reason::AdjustRoomFailed)?;
-    if wireguard::is_enabled() {
-        packet::Bytes::put(frame, 0, wireguard::ENCRYPT_MAC).ok_or(Reason::AdjustRoomFailed)?;
-        return Ok(redirect(wireguard::xdp_end()));
-    }
-    Ok(XDP_TX)
+pub fn encapsulate(frame: &mut impl Frame, outer: &Outer) -> Result<u32, Reason> {
+    wrap(frame, outer)?;
+    if wireguard::is_enabled() { frame.send_to_wireguard() } else { Ok(TRANSMIT) }
 }
 
-/// The next hop for a packet, by this node's routes and neighbours.
+/// Puts the tunnel's headers in front of the frame.
 #[inline(always)]
-pub fn next_hop(
-    frame: &Frame<'_>,
-    uplink: &Uplink,
-    [src, dst]: [Be32; 2],
-    proto: u8,
-) -> Result<&'static NextHop, Reason> {
+pub fn wrap(frame: &mut impl Frame, outer: &Outer) -> Result<(), Reason> {
+    frame.push_tunnel().ok_or(Reason::AdjustRoomFailed)?;
+    frame.put(0, outer.bytes()).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// Sends a finished IPv4 packet to its destination, by this node's routes and neighbours.
+#[inline(always)]
+pub fn route(frame: &mut impl Frame, uplink: &Uplink, [src, dst]: [Be32; 2], proto: u8) -> Result<u32, Reason> {
+    if let Some(action) = frame.send_by_port_interface(Ip6::MAPPED.map_ipv4(src), Ip6::MAPPED.map_ipv4(dst), uplink) {
+        return Ok(action);
+    }
     if let Some(hop) = lookup::cached_next_hop(src, dst) {
-        return Ok(hop);
+        set_macs(frame, hop.dmac, hop.smac).ok_or(Reason::Truncated)?;
+        return send_out(frame, uplink, Vlan { uplink: hop.ifindex, tag: hop.tag });
     }
 
     // Ask the kernel's forwarding table (FIB). The lookup names the uplink as the ingress
     // interface, because frames may really come in by a member of a bond or a virtual function,
     // which has no routes.
-    // SAFETY: the type has only integers and unions of them, so all zeroes is valid.
-    let mut fib: FibLookup = unsafe { core::mem::zeroed() };
+    let RouteQuery(fib) = &mut RouteQuery::empty();
     fib.family = AF_INET;
     fib.l4_protocol = proto;
     fib.ifindex = uplink.ifindex;
     fib.__bindgen_anon_3.ipv4_src = src.raw();
     fib.__bindgen_anon_4.ipv4_dst = dst.raw();
-    // SAFETY: both pointers are valid for the call, the size is the structure's.
-    let found =
-        unsafe { bpf_fib_lookup(frame.ctx().ctx.cast(), &raw mut fib, core::mem::size_of::<FibLookup>() as i32, 0) };
-    match found as u32 {
+    match frame.lookup_route(fib) {
         BPF_FIB_LKUP_RET_SUCCESS => {}
         BPF_FIB_LKUP_RET_NO_NEIGH => {
             // SAFETY: the helper replaced the destination by the next hop's address.
             metrics::unresolved(Be32::from_raw(unsafe { fib.__bindgen_anon_4.ipv4_dst }));
-            return Err(Reason::NeighbourUnresolved);
+            return frame.send_unresolved(fib.ifindex);
         }
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Reason::ForwardingDisabled),
         _ => return Err(Reason::NoRoute),
     }
-    lookup::cache_next_hop(src, dst, vlan::vlan_of(fib.ifindex), read_mac(&fib.dmac), read_mac(&fib.smac))
-        .ok_or(Reason::NoRoute)
+    let egress = vlan_of(fib.ifindex);
+    let hop =
+        lookup::cache_next_hop(src, dst, egress, read_mac(&fib.dmac), read_mac(&fib.smac)).ok_or(Reason::NoRoute)?;
+    set_macs(frame, hop.dmac, hop.smac).ok_or(Reason::Truncated)?;
+    send_out(frame, uplink, egress)
 }
 
-/// Sends the frame to a next hop, in that hop's VLAN if it has one.
+/// Sends a frame that is addressed to its next hop, in that hop's VLAN if it has one.
 #[inline(always)]
-pub fn send_out(frame: &mut Frame<'_>, uplink: &Uplink, hop: &NextHop) -> Result<u32, Reason> {
-    set_macs(frame, hop.dmac, hop.smac).ok_or(Reason::Truncated)?;
-    if hop.tag != 0 {
-        vlan::push_tag(frame, hop.tag)?;
-    }
-    Ok(if hop.ifindex == uplink.ifindex { XDP_TX } else { redirect(hop.ifindex) })
+pub fn send_out(frame: &mut impl Frame, uplink: &Uplink, egress: Vlan) -> Result<u32, Reason> {
+    frame.set_tag(egress.tag)?;
+    Ok(if egress.uplink == uplink.ifindex { TRANSMIT } else { redirect(egress.uplink) })
+}
+
+/// How programs send through an interface: directly or, for a VLAN's interface, through the uplink
+/// below it.
+#[inline(always)]
+pub fn vlan_of(ifindex: u32) -> Vlan {
+    // SAFETY: the value is copied at once; both of its words change together with the interface.
+    unsafe { VLANS.get(ifindex) }.copied().unwrap_or(Vlan { uplink: ifindex, tag: 0 })
 }
 
 /// Copies a MAC address from the stack in 16-bit reads. The compiler would join them into a

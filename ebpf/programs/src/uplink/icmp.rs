@@ -19,21 +19,18 @@ use crate::{
         maps::{NODES, TAIL_CALL_STATE},
         snat,
     },
-    xdp::{
-        forward::{Arrival, check_ttl, deliver_to, next_hop, send_out, send_to_node},
-        frame::{Frame, tail_call_with, verdict},
+    uplink::{
+        forward::{Arrival, check_ttl, deliver_to, route, send_to_node},
+        frame::{Frame, PASS, entry_points, tail_call_with},
         snat::{on_client_error, on_router_error},
-        vlan,
     },
 };
 use abi::{
     Be16, Be32, CacheEntry, NODE_SELF, PROTO_ICMP, PROTO_UDP, Reason, TailCallState, Uplink, VIP_ONLY_IPV6, VipKey,
     programs,
 };
-use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
 use packet::{
-    Bytes, ENCAP, FlowHash, GENEVE_PORT, IPV4, Inner, Ipv4, Kind, L3, OUTER, Rewrite, Skip, Target, decrement_ttl,
-    ether_type,
+    ENCAP, FlowHash, GENEVE_PORT, IPV4, Inner, Ipv4, Kind, L3, Rewrite, Skip, Target, decrement_ttl, ether_type,
     icmp::{
         ERROR_HEADROOM, ErrorRewrite, Icmp, Quoted, is_port_unreachable, make_echo_reply, mtu_of, rewrite_error,
         rewrite_quoted,
@@ -42,33 +39,31 @@ use packet::{
     parse_tunnel, rewrite_addrs,
 };
 
-/// Handles every ICMP packet that arrives at the uplink outside a tunnel.
-#[xdp(frags)]
-pub fn xdp_icmp(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_icmp(&ctx))
+entry_points! {
+    /// Handles every ICMP packet that arrives at the uplink outside a tunnel.
+    xdp_icmp, tc_in_icmp => try_icmp
 }
 
 #[inline(always)]
-fn try_xdp_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let Some(uplink) = uplink() else { return Ok(XDP_PASS) };
-    let Ok(ip) = Ipv4::parse(&frame, L3) else { return Ok(XDP_PASS) };
-    match Icmp::parse(&frame, L3, &ip) {
-        Ok(Icmp::Echo) => on_echo(&mut frame, &ip),
+fn try_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let Some(uplink) = uplink() else { return Ok(PASS) };
+    let Ok(ip) = Ipv4::parse(frame, L3) else { return Ok(PASS) };
+    match Icmp::parse(frame, L3, &ip) {
+        Ok(Icmp::Echo) => on_echo(frame, &ip),
         // A genuine error goes to the source of the packet that it quotes.
-        Ok(Icmp::Error(quoted)) if quoted.src == ip.dst => on_error(&mut frame, &ip, &quoted, uplink),
-        _ => Ok(XDP_PASS),
+        Ok(Icmp::Error(quoted)) if quoted.src == ip.dst => on_error(frame, &ip, &quoted, uplink),
+        _ => Ok(PASS),
     }
 }
 
 /// Answers an echo request to the address of a service.
 #[inline(always)]
-fn on_echo(frame: &mut Frame<'_>, ip: &Ipv4) -> Result<u32, Reason> {
+fn on_echo(frame: &mut impl Frame, ip: &Ipv4) -> Result<u32, Reason> {
     if !lookup::answers_echoes(ip.dst, VIP_ONLY_IPV6) {
-        return Ok(XDP_PASS);
+        return Ok(PASS);
     }
     make_echo_reply(frame, L3, ip).ok_or(Reason::Truncated)?;
-    vlan::reflect(frame)
+    frame.reflect()
 }
 
 /// Handles a "packet too big" error about a tunnelled frame, which means that a network between the
@@ -77,14 +72,14 @@ fn on_echo(frame: &mut Frame<'_>, ip: &Ipv4) -> Result<u32, Reason> {
 /// The quoted inner packet is taken out of the error and answered as if it had just arrived, so
 /// that its sender learns the right size.
 #[inline(always)]
-fn on_tunnel_error(frame: &mut Frame<'_>, peer: Be32) -> Result<u32, Reason> {
+fn on_tunnel_error(frame: &mut impl Frame, peer: Be32) -> Result<u32, Reason> {
     lookup::node(peer).ok_or(Reason::StrayIcmpError)?;
-    let Some(mtu) = mtu_of(frame, L3) else { return Ok(XDP_PASS) };
+    let Some(mtu) = mtu_of(frame, L3) else { return Ok(PASS) };
 
     // Strip the error's own headers, and then those of the quoted tunnel.
-    frame.adjust_head(ERROR_HEADROOM as i32).ok_or(Reason::AdjustRoomFailed)?;
+    frame.pop(ERROR_HEADROOM).ok_or(Reason::AdjustRoomFailed)?;
     let Ok(Inner { kind, target }) = parse_tunnel(frame) else { return Err(Reason::StrayIcmpError) };
-    frame.adjust_head(OUTER as i32).ok_or(Reason::AdjustRoomFailed)?;
+    frame.pop_tunnel().ok_or(Reason::AdjustRoomFailed)?;
 
     // Anybody can send such an error, so check that this node has really sent the inner packet.
     match kind {
@@ -110,7 +105,7 @@ enum QuotedClient {
 /// Whether this node really sends the quoted packet's flow to `peer`. Otherwise the error may be
 /// forged.
 #[inline(always)]
-fn is_flow_tunnelled_to(frame: &Frame<'_>, peer: Be32) -> bool {
+fn is_flow_tunnelled_to(frame: &impl Frame, peer: Be32) -> bool {
     // Read the flow from the quoted packet, which may be of either family.
     let flow = match Ipv4::read(frame, L3) {
         Ok(ip) => frame.get::<4>(L3 + IPV4).map(|ports| (ip.dst, ip.proto, ports, QuotedClient::Ipv4(ip.src))),
@@ -145,7 +140,7 @@ fn is_flow_tunnelled_to(frame: &Frame<'_>, peer: Be32) -> bool {
 
 /// Whether an allocation on this node, or the node itself, sent the quoted packet.
 #[inline(always)]
-fn is_from_this_node(frame: &Frame<'_>) -> bool {
+fn is_from_this_node(frame: &impl Frame) -> bool {
     let sender =
         Ipv4::read(frame, L3).map(|ip| ip.src).or_else(|_| Ipv6::read(frame, L3).map(|ip| ip.src.embedded_ipv4()));
     let is_own = |sender| uplink().is_some_and(|uplink| uplink.addr == sender || uplink.overlay_addr == sender);
@@ -159,7 +154,7 @@ const MTU_MIN: u32 = 576;
 /// Gives a quoted reply the addresses and ports that the backend used, so that the backend's kernel
 /// finds the socket. The reply was rewritten for the client before it went into the tunnel.
 #[inline(always)]
-fn undo_reverse_nat(frame: &mut Frame<'_>, backend: &Target, entry: Be32) -> Result<(), Reason> {
+fn undo_reverse_nat(frame: &mut impl Frame, backend: &Target, entry: Be32) -> Result<(), Reason> {
     if backend.port.is_zero() {
         // The quoted packet is an ICMP error itself, or a later fragment.
         return Err(Reason::StrayIcmpError);
@@ -218,7 +213,7 @@ impl TunnelledReply<'_> {
 /// Handles an error about a packet that left this node. Usually that was a backend's reply, so the
 /// quoted source is the flow's original destination, and the quoted destination is its client.
 #[inline(always)]
-fn on_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Result<u32, Reason> {
+fn on_error(frame: &mut impl Frame, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Result<u32, Reason> {
     if quoted.dst_port == GENEVE_PORT && quoted.proto == PROTO_UDP && ip.dst == uplink.addr {
         return on_tunnel_error(frame, quoted.dst);
     }
@@ -244,34 +239,31 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) 
     send_to_node(frame, ip, uplink, node, hash.tunnel_port(), target, Kind::Forward)
 }
 
-/// Forwards an ICMP error about a client's packet to that client. The backend's node has translated
-/// the error and tunnelled it here like any reply.
-#[xdp(frags)]
-pub fn xdp_reply_icmp(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_reply_icmp(&ctx))
+entry_points! {
+    /// Forwards an ICMP error about a client's packet to that client. The backend's node has translated
+    /// the error and tunnelled it here like any reply.
+    xdp_reply_icmp, tc_in_reply_icmp => try_reply_icmp
 }
 
 #[inline(always)]
-fn try_xdp_reply_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let ip = Ipv4::parse_any(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+fn try_reply_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     // "Port unreachable" means that the backend has stopped, so its UDP flow must select another.
-    if let Ok(Icmp::Error(quoted)) = Icmp::parse(&frame, L3, &ip)
-        && is_port_unreachable(&frame, L3)
+    if let Ok(Icmp::Error(quoted)) = Icmp::parse(frame, L3, &ip)
+        && is_port_unreachable(frame, L3)
     {
         on_port_unreachable(&quoted);
     }
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
-    let hop = next_hop(&frame, uplink, [ip.src, ip.dst], ip.proto)?;
-    decrement_ttl(&mut frame, L3).ok_or(Reason::Truncated)?;
-    send_out(&mut frame, uplink, hop)
+    decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
+    route(frame, uplink, [ip.src, ip.dst], ip.proto)
 }
 
 /// Rewrites an error for the backend that it concerns, as if the backend had talked to the client
 /// directly.
 #[inline(always)]
 fn deliver_error(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv4,
     quoted: &Quoted,
     target: Target,
@@ -296,33 +288,31 @@ fn deliver_error(
     deliver_to(frame, target.addr, uplink, Arrival::through(entry))
 }
 
-/// Handles tunnelled packets for a local backend that have no transport header of their own: ICMP
-/// errors and later fragments. The tunnel's metadata is in the tail call state.
-#[xdp(frags)]
-pub fn xdp_tunnel_icmp_frag(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_tunnel_icmp_frag(&ctx))
+entry_points! {
+    /// Handles tunnelled packets for a local backend that have no transport header of their own: ICMP
+    /// errors and later fragments. The tunnel's metadata is in the tail call state.
+    xdp_tunnel_icmp_frag, tc_in_tunnel_icmp_frag => try_tunnel_icmp_frag
 }
 
 #[inline(always)]
-fn try_xdp_tunnel_icmp_frag(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_tunnel_icmp_frag(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = TAIL_CALL_STATE.get(0).ok_or(Reason::ProgramMissing)?;
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     let target = Target { addr: state.target, port: state.target_port, proto: state.proto };
-    check_ttl(&Ipv4::parse_any(&frame, L3).map_err(|_| Reason::TunnelMalformed)?)?;
-    match Ipv4::parse(&frame, L3) {
-        Ok(ip) => match Icmp::parse(&frame, L3, &ip) {
+    check_ttl(&Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?)?;
+    match Ipv4::parse(frame, L3) {
+        Ok(ip) => match Icmp::parse(frame, L3, &ip) {
             // An ICMP error about one of the backend's replies.
             Ok(Icmp::Error(quoted)) if ip.proto == PROTO_ICMP && quoted.proto == target.proto => {
-                deliver_error(&mut frame, &ip, &quoted, target, uplink, state.entry)
+                deliver_error(frame, &ip, &quoted, target, uplink, state.entry)
             }
             _ => Err(Reason::TunnelMalformed),
         },
         Err(Skip::Fragment) => {
             // A later fragment has no ports, so only its destination address is translated.
-            let ip = Ipv4::parse_any(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
-            rewrite_addrs(&mut frame, L3, &ip, ip.src, target.addr).ok_or(Reason::Truncated)?;
-            deliver_to(&mut frame, target.addr, uplink, Arrival::Tunnelled)
+            let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+            rewrite_addrs(frame, L3, &ip, ip.src, target.addr).ok_or(Reason::Truncated)?;
+            deliver_to(frame, target.addr, uplink, Arrival::Tunnelled)
         }
         Err(_) => Err(Reason::TunnelMalformed),
     }

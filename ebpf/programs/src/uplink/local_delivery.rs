@@ -19,15 +19,13 @@ use crate::{
         mtu,
         telemetry::metrics,
     },
-    xdp::{
+    uplink::{
         forward::{Arrival, encapsulate, to_endpoint, to_host},
-        frame::{Frame, tail_call, tail_call_with, verdict},
-        vlan,
+        frame::{Frame, entry_points, tail_call, tail_call_with},
     },
 };
 use abi::{Be16, Be32, Endpoint, Reason, TailCallState, Uplink, VipKey, programs};
-use aya_ebpf::{macros::xdp, programs::XdpContext};
-use packet::{FlowHash, IPV4, Ipv4, Kind, L3, Outer, Rewrite, Target, Transport, clamp_mss, rewrite};
+use packet::{FlowHash, IPV4, Ipv4, Kind, L3, Outer, Rewrite, Target, Transport, clamp_mss};
 
 /// A packet for a backend on this node.
 pub struct Delivery {
@@ -61,7 +59,7 @@ impl Delivery {
     /// Delivers the packet at once if the flow table knows its flow or takes it at the first
     /// attempt; otherwise tail-calls the other programs.
     #[inline(always)]
-    pub fn deliver(&self, frame: &mut Frame<'_>) -> Result<u32, Reason> {
+    pub fn deliver(&self, frame: &mut impl Frame) -> Result<u32, Reason> {
         let Some(endpoint) = self.endpoint() else {
             // The allocation has left this node, so `xdp_deliver` resets the connection.
             return tail_call_with(frame, programs::DELIVER, &self.tail_call_state(Reason::NotOurEndpoint.code()));
@@ -104,7 +102,7 @@ impl Delivery {
 
     /// Delivers a packet whose flow [`xdp_admit`] has admitted.
     #[inline(always)]
-    fn deliver_admitted(&self, frame: &mut Frame<'_>, state: &TailCallState) -> Result<u32, Reason> {
+    fn deliver_admitted(&self, frame: &mut impl Frame, state: &TailCallState) -> Result<u32, Reason> {
         let endpoint = self.endpoint().ok_or(Reason::NotOurEndpoint)?;
         if self.l4.is_syn()
             && let Some(max) = self.mss_max()
@@ -134,10 +132,10 @@ impl Delivery {
     /// Translates the packet and sends it into the backend's allocation, or to the node's own
     /// stack.
     #[inline(always)]
-    fn finish(&self, frame: &mut Frame<'_>, endpoint: Endpoint, src_port: Be16) -> Result<u32, Reason> {
+    fn finish(&self, frame: &mut impl Frame, endpoint: Endpoint, src_port: Be16) -> Result<u32, Reason> {
         let Self { ip, l4, target, uplink, .. } = self;
         let translated = Rewrite { src: ip.src, dst: target.addr, src_port, dst_port: target.port };
-        rewrite(frame, L3, ip, l4, &translated).ok_or(Reason::Truncated)?;
+        frame.translate(ip, l4, &translated)?;
         if self.is_for_host() {
             to_host(frame, uplink, Arrival::through(self.entry))
         } else {
@@ -202,20 +200,18 @@ impl Delivery {
     }
 }
 
-/// Delivers a packet whose flow was admitted, or resets a connection that has no backend.
-#[xdp(frags)]
-pub fn xdp_deliver(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_deliver(&ctx))
+entry_points! {
+    /// Delivers a packet whose flow was admitted, or resets a connection that has no backend.
+    xdp_deliver, tc_in_deliver => try_deliver
 }
 
 #[inline(always)]
-fn try_xdp_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_deliver(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = TAIL_CALL_STATE.get(0).ok_or(Reason::ProgramMissing)?;
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     // The previous program has parsed this header already, so this does not fail in practice.
-    let ip = Ipv4::parse_first(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let l4 = Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?;
+    let ip = Ipv4::parse_first(frame, L3).map_err(|_| Reason::Truncated)?;
+    let l4 = Transport::parse(frame, L3, &ip).map_err(|_| Reason::Truncated)?;
     let target = Target { addr: state.target, port: state.target_port, proto: l4.proto };
     let delivery = Delivery {
         ip,
@@ -228,7 +224,7 @@ fn try_xdp_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
         selected_by: SelectedBy::EarlierProgram,
     };
     if state.reject_reason == 0 {
-        return delivery.deliver_admitted(&mut frame, state);
+        return delivery.deliver_admitted(frame, state);
     }
 
     // The packet was rejected. Only these reasons can lead to a reset.
@@ -238,39 +234,39 @@ fn try_xdp_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
         number if number == Reason::NotOurEndpoint as u32 => Reason::NotOurEndpoint,
         _ => return Err(Reason::RingCorrupt),
     };
-    send_reset(&mut frame, &delivery, reason)
+    send_reset(frame, &delivery, reason)
 }
 
-/// Inserts the flow into the flow table. It reads only the tail call state and never the frame:
-/// otherwise the verifier would explore the table's code once for each path into it.
-#[xdp(frags)]
-pub fn xdp_admit(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_admit(&ctx))
+entry_points! {
+    /// Inserts the flow into the flow table. It reads only the tail call state and never the frame:
+    /// otherwise the verifier would explore the table's code once for each path into it.
+    xdp_admit, tc_in_admit => try_admit
 }
 
 #[inline(always)]
-fn try_xdp_admit(ctx: &XdpContext) -> Result<u32, Reason> {
+fn try_admit(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state = tail_call_state()?;
     let client = state.client;
     let next = admit_flow(state, client, NextPrograms { retry: programs::ADMIT, done: programs::DELIVER })?;
-    tail_call(&Frame::new(ctx), next)
+    tail_call(frame, next)
 }
 
 /// Resets a connection without a backend, so that its client fails at once instead of timing out.
 /// The reset takes the same path as replies.
 #[inline(always)]
-fn send_reset(frame: &mut Frame<'_>, delivery: &Delivery, reason: Reason) -> Result<u32, Reason> {
+fn send_reset(frame: &mut impl Frame, delivery: &Delivery, reason: Reason) -> Result<u32, Reason> {
     let Delivery { ip, l4, uplink, .. } = delivery;
     let original_dst = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let counted = reject_flow(ip.src, &original_dst, l4, reason)?;
     packet::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
+    frame.repair_checksum(l4.proto)?;
     frame.truncate(packet::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
     metrics::reset(counted, &original_dst);
 
     // Send it straight back if the packet came from the client, and through the tunnel if it came
     // from an entry node.
     if !delivery.is_tunnelled() {
-        return vlan::reflect(frame);
+        return frame.reflect();
     }
     let outer = Outer {
         src_mac: uplink.mac,

@@ -15,55 +15,40 @@ use crate::{
     shared::{
         backend_cache::{self, Choice},
         dns_leases, host_sockets,
-        ip::redirect,
         lookup::{self, endpoint, uplink},
         maps::{BACKENDS, NODES},
         mtu, snat,
         telemetry::{events, metrics},
         wireguard,
     },
-    xdp::{
+    uplink::{
         fast_path,
-        forward::{check_ttl, next_hop, send_out, send_to_node},
-        frame::{Frame, tail_call, tail_call_with, verdict},
+        forward::{check_ttl, route, send_to_node},
+        frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
         local_delivery::{Delivery, SelectedBy, word_of_mac},
-        native_routing, vlan,
+        native_routing,
     },
 };
 use abi::{
-    Backend, Be32, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VIP_CLUSTER_IP, VIP_ONLY_IPV6, VIP_POLICY,
-    VipKey, programs,
+    Backend, Be32, NODE_SELF, PROTO_ICMP, PROTO_UDP, Reason, TailCallState, Uplink, VIP_CLUSTER_IP, VIP_ONLY_IPV6,
+    VIP_POLICY, VipKey, programs,
 };
-use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
-use core::hint::black_box;
 use packet::{
-    GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Skip, Target, Transport, decrement_ttl, ether_type,
-    ipv6::dsr_half_index, make_probe_reply, parse_tunnel, set_macs,
+    GENEVE_PORT, Inner, Ipv4, Kind, L3, Skip, Target, Transport, decrement_ttl, ether_type, ipv6::dsr_half_index,
+    is_proof_request, make_probe_reply, parse_tunnel, set_macs,
 };
 
-// Inlining is forced: the compiler would call a function this large, which costs every packet as
-// much as ten lookups.
-#[xdp(frags)]
-#[inline(always)]
-pub fn xdp_uplink(ctx: XdpContext) -> u32 {
-    run(&ctx)
-}
-
-/// The whole program, as a function that the benchmarks can wrap.
-#[inline(always)]
-pub fn run(ctx: &XdpContext) -> u32 {
-    verdict(try_xdp_uplink(ctx))
+entry_points! {
+    /// The first program.
+    xdp_uplink, tc_in_uplink => try_uplink
 }
 
 #[inline(always)]
-fn try_xdp_uplink(ctx: &XdpContext) -> Result<u32, Reason> {
-    if wireguard::is_enabled() {
-        // The fast path is skipped, because it would send its frames unencrypted. A frame with this
-        // source MAC address was decrypted and has passed this program already.
-        if packet::Bytes::get::<6>(&Frame::new(ctx), 6) == Some(wireguard::PASSED_MAC) {
-            return Ok(XDP_PASS);
-        }
-    } else if let Some(action) = fast_path::forward(&mut Frame::new(ctx)) {
+pub fn try_uplink(frame: &mut impl Frame) -> Result<u32, Reason> {
+    // With WireGuard, the fast path would send its frames unencrypted.
+    if !wireguard::is_enabled()
+        && let Some(action) = fast_path::forward(frame)
+    {
         return action;
     }
 
@@ -71,17 +56,16 @@ fn try_xdp_uplink(ctx: &XdpContext) -> Result<u32, Reason> {
     events::clear_packet();
     // Hide the context from the compiler, so that it reloads everything. Values that it shared with
     // the fast path would have to be spilled there, at a cost for every packet.
-    let ctx = &XdpContext::new(black_box(ctx.ctx));
-    let mut frame = Frame::new(ctx);
-    match classify(&mut frame)? {
+    let frame = &mut frame.opaque();
+    match classify(frame)? {
         Next::Done(action) => Ok(action),
-        Next::Deliver(delivery) => delivery.deliver(&mut frame),
+        Next::Deliver(delivery) => delivery.deliver(frame),
     }
 }
 
 /// What remains to be done with a packet once it is classified and balanced.
 pub enum Next {
-    /// Nothing remains, and this is the XDP action.
+    /// Nothing remains, and this is the action.
     Done(u32),
     /// The packet is for a local backend. Packets from clients and from other nodes both end here,
     /// so that the verifier explores the delivery only once.
@@ -91,10 +75,10 @@ pub enum Next {
 /// Parses the headers, and hands the frame to the code for its kind. Rare kinds have their own
 /// programs.
 #[inline(always)]
-fn classify(frame: &mut Frame<'_>) -> Result<Next, Reason> {
+fn classify(frame: &mut impl Frame) -> Result<Next, Reason> {
     match ether_type(frame) {
         Ok(()) => {}
-        Err(Skip::Ipv6) => return Ok(Next::Done(tail_call(frame, programs::V6).unwrap_or(XDP_PASS))),
+        Err(Skip::Ipv6) => return Ok(Next::Done(tail_call(frame, programs::V6).unwrap_or(PASS))),
         Err(Skip::Vlan) => return Ok(tail_call_or_pass(frame, programs::VLAN)),
         Err(skip) => return pass(skip),
     }
@@ -118,22 +102,22 @@ fn classify(frame: &mut Frame<'_>) -> Result<Next, Reason> {
     }
     match uplink() {
         Some(uplink) if uplink.addr == ip.dst => on_tunnel(frame, &ip, uplink),
-        _ => Ok(Next::Done(XDP_PASS)),
+        _ => Ok(Next::Done(PASS)),
     }
 }
 
 /// The program to call for a rare kind of packet: `program`, unless the packet is natively routed
 /// to an allocation and so is for no service.
 #[inline(always)]
-fn unless_routed(frame: &Frame<'_>, program: u32) -> u32 {
+fn unless_routed(frame: &impl Frame, program: u32) -> u32 {
     if native_routing::is_routed(frame) { programs::ROUTED } else { program }
 }
 
 /// Tail-calls a program for a rare kind of packet. If it is not loaded, the frame goes to the
 /// network stack.
 #[inline(always)]
-fn tail_call_or_pass(frame: &Frame<'_>, program: u32) -> Next {
-    Next::Done(tail_call(frame, program).unwrap_or(XDP_PASS))
+fn tail_call_or_pass(frame: &impl Frame, program: u32) -> Next {
+    Next::Done(tail_call(frame, program).unwrap_or(PASS))
 }
 
 /// The verdict on a frame that could not be parsed. It goes to the stack in each case, and an `Err`
@@ -141,7 +125,7 @@ fn tail_call_or_pass(frame: &Frame<'_>, program: u32) -> Next {
 #[inline(always)]
 fn pass(skip: Skip) -> Result<Next, Reason> {
     match skip {
-        Skip::NotIpv4 | Skip::Ipv6 | Skip::Transport => Ok(Next::Done(XDP_PASS)),
+        Skip::NotIpv4 | Skip::Ipv6 | Skip::Transport => Ok(Next::Done(PASS)),
         Skip::Vlan => Err(Reason::Vlan),
         Skip::Truncated => Err(Reason::Truncated),
         Skip::Options => Err(Reason::Ipv4Options),
@@ -151,21 +135,23 @@ fn pass(skip: Skip) -> Result<Next, Reason> {
 
 /// Handles a packet from a client, which may be for a service.
 #[inline(always)]
-fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Reason> {
+fn on_client(frame: &mut impl Frame, ip: Ipv4, l4: Transport) -> Result<Next, Reason> {
     let key = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&key) else {
         // The packet is for no service, but another program may want it.
         return Ok(if native_routing::is_routed(frame) {
             tail_call_or_pass(frame, programs::ROUTED)
+        } else if is_proof_request(frame, &l4) {
+            tail_call_or_pass(frame, programs::PROOF)
         } else if snat::is_snat_port(l4.dst_port) {
             tail_call_or_pass(frame, programs::SNAT_REPLY)
         } else if !l4.is_tcp() && dns_leases::is_listener(ip.dst, l4.dst_port) {
             tail_call_or_pass(frame, programs::DNS)
         } else {
-            Next::Done(XDP_PASS)
+            Next::Done(PASS)
         });
     };
-    let Some(uplink) = uplink() else { return Ok(Next::Done(XDP_PASS)) };
+    let Some(uplink) = uplink() else { return Ok(Next::Done(PASS)) };
     events::set_packet(ip.src, ip.dst, &l4);
 
     // Policies, VIPs and ports that the host listens on need checks for which this program has no
@@ -181,7 +167,7 @@ fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Rea
 /// Sends the packet to the selected backend, or tail-calls the program that rejects it.
 #[inline(always)]
 pub fn load_balance(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: Ipv4,
     l4: Transport,
     uplink: &'static Uplink,
@@ -226,11 +212,11 @@ pub fn load_balance(
     // tunnel's headers name the backend.
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let mtu = mtu::inner(node.mtu(uplink));
-    if ip.total_len as u32 > mtu {
+    if frame.exceeds(ip.total_len as u32, mtu) {
         let state = TailCallState { reject_reason: Reason::TooBig.code(), mtu, ..TailCallState::default() };
         return tail_call_with(frame, programs::ICMP_ERROR, &state).map(Next::Done);
     }
-    let kind = if is_dsr { Kind::ForwardDsr } else { Kind::Forward };
+    let kind = if is_dsr && frame.allows_dsr(uplink) { Kind::ForwardDsr } else { Kind::Forward };
     let action = send_to_node(frame, &ip, uplink, node, choice.hash.tunnel_port(), target, kind)?;
     metrics::backend(choice.id, ip.total_len, choice.is_new_flow);
     Ok(Next::Done(action))
@@ -239,7 +225,7 @@ pub fn load_balance(
 /// Tail-calls the SNAT program, for backends that see this node as their client.
 #[inline(always)]
 fn to_external(
-    frame: &Frame<'_>,
+    frame: &impl Frame,
     ip: &Ipv4,
     l4: &Transport,
     choice: &Choice,
@@ -263,30 +249,32 @@ fn to_external(
 /// Tail-calls the program that sends a reset or an ICMP error. `reject_reason` is a
 /// [`Reason::code`].
 #[inline(always)]
-fn reject(frame: &Frame<'_>, program: u32, reject_reason: u32) -> Result<Next, Reason> {
+fn reject(frame: &impl Frame, program: u32, reject_reason: u32) -> Result<Next, Reason> {
     tail_call_with(frame, program, &TailCallState { reject_reason, ..TailCallState::default() }).map(Next::Done)
 }
 
 /// Handles a UDP packet to the tunnel port, which may come from another node.
 #[inline(always)]
-fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Result<Next, Reason> {
+fn on_tunnel(frame: &mut impl Frame, outer: &Ipv4, uplink: &'static Uplink) -> Result<Next, Reason> {
+    frame.pull_inner_headers();
     // Other software may use such tunnels as well: their frames go to the network stack.
-    let Ok(inner) = parse_tunnel(frame) else { return Ok(Next::Done(XDP_PASS)) };
+    let Ok(inner) = parse_tunnel(frame) else { return Ok(Next::Done(PASS)) };
     lookup::node(outer.src).ok_or(Reason::TunnelPeerUnknown)?;
     // Agents probe each other's tunnels. A probe carries no packet, so it is answered even if it
     // was not encrypted.
     if matches!(inner.kind, Kind::Probe) {
         make_probe_reply(frame).ok_or(Reason::Truncated)?;
-        return vlan::transmit(frame).map(Next::Done);
+        frame.repair_checksum(PROTO_UDP)?;
+        return frame.send_back().map(Next::Done);
     }
-    if wireguard::is_enabled() && frame.ingress_ifindex() != wireguard::xdp_end() {
+    if wireguard::is_enabled() && !frame.was_decrypted() {
         return Err(Reason::TunnelUnencrypted);
     }
 
     // Decapsulate, after saving what is needed of the outer Ethernet header.
     let neighbour = word_of_mac(packet::Bytes::get::<6>(frame, 6).ok_or(Reason::Truncated)?);
     let half = dsr_half_index(frame);
-    frame.adjust_head(OUTER as i32).ok_or(Reason::AdjustRoomFailed)?;
+    frame.pop_tunnel().ok_or(Reason::AdjustRoomFailed)?;
     match ether_type(frame) {
         Ok(()) => {}
         Err(Skip::Ipv6) => {
@@ -313,7 +301,7 @@ fn tunnel_state(Inner { kind, target }: Inner, entry: Be32, neighbour: u64) -> T
 /// Handles a client's packet for the local backend that the entry node chose.
 #[inline(always)]
 fn on_forward(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     Inner { kind, target }: Inner,
     uplink: &'static Uplink,
     entry: Be32,
@@ -344,38 +332,35 @@ fn on_forward(
 /// Forwards a tunnelled reply to its client. The backend's node has translated it, so this node
 /// needs no state, only a route.
 #[inline(always)]
-fn on_reply(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
+fn on_reply(frame: &mut impl Frame, uplink: &Uplink) -> Result<u32, Reason> {
     let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     check_ttl(&ip)?;
     if ip.proto == PROTO_ICMP {
         return tail_call(frame, programs::REPLY_ICMP);
     }
-    let hop = match next_hop(frame, uplink, [ip.src, ip.dst], ip.proto) {
-        // The client is a process of this node, whose socket has waited for a service at zero.
-        Err(_) if ip.dst == uplink.overlay_addr => {
-            set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
-            return Ok(XDP_PASS);
-        }
-        found => found?,
-    };
+    // The client is a process of this node, whose socket has waited for a service at zero.
+    if ip.dst == uplink.overlay_addr {
+        set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
+        return Ok(frame.send_to_stack());
+    }
     decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
-    send_out(frame, uplink, hop)
+    route(frame, uplink, [ip.src, ip.dst], ip.proto)
 }
 
 /// Delivers a packet from another node's allocation to an allocation here, or to this node itself.
 #[inline(always)]
-fn on_plain(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
+fn on_plain(frame: &mut impl Frame, uplink: &Uplink) -> Result<u32, Reason> {
     let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     check_ttl(&ip)?;
     if let Some(endpoint) = endpoint(ip.dst) {
         decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
         set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
-        return Ok(redirect(endpoint.ifindex));
+        return frame.send_to_veth(endpoint.ifindex);
     }
     if ip.dst == uplink.overlay_addr || ip.dst == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         metrics::reason(Reason::TunnelToHost);
-        return Ok(XDP_PASS);
+        return Ok(frame.send_to_stack());
     }
     Err(Reason::NotOurEndpoint)
 }

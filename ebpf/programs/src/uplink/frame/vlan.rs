@@ -1,4 +1,6 @@
-//! Frames with a VLAN tag. A tag that only carries a priority is removed for good. The tag of a
+//! Frames with a VLAN tag, under XDP. Under TC, the kernel keeps the tag beside the packet.
+//!
+//! A tag that only carries a priority is removed for good. The tag of a
 //! VLAN is removed while the frame is processed, and added again to what goes back into the VLAN:
 //! an answer to the sender, or the frame itself if it is for the network stack.
 //!
@@ -11,17 +13,20 @@
 //! the VLAN ([`abi::Vlan`]).
 
 use crate::{
-    shared::maps::{TAG, VLANS},
-    xdp::frame::{Frame, tail_call, verdict},
+    shared::maps::TAG,
+    uplink::frame::{
+        tail_call,
+        xdp::{XdpFrame, verdict},
+    },
 };
-use abi::{Reason, Vlan, programs};
+use abi::{Reason, programs};
 use aya_ebpf::{
     bindings::xdp_action::{XDP_PASS, XDP_TX},
     macros::xdp,
     programs::XdpContext,
 };
 use core::hint::black_box;
-use packet::{Bytes, put_tag, swap_macs, without_tags};
+use packet::{Bytes, put_tag, without_tags};
 
 /// Strips the frame's tag, runs `xdp_uplink` on it, and restores the tag if the frame goes to the
 /// stack.
@@ -32,7 +37,7 @@ pub fn xdp_vlan(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn try_xdp_vlan(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+    let mut frame = XdpFrame::new(ctx);
     let untagged = without_tags(&frame).ok_or(Reason::Vlan)?;
     frame
         .adjust_head(untagged.removed_len as i32)
@@ -63,38 +68,22 @@ fn try_xdp_vlan(ctx: &XdpContext) -> Result<u32, Reason> {
 /// that only this function's own verdict can come back.
 #[inline(never)]
 fn recirculate(ctx: &XdpContext) -> u32 {
-    black_box(verdict(tail_call(&Frame::new(ctx), programs::RECIRCULATE)))
+    black_box(verdict(tail_call(&XdpFrame::new(ctx), programs::RECIRCULATE)))
 }
 
 /// Adds a VLAN tag to the frame.
 #[inline(always)]
-pub fn push_tag(frame: &mut Frame<'_>, tag: u32) -> Result<(), Reason> {
+pub fn push_tag(frame: &mut XdpFrame, tag: u32) -> Result<(), Reason> {
     frame.adjust_head(-(packet::TAG as i32)).and_then(|()| put_tag(frame, tag)).ok_or(Reason::AdjustRoomFailed)
 }
 
-/// Sends the frame, which has been turned into a reply, back to its sender in the VLAN that it came
-/// from.
+/// Sends the frame back out of the uplink, in the VLAN that it came from.
 #[inline(always)]
-pub fn reflect(frame: &mut Frame<'_>) -> Result<u32, Reason> {
-    swap_macs(frame).ok_or(Reason::Truncated)?;
-    transmit(frame)
-}
-
-/// As [`reflect`], for a frame whose MAC addresses are set already.
-#[inline(always)]
-pub fn transmit(frame: &mut Frame<'_>) -> Result<u32, Reason> {
+pub fn transmit(frame: &mut XdpFrame) -> Result<u32, Reason> {
     // SAFETY: this is a per-CPU value, copied at once.
     let tag = TAG.get_ptr(0).map_or(0, |tag| unsafe { *tag });
     if tag != 0 {
         push_tag(frame, tag)?;
     }
     Ok(XDP_TX)
-}
-
-/// How programs send through an interface: directly or, for a VLAN's interface, through the uplink
-/// below it.
-#[inline(always)]
-pub fn vlan_of(ifindex: u32) -> Vlan {
-    // SAFETY: the value is copied at once; both of its words change together with the interface.
-    unsafe { VLANS.get(ifindex) }.copied().unwrap_or(Vlan { uplink: ifindex, tag: 0 })
 }

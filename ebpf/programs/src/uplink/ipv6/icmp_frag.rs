@@ -1,5 +1,5 @@
 //! IPv6 packets without ports: ICMPv6 and fragments. They take the same ways as their IPv4
-//! counterparts in `xdp::icmp` and `xdp::fragment`.
+//! counterparts in `uplink::icmp` and `uplink::fragment`.
 
 use crate::{
     shared::{
@@ -7,26 +7,20 @@ use crate::{
         backend_cache::{self, on_port_unreachable_v6},
         external_addrs,
         flow_table::ClientFlow,
-        ip::redirect,
         lookup::{self, endpoint, uplink_v6},
         maps::{BACKENDS, FRAGMENTS, NODES},
         telemetry::metrics,
     },
-    xdp::{
-        frame::{Frame, tail_call, verdict},
+    uplink::{
+        frame::{Frame, PASS, entry_points, tail_call},
         ipv6::{load_balance, parse_transport, send_routed, send_to_node_v6, snat},
-        vlan,
     },
 };
 use abi::{
     BACKEND_EXTERNAL, Be32, Fragment, FragmentKey, NODE_SELF, Reason, TailCallState, Uplink, VIP_ONLY_IPV4, VipKey,
     programs,
 };
-use aya_ebpf::{
-    bindings::{BPF_ANY, xdp_action::XDP_PASS},
-    macros::xdp,
-    programs::XdpContext,
-};
+use aya_ebpf::bindings::BPF_ANY;
 use core::hint::black_box;
 use packet::{
     ENCAP, FlowHash, Kind, L3, Target,
@@ -40,26 +34,24 @@ use packet::{
     set_macs,
 };
 
-/// Answers ICMPv6 echo requests to services, and forwards errors about their replies.
-#[xdp(frags)]
-pub fn xdp_v6_icmp(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_icmp(&ctx))
+entry_points! {
+    /// Answers ICMPv6 echo requests to services, and forwards errors about their replies.
+    xdp_v6_icmp, tc_in_v6_icmp => try_v6_icmp
 }
 
 #[inline(always)]
-fn try_xdp_v6_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
-    let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let Some(original_dst) = external_addrs::ipv4_key(uplink, ip.dst) else { return Ok(XDP_PASS) };
-    match Icmp::parse(&frame, L3, &ip) {
+fn try_v6_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let Some(uplink) = uplink_v6() else { return Ok(PASS) };
+    let ip = Ipv6::parse(frame, L3).map_err(|_| Reason::Truncated)?;
+    let Some(original_dst) = external_addrs::ipv4_key(uplink, ip.dst) else { return Ok(PASS) };
+    match Icmp::parse(frame, L3, &ip) {
         Icmp::Echo if lookup::answers_echoes(original_dst, VIP_ONLY_IPV4) => {
-            make_echo_reply(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
-            vlan::reflect(&mut frame)
+            make_echo_reply(frame, L3, &ip).ok_or(Reason::Truncated)?;
+            frame.reflect()
         }
         // A genuine error goes to the source of the packet that it quotes.
-        Icmp::Error(quoted) if quoted.src == ip.dst => on_error(&mut frame, &ip, &quoted, original_dst, uplink),
-        _ => Ok(XDP_PASS),
+        Icmp::Error(quoted) if quoted.src == ip.dst => on_error(frame, &ip, &quoted, original_dst, uplink),
+        _ => Ok(PASS),
     }
 }
 
@@ -67,7 +59,7 @@ fn try_xdp_v6_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
 /// and the quoted destination is its client.
 #[inline(always)]
 fn on_error(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     quoted: &Quoted,
     original_dst: Be32,
@@ -76,7 +68,7 @@ fn on_error(
     let key = VipKey { addr: original_dst, port: quoted.src_port, proto: quoted.proto, pad: 0 };
     let Some(vip) = lookup::frontend(&key) else {
         // It may be about a packet that this node has translated for a client.
-        return Ok(tail_call(frame, programs::V6_SNAT_REPLY).unwrap_or(XDP_PASS));
+        return Ok(tail_call(frame, programs::V6_SNAT_REPLY).unwrap_or(PASS));
     };
     if ip.hop_limit <= 1 {
         return Err(Reason::TtlExpired);
@@ -111,7 +103,7 @@ fn on_error(
 /// directly.
 #[inline(always)]
 fn deliver_error(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     quoted: &Quoted,
     original_dst: Be32,
@@ -139,42 +131,40 @@ fn deliver_error(
 
 /// Delivers a packet that is addressed to a backend on this node.
 #[inline(always)]
-fn deliver_to(frame: &mut Frame<'_>, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
-    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+fn deliver_to(frame: &mut impl Frame, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
+    frame.decrement_hop_limit(ip)?;
     if backend == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
-        return Ok(XDP_PASS);
+        return Ok(frame.send_to_stack());
     }
     let endpoint = endpoint(backend).ok_or(Reason::NotOurEndpoint)?;
     set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
-    Ok(redirect(endpoint.ifindex))
+    frame.send_to_veth(endpoint.ifindex)
 }
 
-/// Handles every IPv6 fragment that arrives at the uplink outside a tunnel.
-#[xdp(frags)]
-pub fn xdp_v6_fragment(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_fragment(&ctx))
+entry_points! {
+    /// Handles every IPv6 fragment that arrives at the uplink outside a tunnel.
+    xdp_v6_fragment, tc_in_v6_fragment => try_v6_fragment
 }
 
 #[inline(always)]
-fn try_xdp_v6_fragment(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
-    let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
-    let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    let Some(original_dst) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(XDP_PASS) };
+fn try_v6_fragment(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let Some(uplink) = uplink_v6() else { return Ok(PASS) };
+    let header = Ipv6::parse(frame, L3).map_err(|_| Reason::Truncated)?;
+    let Some(original_dst) = external_addrs::ipv4_key(uplink, header.dst) else { return Ok(PASS) };
     // A fragment header behind other extension headers is not looked for.
-    let fragment = FragmentHeader::parse(&frame, L3, &header).ok_or(Reason::Fragment)?;
+    let fragment = FragmentHeader::parse(frame, L3, &header).ok_or(Reason::Fragment)?;
     let key = fragment.key(&header, uplink.seed);
     if !fragment.first {
-        return on_later_fragment(&mut frame, &header, key, original_dst, uplink);
+        return on_later_fragment(frame, &header, key, original_dst, uplink);
     }
 
     // Balance the first fragment, and record its backend for the later ones. The compiler knows
     // that the packet is long enough; without `black_box` it would remove a bounds check that the
     // verifier needs.
     let header = Ipv6 { total_len: black_box(header.total_len), ..header };
-    let (ip, l4) = parse_transport(&header, &frame).map_err(|_| Reason::Fragment)?;
-    load_balance(&mut frame, &ip, &l4, original_dst, uplink, |backend| {
+    let (ip, l4) = parse_transport(&header, frame).map_err(|_| Reason::Fragment)?;
+    load_balance(frame, &ip, &l4, original_dst, uplink, |backend| {
         let _ = FRAGMENTS.insert(key, Fragment { backend, ..Fragment::default() }, BPF_ANY as u64);
     })
 }
@@ -182,7 +172,7 @@ fn try_xdp_v6_fragment(ctx: &XdpContext) -> Result<u32, Reason> {
 /// Sends a later fragment to where the first fragment of its datagram went.
 #[inline(always)]
 fn on_later_fragment(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     key: FragmentKey,
     original_dst: Be32,
@@ -208,6 +198,7 @@ fn on_later_fragment(
     // destination, and translates that itself.
     let is_local = backend.node == NODE_SELF;
     let dst = uplink.ipv6_prefix.map_ipv4(if is_local { backend.addr } else { original_dst });
+    frame.discard_received_sum();
     put_destination(frame, L3, dst).ok_or(Reason::Truncated)?;
     if is_local {
         return deliver_to(frame, ip, backend.addr, uplink);
@@ -223,23 +214,21 @@ fn on_later_fragment(
     send_to_node_v6(frame, ip, uplink, node, hash, Kind::Forward, target)
 }
 
-/// Handles tunnelled packets without a transport header of their own. The tunnel's metadata is in
-/// the tail call state.
-#[xdp(frags)]
-pub fn xdp_v6_tunnel_icmp_frag(ctx: XdpContext) -> u32 {
-    verdict(try_xdp_v6_tunnel_icmp_frag(&ctx))
+entry_points! {
+    /// Handles tunnelled packets without a transport header of their own. The tunnel's metadata is in
+    /// the tail call state.
+    xdp_v6_tunnel_icmp_frag, tc_in_v6_tunnel_icmp_frag => try_v6_tunnel_icmp_frag
 }
 
 #[inline(always)]
-fn try_xdp_v6_tunnel_icmp_frag(ctx: &XdpContext) -> Result<u32, Reason> {
-    let mut frame = Frame::new(ctx);
+fn try_v6_tunnel_icmp_frag(frame: &mut impl Frame) -> Result<u32, Reason> {
     let state: &TailCallState = tail_call_state()?;
     let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
-    let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
-    match Icmp::parse(&frame, L3, &ip) {
-        Icmp::Error(quoted) => on_tunnelled_error(&mut frame, &ip, &quoted, state, uplink),
-        _ if FragmentHeader::parse(&frame, L3, &ip).is_some_and(|fragment| !fragment.first) => {
-            on_tunnelled_later_fragment(&mut frame, &ip, state, uplink)
+    let ip = Ipv6::parse(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+    match Icmp::parse(frame, L3, &ip) {
+        Icmp::Error(quoted) => on_tunnelled_error(frame, &ip, &quoted, state, uplink),
+        _ if FragmentHeader::parse(frame, L3, &ip).is_some_and(|fragment| !fragment.first) => {
+            on_tunnelled_later_fragment(frame, &ip, state, uplink)
         }
         _ => Err(Reason::TunnelMalformed),
     }
@@ -247,7 +236,7 @@ fn try_xdp_v6_tunnel_icmp_frag(ctx: &XdpContext) -> Result<u32, Reason> {
 
 #[inline(always)]
 fn on_tunnelled_error(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     quoted: &Quoted,
     state: &TailCallState,
@@ -262,7 +251,7 @@ fn on_tunnelled_error(
         let external = external_addrs::to_external(uplink, ip.src);
         let new_quote = Quoted { dst: external, ..*quoted };
         rewrite_error(frame, L3, ip, quoted, [external, ip.dst], &new_quote).ok_or(Reason::Truncated)?;
-        ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+        frame.decrement_hop_limit(ip)?;
         return send_routed(frame, ip, external, uplink);
     }
 
@@ -277,7 +266,7 @@ fn on_tunnelled_error(
 /// Takes the same two ways as [`on_tunnelled_error`].
 #[inline(always)]
 fn on_tunnelled_later_fragment(
-    frame: &mut Frame<'_>,
+    frame: &mut impl Frame,
     ip: &Ipv6,
     state: &TailCallState,
     uplink: &Uplink,
@@ -285,9 +274,10 @@ fn on_tunnelled_later_fragment(
     if state.kind == Kind::Reply as u32 {
         let external = external_addrs::to_external(uplink, ip.src);
         put_source(frame, L3, external).ok_or(Reason::Truncated)?;
-        ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+        frame.decrement_hop_limit(ip)?;
         return send_routed(frame, ip, external, uplink);
     }
+    frame.discard_received_sum();
     put_destination(frame, L3, uplink.ipv6_prefix.map_ipv4(state.target)).ok_or(Reason::Truncated)?;
     deliver_to(frame, ip, state.target, uplink)
 }

@@ -1,0 +1,111 @@
+//! Finds the machine's interfaces that the firewall rules have to know, besides our own.
+
+use super::listing::find;
+use super::tracking::dump_request;
+use crate::Network;
+use crate::message::dump;
+use ipnet::Ipv4Net;
+use nix::ifaddrs::InterfaceAddress;
+use nix::net::if_::InterfaceFlags;
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+// linux/rtnetlink.h, linux/if_link.h
+const NEW_LINK: u16 = 16;
+const GET_LINK: u16 = 18;
+const LINK_HEADER: usize = 16;
+const LINK_NAME: u16 = 3;
+const LINK_INFO: u16 = 18;
+const INFO_KIND: u16 = 1;
+
+/// If these change, the rules have to be written again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OtherLinks {
+    /// The interfaces at which replies to allocations may arrive. Empty while there is no allocation to need them.
+    pub(crate) with_ipv4: BTreeSet<String>,
+    pub(crate) with_ipv6: BTreeSet<String>,
+    bridges: BTreeSet<String>,
+}
+
+impl Network {
+    pub fn other_links(&self) -> OtherLinks {
+        let mut links = OtherLinks { bridges: bridges(), ..OtherLinks::default() };
+        if self.needs_masquerade() {
+            for (address, link) in machine_addresses() {
+                let of_family = if address.is_ipv4() { &mut links.with_ipv4 } else { &mut links.with_ipv6 };
+                of_family.insert(link);
+            }
+        }
+        links
+    }
+}
+
+/// The addresses by which this machine reaches others, each with its interface. Those of nodes' own interfaces are left out.
+pub fn machine_addresses() -> Vec<(IpAddr, String)> {
+    let all = nix::ifaddrs::getifaddrs().inspect_err(|error| tracing::warn!(%error, "failed to list the addresses"));
+    let mut found = Vec::new();
+    for entry in all.into_iter().flatten() {
+        // An IPv4 address may have a label, such as `eth0:1`.
+        let link = entry.interface_name.split(':').next().unwrap_or_default();
+        if entry.flags.contains(InterfaceFlags::IFF_LOOPBACK) || is_of_node(link) {
+            continue;
+        }
+        let Some(address) = entry.address else { continue };
+        if let Some(ipv4) = address.as_sockaddr_in() {
+            found.push((ipv4.ip().into(), link.to_owned()));
+        } else if let Some(ipv6) = address.as_sockaddr_in6().filter(|ipv6| !ipv6.ip().is_unicast_link_local()) {
+            found.push((ipv6.ip().into(), link.to_owned()));
+        }
+    }
+    found
+}
+
+/// Whether the interface exists, but is down or has no carrier.
+pub fn is_link_down(name: &str) -> bool {
+    entries_of(name).any(|entry| !entry.flags.contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING))
+}
+
+/// Another interface in a subnet of the uplink that answers ARP for the uplink's addresses, as Linux does by default.
+pub fn arp_competitor(uplink: &str) -> Option<String> {
+    let subnets = ipv4_subnets(uplink);
+    let is_unset = |link: &str, name: &str| {
+        std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{link}/{name}")).is_ok_and(|value| value.trim() == "0")
+    };
+    for (address, link) in machine_addresses() {
+        if let IpAddr::V4(address) = address
+            && link != uplink
+            && subnets.iter().any(|subnet| subnet.contains(&address))
+            && ["arp_ignore", "arp_filter"].iter().all(|name| is_unset("all", name) && is_unset(&link, name))
+        {
+            return Some(link);
+        }
+    }
+    None
+}
+
+pub fn ipv4_subnets(name: &str) -> Vec<Ipv4Net> {
+    let subnet = |entry: InterfaceAddress| {
+        Ipv4Net::with_netmask(entry.address?.as_sockaddr_in()?.ip(), entry.netmask?.as_sockaddr_in()?.ip()).ok()
+    };
+    entries_of(name).filter_map(subnet).collect()
+}
+
+fn entries_of(name: &str) -> impl Iterator<Item = InterfaceAddress> {
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter(move |entry| entry.interface_name == name)
+}
+
+pub(super) fn bridges() -> BTreeSet<String> {
+    let listed = dump(NETLINK_ROUTE, &dump_request(GET_LINK), NEW_LINK, |link: &[u8]| {
+        let attributes = link.get(LINK_HEADER..)?;
+        let name = find(attributes, &[LINK_NAME])?.strip_suffix(b"\0")?;
+        (find(attributes, &[LINK_INFO, INFO_KIND])? == b"bridge\0").then(|| String::from_utf8_lossy(name).into_owned())
+    });
+    listed.inspect_err(|error| tracing::warn!(%error, "failed to list the bridges")).into_iter().flatten().collect()
+}
+
+/// Whether the name begins like those of any node's interfaces: `mc`, and four digits of its id.
+fn is_of_node(link: &str) -> bool {
+    let digits = link.strip_prefix("mc").and_then(|rest| rest.get(..4));
+    digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
