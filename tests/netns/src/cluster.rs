@@ -68,6 +68,9 @@ pub struct Node {
     pub name: String,
     pub machine: Machine,
     pub address: String,
+    pub uplink: &'static str,
+    /// Further HCL for the `client` block of its next agent.
+    pub settings: &'static str,
     pub agent: Option<Process>,
 }
 
@@ -120,6 +123,15 @@ fn enable_ipv6(machine: &Machine, interface: &str, address: &str) -> Result<()> 
     machine.sh(&format!("ip addr add {address}/64 dev {interface} nodad")).map(drop)
 }
 
+/// Gives an interface on a segment its addresses and default routes.
+fn configure(machine: &Machine, interface: &str, address: &str) -> Result<()> {
+    let gateway = Segment::of(address).gateway;
+    machine.sh(&format!("ip addr add {address}/24 dev {interface}"))?;
+    machine.sh(&format!("ip route add default via {gateway}"))?;
+    enable_ipv6(machine, interface, &ipv6_counterpart(address))?;
+    machine.sh(&format!("ip -6 route add default via {}", ipv6_counterpart(gateway))).map(drop)
+}
+
 impl Cluster {
     /// Creates machines and links, but starts nothing of ours.
     pub fn create(purpose: &str, options: ClusterOptions) -> Result<Cluster> {
@@ -161,7 +173,7 @@ impl Cluster {
             let name = format!("n{number}");
             let address = format!("10.{net}.0.{}", 10 + number);
             let machine = cluster.member(&name, &address)?;
-            cluster.nodes.push(Node { name, machine, address, agent: None });
+            cluster.nodes.push(Node { name, machine, address, uplink: "eth0", settings: "", agent: None });
         }
         Ok(cluster)
     }
@@ -201,19 +213,32 @@ impl Cluster {
     }
 
     fn connect(&self, machine: &Machine, name: &str, address: &str) -> Result<()> {
-        let Segment { bridge, gateway, .. } = Segment::of(address);
         wire(machine, "eth0", &self.router, name)?;
-        self.router.sh(&format!("ip link set {name} master {bridge}"))?;
-        machine.sh(&format!("ip addr add {address}/24 dev eth0"))?;
-        machine.sh(&format!("ip route add default via {gateway}"))?;
-        enable_ipv6(machine, "eth0", &ipv6_counterpart(address))?;
-        machine.sh(&format!("ip -6 route add default via {}", ipv6_counterpart(gateway))).map(drop)
+        self.router.sh(&format!("ip link set {name} master {}", Segment::of(address).bridge))?;
+        configure(machine, "eth0", address)
+    }
+
+    /// Moves a node's addresses to a bridge `vmbr0` on top of its `eth0`.
+    pub fn use_bridge_as_uplink(&mut self, node: usize) -> Result<()> {
+        let Node { machine, address, uplink, .. } = &mut self.nodes[node];
+        machine.sh("ip addr flush dev eth0")?;
+        machine.sh("sysctl -qw net.ipv6.conf.eth0.disable_ipv6=1")?;
+        machine.sh(&format!("ip link add vmbr0 up address 02:00:00:00:00:{node:02} type bridge"))?;
+        machine.sh("ip link set eth0 master vmbr0")?;
+        *uplink = "vmbr0";
+        configure(machine, uplink, address)
     }
 
     /// Gives a node that has lost its interface a new one with the same name and address.
     pub fn replace_uplink(&self, node: usize) -> Result<()> {
         let Node { name, machine, address, .. } = &self.nodes[node];
         self.connect(machine, name, address)
+    }
+
+    /// Lets a machine's link carry merged segments and unfinished checksums, as veths do by default.
+    pub fn enable_offloads(&self, machine: &Machine) -> Result<()> {
+        machine.sh("ethtool -K eth0 tx on")?;
+        self.router.sh(&format!("ethtool -K {} tx on", machine.name())).map(drop)
     }
 
     /// Attaches a foreign XDP program to a node's uplink.
@@ -346,7 +371,12 @@ impl Cluster {
         if self.binary.is_none() {
             words.extend(["--config", &no_pressure]);
         }
-        words.extend(["--advertise", &node.address, "--uplink", "eth0", "--pin-root", &pin_root]);
+        let own_settings = format!("{data_dir}-client.hcl");
+        if !node.settings.is_empty() {
+            fs::write(&own_settings, format!("client {{\n{}\n}}\n", node.settings))?;
+            words.extend(["--config", &own_settings]);
+        }
+        words.extend(["--advertise", &node.address, "--uplink", node.uplink, "--pin-root", &pin_root]);
         let zone = format!("zone={}", Segment::of(&node.address).zone);
         words.extend(["--meta", &zone]);
         words.extend(token.iter().flat_map(|token| ["--token", *token]));

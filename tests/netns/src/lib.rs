@@ -31,6 +31,7 @@ mod lab;
 mod link;
 mod machine;
 pub mod mesh;
+pub mod paths;
 mod process;
 pub mod prometheus;
 pub mod scenarios;

@@ -14,8 +14,9 @@ use std::time::Duration;
 pub(super) const LABS: &str = "labs";
 
 /// The programs and lab modules that take longest, in that order. They start first, so that none runs alone at the end.
-const LONGEST: [&str; 27] = [
+const LONGEST: [&str; 28] = [
     "dataplane",
+    "networks",
     "chaos",
     "cluster",
     "alb",
@@ -44,8 +45,8 @@ const LONGEST: [&str; 27] = [
     "task_api",
 ];
 
-/// A job that takes longer has a test that hangs. The longest needs a third of this.
-const TIME_LIMIT: Duration = Duration::from_secs(900);
+/// A job that takes longer has a test that hangs. The longest needs less than half of this.
+const TIME_LIMIT: Duration = Duration::from_secs(1200);
 
 /// How much of a failed job's output is repeated after all jobs. Some CI services keep only the end of a long log.
 const EXCERPT_LINES_MAX: usize = 60;

@@ -54,6 +54,7 @@ const SUBJECTS: &[(&str, &str)] = &[
         api-consul api-mesh cli-services cli-consul",
     ),
     ("mtu", "agent-net netlink bpf-loader"),
+    ("networks", "agent-net netlink dataplane bpf-loader abi packet"),
     ("pushed_images", "images agent-http api-mesh cli-workloads"),
     ("refused_programs", "bpf-loader connect agent-daemons agent-net agent-http"),
     ("repairs", "agent-net agent-addresses netlink bpf-loader daemon agent-daemons"),

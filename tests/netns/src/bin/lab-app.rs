@@ -1,4 +1,5 @@
-//! The HTTP/1.1 server that labs run as a task, on port 8080 or `LAB_PORT`. With `LAB_IPV6` it accepts IPv6, too.
+//! The HTTP/1.1 server that labs run as a task, on port 8080 or `LAB_PORT`. With `LAB_IPV6` it accepts IPv6, too, and with
+//! `LAB_UDP` it echoes datagrams.
 //!
 //! | request | answer |
 //! |---|---|
@@ -7,6 +8,7 @@
 //! | `POST /fail-work` | as for `/fail`, but checks still pass: only "any other path" gets status 500 |
 //! | `POST /crash` | none: it exits with code 3, now and whenever the task is restarted |
 //! | `GET /headers` | the request's header lines, in lower case |
+//! | `GET /probe/ADDRESS:PORT` | `ok`, or what a [probe] of that server has found |
 //! | `POST /work/MILLISECONDS` | as for any other path, after so long |
 //! | any other path | as for `/health`, after the work below |
 //!
@@ -21,12 +23,13 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use netns::http::Connection;
+use netns::traffic::probe;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::socket::{Shutdown, shutdown};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -81,6 +84,10 @@ fn main() -> Result<()> {
     let port = std::env::var("LAB_PORT").map_or(Ok(8080), |port| port.parse()).context("invalid LAB_PORT")?;
     let address = if std::env::var_os("LAB_IPV6").is_some() { "::" } else { "0.0.0.0" };
     let listener = TcpListener::bind((address, port))?;
+    if std::env::var_os("LAB_UDP").is_some() {
+        let socket = UdpSocket::bind((address, port))?;
+        std::thread::spawn(move || probe::echo_datagrams(&socket));
+    }
     println!("listening on port {port}");
     std::thread::scope(|scope| {
         let server = &server;
@@ -121,9 +128,12 @@ impl Server {
             let status = if self.is_failing.load(Ordering::Relaxed) { 500 } else { status };
             let reason = if status == 200 { "OK" } else { "Error" };
             let closes = !request.keeps_alive || self.is_stopping.load(Ordering::Relaxed);
-            let body = match request.path.as_str() {
-                "/headers" => request.headers.join("\n"),
-                _ => format!("{} {number} {}", self.alloc_id, request.body),
+            let body = if let Some(target) = request.path.strip_prefix("/probe/") {
+                probe::check(target.parse()?).map_or_else(|error| format!("{error:#}"), |()| "ok".to_owned())
+            } else if request.path == "/headers" {
+                request.headers.join("\n")
+            } else {
+                format!("{} {number} {}", self.alloc_id, request.body)
             };
             let date = httpdate::fmt_http_date(SystemTime::now());
             let length = body.len();

@@ -79,7 +79,7 @@ fn datagrams(socket: &UdpSocket, name: &str, stop: &AtomicBool) {
     }
 }
 
-fn send_many(socket: &UdpSocket, datagram: &[u8], times: usize, to: SocketAddr) -> nix::Result<usize> {
+pub(super) fn send_many(socket: &UdpSocket, datagram: &[u8], times: usize, to: SocketAddr) -> nix::Result<usize> {
     let size = u16::try_from(datagram.len()).unwrap_or(u16::MAX);
     let all = datagram.repeat(times);
     let split = [ControlMessage::UdpGsoSegments(&size)];
@@ -165,7 +165,7 @@ pub fn by_udp<A: Into<SocketAddr>>(namespace: &Path, port: u16, target: A) -> Re
 }
 
 /// The unspecified address of the target's family.
-fn any(target: SocketAddr) -> IpAddr {
+pub(super) fn any(target: SocketAddr) -> IpAddr {
     if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 

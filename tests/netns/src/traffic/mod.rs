@@ -4,5 +4,6 @@ pub mod dns;
 pub mod echo;
 pub mod http_load;
 pub mod kv_writes;
+pub mod probe;
 pub mod same_port;
 pub mod xdp_loop;

@@ -28,6 +28,7 @@ mod manual;
 mod masquerade;
 mod mesh;
 mod mtu;
+mod networks;
 mod pushed_images;
 mod refused_programs;
 mod repairs;

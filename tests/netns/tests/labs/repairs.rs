@@ -37,11 +37,7 @@ const DAMAGE: [Row; 27] = [
     ("overlay's offloads", "link", "ethtool -K $OVERLAY tx on >/dev/null"),
     ("overlay deleted", "link", "ip link del $OVERLAY"),
     ("namespace deleted", "namespace", "ip netns del $NETNS"),
-    (
-        "uplink's program",
-        "program",
-        "bpftool link detach pinned $(ls -d $PINS/links/uplink-native $PINS/links/uplink-generic 2>/dev/null)",
-    ),
+    ("uplink's program", "program", "bpftool link detach pinned $PINS/links/uplink-native"),
     ("all programs", "program", "for pin in $PINS/links/*; do [ -L $pin ] || bpftool link detach pinned $pin; done"),
     // `rm -r` would fail whenever the agent restores a pin before its directory is removed.
     (
@@ -67,7 +63,7 @@ const INVENTORY: &str = r#"{
     ip -o link | grep ': mc' | sed 's/^[0-9]*: //; s/@[^:]*//; s/ qdisc .* state / /; s/ mode .*//'
     ip netns | grep -o "^$NETNS"
     ethtool -k $OVERLAY | grep ^tx-checksumming
-    nft --stateless list ruleset | sed '/chain relaxed-/,+1d; /^$/d'
+    nft --stateless list ruleset | sed '/chain relaxed-/,+1d; /"br9"/d; /^$/d'
     sysctl net.ipv4.conf.eth0.forwarding net.ipv4.conf.$VETH.forwarding net.ipv4.conf.$OVERLAY.forwarding
     find $PINS/links $PINS/maps -mindepth 1 | sed 's/-[0-9]*$//'
 } 2>/dev/null | sort"#;

@@ -127,12 +127,21 @@ struct Services {
 }
 
 impl Services {
-    fn set_up() -> Result<Services> {
+    fn set_up(mode: &str) -> Result<Services> {
         let mut cluster = Cluster::create_isolated("route", ClusterOptions { servers: 1, nodes: NODES.len() }, 1)?;
         let engine = Engine::start()?;
         cluster.agent_flags = vec!["--docker-socket".to_owned(), engine.socket().display().to_string()];
+        if mode == "tc" {
+            for machine in cluster.nodes.iter().map(|node| &node.machine).chain([&cluster.client]) {
+                cluster.enable_offloads(machine)?;
+            }
+            cluster.nodes.iter_mut().for_each(|node| node.settings = r#"uplink_mode = "tc""#);
+        }
         cluster.start_servers()?;
         cluster.start_agents()?;
+        for node in &cluster.nodes {
+            netns::paths::wait_for_mode(mode, "", || cluster.meshctl_on(&node.machine, &["route", "--json"]))?;
+        }
         let world = Echo::serve(&cluster.client.path(), WORLD.port(), "world")?;
         let bridged = run(&cluster, "bridged", &bridged())?;
         let hosted = run(&cluster, "hosted", &job("hosted", "host", "", 7001))?;
@@ -196,7 +205,21 @@ fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
 #[test]
 #[ignore = "needs lab, docker, iperf3, java, nft, nginx, ping"]
 fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
-    let mut lab = Services::set_up()?;
+    run_scenarios("native")
+}
+
+#[test]
+#[ignore = "needs lab, docker, iperf3, java, nft, nginx, ping"]
+fn tc_mode_does_the_same_with_every_offload_on() -> Result<()> {
+    run_scenarios("tc")
+}
+
+fn run_scenarios(mode: &str) -> Result<()> {
+    // A process has one Docker engine, and some scenarios look for their tasks among all processes of the machine.
+    static ONE_AT_A_TIME: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock();
+
+    let mut lab = Services::set_up(mode)?;
     let scenarios = Scenarios::from_env();
     scenarios.run("what allocations send outside", || world_sees_the_nodes_address(&lab));
     scenarios.run("killed agents", || restarts::tasks_maps_and_connections_outlive_agents(&mut lab));
@@ -230,7 +253,9 @@ fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
     scenarios.run("further kinds of tasks", || tasks::all(&lab));
     scenarios.run("the example", || example::all(&lab));
     scenarios.run("after the agents", || nothing_is_left(&mut lab));
-    scenarios.run("an uplink with another program", || foreign_program_is_left_alone(&mut lab));
+    if mode == "native" {
+        scenarios.run("an uplink with another program", || foreign_program_is_left_alone(&mut lab));
+    }
     scenarios.finish()?;
     lab.cluster.lab.passed();
     the_machine_is_left_clean(lab).context("after the lab")
