@@ -2,7 +2,8 @@
 //! in alternating rounds within one run.
 //!
 //! ```text
-//!   client ── router ─┬─ n1 ══ tunnel ══ n2: allocation    ours
+//!   client ── router ─┬─ n1 ══ tunnel ══ n2: allocation    ours, with native XDP
+//!                     ├─ n3 ══ tunnel ══ n4: allocation    ours, in TC mode
 //!                     ├─ balancer ────── backend           nftables (DNAT, masquerade), HAProxy (TCP mode, one thread)
 //!                     ├─ distant ─────── far: namespace    nftables over as many wires as ours
 //!                     ├─ hop ─────────── far: namespace    plain routing over as many wires as ours
@@ -72,11 +73,12 @@ const PAUSE: Duration = Duration::from_millis(1);
 const REQUESTS: usize = 300;
 const CONNECTS: u32 = 200_000;
 
-const PARTS: [&str; 7] = ["keep-alive", "local", "close", "large", "latency", "connect", "datagrams"];
+const PARTS: [&str; 8] = ["keep-alive", "local", "close", "large", "upload", "latency", "connect", "datagrams"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
     Ours,
+    OursTc,
     /// Ours, to an instance of its own whose port is declared as HTTP.
     OursHttp,
     Nftables,
@@ -95,8 +97,9 @@ enum Route {
 }
 
 /// Ours comes first.
-const ROUTES: [Route; 7] = [
+const ROUTES: [Route; 8] = [
     Route::Ours,
+    Route::OursTc,
     Route::OursHttp,
     Route::Nftables,
     Route::LongNftables,
@@ -104,15 +107,16 @@ const ROUTES: [Route; 7] = [
     Route::Routing,
     Route::LongRouting,
 ];
-const EQUAL_ROUTES: [Route; 3] = [Route::Ours, Route::LongNftables, Route::LongRouting];
+const EQUAL_ROUTES: [Route; 4] = [Route::Ours, Route::OursTc, Route::LongNftables, Route::LongRouting];
 const LOCAL_ROUTES: [Route; 3] = [Route::OursLocal, Route::LocalNftables, Route::LocalRouting];
-const LARGE_ROUTES: [Route; 4] =
-    [Route::Ours, Route::LongNftables, Route::LongNftablesWithoutOffload, Route::LongRouting];
+const LARGE_ROUTES: [Route; 5] =
+    [Route::Ours, Route::OursTc, Route::LongNftables, Route::LongNftablesWithoutOffload, Route::LongRouting];
 
 impl Route {
     fn name(self) -> &'static str {
         match self {
             Route::Ours | Route::OursLocal => "meshctl",
+            Route::OursTc => "meshctl in TC mode",
             Route::LocalNftables => "nftables",
             Route::LocalRouting => "routing",
             Route::OursHttp => "meshctl, declared as HTTP",
@@ -135,6 +139,8 @@ struct Load {
     /// Seconds of a sample. Many short ones, because disturbances by other users of the processor last for seconds.
     seconds: &'static str,
     targets: Targets,
+    /// The ratio to nftables on an equal path that TC mode must reach.
+    tc_target: Option<f64>,
 }
 
 /// The ratios to other ways that ours must reach.
@@ -154,6 +160,7 @@ const KEEP_ALIVE: Load = Load {
     arguments: &["-c64"],
     seconds: "0.3",
     targets: RATES,
+    tc_target: Some(1.0),
 };
 const LOCAL: Load = Load {
     part: "local",
@@ -165,6 +172,7 @@ const CLOSE: Load = Load {
     part: "close",
     name: "requests with a connection each",
     arguments: &["-c64", "-H", "Connection: close"],
+    tc_target: None,
     ..KEEP_ALIVE
 };
 const LARGE: Load = Load {
@@ -174,6 +182,14 @@ const LARGE: Load = Load {
     arguments: &["-c8"],
     seconds: "0.5",
     targets: &[(Route::LongNftables, 1.0)],
+    tc_target: Some(0.95),
+};
+const UPLOAD: Load = Load {
+    part: "upload",
+    name: "1 MB uploads",
+    path: "upload",
+    arguments: &["-c8", "-s", concat!(env!("CARGO_MANIFEST_DIR"), "/src/bench/upload.lua")],
+    ..LARGE
 };
 /// Percentiles of the latency, and how many times that of nftables ours may be.
 const LATENCIES: [(&str, f64, Targets); 2] = [
@@ -189,13 +205,19 @@ pub fn run(selected: &[String]) -> Result<()> {
     let mut bench = timed("set up the ways", || Bench::set_up(routes))?;
     let mut report = Report::new("lab");
     // Samples of large bodies are longer, so there are fewer.
-    for (load, routes, rounds) in
-        [(KEEP_ALIVE, routes, rounds), (CLOSE, routes, rounds), (LARGE, &LARGE_ROUTES, rounds / 2)]
-    {
+    for (load, routes, rounds) in [
+        (KEEP_ALIVE, routes, rounds),
+        (CLOSE, routes, rounds),
+        (LARGE, &LARGE_ROUTES, rounds / 2),
+        (UPLOAD, &EQUAL_ROUTES, rounds / 2),
+    ] {
         if parts.has(load.part) {
             let samples = timed(load.name, || alternate(rounds, routes, |route| bench.rate(*route, &load)))?;
             let ways = ways(routes, samples, 1.0 - COUNTS);
             add_rows(&mut report, |name, ours| Row::rate(name, "requests/s", ours), load.name, &ways, load.targets);
+            if let Some(row) = tc_row(&load, &ways) {
+                report.add(row);
+            }
         }
     }
     if parts.has("latency") {
@@ -245,7 +267,10 @@ struct Bench {
 
 impl Bench {
     fn set_up(routes: &[Route]) -> Result<Bench> {
-        let mut cluster = Cluster::create("bench", ClusterOptions { servers: 1, nodes: 2 })?;
+        let mut cluster = Cluster::create("bench", ClusterOptions { servers: 1, nodes: 4 })?;
+        for node in &mut cluster.nodes[2..] {
+            node.settings = r#"uplink_mode = "tc""#;
+        }
         cluster.stop_captures();
         // With a new connection per request, tens of thousands of ports are in TIME-WAIT.
         cluster.client.run(&["sysctl", "-qw", "net.ipv4.ip_local_port_range=1024 65535"])?;
@@ -297,7 +322,7 @@ impl Bench {
 
         let preferred = service("local", "http", "urlprefix-:82 proto=tcp")
             .replace(" tags", " meta = { \"mesh.node\" = \"prefer\" }\n tags");
-        for node in &cluster.nodes {
+        for node in &cluster.nodes[..2] {
             let job = web::job(&format!("local-{}", node.name), "", &preferred);
             let file = cluster.lab.dir().join("local.nomad.hcl");
             std::fs::write(&file, job.replace("\"n2\"", &format!("{:?}", node.name)))?;
@@ -312,6 +337,7 @@ impl Bench {
     fn target(&self, route: Route) -> Result<SocketAddr> {
         let (address, port) = match route {
             Route::Ours => (self.cluster.nodes[0].address.as_str(), 80),
+            Route::OursTc => (self.cluster.nodes[2].address.as_str(), 83),
             Route::OursHttp => (self.cluster.nodes[0].address.as_str(), 81),
             Route::OursLocal => (self.cluster.nodes[0].address.as_str(), 82),
             Route::LocalNftables => (DOCKER_HOST, 80),
@@ -469,7 +495,7 @@ fn service(name: &str, port: &str, tag: &str) -> String {
     format!("service {{\n name = \"{name}\"\n port = \"{port}\"\n tags = [\"{tag}\"]\n}}\n")
 }
 
-/// Runs web servers for port 80 of every node, and for port 81 if that is among the routes. The first also has services
+/// Runs web servers for ports 80 and 83 of every node, and for port 81 if that is among the routes. The first also has services
 /// for UDP; returns its network namespace.
 fn run_job(cluster: &Cluster, routes: &[Route]) -> Result<PathBuf> {
     let services = [
@@ -478,11 +504,12 @@ fn run_job(cluster: &Cluster, routes: &[Route]) -> Result<PathBuf> {
         service("names", "names", "proto=udp"),
     ];
     let declared = service("declared", "http", "urlprefix-:81 proto=tcp app_protocol=http");
-    let declared = routes.contains(&Route::OursHttp).then_some(("declared", declared));
+    let declared = routes.contains(&Route::OursHttp).then_some(("declared", "n2", declared));
+    let in_tc_mode = ("tc", "n4", service("tc", "http", "urlprefix-:83 proto=tcp"));
     let ports = format!("port \"names\" {{ to = {DNS_PORT} }}\nport \"flood\" {{ to = {FLOOD_PORT} }}");
-    for (name, services) in [("bench", services.concat())].into_iter().chain(declared) {
+    for (name, node, services) in [("bench", "n2", services.concat()), in_tc_mode].into_iter().chain(declared) {
         let file = cluster.lab.dir().join(format!("{name}.nomad.hcl"));
-        std::fs::write(&file, web::job(name, &ports, &services))?;
+        std::fs::write(&file, web::job(name, &ports, &services).replace("\"n2\"", &format!("{node:?}")))?;
         cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
     }
     let allocations: Value =
@@ -545,6 +572,13 @@ fn add_rows(
             report.add(references.by_ref().fold(row, |row, (_, series)| row.reference(series.clone())));
         }
     }
+}
+
+fn tc_row(load: &Load, ways: &[(Route, Series)]) -> Option<Row> {
+    let series = |wanted| ways.iter().find(|(route, _)| *route == wanted).map(|(_, series)| series.clone());
+    let name = format!("{} in TC mode, against {}", load.name, Route::LongNftables.name());
+    let row = Row::rate(name, "requests/s", series(Route::OursTc)?);
+    Some(row.baseline(series(Route::LongNftables)?).target_ratio(load.tc_target?))
 }
 
 /// What passes datagrams on in [`Bench::frames`]. The last one only sends them back.

@@ -27,6 +27,13 @@ http {
     location / { return 200 "ok"; }
     location = /kilobyte { return 200 "KILOBYTE"; }
     location = /large { sendfile on; alias LARGE_FILE; }
+    # `return` would answer before the body has arrived.
+    location = /upload {
+      client_body_buffer_size 2m;
+      proxy_pass_request_body off;
+      proxy_set_header Content-Length "";
+      proxy_pass http://127.0.0.1:8080/;
+    }
   }
 }
 "#;

@@ -1,0 +1,3 @@
+-- Makes wrk send a megabyte with each request.
+wrk.method = "POST"
+wrk.body = string.rep("x", 1000000)
