@@ -158,6 +158,9 @@ enum Command {
         /// Compare the built-in container runtime with Docker instead, on Debian 12 with systemd and cgroup version 2.
         #[arg(long, conflicts_with_all = ["kernel", "arch"])]
         containers: bool,
+        /// Send traffic through the drivers of emulated network cards instead: all, or the named ones.
+        #[arg(long, num_args = 0.., conflicts_with_all = ["containers", "arch"])]
+        cards: Option<Vec<String>>,
     },
     /// Run a benchmark against a baseline measured in the same run; writes target/bench/NAME.json, and fails if a
     /// target is missed.
@@ -239,6 +242,7 @@ fn main() -> Result<ExitCode> {
         }
         Command::Test { selection, .. } => suite::run(&selection, Speed::Normal),
         Command::SlowTests(selection) => suite::run(&selection, Speed::Slow),
+        Command::Vm { kernel, cards: Some(cards), .. } => vm::cards::run(&kernel, &cards),
         Command::Vm { containers: true, .. } => vm::containers::run(),
         Command::Vm { kernel, arch: Arch::Amd64, .. } => vm::run(&kernel),
         Command::Vm { kernel, arch: Arch::Arm64, .. } => vm::run_arm64(&kernel),

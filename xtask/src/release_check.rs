@@ -115,10 +115,12 @@ fn parts() -> Vec<Part> {
     }
     if let Some((newest, _)) = releases::earlier().last() {
         parts.push(Part { name: "upgrade-strict-mesh".to_owned(), ..Part::new(&["upgrade", newest, "--strict-mesh"]) });
+        parts.push(Part { name: "upgrade-bridge".to_owned(), ..Part::new(&["upgrade", newest, "--bridge"]) });
     }
     parts.extend(
         [["kernels"], ["demo"], ["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)),
     );
+    parts.push(Part { name: "cards".to_owned(), ..Part::new(&["vm", "--cards"]) });
     parts.push(Part { name: "fuzz".to_owned(), ..Part::new(&["fuzz", "--seconds", FUZZ_SECONDS]) });
     for &benchmark in Benchmark::value_variants() {
         parts.push(Part { benchmark: Some(benchmark), ..Part::new(&["bench", &benchmark.name()]) });
@@ -246,8 +248,15 @@ mod tests {
 
     #[test]
     fn a_word_selects_one_part_or_all_of_a_command() {
-        let expected =
-            ["upgrade-0.1.0", "upgrade-0.2.0", "upgrade-0.3.0", "upgrade-0.4.0", "upgrade-strict-mesh", "bench-dns"];
+        let expected = [
+            "upgrade-0.1.0",
+            "upgrade-0.2.0",
+            "upgrade-0.3.0",
+            "upgrade-0.4.0",
+            "upgrade-strict-mesh",
+            "upgrade-bridge",
+            "bench-dns",
+        ];
         assert_eq!(selected(&["bench-dns", "upgrade"]).unwrap(), expected);
         assert!(selected(&["upgrade-0.1"]).unwrap_err().to_string().contains("there are: dist, acceptance-files"));
     }

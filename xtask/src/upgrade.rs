@@ -44,6 +44,9 @@ pub struct Arguments {
     /// Require mutual TLS in the whole cluster. Release 0.1.0 has no mesh.
     #[arg(long)]
     strict_mesh: bool,
+    /// Make a bridge the entry node's uplink. Releases before 0.5.0 run generic XDP there, and later ones TC.
+    #[arg(long)]
+    bridge: bool,
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
@@ -97,6 +100,9 @@ impl Upgrade {
     }
 
     fn run(&mut self, arguments: &Arguments) -> Result<()> {
+        if arguments.bridge {
+            self.cluster.use_bridge_as_uplink(0)?;
+        }
         step("three servers and three nodes of the earlier revision", || {
             self.cluster.start_servers()?;
             self.cluster.start_agents()?;

@@ -6,8 +6,10 @@
 //! modules, the test programs and `meshctl`, which are all static. The machine is emulated, because KVM fails in many
 //! machines that are virtual themselves. That is about ten times slower.
 
+pub mod cards;
 pub mod containers;
 mod debian;
+mod guest;
 mod qemu;
 pub mod verifier;
 
@@ -39,6 +41,8 @@ pub enum Kernel {
     Trixie,
 }
 
+/// Debian's kernel for virtual machines, which is small, but lacks most drivers.
+const CLOUD_IMAGE: &str = "linux-image-cloud-amd64";
 const XZ: Package = Package::new("xz-utils", "xz", "unpacks kernel modules");
 
 /// Tests of the crate `bpf-loader` that need nothing but a kernel and `ip`. Few, as each loads all programs, which takes a minute here.
@@ -114,7 +118,7 @@ pub fn run_arm64(kernels: &[Kernel]) -> Result<()> {
         let without = ["boot", "usr/share", "lib/modules", "usr/lib/modules"].map(|path| format!("--exclude=./{path}"));
         let copy = format!("tar -C '{}' {} -c . | tar -x", system.display(), without.join(" "));
         call(Command::new("sh").args(["-c", &copy]).current_dir(&tree))?;
-        copy_modules(&system, &tree)?;
+        copy_modules(&system, &MODULES, &tree)?;
         build::copy(&binary, &tree.join("usr/bin/meshctl"))?;
         acceptance::copy_scripts(&tree.join("acceptance"))?;
         symlink("acceptance/initramfs.sh", tree.join("init"))?;
@@ -160,18 +164,18 @@ impl Kernel {
     }
 
     /// The directory with the kernel's unpacked packages, which are fetched the first time.
-    fn packages(self) -> Result<PathBuf> {
-        let packages = self.home().join("packages");
+    fn packages(self, image: &str) -> Result<PathBuf> {
+        let packages = self.home().join(image);
         if !packages.join("boot").is_dir() {
             println!("fetching kernel {}", self.version());
-            self.fetch(&self.home(), &packages)?;
+            self.fetch(image, &self.home(), &packages)?;
         }
         Ok(packages)
     }
 
     fn passes(self, tests: &[suite::Program]) -> Result<bool> {
         let home = self.home();
-        let packages = self.packages()?;
+        let packages = self.packages(CLOUD_IMAGE)?;
         let kernel = only(&packages.join("boot"), "vmlinuz-")?;
         let archive = home.join("initramfs");
         pack(&packages, tests, &home.join("root"), &archive)?;
@@ -179,7 +183,7 @@ impl Kernel {
     }
 
     /// Downloads the kernel's packages and unpacks them, without installing anything.
-    fn fetch(self, home: &Path, to: &Path) -> Result<()> {
+    fn fetch(self, image: &str, home: &Path, to: &Path) -> Result<()> {
         const KEY: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
         let suite = self.suite();
         let source = format!("deb [signed-by={KEY}] http://deb.debian.org/debian {suite} main\n");
@@ -194,10 +198,10 @@ impl Kernel {
             apt
         };
         call(apt("apt-get").args(["update", "-qq"]))?;
-        let output = apt("apt-cache").args(["depends", "linux-image-cloud-amd64"]).output().context("apt-cache")?;
+        let output = apt("apt-cache").args(["depends", image]).output().context("apt-cache")?;
         let needs = String::from_utf8(output.stdout)?;
-        let image = needs.lines().find_map(|line| line.trim().strip_prefix("Depends: "));
-        call(apt("apt-get").args(["download", "-qq", image.context("linux-image-cloud-amd64 names no kernel")?]))?;
+        let kernel = needs.lines().find_map(|line| line.trim().strip_prefix("Depends: "));
+        call(apt("apt-get").args(["download", "-qq", kernel.with_context(|| format!("{image} names no kernel"))?]))?;
         for package in fs::read_dir(home)?.flatten().map(|entry| entry.path()) {
             if package.extension().is_some_and(|extension| extension == "deb") {
                 call(Command::new("dpkg-deb").arg("-x").args([&package, to]))?;
@@ -208,8 +212,8 @@ impl Kernel {
     }
 }
 
-/// Packs everything that the machine needs into the archive from which it boots.
-fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) -> Result<()> {
+/// Creates a root file system with `meshctl` and the usual tools.
+fn create_tree(tree: &Path) -> Result<()> {
     if tree.exists() {
         fs::remove_dir_all(tree)?;
     }
@@ -220,21 +224,29 @@ fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) 
     symlink("/bin/busybox", tree.join("sbin/modprobe"))?;
     fs::write(tree.join("init"), include_str!("vm/init.sh"))?;
     fs::set_permissions(tree.join("init"), fs::Permissions::from_mode(0o755))?;
-    let strip = |from: &Path, to: &Path| call(Command::new("strip").arg("-o").arg(tree.join(to)).arg(from));
+    strip(Path::new(&netns::artifacts::binary()), &tree.join("bin/meshctl"))?;
+    PROGRAMS.iter().try_for_each(|program| copy_program(program, tree))
+}
+
+fn strip(from: &Path, to: &Path) -> Result<()> {
+    call(Command::new("strip").arg("-o").args([to, from]))
+}
+
+/// Packs everything that the machine needs into the archive from which it boots.
+fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) -> Result<()> {
+    create_tree(tree)?;
     for test in tests {
         let (name, _) = TESTS.iter().find(|(name, _)| test.is(name)).context("a program that was not asked for")?;
-        strip(&test.path, &Path::new("tests").join(name))?;
+        strip(&test.path, &tree.join("tests").join(name))?;
     }
-    strip(Path::new(&netns::artifacts::binary()), Path::new("bin/meshctl"))?;
     fs::write(tree.join("web.nomad.hcl"), job()?)?;
     fs::write(tree.join("uplinks.sh"), include_str!("vm/uplinks.sh"))?;
     fs::write(tree.join("wireguard.sh"), include_str!("vm/wireguard.sh"))?;
     fs::copy(netns::artifacts::pass_object(), tree.join("pass.bpf.o"))?;
-    PROGRAMS.iter().try_for_each(|program| copy_program(program, tree))?;
     for (program, chosen) in TESTS {
         fs::write(tree.join("chosen").join(program), chosen.join(" "))?;
     }
-    copy_modules(packages, tree)?;
+    copy_modules(packages, &MODULES, tree)?;
     archive_tree(tree, archive)
 }
 
@@ -272,12 +284,12 @@ fn copy_program(program: &str, tree: &Path) -> Result<()> {
     Ok(())
 }
 
-fn copy_modules(packages: &Path, tree: &Path) -> Result<()> {
+fn copy_modules(packages: &Path, modules: &[&str], tree: &Path) -> Result<()> {
     let all = ["usr/lib/modules", "lib/modules"].map(|path| packages.join(path));
     let from = only(all.iter().find(|path| path.is_dir()).context("a kernel without modules")?, "")?;
     let release = from.file_name().context("modules without a release")?;
     let to = tree.join("lib/modules").join(release);
-    for module in MODULES {
+    for module in modules {
         let place = to.join("kernel").join(module);
         let parent = place.parent().context("a module without a directory")?;
         fs::create_dir_all(parent)?;

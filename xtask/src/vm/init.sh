@@ -24,16 +24,27 @@ finish() {
   poweroff -f
 }
 
-ip link add name up0 type veth
-ip address add 10.5.0.1/24 dev up0
-ip link set up0 up
-ip link set veth0 up
 echo nameserver 127.0.0.1 >/etc/resolv.conf
 # The users whom tasks and tcpdump run as.
 echo nobody:x:65534:65534:nobody:/:/bin/sh >/etc/passwd
 echo root:x:0:0:root:/:/bin/sh >>/etc/passwd
 echo nogroup:x:65534: >/etc/group
 
+# With this kernel parameter, the machine only runs the commands that come over its second serial line.
+if [ -n "$remote_shell" ]; then
+  exec </dev/ttyS1 >/dev/ttyS1 2>&1
+  stty raw -echo
+  echo "exit status 0"
+  while read -r line; do
+    PATH=/usr/sbin:/usr/bin:/bin /usr/bin/sh -ec "$line" </dev/null
+    printf '\nexit status %s\n' $?
+  done
+fi
+
+ip link add name up0 type veth
+ip address add 10.5.0.1/24 dev up0
+ip link set up0 up
+ip link set veth0 up
 meshctl doctor -uplink up0 >/tmp/doctor
 grep '^ *kernel' /tmp/doctor
 case $kernel in

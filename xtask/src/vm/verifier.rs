@@ -86,7 +86,7 @@ fn objects() -> Result<Vec<Object>> {
 
 /// Returns the kernel's release.
 fn load_on(kernel: Kernel, loader: &Path, objects: &[Object]) -> Result<String> {
-    let image = only(&kernel.packages()?.join("boot"), "vmlinuz-")?;
+    let image = only(&kernel.packages(super::CLOUD_IMAGE)?.join("boot"), "vmlinuz-")?;
     let work = tempfile::tempdir()?;
     let tree = work.path().join("root");
     build::copy(Path::new("/bin/busybox"), &tree.join("bin/busybox"))?;

@@ -56,7 +56,7 @@ answers() { # MACHINE ADDRESS:PORT: whether both instances do
   for try in $(seq 10); do at $1 timeout 3 wget -q -O - http://$2/; done 2>/dev/null | sort -u | wc -l | grep -qx 2
 }
 
-# Every way into the tunnel and out of it: XDP in generic and in native mode, an allocation's veth, the node's own stack
+# Every way into the tunnel and out of it: the uplink in both modes, an allocation's veth, the node's own stack
 # as a client and as an instance, and fragments.
 use_overlay() {
   patiently answers client 10.77.0.11:8081
