@@ -27,7 +27,7 @@ impl OtherInterfaces {
             let interface = match network.uplink(name).await {
                 Ok(interface) => Some(interface),
                 Err(netlink::Error::NoInterface(_)) => {
-                    found.notices.push(format!("kernel ports are closed at {name}: there is no such interface"));
+                    found.notices.push(format!("kernel ports are closed at {name}: interface not found"));
                     None
                 }
                 Err(error) => {

@@ -121,7 +121,7 @@ fn interfaces_that_are_wrong_missing_or_down_are_named() -> Result<()> {
     cluster.nodes[1].address = "10.77.0.12".to_owned();
     cluster.start_agents()?;
     wait_for_output(&cluster, &["route"], "the node at 10.77.0.12 does not lead through the uplink eth1")?;
-    wait_for_output(&cluster, &["route"], "closed at later0: there is no such interface")?;
+    wait_for_output(&cluster, &["route"], "closed at later0: interface not found")?;
     cluster.nodes[0].machine.sh("ip addr add 10.75.0.77/32 dev eth0")?;
     wait_for_output(&cluster, &["route"], "eth0 also answers ARP")?;
     cluster.nodes[0].machine.sh("ip link set eth1 down")?;
