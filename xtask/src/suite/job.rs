@@ -229,6 +229,6 @@ mod tests {
     #[test]
     fn a_crash_and_a_hang_are_failures_although_they_name_no_test() {
         assert_eq!(Tally::of("job", Some(ExitStatus::from_raw(11)), "").failures, ["job: signal: 11 (SIGSEGV)"]);
-        assert_eq!(Tally::of("job", None, "test a ... ok").failures, ["job: killed after 900s"]);
+        assert_eq!(Tally::of("job", None, "test a ... ok").failures, ["job: killed after 1200s"]);
     }
 }
