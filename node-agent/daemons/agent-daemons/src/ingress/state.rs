@@ -142,10 +142,19 @@ impl IngressState {
             .iter()
             .map(Arc::as_ref)
             .filter(|instance| instance.is_active() && instance.weight > 0)
+            // Kernel ports do not lead through gateways.
+            .filter(|instance| !is_remote_endpoint(instance) || !self.has_kernel_port(name, instance))
             .collect();
         // A load balancer must go on sending the requests that wake a service.
         let has_healthy_instance = !healthy.is_empty() || service.standby().is_some();
         Some(ServiceHealth { has_healthy_instance, probes: self.probes(&healthy) })
+    }
+
+    fn has_kernel_port(&self, service: &str, instance: &Instance) -> bool {
+        instance
+            .tags
+            .iter()
+            .any(|tag| matches!(route_tags::pools::routes(tag, service, &self.routing.addresses), Some(Ok(_))))
     }
 
     /// One address on each of a few nodes, this one first. Only the overlay is probed: outside it, firewalls commonly

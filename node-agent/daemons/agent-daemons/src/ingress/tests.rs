@@ -74,6 +74,15 @@ fn services_without_http_routes_have_a_health_too() {
 }
 
 #[test]
+fn an_instance_behind_a_gateway_makes_an_http_route_healthy_but_no_kernel_port() {
+    for (tag, is_healthy) in [("urlprefix-/", true), ("urlprefix-:80 proto=tcp", false)] {
+        let mut far = Instance { tags: vec![tag.to_owned()], ..instance(2, 2) };
+        far.meta.insert(model::node::topology::SITE_KEY.to_owned(), "far".to_owned());
+        assert_eq!(ingress_state([far]).health("web").unwrap().has_healthy_instance, is_healthy, "{tag}");
+    }
+}
+
+#[test]
 fn unreachable_nodes_are_reported_unless_their_address_is_taken_over() {
     let before = ingress_state([]);
     let mut after = before.clone();
