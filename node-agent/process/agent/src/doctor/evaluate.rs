@@ -3,6 +3,7 @@
 use super::facts::{Disk, Facts, Port, Programs, Uplink};
 use super::finding::{Finding, Level};
 use super::xdp;
+use agent_core::datapath::node_mtu;
 use agent_net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::Nic;
 use model::DriverStatus;
@@ -139,7 +140,7 @@ fn network(uplink: &Uplink, facts: &Facts) -> Vec<Finding> {
         )];
     }
     let Some(address) = uplink.address else {
-        let advice = format!("add one with `ip address add ADDRESS/LENGTH dev {name}`");
+        let advice = format!("add one with `ip address add ADDRESS/LENGTH dev {name}`, or name its bridge or bond");
         return vec![Finding::problem("uplink", format!("{name} has no IPv4 address"), advice)];
     };
     if let Some(problem) = &uplink.problem {
@@ -175,7 +176,7 @@ fn host_resource_missing(missing: &str) -> Finding {
 fn mtu(uplink: &Uplink) -> Finding {
     let name = &uplink.name;
     let mtu = uplink.mtu;
-    let inner = mtu.saturating_sub(TUNNEL_BYTES);
+    let inner = node_mtu(mtu, uplink.further_mtus.iter().copied()).saturating_sub(TUNNEL_BYTES);
     let found = format!("{name} has MTU {mtu}; allocations get {inner}");
     match mtu {
         ..MTU_USUAL => Finding::warning(
@@ -358,6 +359,7 @@ mod tests {
                 exists: true,
                 address: Some([10, 0, 0, 5].into()),
                 mtu: 1500,
+                further_mtus: Vec::new(),
                 reverse_path_filter: 0,
                 queues: 4,
                 problem: None,

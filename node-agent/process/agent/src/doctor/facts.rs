@@ -75,6 +75,8 @@ pub struct Uplink {
     pub exists: bool,
     pub address: Option<IpAddr>,
     pub mtu: u32,
+    /// Those of `client.kernel_port_interfaces`.
+    pub further_mtus: Vec<u32>,
     /// The stricter value of the interface's own setting and the global one.
     pub reverse_path_filter: u8,
     pub queues: usize,
@@ -190,11 +192,13 @@ fn uplink(name: &str, config: &AgentConfig, try_xdp: bool) -> Uplink {
     let address = if config.follows_uplink { first_address } else { Some(config.address) };
     let as_agent =
         AgentConfig { uplink: Some(name.to_owned()), address: address.unwrap_or(config.address), ..config.clone() };
+    let further = config.data_path.kernel_port_interfaces.iter();
     Uplink {
         name: name.to_owned(),
         exists: nix::net::if_::if_nametoindex(name).is_ok(),
         address,
         mtu: bpf_loader::interface_mtu(name).unwrap_or(0),
+        further_mtus: further.filter_map(|name| bpf_loader::interface_mtu(name).ok()).collect(),
         reverse_path_filter: filter("all").max(filter(name)),
         queues: queues.filter(|entry| entry.file_name().to_string_lossy().starts_with("rx-")).count(),
         problem: preflight::check_interfaces(&as_agent).err().filter(|_| config.mode.has_data_path()),

@@ -92,7 +92,12 @@ pub struct NetworkRule {
     pub reserved_ports: BTreeSet<u16>,
 }
 
-pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dynamic_port: u16) -> DataPathConfig {
+pub(super) fn data_path(
+    client: &mut Section,
+    reader: &mut Reader<'_>,
+    uplink: Option<&str>,
+    last_dynamic_port: u16,
+) -> DataPathConfig {
     let default = DataPathConfig::default();
     let uplink_mode = uplink_mode(client, reader).unwrap_or(default.uplink_mode);
     DataPathConfig {
@@ -100,7 +105,7 @@ pub(super) fn data_path(client: &mut Section, reader: &mut Reader<'_>, last_dyna
         wireguard: reader.flag(client, "wireguard").unwrap_or(default.wireguard),
         tune_uplink: reader.flag(client, "tune_uplink").unwrap_or(default.tune_uplink),
         uplink_mode,
-        kernel_port_interfaces: kernel_port_interfaces(client, reader, uplink_mode),
+        kernel_port_interfaces: kernel_port_interfaces(client, reader, uplink, uplink_mode),
         inspect_traffic: reader.flag(client, "inspect_traffic").unwrap_or(default.inspect_traffic),
         masquerade: masquerade(client, reader).unwrap_or(default.masquerade),
         vip_clients: reader.cidrs(client, "vip_clients").unwrap_or(default.vip_clients),
@@ -121,14 +126,23 @@ fn uplink_mode(client: &mut Section, reader: &mut Reader<'_>) -> Option<UplinkMo
     })
 }
 
-fn kernel_port_interfaces(client: &mut Section, reader: &mut Reader<'_>, mode: UplinkModeSetting) -> BTreeSet<String> {
+fn kernel_port_interfaces(
+    client: &mut Section,
+    reader: &mut Reader<'_>,
+    uplink: Option<&str>,
+    mode: UplinkModeSetting,
+) -> BTreeSet<String> {
     /// The kernel's `IFNAMSIZ`, without the final zero.
     const NAME_BYTES_MAX: usize = 15;
     let mut names = BTreeSet::new();
     for (at, name) in reader.texts(client, "kernel_port_interfaces").unwrap_or_default() {
-        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains([' ', '/', ':', ',', '*']) {
+        let is_address = name.parse::<std::net::Ipv4Addr>().is_ok();
+        if is_address || !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains([' ', '/', ':', ',', '*']) {
             let text = format!("`kernel_port_interfaces`: {name:?} is not an interface name");
             reader.problem(at, text, Some("`ip link` lists them".to_owned()));
+        } else if uplink == Some(&name) {
+            let text = format!("`kernel_port_interfaces`: {name} is the uplink, where kernel ports are always open");
+            reader.problem(at, text, Some("list only the other interfaces".to_owned()));
         } else if mode == UplinkModeSetting::Native {
             let hint = "remove `uplink_mode`: XDP cannot reliably send replies through another card";
             reader.problem(at, "`kernel_port_interfaces` needs the mode \"tc\"", Some(hint.to_owned()));

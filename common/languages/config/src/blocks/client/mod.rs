@@ -89,6 +89,7 @@ impl ClientGateway {
 pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Client> {
     let mut section = reader.section(top, "client")?;
     let node = node::node(&mut section, reader);
+    let uplink = reader.text(&mut section, "network_interface");
     let mut client = Client {
         enabled: reader.flag(&mut section, "enabled"),
         mode: mode(&mut section, reader),
@@ -98,13 +99,13 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         http_port: reader.number(&mut section, "http_port", 1, u16::MAX),
         servers: crate::address::join_addresses(reader, &mut section, "servers").unwrap_or_default(),
         token_file: reader.path(&mut section, "token_file"),
-        network_interface: reader.text(&mut section, "network_interface"),
+        network_interface: uplink.clone(),
         network: network(&mut section, reader),
         gateway: gateway(&mut section, reader),
         cloud: cloud(&mut section, reader),
         drain_on_shutdown: drain::drain_on_shutdown(&mut section, reader),
         log_sinks: log_sinks::log_sinks(&mut section, reader),
-        data_path: data_path::data_path(&mut section, reader, *node.ports.dynamic.end()),
+        data_path: data_path::data_path(&mut section, reader, uplink.as_deref(), *node.ports.dynamic.end()),
         tasks: tasks::tasks(&mut section, reader),
         node,
     };
