@@ -2,6 +2,7 @@
 //! every address, route and neighbour is added beside an IPv4 one. Link-local addresses, neighbour
 //! solicitation and router advertisements are not used.
 
+use crate::address::address_of;
 use crate::error::{Error, unless_exists};
 use crate::neighbours::set_neighbour;
 use crate::node::sysctl;
@@ -50,6 +51,7 @@ impl Network {
         for address in [addresses.overlay, addresses.node] {
             add_address(&self.handle, link.entry_ifindex, address).await?;
         }
+        self.remove_former_ipv6(link, addresses).await?;
         let into = || RouteMessageBuilder::<Ipv6Addr>::new().output_interface(link.entry_ifindex);
         let overlay = into()
             .destination_prefix(addresses.network.addr(), addresses.network.prefix_len())
@@ -57,6 +59,20 @@ impl Network {
         let replies = into().destination_prefix(Ipv6Addr::UNSPECIFIED, 0).source_prefix(addresses.node, 128);
         add_route(&self.handle, with_mtu(overlay.build(), link.path_mtu)).await?;
         add_route(&self.handle, with_mtu(replies.build(), link.path_mtu)).await
+    }
+
+    /// Removes what is mapped from an address that the node had earlier. Another node may have that one now.
+    async fn remove_former_ipv6(&self, link: &OverlayLink, current: &NodeIpv6) -> Result<(), Error> {
+        for message in self.address_messages(link.entry_ifindex).await? {
+            if let Some(IpAddr::V6(address)) = address_of(&message)
+                && current.network.contains(&address)
+                && ![current.overlay, current.node].contains(&address)
+            {
+                let removed = self.handle.address().del(message).execute().await;
+                removed.map_err(Error::netlink(format!("remove the former address {address}")))?;
+            }
+        }
+        Ok(())
     }
 
     /// Adds the IPv6 address on a node without an overlay link, so that its own processes have a source
