@@ -58,6 +58,8 @@ pub enum AgentMessage {
     Probes {
         answering: Vec<NodeId>,
         unreachable: Vec<NodeId>,
+        /// The node is about to take its own link down for a moment.
+        expects_link_gap: bool,
     },
     /// The certificate authorities that this node now trusts, as SHA-256 digests of their certificates. Answers
     /// [`ServerMessage::Trust`], and is repeated when the node's own certificate is from the first of them.
@@ -191,6 +193,7 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
             PbAgent::Probes(report) => AgentMessage::Probes {
                 answering: uuids(&report.answering, "probes.answering")?,
                 unreachable: uuids(&report.unreachable, "probes.unreachable")?,
+                expects_link_gap: report.expects_link_gap,
             },
             PbAgent::Trusted(trusted) => {
                 let authorities = trusted.authorities.iter().map(|bytes| digest(bytes, "trusted.authorities"));
@@ -215,7 +218,8 @@ fn to_agent_message(message: &AgentMessage) -> PbAgent {
         AgentMessage::Repair(message) => PbAgent::Repair(message.clone()),
         AgentMessage::BackupProblem(message) => PbAgent::BackupProblem(message.clone()),
         AgentMessage::DaemonCrash(message) => PbAgent::DaemonCrash(message.clone()),
-        AgentMessage::Probes { answering, unreachable } => PbAgent::Probes(pb::ProbeReport {
+        AgentMessage::Probes { answering, unreachable, expects_link_gap } => PbAgent::Probes(pb::ProbeReport {
+            expects_link_gap: *expects_link_gap,
             unreachable: unreachable.iter().map(|id| to_uuid(id.0)).collect(),
             answering: answering.iter().map(|id| to_uuid(id.0)).collect(),
         }),

@@ -30,6 +30,8 @@ const DOUBTED_FOR: Duration = Duration::from_secs(1);
 const ARRIVAL_GAP: Duration = Duration::from_secs(2);
 /// A cluster that keeps growing must not extend it for ever.
 const ARRIVALS_MAX: Duration = Duration::from_secs(60);
+/// How long a node that has announced a gap of its link may be unreachable. Copper links take seconds to come up again.
+const LINK_GAP_MAX: Duration = Duration::from_secs(10);
 /// Minimum number of lost nodes for a mass failure, whatever their share.
 const MASS_FAILURE_NODES_MIN: usize = 3;
 
@@ -160,6 +162,8 @@ pub struct FailureDetector {
     single_report_since: BTreeMap<NodeId, Duration>,
     /// When a node without a link last answered a peer.
     last_answer_at: BTreeMap<(NodeId, Epoch), Duration>,
+    /// Until when a node may be in the gap that it has announced.
+    link_gap_until: BTreeMap<NodeId, Duration>,
     mass_failure: Option<MassFailure>,
     /// When the first node got a session.
     first_session_at: Option<Duration>,
@@ -195,6 +199,7 @@ impl FailureDetector {
             trusted: BTreeSet::new(),
             single_report_since: BTreeMap::new(),
             last_answer_at: BTreeMap::new(),
+            link_gap_until: BTreeMap::new(),
             mass_failure: None,
             first_session_at: None,
             sessions_max: 0,
@@ -207,6 +212,7 @@ impl FailureDetector {
         self.track_members(nodes);
         self.track_links(now, nodes);
         let reports: BTreeMap<NodeId, &Report> = nodes.iter().filter_map(report_of).collect();
+        self.track_link_gaps(now, &reports);
         self.track_missing_results(now, nodes, &reports);
         self.track_doubted_probers(now, nodes);
         let mut summaries: Vec<ProbeSummary> = nodes.iter().map(|node| self.summarize(now, node, &reports)).collect();
@@ -218,6 +224,10 @@ impl FailureDetector {
         let mut changes = Vec::new();
         for (node, probes) in nodes.iter().zip(&summaries) {
             let (status, reason) = self.next_status(now, node, *probes, distrusts_probes);
+            // Losing the node would reset the connections to its instances.
+            if !status.is_reachable() && self.link_gap_until.contains_key(&node.id) {
+                continue;
+            }
             if status != node.status || (reason != node.reason && status != NodeStatus::Down) {
                 changes.push(NodeStatusChange { id: node.id, epoch: node.epoch, status, reason });
             }
@@ -267,6 +277,13 @@ impl FailureDetector {
         track_since(&mut self.gone_since, now, nodes.iter().filter(gone).map(incarnation));
         let disconnected = |node: &&NodeObservation| node.status == NodeStatus::Disconnected;
         track_since(&mut self.disconnected_since, now, nodes.iter().filter(disconnected).map(incarnation));
+    }
+
+    fn track_link_gaps(&mut self, now: Duration, reports: &BTreeMap<NodeId, &Report>) {
+        self.link_gap_until.retain(|_, until| now < *until);
+        for (id, _) in reports.iter().filter(|(_, report)| report.expects_link_gap) {
+            self.link_gap_until.insert(*id, now + LINK_GAP_MAX);
+        }
     }
 
     /// Whether agents may still be looking for this leader.
@@ -603,7 +620,7 @@ mod tests {
             link: None,
             report: None,
         };
-        let report = Some(Report { answering, unreachable });
+        let report = Some(Report { answering, unreachable, ..Report::default() });
         let joined = NodeObservation { status: NodeStatus::Ready, link: Some(LinkState::Live), report, ..see(1) };
         [NodeObservation { reason: String::new(), ..joined }].into_iter().chain((2..=4).map(see)).collect()
     }
@@ -657,9 +674,30 @@ mod tests {
         assert_eq!(evaluated(&mut detector, &mut nodes, Duration::ZERO, minute), [NodeStatus::Ready; 4]);
         let answering = [nodes[2].id].into();
         let unreachable = [nodes[3].id].into();
-        (nodes[1].report, nodes[3].link) = (Some(Report { answering, unreachable }), None);
+        (nodes[1].report, nodes[3].link) = (Some(Report { answering, unreachable, ..Report::default() }), None);
         let statuses = evaluated(&mut detector, &mut nodes, minute, minute + Duration::from_secs(10));
         assert_eq!(statuses[2..], [NodeStatus::Ready, NodeStatus::Down]);
+    }
+
+    #[test]
+    fn a_node_that_announces_a_gap_of_its_link_is_lost_only_if_the_gap_lasts() {
+        let seconds = Duration::from_secs;
+        for (expects_link_gap, in_the_gap) in [(false, NodeStatus::Down), (true, NodeStatus::Suspect)] {
+            let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+            let mut nodes = restored(&[2, 3, 4]);
+            for node in &mut nodes {
+                node.link = Some(LinkState::Live);
+                node.reason.clear();
+            }
+            nodes[3].report = Some(Report { expects_link_gap, ..Report::default() });
+            assert_eq!(evaluated(&mut detector, &mut nodes, seconds(0), seconds(60)), [NodeStatus::Ready; 4]);
+
+            nodes[3].link = None;
+            evaluated(&mut detector, &mut nodes, seconds(60), seconds(62));
+            nodes[0].report = restored(&[2, 3]).remove(0).report;
+            assert_eq!(evaluated(&mut detector, &mut nodes, seconds(62), seconds(69))[3], in_the_gap);
+            assert_eq!(evaluated(&mut detector, &mut nodes, seconds(69), seconds(75))[3], NodeStatus::Down);
+        }
     }
 
     #[test]
@@ -718,7 +756,7 @@ mod tests {
         let probes = nodes[0].clone();
         (nodes[0].link, nodes[0].report) = (None, None);
         evaluated(&mut detector, &mut nodes, Duration::ZERO, Duration::from_secs(2));
-        let other = Report { answering: [nodes[0].id].into(), unreachable: [nodes[2].id].into() };
+        let other = Report { answering: [nodes[0].id].into(), unreachable: [nodes[2].id].into(), ..Report::default() };
         (nodes[1].link, nodes[1].report) = (probes.link, Some(other));
         nodes[0] = probes;
         let soon = evaluated(&mut detector, &mut nodes, Duration::from_secs(2), Duration::from_millis(2100));
@@ -739,7 +777,7 @@ mod tests {
         let [first, second, third] = [0, 1, 2].map(|place: usize| nodes[place].id);
         for (node, other) in nodes.iter_mut().zip([second, first]) {
             node.link = Some(LinkState::Silent);
-            node.report = Some(Report { answering: [other].into(), unreachable: [third].into() });
+            node.report = Some(Report { answering: [other].into(), unreachable: [third].into(), ..Report::default() });
         }
         assert_eq!(evaluated(&mut detector, &mut nodes, at(10_000), at(11_000)), [Ready; 3]);
         nodes.iter_mut().for_each(|node| node.link = Some(LinkState::Live));

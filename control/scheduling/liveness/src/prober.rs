@@ -13,6 +13,8 @@ const MISSES_MAX: u32 = 3;
 pub struct Report {
     pub answering: BTreeSet<NodeId>,
     pub unreachable: BTreeSet<NodeId>,
+    /// This node is about to take its own link down for a moment.
+    pub expects_link_gap: bool,
 }
 
 /// A probe to send.
@@ -83,7 +85,7 @@ impl Prober {
         let select = |unreachable: bool| {
             known().filter(|(_, target)| (target.misses >= MISSES_MAX) == unreachable).map(|(id, _)| *id).collect()
         };
-        Report { answering: select(false), unreachable: select(true) }
+        Report { answering: select(false), unreachable: select(true), expects_link_gap: false }
     }
 }
 

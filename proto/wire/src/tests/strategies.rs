@@ -1598,8 +1598,9 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
             }))
         });
     let nodes = || vec(uuid(), 0..3).prop_map(|ids| ids.into_iter().map(NodeId).collect::<Vec<_>>());
-    let probes =
-        (nodes(), nodes()).prop_map(|(answering, unreachable)| AgentMessage::Probes { answering, unreachable });
+    let probes = (nodes(), nodes(), any::<bool>()).prop_map(|(answering, unreachable, expects_link_gap)| {
+        AgentMessage::Probes { answering, unreachable, expects_link_gap }
+    });
     let allocs = vec(update(), 0..3).prop_map(AgentMessage::Allocs);
     let trusted = (vec(any::<[u8; 32]>(), 0..3), any::<bool>())
         .prop_map(|(authorities, is_renewed)| AgentMessage::Trusted { authorities, is_renewed });

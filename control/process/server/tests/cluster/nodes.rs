@@ -118,6 +118,7 @@ async fn a_node_that_fails_probes_is_disconnected_and_then_down() {
     let report = |own: usize, lost: Option<usize>| AgentMessage::Probes {
         answering: (0..3).filter(|at| *at != own && Some(*at) != lost).map(|at| ids[at]).collect(),
         unreachable: lost.into_iter().map(|at| ids[at]).collect(),
+        expects_link_gap: false,
     };
     for (own, (_, session)) in agents.iter().enumerate() {
         session.send(report(own, None)).await;

@@ -224,11 +224,15 @@ impl Session {
                     registration.mesh = super::MeshProgress { applied: Some(applied), report: mesh };
                 });
             }
-            AgentMessage::Probes { answering, unreachable } => {
+            AgentMessage::Probes { answering, unreachable, expects_link_gap } => {
                 let unreachable: BTreeSet<NodeId> = unreachable.into_iter().take(PROBERS * 2).collect();
                 let answering =
                     answering.into_iter().filter(|id| !unreachable.contains(id)).take(PROBERS * 2).collect();
-                context.sessions.on_report(self.node_id, self.serial, Report { answering, unreachable });
+                context.sessions.on_report(
+                    self.node_id,
+                    self.serial,
+                    Report { answering, unreachable, expects_link_gap },
+                );
             }
             AgentMessage::Trusted { authorities, is_renewed } => {
                 let trusted = Some(Trusted { authorities, is_renewed });

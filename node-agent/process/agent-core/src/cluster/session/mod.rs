@@ -529,9 +529,11 @@ fn describe(status: &Status) -> String {
 }
 
 fn probe_message(report: Report) -> AgentMessage {
-    let answering = report.answering;
-    let unreachable = report.unreachable;
-    AgentMessage::Probes { answering: answering.into_iter().collect(), unreachable: unreachable.into_iter().collect() }
+    AgentMessage::Probes {
+        answering: report.answering.into_iter().collect(),
+        unreachable: report.unreachable.into_iter().collect(),
+        expects_link_gap: report.expects_link_gap,
+    }
 }
 
 /// Waits for a new probe report.
