@@ -806,10 +806,10 @@ pub mod maps {
     /// The map's declared size is part of its layout hash, so it stays, and the loader grows the map beyond it.
     pub const RING_SLOTS_MAX: u32 = 16 * RING_SLOT_PAIRS;
 
-    /// `address -> interface index`, for the interfaces besides the uplink that have kernel ports. IPv4 addresses are
-    /// IPv4-mapped. The map is not pinned: each load fills its own.
-    pub const PORT_ADDRESSES: &str = "port_addresses";
-    pub const PORT_ADDRESSES_MAX: u32 = 64;
+    /// `address -> interface index`, for the machine's addresses. The index is zero, except for the interfaces besides the
+    /// uplink that have kernel ports. IPv4 addresses are IPv4-mapped. The map is not pinned: each load fills its own.
+    pub const OWN_ADDRESSES: &str = "own_addresses";
+    pub const OWN_ADDRESSES_MAX: u32 = 512;
 
     macro_rules! maps {
         ($($(#[$doc:meta])* $konst:ident $name:literal $kind:ident<$($type:tt),*> $size:ident = $max:expr;)+) => {

@@ -8,6 +8,7 @@ pub mod dns_answers;
 pub mod dns_leases;
 pub mod external_addrs;
 pub mod flow_table;
+pub mod hairpin;
 pub mod host_sockets;
 pub mod ip;
 pub mod lookup;

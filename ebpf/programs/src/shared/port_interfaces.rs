@@ -4,16 +4,16 @@
 //! came in, and no flow has to remember that.
 
 use crate::shared::maps::BLOCKS;
-use abi::{Ip6, Uplink, block_of, maps};
+use abi::{Ip6, UPLINK_OTHER_INTERFACES, UPLINK_VLANS, Uplink, block_of, maps};
 use aya_ebpf::{btf_maps::HashMap, macros::btf_map};
 
 /// Set by the loader. If it is zero, the verifier removes all code for such interfaces.
 #[unsafe(no_mangle)]
 static HAS_PORT_INTERFACES: u32 = 0;
 
-/// See [`maps::PORT_ADDRESSES`].
-#[btf_map(name = "port_addresses")]
-static ADDRESSES: HashMap<Ip6, u32, { maps::PORT_ADDRESSES_MAX as usize }> = HashMap::new();
+/// See [`maps::OWN_ADDRESSES`].
+#[btf_map(name = "own_addresses")]
+pub static OWN_ADDRESSES: HashMap<Ip6, u32, { maps::OWN_ADDRESSES_MAX as usize }> = HashMap::new();
 
 #[inline(always)]
 pub fn exist() -> bool {
@@ -25,19 +25,31 @@ pub fn exist() -> bool {
 #[inline(always)]
 pub fn with_address(address: Ip6) -> u32 {
     // SAFETY: the value is one word, and is copied at once.
-    unsafe { ADDRESSES.get(address) }.map_or(0, |ifindex| *ifindex)
+    unsafe { OWN_ADDRESSES.get(address) }.map_or(0, |ifindex| *ifindex)
 }
 
 /// The interface by which a translated reply has to leave. Allocations may use its address too, and
 /// get their replies the usual way.
 #[inline(always)]
 pub fn for_reply(src: Ip6, dst: Ip6, uplink: &Uplink) -> Option<u32> {
-    if !exist() || dst.has_same_prefix(uplink.ipv6_prefix) {
-        return None;
-    }
-    // SAFETY: only the entry's presence is checked.
-    if dst.has_same_prefix(Ip6::MAPPED) && unsafe { BLOCKS.get(block_of(dst.embedded_ipv4())) }.is_some() {
+    if !exist() || is_in_overlay(dst, uplink) {
         return None;
     }
     Some(with_address(src)).filter(|ifindex| *ifindex != 0)
+}
+
+/// Whether the uplink's routes go before better ones, for a reply to one of its clients. With VLANs,
+/// only the best route tells which one the client is in.
+#[inline(always)]
+pub fn prefers_uplink(client: Ip6, uplink: &Uplink) -> bool {
+    uplink.flags & (UPLINK_VLANS | UPLINK_OTHER_INTERFACES) == UPLINK_OTHER_INTERFACES && !is_in_overlay(client, uplink)
+}
+
+#[inline(always)]
+fn is_in_overlay(address: Ip6, uplink: &Uplink) -> bool {
+    if address.has_same_prefix(Ip6::MAPPED) {
+        BLOCKS.get_ptr(block_of(address.embedded_ipv4())).is_some()
+    } else {
+        address.has_same_prefix(uplink.ipv6_prefix)
+    }
 }

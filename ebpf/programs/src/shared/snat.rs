@@ -7,11 +7,14 @@
 use crate::shared::{
     admission::NextPrograms,
     flow_table::ClientFlow,
-    maps::{EXTERNAL_BACKENDS, SNAT_CLIENTS},
+    maps::{EXTERNAL_BACKENDS, MESH_PORTS, SNAT_CLIENTS},
     telemetry::metrics,
 };
-use abi::{BACKEND_EXTERNAL, Backend, Be16, Be32, FlowKey, Ip6, Reason, SNAT_PORTS, TailCallState, Uplink};
-use aya_ebpf::bindings::BPF_ANY;
+use abi::{
+    BACKEND_EXTERNAL, Backend, Be16, Be32, FlowKey, Ip6, MeshPortKey, Reason, SNAT_PORTS, TailCallState, Uplink,
+    mesh::{PORT_BITS, PORT_STRICT},
+};
+use aya_ebpf::{bindings::BPF_ANY, btf_maps::lpm_trie::Key};
 use packet::{
     Bytes, FlowHash, L3, Rewrite, Transport,
     ipv6::{
@@ -38,11 +41,23 @@ fn first_port() -> u32 {
 }
 
 /// Whether a client's flow to this backend has to be translated: the backend is external, or it has
-/// the client's own address because both are processes of one node. A node's stack rejects packets
-/// from the wire that have its own address as the source.
+/// the client's own address because both are processes of one node, which may be of a release
+/// without [hairpins](super::hairpin). A strict port would refuse a translated flow in any case.
 #[inline(always)]
 pub fn is_needed(backend: &Backend, client: Be32) -> bool {
+    backend.flags & BACKEND_EXTERNAL != 0 || backend.addr == client && !is_strict(backend)
+}
+
+/// As [`is_needed`], without a lookup.
+#[inline(always)]
+pub fn may_be_needed(backend: &Backend, client: Be32) -> bool {
     backend.flags & BACKEND_EXTERNAL != 0 || backend.addr == client
+}
+
+#[inline(always)]
+fn is_strict(backend: &Backend) -> bool {
+    let key = Key::new(PORT_BITS, MeshPortKey { addr: backend.addr, port: backend.port, pad: 0 });
+    backend.proto == abi::PROTO_TCP && MESH_PORTS.get(&key).is_some_and(|port| port.flags & PORT_STRICT != 0)
 }
 
 /// The flow in the tail call state as the flow table has it: this node is its client, and the real

@@ -4,7 +4,7 @@
 use crate::{
     shared::{
         backend_cache::on_port_unreachable,
-        flow_table,
+        flow_table, hairpin,
         lookup::{self, fragment_key},
         maps::FRAGMENTS,
         mtu,
@@ -102,7 +102,8 @@ fn on_error(ctx: &TcContext, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Res
 
     // Translate the error and its quote. An allocation that is its own backend sees the service's
     // address as its client.
-    let client = if quoted.src == flow.original_dst() { quoted.dst } else { quoted.src };
+    let client = hairpin::client(quoted.src, flow.original_dst(), flow.entry(), uplink);
+    let client = if client == flow.original_dst() { quoted.dst } else { client };
     let new_quote = Rewrite {
         src: client,
         dst: flow.original_dst(),
@@ -164,7 +165,8 @@ fn on_later(ctx: &TcContext, uplink: &Uplink) -> Result<i32, Reason> {
     if pmtu::is_exceeded_by_reply(ctx, ip.total_len as u32, first.entry, uplink) {
         return pmtu::fragment(ctx, mtu::to_entry(first.entry, uplink));
     }
-    rewrite_addrs(&mut skb, L3, &ip, first.original_dst, ip.dst).ok_or(Reason::Truncated)?;
+    let client = hairpin::client(ip.dst, first.original_dst, first.entry, uplink);
+    rewrite_addrs(&mut skb, L3, &ip, first.original_dst, client).ok_or(Reason::Truncated)?;
     // The datagram's id replaces the ports that the fragment lacks.
     let hash = FlowHash::of(ip.dst, Be16::new(key.id as u16), first.original_dst, Be16::default());
     send_reply(ctx, &ip, &ReturnPath { entry: first.entry, hash, from: Target::default() }, uplink)

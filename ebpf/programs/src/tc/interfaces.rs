@@ -10,8 +10,14 @@
 //! them attached, but it empties their program array once its own program runs.
 
 use crate::{
-    shared::{flow_table, ip::redirect, lookup, maps::FRAGMENTS, port_interfaces},
-    tc::{self, Skb},
+    shared::{
+        flow_table,
+        ip::{AF_INET, redirect},
+        lookup,
+        maps::FRAGMENTS,
+        port_interfaces,
+    },
+    tc::{self, Skb, pmtu},
 };
 use abi::{Be16, Be32, Ip6, LAYER_3_MAC, PROTO_UDP, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, helpers::bpf_skb_change_head, macros::classifier, programs::TcContext};
@@ -155,6 +161,28 @@ pub fn send_by_port_interface(ctx: &TcContext, uplink: &Uplink) -> Option<i32> {
     let [src, dst] = addresses(ctx);
     let interface = port_interfaces::for_reply(src, dst, uplink).filter(|interface| *interface != tc::ifindex(ctx))?;
     Some(tc::veth::redirect_neigh(interface))
+}
+
+/// Sends a translated IPv4 reply of the node's own stack out of the interface where its request came
+/// in. It keeps the stack's route if the uplink has none, or too low an MTU.
+#[inline(always)]
+pub fn send_host_reply(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> i32 {
+    let current = tc::ifindex(ctx);
+    let Some(src) = (Skb { ctx }).get::<4>(L3 + 12).map(Be32::from_bytes) else { return TC_ACT_UNSPEC };
+    let client = Ip6::MAPPED.map_ipv4(ip.dst);
+    if let Some(interface) = port_interfaces::for_reply(Ip6::MAPPED.map_ipv4(src), client, uplink) {
+        return if interface == current { TC_ACT_UNSPEC } else { tc::veth::redirect_neigh(interface) };
+    }
+    if current == uplink.ifindex
+        || !port_interfaces::prefers_uplink(client, uplink)
+        || pmtu::is_exceeded(ctx, ip.total_len as u32, uplink.mtu as u32)
+        || tc::egress_ifindex(ctx, AF_INET, [ip.dst.raw(), 0, 0, 0], uplink) != uplink.ifindex
+    {
+        return TC_ACT_UNSPEC;
+    }
+    // The uplink's program must not translate it again.
+    ctx.set_mark(tc::FINISHED);
+    tc::veth::redirect_neigh(uplink.ifindex)
 }
 
 /// The packet's source and destination. Those of IPv4 are IPv4-mapped, and other protocols have zero.

@@ -31,6 +31,7 @@ pub mod wireguard;
 
 use crate::shared::{
     flow_table::FlowEntry,
+    hairpin,
     ip::{AF_INET, RouteQuery, to_words},
     lookup::{self, endpoint},
     maps::{BLOCKS, NODES, TC_PROGRAMS},
@@ -164,11 +165,20 @@ pub fn key_of_reply(ip: &Ipv4, l4: &Transport, uplink: &Uplink) -> FlowKey {
     }
 }
 
-/// Rewrites a reply to come from the original destination, and to go to the client's own port.
+/// Rewrites a reply of the node's own stack to come from the original destination, and to go to the
+/// client's own address and port.
 #[inline(always)]
-pub fn reverse_nat(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry) -> Result<(), Reason> {
-    let change = Checksum::unchanged().replace32(ip.src, flow.original_dst());
+pub fn reverse_nat(
+    ctx: &TcContext,
+    ip: &Ipv4,
+    l4: &Transport,
+    flow: &FlowEntry,
+    uplink: &Uplink,
+) -> Result<(), Reason> {
+    let client = hairpin::client(ip.dst, flow.original_dst(), flow.entry(), uplink);
+    let change = Checksum::unchanged().replace32(ip.src, flow.original_dst()).replace32(ip.dst, client);
     reverse_nat_ports(ctx, PORTS, l4, flow, change)?;
+    set_destination(&mut Skb { ctx }, L3, ip, client).ok_or(Reason::AdjustRoomFailed)?;
     set_source(&mut Skb { ctx }, L3, ip, flow.original_dst()).ok_or(Reason::AdjustRoomFailed)
 }
 

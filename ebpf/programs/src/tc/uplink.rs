@@ -15,7 +15,7 @@ use crate::{
         ip::{AF_INET, redirect},
         lookup, mtu,
     },
-    tc::{self, Payload, ReturnPath, Skb, interfaces::send_by_port_interface, pmtu},
+    tc::{self, Payload, ReturnPath, Skb, interfaces::send_host_reply, pmtu},
 };
 use abi::{Be16, Be32, PROTO_ICMP, PROTO_UDP, Reason, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
@@ -93,7 +93,7 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
 
     // Translate the reply. The stack has routed it to the client, so it needs a tunnel only if it
     // must return through another node.
-    tc::reverse_nat(ctx, &ip, &l4, &flow)?;
+    tc::reverse_nat(ctx, &ip, &l4, &flow, uplink)?;
     // The MSS is clamped whatever the flow's current path is, because the flow may later come
     // through another node's tunnel.
     if l4.is_tcp() && l4.flags & TCP_SYN != 0 {
@@ -101,7 +101,7 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::AdjustRoomFailed)?;
     }
     if !is_tunnelled {
-        return Ok(send_by_port_interface(ctx, uplink).unwrap_or(TC_ACT_UNSPEC));
+        return Ok(send_host_reply(ctx, &ip, uplink));
     }
     tc::encapsulate_reply(ctx, Payload::ipv4(&ip), &ReturnPath::of(&ip, &l4, &flow, uplink), uplink)
         .map(|()| tc::wireguard::encrypt_or_pass(ctx, uplink))

@@ -20,7 +20,11 @@ use crate::{
         telemetry::events,
         wireguard,
     },
-    tc::{self, Payload, ReturnPath, Skb, interfaces::send_by_port_interface, offload, pmtu, service},
+    tc::{
+        self, Payload, ReturnPath, Skb,
+        interfaces::{send_by_port_interface, send_host_reply},
+        offload, pmtu, service,
+    },
 };
 use abi::{Be16, Be32, NODE_ROUTED, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VipKey, block_of, programs};
 use aya_ebpf::{
@@ -145,7 +149,7 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry, up
     // The node's own replies are translated through the kernel's checksum helpers, and those of
     // allocations in place.
     if tc::sender(ip, uplink) == uplink.addr {
-        tc::reverse_nat(ctx, ip, l4, flow)?;
+        tc::reverse_nat(ctx, ip, l4, flow, uplink)?;
     } else {
         let src_port = flow.original_dst_port();
         let dst_port = flow.original_src_port();
@@ -159,14 +163,13 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry, up
 /// Sends a reverse-translated reply to its client, along the path of its flow.
 #[inline(always)]
 pub fn send_reply(ctx: &TcContext, ip: &Ipv4, path: &ReturnPath, uplink: &Uplink) -> Result<i32, Reason> {
+    if path.entry.is_zero() && ip.src == uplink.addr {
+        return Ok(send_host_reply(ctx, ip, uplink));
+    }
     if path.entry.is_zero()
         && let Some(action) = send_by_port_interface(ctx, uplink)
     {
         return Ok(action);
-    }
-    if path.entry.is_zero() && ip.src == uplink.addr {
-        // The node's own stack is already sending it to the right place.
-        return Ok(TC_ACT_UNSPEC);
     }
     // The client reached this node directly, or the flow uses DSR.
     if path.entry.is_zero() {

@@ -23,7 +23,7 @@ use crate::{
     },
     uplink::{
         fast_path,
-        forward::{check_ttl, route, send_to_node},
+        forward::{Peer, check_ttl, route, send_to_node},
         frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
         local_delivery::{Delivery, SelectedBy, word_of_mac},
         native_routing,
@@ -344,7 +344,7 @@ fn on_reply(frame: &mut impl Frame, uplink: &Uplink) -> Result<u32, Reason> {
         return Ok(frame.send_to_stack());
     }
     decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
-    route(frame, uplink, [ip.src, ip.dst], ip.proto)
+    route(frame, uplink, [ip.src, ip.dst], ip.proto, Peer::Client)
 }
 
 /// Delivers a packet from another node's allocation to an allocation here, or to this node itself.

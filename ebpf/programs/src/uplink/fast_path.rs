@@ -47,7 +47,7 @@ pub fn forward(frame: &mut impl Frame) -> FastPathVerdict {
     if flow.backend.node == NODE_SELF {
         return flow.deliver(frame, &ip, &l4);
     }
-    if snat::is_needed(flow.backend, ip.src) {
+    if snat::may_be_needed(flow.backend, ip.src) {
         return None;
     }
     let tunnel = flow.tunnel(frame, ip.total_len as u32)?;

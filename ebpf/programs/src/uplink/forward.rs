@@ -6,13 +6,17 @@ use crate::{
         ip::{AF_INET, RouteQuery, redirect},
         lookup::{self, endpoint},
         maps::VLANS,
+        port_interfaces,
         telemetry::metrics,
         wireguard,
     },
     uplink::frame::{Frame, TRANSMIT},
 };
 use abi::{Be16, Be32, Endpoint, Ip6, Node, Reason, Uplink, Vlan};
-use aya_ebpf::bindings::{BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS};
+use aya_ebpf::bindings::{
+    BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_OUTPUT,
+    bpf_fib_lookup as FibLookup,
+};
 use packet::{Ipv4, Kind, L3, Outer, Target, decrement_ttl, set_macs};
 
 /// How a packet has reached this node.
@@ -28,6 +32,13 @@ impl Arrival {
     pub fn through(entry: Be32) -> Self {
         if entry.is_zero() { Self::Direct } else { Self::Tunnelled }
     }
+}
+
+/// Whom a routed packet is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Peer {
+    Client,
+    Backend,
 }
 
 /// Delivers a translated packet to the backend with this address: an allocation, or the node's own
@@ -110,7 +121,13 @@ pub fn wrap(frame: &mut impl Frame, outer: &Outer) -> Result<(), Reason> {
 
 /// Sends a finished IPv4 packet to its destination, by this node's routes and neighbours.
 #[inline(always)]
-pub fn route(frame: &mut impl Frame, uplink: &Uplink, [src, dst]: [Be32; 2], proto: u8) -> Result<u32, Reason> {
+pub fn route(
+    frame: &mut impl Frame,
+    uplink: &Uplink,
+    [src, dst]: [Be32; 2],
+    proto: u8,
+    peer: Peer,
+) -> Result<u32, Reason> {
     if let Some(action) = frame.send_by_port_interface(Ip6::MAPPED.map_ipv4(src), Ip6::MAPPED.map_ipv4(dst), uplink) {
         return Ok(action);
     }
@@ -128,7 +145,7 @@ pub fn route(frame: &mut impl Frame, uplink: &Uplink, [src, dst]: [Be32; 2], pro
     fib.ifindex = uplink.ifindex;
     fib.__bindgen_anon_3.ipv4_src = src.raw();
     fib.__bindgen_anon_4.ipv4_dst = dst.raw();
-    match frame.lookup_route(fib) {
+    match find_route(frame, fib, Ip6::MAPPED.map_ipv4(dst), uplink, peer) {
         BPF_FIB_LKUP_RET_SUCCESS => {}
         BPF_FIB_LKUP_RET_NO_NEIGH => {
             // SAFETY: the helper replaced the destination by the next hop's address.
@@ -143,6 +160,19 @@ pub fn route(frame: &mut impl Frame, uplink: &Uplink, [src, dst]: [Be32; 2], pro
         lookup::cache_next_hop(src, dst, egress, read_mac(&fib.dmac), read_mac(&fib.smac)).ok_or(Reason::NoRoute)?;
     set_macs(frame, hop.dmac, hop.smac).ok_or(Reason::Truncated)?;
     send_out(frame, uplink, egress)
+}
+
+/// Answers the query with the best route, or with the uplink's own for a reply to one of its clients.
+#[inline(always)]
+pub fn find_route(frame: &impl Frame, fib: &mut FibLookup, dst: Ip6, uplink: &Uplink, peer: Peer) -> u32 {
+    if peer == Peer::Client && port_interfaces::prefers_uplink(dst, uplink) {
+        // Any other result leaves the query as it is.
+        let found = frame.lookup_route(fib, BPF_FIB_LOOKUP_OUTPUT);
+        if found == BPF_FIB_LKUP_RET_SUCCESS || found == BPF_FIB_LKUP_RET_NO_NEIGH {
+            return found;
+        }
+    }
+    frame.lookup_route(fib, 0)
 }
 
 /// Sends a frame that is addressed to its next hop, in that hop's VLAN if it has one.

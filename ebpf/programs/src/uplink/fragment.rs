@@ -14,7 +14,7 @@ use crate::{
     },
     uplink::{
         classify::{self, Next},
-        forward::{Arrival, check_ttl, deliver_to, route, send_to_node},
+        forward::{Arrival, Peer, check_ttl, deliver_to, route, send_to_node},
         frame::{Frame, PASS, entry_points, tail_call},
         icmp_error::redirect_for_fragmentation,
         snat::on_later_reply_fragment,
@@ -90,7 +90,7 @@ fn on_later_fragment(frame: &mut impl Frame, uplink: &'static Uplink) -> Result<
     }
     if snat::is_needed(backend, ip.src) {
         rewrite_addrs(frame, L3, &ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
-        return route(frame, uplink, [uplink.addr, backend.addr], ip.proto);
+        return route(frame, uplink, [uplink.addr, backend.addr], ip.proto, Peer::Backend);
     }
     to_node(frame, &ip, uplink, backend)
 }

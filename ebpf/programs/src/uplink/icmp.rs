@@ -15,12 +15,13 @@ use crate::{
     shared::{
         backend_cache::{self, on_port_unreachable},
         flow_table::{Client, ClientFlow},
+        hairpin,
         lookup::{self, endpoint, uplink},
         maps::{NODES, TAIL_CALL_STATE},
         snat,
     },
     uplink::{
-        forward::{Arrival, check_ttl, deliver_to, route, send_to_node},
+        forward::{Arrival, Peer, check_ttl, deliver_to, route, send_to_node},
         frame::{Frame, PASS, entry_points, tail_call_with},
         snat::{on_client_error, on_router_error},
     },
@@ -256,7 +257,7 @@ fn try_reply_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
     }
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
-    route(frame, uplink, [ip.src, ip.dst], ip.proto)
+    route(frame, uplink, [ip.src, ip.dst], ip.proto, Peer::Client)
 }
 
 /// Rewrites an error for the backend that it concerns, as if the backend had talked to the client
@@ -309,9 +310,10 @@ fn try_tunnel_icmp_frag(frame: &mut impl Frame) -> Result<u32, Reason> {
             _ => Err(Reason::TunnelMalformed),
         },
         Err(Skip::Fragment) => {
-            // A later fragment has no ports, so only its destination address is translated.
+            // A later fragment has no ports, so only its addresses are translated.
             let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
-            rewrite_addrs(frame, L3, &ip, ip.src, target.addr).ok_or(Reason::Truncated)?;
+            let src = if hairpin::hides_source([ip.src, ip.dst], target.addr, uplink) { ip.dst } else { ip.src };
+            rewrite_addrs(frame, L3, &ip, src, target.addr).ok_or(Reason::Truncated)?;
             deliver_to(frame, target.addr, uplink, Arrival::Tunnelled)
         }
         Err(_) => Err(Reason::TunnelMalformed),

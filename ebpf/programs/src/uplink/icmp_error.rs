@@ -10,7 +10,7 @@ use crate::{
         telemetry::metrics,
     },
     uplink::{
-        forward::{Arrival, to_endpoint, to_host},
+        forward::{Arrival, Peer, to_endpoint, to_host},
         frame::{Frame, entry_points},
         ipv6::send_routed,
     },
@@ -80,7 +80,7 @@ fn send_too_big_v6(frame: &mut impl Frame, state: &TailCallState, uplink: &Uplin
     // Use this node's routes: the frame's MAC addresses may have been overwritten
     // (`packet::ipv6::put_dsr_half`).
     let error = Ipv6 { src: ip.dst, dst: ip.src, proto: Ipv6::PROTO_ICMP, ..ip };
-    send_routed(frame, &error, error.src, uplink)
+    send_routed(frame, &error, error.src, uplink, Peer::Client)
 }
 
 /// Redirects a packet that is too long for the tunnel to the host veth, if it may be fragmented.

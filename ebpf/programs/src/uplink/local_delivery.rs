@@ -14,6 +14,7 @@ use crate::{
         admission::{NextPrograms, admit_flow, reject_flow, tail_call_state},
         backend_cache::{self, Choice},
         flow_table::{Admitted, ClientFlow},
+        hairpin,
         lookup::{endpoint, uplink},
         maps::TAIL_CALL_STATE,
         mtu,
@@ -72,7 +73,7 @@ impl Delivery {
             metrics::backend(choice.id, self.ip.total_len, choice.is_new_flow);
             choice.cache_port(&admitted);
         }
-        self.finish(frame, endpoint, admitted.port)
+        self.finish(frame, endpoint, self.ip.src, admitted.port)
     }
 
     /// The state for the next program. `reject_reason` is a [`Reason::code`], or zero if the packet
@@ -115,7 +116,7 @@ impl Delivery {
             metrics::backend(state.backend, self.ip.total_len, state.is_new_flow != 0);
             backend_cache::cache_port(state);
         }
-        self.finish(frame, endpoint, state.source_port)
+        self.finish(frame, endpoint, state.client, state.source_port)
     }
 
     /// The largest MSS that the backend may use, or `None` if its own routes already limit it
@@ -132,9 +133,9 @@ impl Delivery {
     /// Translates the packet and sends it into the backend's allocation, or to the node's own
     /// stack.
     #[inline(always)]
-    fn finish(&self, frame: &mut impl Frame, endpoint: Endpoint, src_port: Be16) -> Result<u32, Reason> {
+    fn finish(&self, frame: &mut impl Frame, endpoint: Endpoint, src: Be32, src_port: Be16) -> Result<u32, Reason> {
         let Self { ip, l4, target, uplink, .. } = self;
-        let translated = Rewrite { src: ip.src, dst: target.addr, src_port, dst_port: target.port };
+        let translated = Rewrite { src, dst: target.addr, src_port, dst_port: target.port };
         frame.translate(ip, l4, &translated)?;
         if self.is_for_host() {
             to_host(frame, uplink, Arrival::through(self.entry))
@@ -245,6 +246,17 @@ entry_points! {
 
 #[inline(always)]
 fn try_admit(frame: &mut impl Frame) -> Result<u32, Reason> {
+    let state = tail_call_state()?;
+    let uplink = uplink().ok_or(Reason::ProgramMissing)?;
+    // Every packet of a hairpin comes here, because the table has no flow with its source.
+    if state.tries == 0
+        && !state.entry.is_zero()
+        && hairpin::hides_source([state.client, state.original_dst], state.target, uplink)
+    {
+        state.client = state.original_dst;
+        state.dsr = 0;
+    }
+    // Look the state up again, so that the verifier explores the table's code only once.
     let state = tail_call_state()?;
     let client = state.client;
     let next = admit_flow(state, client, NextPrograms { retry: programs::ADMIT, done: programs::DELIVER })?;

@@ -18,7 +18,7 @@ use crate::{
         telemetry::metrics,
     },
     uplink::{
-        forward::{check_ttl, route},
+        forward::{Peer, check_ttl, route},
         frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
     },
 };
@@ -60,7 +60,7 @@ fn try_snat_forward(frame: &mut impl Frame) -> Result<u32, Reason> {
     let l4 = Transport::parse(frame, L3, &ip).map_err(|_| Reason::Truncated)?;
     metrics::backend(state.backend, ip.total_len, state.is_new_flow != 0);
     frame.translate(&ip, &l4, &snat_rewrite(state, uplink))?;
-    route(frame, uplink, [uplink.addr, state.target], ip.proto)
+    route(frame, uplink, [uplink.addr, state.target], ip.proto, Peer::Backend)
 }
 
 entry_points! {
@@ -95,7 +95,7 @@ fn try_snat_reply(frame: &mut impl Frame) -> Result<u32, Reason> {
     let dst_port = flow.original_src_port();
     let restored = Rewrite { src: flow.original_dst(), dst: client, src_port, dst_port };
     frame.translate(&ip, &l4, &restored)?;
-    route(frame, uplink, [flow.original_dst(), client], ip.proto)
+    route(frame, uplink, [flow.original_dst(), client], ip.proto, Peer::Client)
 }
 
 /// Forwards a later fragment of a reply from an external backend, to where the first one went.
@@ -113,7 +113,7 @@ pub fn on_later_reply_fragment(
     // The entry has the flow's original destination and its client.
     let addresses = [first.original_dst, first.entry];
     rewrite_addrs(frame, L3, ip, addresses[0], addresses[1]).ok_or(Reason::Truncated)?;
-    route(frame, uplink, addresses, ip.proto)
+    route(frame, uplink, addresses, ip.proto, Peer::Client)
 }
 
 /// Forwards an ICMP error from a router on the way to an external backend to the client. The error
@@ -131,7 +131,7 @@ pub fn on_router_error(frame: &mut impl Frame, ip: &Ipv4, quoted: &Quoted, uplin
     let new_quote = Rewrite { src: client, dst: flow.original_dst(), src_port, dst_port };
     rewrite_error(frame, L3, ip, quoted, &ErrorRewrite { src: ip.src, dst: client, quoted: new_quote })
         .ok_or(Reason::Truncated)?;
-    route(frame, uplink, [ip.src, client], ip.proto)
+    route(frame, uplink, [ip.src, client], ip.proto, Peer::Client)
 }
 
 /// Hands a client's ICMP error about the reply of an external backend to [`xdp_snat_icmp`].
@@ -169,7 +169,7 @@ fn try_snat_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
     // the client's.
     let translated = ErrorRewrite { src: uplink.addr, dst: state.target, quoted: new_quote };
     rewrite_error(frame, L3, &ip, &quoted, &translated).ok_or(Reason::Truncated)?;
-    route(frame, uplink, [uplink.addr, state.target], ip.proto)
+    route(frame, uplink, [uplink.addr, state.target], ip.proto, Peer::Backend)
 }
 
 /// The key of the flow that a reply from an external backend belongs to.

@@ -147,7 +147,7 @@ impl Datapath {
             netns: current_netns()?,
         };
         datapath.load_mode(datapath.config.interfaces.mode)?;
-        datapath.write_port_addresses()?;
+        datapath.write_own_addresses()?;
         if !waiting {
             datapath.attach_all()?;
         }

@@ -39,7 +39,7 @@ pub use abi::{
 };
 pub use datapath::config::{Config, DnsListener, PreflightError, Sizes, check_permission};
 pub use datapath::features::{Features, missing_requirements};
-pub use datapath::interfaces::{Interfaces, UplinkMode};
+pub use datapath::interfaces::{Interfaces, UplinkMode, pinned_mode};
 pub use datapath::pin_keeper::PinKeeper;
 pub use datapath::pins::{detach_all, process_using_maps, program_of, recorded_verdict};
 pub use datapath::strict_ingress::HOST_NETNS;

@@ -36,6 +36,7 @@ mod stack;
 mod tests;
 mod uplink;
 
+use agent_core::cluster::LinkGaps;
 use agent_core::config::{DataPathConfig, DnsServerConfig, UplinkModeSetting};
 use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, DataPath, NetError, NetworkRequest};
 use agent_core::node::repairs::Repairs;
@@ -94,6 +95,8 @@ pub struct NetConfig {
     pub dns_acl: DnsAclWatch,
     pub intentions: IntentionsWatch,
     pub repairs: Repairs,
+    /// `None` for a stack that belongs to no cluster.
+    pub link_gaps: Option<LinkGaps>,
     pub saved_settings: Option<SavedSettingsFile>,
 }
 

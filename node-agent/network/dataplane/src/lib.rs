@@ -29,8 +29,8 @@ pub mod trace;
 pub use compile::{Changes, Compilation, ForwardedPort, compile, pool_service, update};
 pub use image::{MapDelta, MapImage, Ring, Write, diff};
 pub use indices::{
-    Indices, has_host_instance_at_kernel_port, has_kernel_ports, host_ports, instance_ports, ipv6_prefix, is_frontend,
-    kernel_ports, own_blocks, remote_blocks,
+    Indices, external_instances_at_kernel_ports, has_host_instance_at_kernel_port, has_kernel_ports, host_ports,
+    instance_ports, ipv6_prefix, is_frontend, kernel_ports, own_blocks, remote_blocks,
 };
 pub use problem::{RouteProblem, RouteProblemKind};
 pub use route_tags::edge as tags;

@@ -4,7 +4,7 @@
 use crate::{
     shared::{
         backend_cache::{self, on_port_unreachable_v6},
-        external_addrs, flow_table,
+        external_addrs, flow_table, hairpin,
         lookup::{self, uplink_v6},
         maps::{BACKENDS, FRAGMENTS},
         snat,
@@ -105,7 +105,8 @@ fn on_error(ctx: &TcContext, ip: &Ipv6, quoted: &Quoted, uplink: &Uplink) -> Res
     // Translate the error and its quote.
     let (original_dst, entry) = reply_route(&flow, uplink);
     // An allocation that is its own backend sees the service's address as its client.
-    let client = if quoted.src == original_dst { quoted.dst } else { quoted.src };
+    let client = hairpin::client_v6(quoted.src, original_dst, flow.entry(), uplink);
+    let client = if client == original_dst { quoted.dst } else { client };
     let src_port = flow.original_src_port();
     let dst_port = flow.original_dst_port();
     let new_quote = Quoted { src: client, dst: original_dst, src_port, dst_port, proto: quoted.proto };
@@ -164,6 +165,8 @@ fn on_later(ctx: &TcContext, ip: &Ipv6, key: FragmentKey, uplink: &Uplink) -> Re
     // A DSR reply comes from the entry node's external address, if that was learned.
     let learned = if entry.is_zero() { external_addrs::of_peer(original_dst) } else { None };
     let src = learned.unwrap_or_else(|| reply_source(original_dst, entry, uplink));
+    let client = hairpin::client_v6(ip.dst, src, entry, uplink);
+    put_destination(&mut Skb { ctx }, L3, client).ok_or(Reason::Truncated)?;
     put_source(&mut Skb { ctx }, L3, src).ok_or(Reason::Truncated)?;
     dec_hop_limit(ctx, ip)?;
     // The datagram's id replaces the ports that the fragment lacks.

@@ -8,7 +8,7 @@ use crate::{
     shared::{
         external_addrs,
         flow_table::{self, FlowEntry},
-        host_sockets,
+        hairpin, host_sockets,
         ip::{AF_INET6, to_words},
         lookup::{self, endpoint, uplink_v6},
         maps::BLOCKS,
@@ -276,15 +276,10 @@ fn reverse_nat(
     src: Ip6,
     uplink: &Uplink,
 ) -> Result<(), Reason> {
-    // If this node connected to another node, which selected a backend here, that backend saw the
-    // original destination as its client. The reply must go to the node's real address.
-    let is_hairpin = src == ip.dst && flow.entry() != uplink.addr;
-    let dst = if is_hairpin { uplink.external_ipv6 } else { ip.dst };
+    let dst = hairpin::client_v6(ip.dst, src, flow.entry(), uplink);
     let change = Checksum::unchanged().replace_ip6(ip.src, src).replace_ip6(ip.dst, dst);
     tc::reverse_nat_ports(ctx, L3 + ip.transport_offset(), l4, flow, change)?;
-    if is_hairpin {
-        put_destination(&mut Skb { ctx }, L3, dst).ok_or(Reason::AdjustRoomFailed)?;
-    }
+    put_destination(&mut Skb { ctx }, L3, dst).ok_or(Reason::AdjustRoomFailed)?;
     put_source(&mut Skb { ctx }, L3, src).ok_or(Reason::AdjustRoomFailed)
 }
 

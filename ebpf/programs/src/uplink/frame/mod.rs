@@ -151,7 +151,7 @@ pub trait Frame: Bytes + Sized {
     }
 
     /// Asks the kernel's forwarding table, and returns one of `BPF_FIB_LKUP_RET_*`.
-    fn lookup_route(&self, fib: &mut FibLookup) -> u32;
+    fn lookup_route(&self, fib: &mut FibLookup, flags: u32) -> u32;
 
     // The ways out. Each returns the program's action.
 

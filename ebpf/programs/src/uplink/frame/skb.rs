@@ -249,11 +249,11 @@ impl Frame for SkbFrame {
     }
 
     #[inline(always)]
-    fn lookup_route(&self, fib: &mut FibLookup) -> u32 {
+    fn lookup_route(&self, fib: &mut FibLookup, flags: u32) -> u32 {
         // With a length of zero, the result would depend on this packet's, and could not be cached.
         fib.__bindgen_anon_1.tot_len = 1;
         // SAFETY: both pointers are valid for the call, the size is the structure's.
-        unsafe { bpf_fib_lookup(self.ctx.skb.skb.cast(), fib, size_of::<FibLookup>() as i32, 0) as u32 }
+        unsafe { bpf_fib_lookup(self.ctx.skb.skb.cast(), fib, size_of::<FibLookup>() as i32, flags) as u32 }
     }
 
     #[inline(always)]

@@ -187,9 +187,9 @@ impl Frame for XdpFrame {
     }
 
     #[inline(always)]
-    fn lookup_route(&self, fib: &mut FibLookup) -> u32 {
+    fn lookup_route(&self, fib: &mut FibLookup, flags: u32) -> u32 {
         // SAFETY: both pointers are valid for the call, the size is the structure's.
-        unsafe { bpf_fib_lookup(self.ctx.ctx.cast(), fib, size_of::<FibLookup>() as i32, 0) as u32 }
+        unsafe { bpf_fib_lookup(self.ctx.ctx.cast(), fib, size_of::<FibLookup>() as i32, flags) as u32 }
     }
 
     #[inline(always)]

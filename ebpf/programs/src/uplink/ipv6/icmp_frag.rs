@@ -7,11 +7,13 @@ use crate::{
         backend_cache::{self, on_port_unreachable_v6},
         external_addrs,
         flow_table::ClientFlow,
-        lookup::{self, endpoint, uplink_v6},
+        hairpin,
+        lookup::{self, uplink_v6},
         maps::{BACKENDS, FRAGMENTS, NODES},
         telemetry::metrics,
     },
     uplink::{
+        forward::{self, Arrival, Peer},
         frame::{Frame, PASS, entry_points, tail_call},
         ipv6::{load_balance, parse_transport, send_routed, send_to_node_v6, snat},
     },
@@ -31,7 +33,6 @@ use packet::{
             rewrite_error,
         },
     },
-    set_macs,
 };
 
 entry_points! {
@@ -126,20 +127,20 @@ fn deliver_error(
     let backend = uplink.ipv6_prefix.map_ipv4(target.addr);
     let new_quote = Quoted { src: backend, src_port: target.port, dst_port, ..*quoted };
     rewrite_error(frame, L3, ip, quoted, [ip.src, backend], &new_quote).ok_or(Reason::Truncated)?;
-    deliver_to(frame, ip, target.addr, uplink)
+    deliver_to(frame, ip, target.addr, uplink, Arrival::through(entry))
 }
 
 /// Delivers a packet that is addressed to a backend on this node.
 #[inline(always)]
-fn deliver_to(frame: &mut impl Frame, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
+fn deliver_to(
+    frame: &mut impl Frame,
+    ip: &Ipv6,
+    backend: Be32,
+    uplink: &Uplink,
+    arrival: Arrival,
+) -> Result<u32, Reason> {
     frame.decrement_hop_limit(ip)?;
-    if backend == uplink.addr {
-        set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
-        return Ok(frame.send_to_stack());
-    }
-    let endpoint = endpoint(backend).ok_or(Reason::NotOurEndpoint)?;
-    set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
-    frame.send_to_veth(endpoint.ifindex)
+    forward::deliver_to(frame, backend, uplink, arrival)
 }
 
 entry_points! {
@@ -201,7 +202,7 @@ fn on_later_fragment(
     frame.discard_received_sum();
     put_destination(frame, L3, dst).ok_or(Reason::Truncated)?;
     if is_local {
-        return deliver_to(frame, ip, backend.addr, uplink);
+        return deliver_to(frame, ip, backend.addr, uplink, Arrival::Direct);
     }
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     if ip.total_len as usize + ENCAP > node.mtu(uplink) as usize {
@@ -252,7 +253,7 @@ fn on_tunnelled_error(
         let new_quote = Quoted { dst: external, ..*quoted };
         rewrite_error(frame, L3, ip, quoted, [external, ip.dst], &new_quote).ok_or(Reason::Truncated)?;
         frame.decrement_hop_limit(ip)?;
-        return send_routed(frame, ip, external, uplink);
+        return send_routed(frame, ip, external, uplink, Peer::Client);
     }
 
     // On the backend's node, it is for the backend that the tunnel names.
@@ -275,9 +276,12 @@ fn on_tunnelled_later_fragment(
         let external = external_addrs::to_external(uplink, ip.src);
         put_source(frame, L3, external).ok_or(Reason::Truncated)?;
         frame.decrement_hop_limit(ip)?;
-        return send_routed(frame, ip, external, uplink);
+        return send_routed(frame, ip, external, uplink, Peer::Client);
     }
     frame.discard_received_sum();
     put_destination(frame, L3, uplink.ipv6_prefix.map_ipv4(state.target)).ok_or(Reason::Truncated)?;
-    deliver_to(frame, ip, state.target, uplink)
+    if hairpin::hides_source_v6([ip.src, ip.dst], state.target, uplink) {
+        put_source(frame, L3, ip.dst).ok_or(Reason::Truncated)?;
+    }
+    deliver_to(frame, ip, state.target, uplink, Arrival::Tunnelled)
 }

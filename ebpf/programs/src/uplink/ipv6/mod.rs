@@ -20,7 +20,7 @@ use crate::{
     shared::{
         admission::{NextPrograms, find_or_admit, reject_flow, tail_call_state},
         backend_cache::{self, CacheHandle, on_port_unreachable_v6},
-        external_addrs, host_sockets,
+        external_addrs, hairpin, host_sockets,
         ip::{AF_INET6, RouteQuery, from_words, launder_offset, to_words},
         lookup::{self, endpoint, uplink_v6},
         maps::{BACKENDS, NODES},
@@ -29,7 +29,7 @@ use crate::{
         telemetry::{events, metrics},
     },
     uplink::{
-        forward::{encapsulate, read_mac, send_out, vlan_of},
+        forward::{Peer, encapsulate, find_route, read_mac, send_out, vlan_of},
         frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
         local_delivery::mac_of_word,
     },
@@ -291,10 +291,9 @@ fn on_forward(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink, state: &mut Ta
         state.dsr = 0;
     }
 
-    // Nor would a reply from the node's own stack to itself. So that backend sees the original
-    // destination as its client.
-    let is_hairpin = ip.src == uplink.external_ipv6 && state.target == uplink.addr;
+    let is_hairpin = hairpin::hides_source_v6([ip.src, ip.dst], state.target, uplink);
     if is_hairpin {
+        state.dsr = 0;
         ipv6::snat(frame, L3, &with_offset, &l4, ip.dst).ok_or(Reason::Truncated)?;
     }
     state.digest = Digest::of(if is_hairpin { ip.dst } else { ip.src }, uplink.seed).word();
@@ -327,13 +326,13 @@ fn on_reply(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink) -> Result<u32, R
         return deliver_in_overlay(frame, ip, uplink);
     }
     frame.decrement_hop_limit(ip)?;
-    send_routed(frame, ip, src, uplink)
+    send_routed(frame, ip, src, uplink, Peer::Client)
 }
 
 /// Sends a packet to its destination by this node's routes and neighbours. `src` is the source
 /// address for the route lookup.
 #[inline(always)]
-pub fn send_routed(frame: &mut impl Frame, ip: &Ipv6, src: Ip6, uplink: &Uplink) -> Result<u32, Reason> {
+pub fn send_routed(frame: &mut impl Frame, ip: &Ipv6, src: Ip6, uplink: &Uplink, peer: Peer) -> Result<u32, Reason> {
     if let Some(action) = frame.send_by_port_interface(src, ip.dst, uplink) {
         return Ok(action);
     }
@@ -346,7 +345,7 @@ pub fn send_routed(frame: &mut impl Frame, ip: &Ipv6, src: Ip6, uplink: &Uplink)
     fib.ifindex = uplink.ifindex;
     fib.__bindgen_anon_3.ipv6_src = to_words(src);
     fib.__bindgen_anon_4.ipv6_dst = to_words(ip.dst);
-    match frame.lookup_route(fib) {
+    match find_route(frame, fib, ip.dst, uplink, peer) {
         BPF_FIB_LKUP_RET_SUCCESS => {}
         BPF_FIB_LKUP_RET_NO_NEIGH => {
             // SAFETY: the helper replaced the destination by the next hop's address.
@@ -455,7 +454,10 @@ fn try_v6_deliver(frame: &mut impl Frame) -> Result<u32, Reason> {
     let dst = uplink.ipv6_prefix.map_ipv4(state.target);
     ipv6::dnat(frame, L3, &ip, &l4, dst, [state.source_port, state.target_port]).ok_or(Reason::Truncated)?;
     frame.decrement_hop_limit(&ip)?;
-    set_macs(frame, dst_mac, src_mac).ok_or(Reason::Truncated)?;
+    // A client's frame is addressed to the interface that it came in by, which may not be the uplink.
+    if ifindex != 0 || !state.entry.is_zero() {
+        set_macs(frame, dst_mac, src_mac).ok_or(Reason::Truncated)?;
+    }
     // The backend's segments must fit the tunnel to the entry node. A SYN with extension headers
     // keeps its MSS.
     if l4.is_syn()

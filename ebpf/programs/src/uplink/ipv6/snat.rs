@@ -24,6 +24,7 @@ use crate::{
         },
     },
     uplink::{
+        forward::Peer,
         frame::{Frame, PASS, entry_points, tail_call, tail_call_with},
         ipv6::{parse_transport, send_routed},
     },
@@ -52,7 +53,7 @@ fn try_v6_snat_forward(frame: &mut impl Frame) -> Result<u32, Reason> {
     let (ip, l4) = parse_transport(&header, frame).map_err(|_| Reason::Truncated)?;
     let dst = translate_v6(frame, &ip, &l4, state, uplink)?;
     frame.repair_checksum_v6(ip.transport_offset(), l4.proto)?;
-    send_routed(frame, &Ipv6 { dst, ..ip }, uplink.external_ipv6, uplink)
+    send_routed(frame, &Ipv6 { dst, ..ip }, uplink.external_ipv6, uplink, Peer::Backend)
 }
 
 entry_points! {
@@ -92,7 +93,7 @@ fn try_v6_snat_reply(frame: &mut impl Frame) -> Result<u32, Reason> {
     ipv6::rewrite(frame, L3, &ip, &l4, &restored).ok_or(Reason::Truncated)?;
     frame.discard_received_sum();
     frame.repair_checksum_v6(ip.transport_offset(), l4.proto)?;
-    send_routed(frame, &Ipv6 { dst, ..ip }, src, uplink)
+    send_routed(frame, &Ipv6 { dst, ..ip }, src, uplink, Peer::Client)
 }
 
 /// As [`flow_key_v6`], by the backend's real address. `None` if that is not a backend's: another
@@ -130,7 +131,7 @@ fn on_error(frame: &mut impl Frame, ip: &Ipv6, uplink: &Uplink) -> Result<u32, R
         Quoted { src: client, dst: original_dst_address(&flow, uplink), src_port, dst_port, proto: quoted.proto };
     rewrite_error(frame, L3, ip, &quoted, [ip.src, client], &new_quote).ok_or(Reason::Truncated)?;
     frame.decrement_hop_limit(ip)?;
-    send_routed(frame, &Ipv6 { dst: client, ..*ip }, ip.src, uplink)
+    send_routed(frame, &Ipv6 { dst: client, ..*ip }, ip.src, uplink, Peer::Client)
 }
 
 /// Hands a client's ICMPv6 error about a reply to [`xdp_v6_snat_icmp`]. It is the IPv6 counterpart
@@ -177,14 +178,14 @@ fn try_v6_snat_icmp(frame: &mut impl Frame) -> Result<u32, Reason> {
     let new_quote = Quoted { src: dst, dst: src, src_port: state.target_port, dst_port: port, proto: quoted.proto };
     rewrite_error(frame, L3, &ip, &quoted, [src, dst], &new_quote).ok_or(Reason::Truncated)?;
     frame.decrement_hop_limit(&ip)?;
-    send_routed(frame, &Ipv6 { dst, ..ip }, src, uplink)
+    send_routed(frame, &Ipv6 { dst, ..ip }, src, uplink, Peer::Backend)
 }
 
 /// Forwards a later fragment to the external backend that the first one went to.
 #[inline(always)]
 pub fn on_later_fragment(frame: &mut impl Frame, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
     let dst = translate_fragment_v6(frame, ip, backend, uplink)?;
-    send_routed(frame, &Ipv6 { dst, ..*ip }, uplink.external_ipv6, uplink)
+    send_routed(frame, &Ipv6 { dst, ..*ip }, uplink.external_ipv6, uplink, Peer::Backend)
 }
 
 /// Forwards a later fragment of a reply from an external backend, to where the first one went.
@@ -201,7 +202,7 @@ pub fn on_later_reply_fragment(
     let src = external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(original_dst));
     frame.discard_received_sum();
     rewrite_addrs_v6(frame, ip, src, dst)?;
-    send_routed(frame, &Ipv6 { dst, ..*ip }, src, uplink)
+    send_routed(frame, &Ipv6 { dst, ..*ip }, src, uplink, Peer::Client)
 }
 
 /// The key under which the client of a fragmented reply is stored. No flow has its protocol number.

@@ -9,6 +9,7 @@ use std::{
     fs, io,
     net::IpAddr,
     os::{fd::AsFd, unix::fs::symlink},
+    path::Path,
 };
 
 use abi::{Ip6, maps, programs as name};
@@ -65,6 +66,8 @@ pub struct Interfaces {
     pub with_ports: BTreeMap<String, BTreeSet<IpAddr>>,
     /// Another interface than the uplink that has the default route, and so gets the replies of the node's own backends.
     pub with_default_route: Option<String>,
+    /// The addresses of all interfaces, by which the programs recognise the machine as a client of its own backends.
+    pub own_addresses: BTreeSet<IpAddr>,
 }
 
 impl Datapath {
@@ -86,6 +89,12 @@ impl Datapath {
         }
     }
 
+    /// Changes only [`Interfaces::own_addresses`].
+    pub fn set_own_addresses(&mut self, addresses: BTreeSet<IpAddr>) -> Result<(), KernelError> {
+        self.config.interfaces.own_addresses = addresses;
+        self.write_own_addresses()
+    }
+
     /// Keeps the result of a test of native XDP for the next agent: see [`crate::recorded_verdict`].
     pub fn record_verdict(&self, settings: &str, verdict: Option<&str>) -> Result<(), KernelError> {
         self.pins.record_verdict(settings, verdict)
@@ -93,7 +102,7 @@ impl Datapath {
 
     pub(super) fn attach_interfaces(&mut self, uplink: &str) -> Result<(), KernelError> {
         let ifindex = if_nametoindex(uplink).map_err(|_| PreflightError::NoInterface(uplink.to_owned()))?;
-        self.write_port_addresses()?;
+        self.write_own_addresses()?;
 
         // The kernel rejects native mode beside a generic program, so TC serves in between.
         if self.pins.link(pins::XDP_GENERIC).exists() {
@@ -193,13 +202,17 @@ impl Datapath {
     }
 
     /// Must be called before any program of this load handles a reply.
-    pub(super) fn write_port_addresses(&mut self) -> Result<(), KernelError> {
-        const MAP: &str = maps::PORT_ADDRESSES;
+    pub(super) fn write_own_addresses(&mut self) -> Result<(), KernelError> {
+        const MAP: &str = maps::OWN_ADDRESSES;
         let mut wanted = Vec::new();
         for (interface, addresses) in &self.config.interfaces.with_ports {
             let Ok(ifindex) = if_nametoindex(interface.as_str()) else { continue };
             wanted.extend(addresses.iter().map(|address| (map_key(*address), ifindex)));
         }
+        let Interfaces { with_ports, own_addresses, .. } = &self.config.interfaces;
+        let others = own_addresses.iter().filter(|address| !with_ports.values().any(|open| open.contains(address)));
+        wanted.extend(others.map(|address| (map_key(*address), 0)));
+        wanted.truncate(maps::OWN_ADDRESSES_MAX as usize);
 
         let map = self.object.map_mut(MAP).ok_or(KernelError::Missing { what: "map", name: MAP })?;
         let mut map: HashMap<_, Ip6, u32> = map.try_into().map_err(on_map(MAP))?;
@@ -211,6 +224,18 @@ impl Datapath {
             map.insert(address, ifindex, 0).map_err(on_map(MAP))?;
         }
         Ok(())
+    }
+}
+
+/// The mode that an earlier agent has left. Generic XDP counts as TC, because the driver has no part in either.
+pub fn pinned_mode(pin_root: &Path, node_id: &str) -> UplinkMode {
+    let pins = Pins::of(pin_root, node_id);
+    if pins.link(pins::XDP_NATIVE).exists() {
+        UplinkMode::Native
+    } else if pins.link(pins::XDP_GENERIC).exists() || pins.directory(DIRECTORY).exists() {
+        UplinkMode::Tc
+    } else {
+        UplinkMode::Absent
     }
 }
 

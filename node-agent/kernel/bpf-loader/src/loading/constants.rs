@@ -18,7 +18,7 @@ impl Constants {
         let Config { features, snat_port_min, counting, dns, wireguard, .. } = *config;
         let has_port_interfaces = !config.interfaces.with_ports.is_empty();
         let mut receiving = config.uplink.iter().chain(config.interfaces.with_ports.keys());
-        let has_bridge = receiving.any(|name| nic::read(name).is_ok_and(|card| card.driver == "bridge"));
+        let has_bridge = receiving.any(|name| nic::is_bridge(name));
         Self { features, events_enabled, snat_port_min, counting, dns, wireguard, has_port_interfaces, has_bridge }
     }
 

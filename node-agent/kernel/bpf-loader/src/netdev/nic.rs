@@ -98,6 +98,10 @@ pub fn link_type(interface: &str) -> Result<LinkType, InterfaceError> {
     ifindex(interface).and_then(rtnetlink::link_type).map_err(setting_error("the type", interface))
 }
 
+pub fn is_bridge(name: &str) -> bool {
+    read(name).is_ok_and(|card| card.driver == "bridge")
+}
+
 /// Whether GRO may make packets whose length no IP header can hold (BIG TCP).
 pub fn merges_beyond_64_kib(interface: &str) -> bool {
     ifindex(interface).and_then(rtnetlink::gro_size_max).is_ok_and(|size| size > 1 << 16)

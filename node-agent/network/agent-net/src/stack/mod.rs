@@ -71,7 +71,7 @@ use usertext::one_line;
 const TICK: Duration = Duration::from_millis(250);
 /// Interval for checking the uplink, and what changes without a notification.
 const POLL: Duration = Duration::from_secs(2);
-/// Interval for checking how full the maps are, which reads thousands of their entries.
+/// Interval for checks that read thousands of the maps' entries.
 const USAGE_CHECK: Duration = Duration::from_secs(20);
 /// Interval for freeing the ids of removed backends, and for other slow maintenance.
 const SWEEP: Duration = Duration::from_secs(60);
@@ -395,7 +395,10 @@ impl Stack {
                 () = self.firewall.wait_for_change() => self.check_firewall(),
                 Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
                 _ = polls.tick() => self.poll().await?,
-                _ = usage_checks.tick() => self.check_map_usage(),
+                _ = usage_checks.tick() => {
+                    self.check_map_usage();
+                    self.check_external_instances().await;
+                }
                 _ = sweeps.tick() => self.sweep().await,
                 _ = ticks.tick() => {
                     if watch.is_none() {
@@ -479,7 +482,7 @@ impl Stack {
             self.ensure_masquerade();
         }
         if changes.addresses {
-            self.check_closed_addresses();
+            self.check_own_addresses();
             self.check_uplink().await?;
         }
         if !changes.neighbours.is_empty() || changes.is_incomplete {
@@ -501,7 +504,7 @@ impl Stack {
         }
         self.retry_addresses().await;
         self.check_sources();
-        self.test_uplink();
+        self.test_uplink().await;
         self.publisher.changed.nodes |= self.next_hops.catch_up(&self.network).await;
         self.dispatch_events();
         self.publisher.mark_due();

@@ -24,6 +24,8 @@ use usertext::one_line;
 
 /// The MTU to assume without an uplink: Ethernet's.
 const MTU_DEFAULT: u32 = 1_500;
+/// The length of the longest IPv4 packet.
+const MTU_MAX: u32 = 65_535;
 /// How long the uplink must have had another address in place of the node's own. A DHCP client may remove an address
 /// for a moment, and set others before it is done.
 const MOVE_SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -59,7 +61,7 @@ pub struct WatchedUplink {
     is_unattached: bool,
     offloads: Offloads,
     tuner: Tuner,
-    /// The largest MTU of the other interfaces that have a program.
+    /// The longest packet that a program may get, if that exceeds the uplink's MTU.
     other_mtu: u32,
     /// The smallest of those that have kernel ports.
     port_mtu: Option<u32>,
@@ -132,6 +134,10 @@ impl WatchedUplink {
         let before = (self.mtu(), self.link_mtu());
         self.port_mtu = others.with_ports().map(|interface| interface.mtu).min();
         self.other_mtu = others.all().map(|interface| interface.mtu).max().unwrap_or(0);
+        // With br_netfilter and connection tracking, a bridge joins fragments before the programs see them.
+        if others.has_bridge {
+            self.other_mtu = MTU_MAX;
+        }
         (self.mtu(), self.link_mtu()) != before
     }
 

@@ -1,6 +1,7 @@
 //! The machine's interfaces besides the uplink: those with kernel ports, and that of the default route.
 
 use crate::overlay::next_hops::DEFAULT_ROUTE_PROBE;
+use bpf_loader::netdev::nic;
 use bpf_loader::{Interfaces, UplinkMode};
 use netlink::{Network, Uplink};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,8 @@ pub struct OtherInterfaces {
     with_ports: BTreeMap<String, Option<Uplink>>,
     with_default_route: Option<Uplink>,
     pub lacks_default_route: bool,
+    /// The uplink or an interface with kernel ports is a bridge.
+    pub has_bridge: bool,
     notices: Vec<String>,
 }
 
@@ -38,6 +41,7 @@ impl OtherInterfaces {
             found.with_ports.insert(name.clone(), interface);
         }
         found.choose_addresses(&self.addresses().collect());
+        found.has_bridge = nic::is_bridge(uplink) || with_ports.iter().any(|name| nic::is_bridge(name));
         let default_route = network.egress_link(DEFAULT_ROUTE_PROBE).await;
         found.lacks_default_route = default_route.is_err();
         if let Ok(name) = default_route
@@ -63,14 +67,14 @@ impl OtherInterfaces {
         self.with_ports().chain(&self.with_default_route)
     }
 
-    pub fn attachments(&self, mode: UplinkMode) -> Interfaces {
+    pub fn attachments(&self, mode: UplinkMode, own_addresses: BTreeSet<IpAddr>) -> Interfaces {
         let mut with_ports = BTreeMap::new();
         for (name, interface) in &self.with_ports {
             let addresses = interface.iter().flat_map(|interface| &interface.addresses);
             with_ports.insert(name.clone(), addresses.copied().collect());
         }
         let with_default_route = self.with_default_route.as_ref().map(|interface| interface.name.clone());
-        Interfaces { mode, with_ports, with_default_route }
+        Interfaces { mode, with_ports, with_default_route, own_addresses }
     }
 
     /// Messages for the operator.

@@ -67,9 +67,26 @@ pub fn kernel_ports(image: &MapImage) -> BTreeSet<KernelPort> {
 pub fn has_host_instance_at_kernel_port(image: &MapImage) -> bool {
     let in_host = image.backends.iter().filter(|(_, backend)| backend.addr == image.uplink.addr);
     let ids: BTreeSet<u32> = in_host.map(|(id, _)| *id).collect();
+    !ids.is_empty() && kernel_port_slots(image).any(|id| ids.contains(id))
+}
+
+/// The addresses outside the cluster's network that kernel ports lead to.
+pub fn external_instances_at_kernel_ports(image: &MapImage) -> BTreeSet<IpAddr> {
+    let mut external = BTreeMap::new();
+    for (id, backend) in image.backends.iter().filter(|(_, backend)| backend.flags & abi::BACKEND_EXTERNAL != 0) {
+        let ipv6 = image.external_ipv6.get(&backend.addr).map(|address| IpAddr::V6((*address).into()));
+        external.insert(*id, ipv6.unwrap_or(IpAddr::V4(backend.addr.into())));
+    }
+    if external.is_empty() {
+        return BTreeSet::new();
+    }
+    kernel_port_slots(image).filter_map(|id| external.get(id).copied()).collect()
+}
+
+/// The backend in each slot of the kernel ports' rings.
+fn kernel_port_slots(image: &MapImage) -> impl Iterator<Item = &u32> {
     let ports = image.vips.values().filter(|vip| vip.flags & abi::VIP_NODE_ADDR != 0);
-    let mut rings = ports.filter_map(|vip| image.rings.get(&vip.ring));
-    !ids.is_empty() && rings.any(|ring| ring.slots.iter().any(|id| ids.contains(id)))
+    ports.filter_map(|vip| image.rings.get(&vip.ring)).flat_map(|ring| ring.slots.iter())
 }
 
 /// Whether an image has a frontend for this address and port of the node.

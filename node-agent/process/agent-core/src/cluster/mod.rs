@@ -6,6 +6,7 @@
 pub mod client;
 pub mod discovery;
 pub mod enroll;
+mod link_gaps;
 pub mod path_check;
 pub mod probes;
 mod pushed_images;
@@ -16,6 +17,7 @@ mod status;
 pub mod tunnels;
 
 pub use client::ServerClient;
+pub use link_gaps::LinkGaps;
 pub use session::mesh::{MeshProgress, MeshTrust};
 pub use status::SessionStatus;
 

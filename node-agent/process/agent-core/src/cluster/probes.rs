@@ -7,6 +7,7 @@
 //! as well: the connection being refused proves that the machine is reachable, but nothing about the
 //! program. Once the program has answered, only its answers count.
 
+use super::LinkGaps;
 use crate::datapath::TUNNEL_PORT;
 use liveness::{Prober, Report, Ring};
 use model::{NodeId, RoutedNodes, RoutingSnapshot};
@@ -33,12 +34,13 @@ pub fn start(
     own: NodeId,
     address: IpAddr,
     routing: watch::Receiver<Option<RoutingSnapshot>>,
+    link_gaps: LinkGaps,
     seed: u64,
 ) -> watch::Receiver<Report> {
     let (publish, report) = watch::channel(Report::default());
     tokio::spawn(async move {
         match UdpSocket::bind(SocketAddr::new(address, 0)).await {
-            Ok(socket) => ProbeLoop::new(own, socket, routing, publish, seed).run().await,
+            Ok(socket) => ProbeLoop::new(own, socket, routing, publish, link_gaps, seed).run().await,
             Err(error) => {
                 tracing::error!(%address, %error, "failed to bind the probe socket; this node will not probe its peers")
             }
@@ -52,6 +54,7 @@ struct ProbeLoop {
     socket: UdpSocket,
     routing: watch::Receiver<Option<RoutingSnapshot>>,
     publish: watch::Sender<Report>,
+    link_gaps: LinkGaps,
     prober: Prober,
     started: Instant,
     /// The node list from which the targets were chosen.
@@ -70,6 +73,7 @@ impl ProbeLoop {
         socket: UdpSocket,
         routing: watch::Receiver<Option<RoutingSnapshot>>,
         publish: watch::Sender<Report>,
+        link_gaps: LinkGaps,
         seed: u64,
     ) -> Self {
         let prober = Prober::new(INTERVAL, seed);
@@ -80,6 +84,7 @@ impl ProbeLoop {
             socket,
             routing,
             publish,
+            link_gaps,
             prober,
             started: Instant::now(),
             nodes,
@@ -94,9 +99,11 @@ impl ProbeLoop {
         let mut rounds = interval(INTERVAL);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut datagram = [0; PROBE_BYTES + 1];
+        let mut link_gaps = self.link_gaps.subscribe();
         loop {
             tokio::select! {
                 _ = rounds.tick() => self.next_round().await,
+                Ok(()) = link_gaps.changed() => self.publish_report(),
                 changed = self.routing.changed() => match changed {
                     Ok(()) => self.choose_targets(),
                     Err(_) => return,
@@ -148,7 +155,7 @@ impl ProbeLoop {
     }
 
     fn publish_report(&self) {
-        let report = self.prober.report();
+        let report = Report { expects_link_gap: self.link_gaps.is_expected(), ..self.prober.report() };
         self.publish.send_if_modified(|published| {
             let changed = *published != report;
             *published = report;

@@ -17,7 +17,7 @@ use agent_core::cluster::enroll::NodeCredentials;
 use agent_core::cluster::session::{self, RegistrationRefused, Session};
 use agent_core::cluster::sites::{self, Views};
 use agent_core::cluster::tunnels::Tunnels;
-use agent_core::cluster::{AllocReports, SessionStatus, routing};
+use agent_core::cluster::{AllocReports, LinkGaps, SessionStatus, routing};
 use agent_core::config::AgentConfig;
 use agent_core::datapath::DataPath;
 use agent_core::node::data_dir::DataDir;
@@ -297,6 +297,7 @@ struct ClusterHandles {
     routing: watch::Receiver<Option<RoutingSnapshot>>,
     views: Views,
     client: ServerClient,
+    link_gaps: LinkGaps,
 }
 
 impl ClusterHandles {
@@ -316,7 +317,8 @@ impl ClusterHandles {
         work.spawn(following);
         let client = ServerClient::unenrolled(status.clone());
         credentials.into_iter().for_each(|credentials| client.set_credentials(credentials));
-        Ok(Self { discovery, stored_servers, status_tx, status, routing_tx, routing, views, client })
+        let link_gaps = LinkGaps::new(status.clone());
+        Ok(Self { discovery, stored_servers, status_tx, status, routing_tx, routing, views, client, link_gaps })
     }
 
     /// The data sources of templates and artifacts.
@@ -375,7 +377,7 @@ async fn start_data_path(
         return Ok(Arc::new(HostOnly::start(dns_settings(config), &directory, dns_acl, work)?));
     }
     let (intentions_tx, intentions) = watch::channel(None);
-    let stack = NetStack::start(net_config(config, local, dns_acl, intentions), claim).await?;
+    let stack = NetStack::start(net_config(config, local, cluster, dns_acl, intentions), claim).await?;
     work.spawn(
         agent_net::watch_intentions(cluster.client.clone(), cluster.routing.clone(), intentions_tx).in_current_span(),
     );
@@ -557,6 +559,7 @@ impl SessionStart {
             routing: cluster.routing_tx,
             applied_routing,
             mesh: api.service_mesh.progress(),
+            link_gaps: cluster.link_gaps,
             pressure,
             incidents,
         };
@@ -615,6 +618,7 @@ fn watch_daemons(
 fn net_config(
     config: &AgentConfig,
     local: &LocalNode,
+    cluster: &ClusterHandles,
     dns_acl: agent_net::DnsAclWatch,
     intentions: agent_net::IntentionsWatch,
 ) -> NetConfig {
@@ -645,6 +649,7 @@ fn net_config(
         dns_acl,
         intentions,
         repairs: local.repairs.clone(),
+        link_gaps: Some(cluster.link_gaps.clone()),
         saved_settings: Some(agent_net::SavedSettingsFile::in_data_dir(&config.data_dir)),
     }
 }

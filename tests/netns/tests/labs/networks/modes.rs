@@ -5,8 +5,9 @@ use anyhow::{Context, Result, ensure};
 use aya::EbpfLoader;
 use aya::programs::Xdp;
 use aya::programs::links::{FdLink, PinnedLink};
+use netns::cluster::START_TIMEOUT;
 use netns::traffic::probe;
-use netns::{Cluster, artifacts, mesh, paths};
+use netns::{Cluster, artifacts, mesh, paths, wait_for};
 use std::time::Duration;
 
 const PROVEN: &str = "passed its test";
@@ -31,6 +32,7 @@ fn a_node_without_headroom_changes_to_tc_and_connections_survive_every_change() 
     deny_headroom(&cluster)?;
     // A change of the card's settings starts the next test at once.
     cluster.nodes[0].machine.sh("ethtool -K eth0 txvlan off")?;
+    interrupt_link(&cluster)?;
     wait_for_mode(&cluster, 0, "tc", "cannot wrap and send")?;
     ensure!(mesh::drops(&cluster, 0, "headroom_refused")? > 0, "the test failed for another reason");
     paths::check(&cluster, &edges)?;
@@ -41,6 +43,9 @@ fn a_node_without_headroom_changes_to_tc_and_connections_survive_every_change() 
         (r#"uplink_mode = "tc""#, "tc", "uplink_mode"),
     ] {
         restart(&mut cluster, 0, settings)?;
+        if mode == "native" {
+            interrupt_link(&cluster)?;
+        }
         wait_for_mode(&cluster, 0, mode, reason)?;
         let link = cluster.nodes[0].machine.sh("ip link show eth0")?;
         ensure!(link.contains("xdp") == (mode == "native"), "{link}");
@@ -50,6 +55,16 @@ fn a_node_without_headroom_changes_to_tc_and_connections_survive_every_change() 
     }
     cluster.lab.passed();
     Ok(())
+}
+
+/// Cuts the first node off when it changes its mode, as a real driver does. Without a warning, it would be lost by the end.
+fn interrupt_link(cluster: &Cluster) -> Result<()> {
+    let agent = cluster.nodes[0].agent.as_ref().context("the agent is not running")?;
+    wait_for("the warning to the leader", START_TIMEOUT, || {
+        let log = agent.log();
+        Ok((log.rfind("told the leader that the link") > log.rfind("starting the agent")).then_some(()))
+    })?;
+    script(&cluster.router, "ip link set n1 down; sleep 5; ip link set n1 up")
 }
 
 /// XDP cannot resolve a neighbour itself. The agent's periodic pass can help in only one of the rounds.

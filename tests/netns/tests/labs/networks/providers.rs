@@ -1,9 +1,10 @@
 //! The shapes of providers' networks. Each test rewires the standard lab before its agents start.
 
 use super::{prepare, restart, script, usual_edges, wait_for_mode, wait_for_output};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};
 use netns::cluster::START_TIMEOUT;
+use netns::scenarios::side_by_side;
 use netns::traffic::probe;
 use netns::{Cluster, Machine, mesh, paths, wait_for, wire};
 use std::net::{IpAddr, SocketAddr};
@@ -72,12 +73,19 @@ fn a_public_interface_leads_outside_and_has_kernel_ports_only_on_request() -> Re
     }
     App { tags: &["urlprefix-10.77.0.11:8009 proto=tcp"], ..App::named("named") }.submit(&cluster)?;
     wait_for_output(&cluster, &["route"], "10.77.0.11:8009 is closed, because its interface eth0")?;
+    register_external_instance(&cluster)?;
     private_addresses_stay_closed(&cluster)?;
 
     restart(&mut cluster, 0, PUBLIC_PORTS)?;
     paths::wait_until_served(&cluster, closed)?;
     paths::check(&cluster, closed)?;
     mesh::wait_for_status(&cluster.client, "10.77.0.11:8009".parse()?, "/", 200)?;
+
+    // Some of these calls come back to the caller's own node.
+    side_by_side(&paths::kernel_ports(closed), |target| probe::from_machine(&cluster.nodes[1].machine, *target))?;
+    let allocation = SocketAddr::new(open[0], paths::PORTS[1]);
+    probe::from_app(&cluster.client, allocation, SocketAddr::new(closed[0], paths::PORTS[3]))?;
+    wait_for_output(&cluster, &["route"], "the instance at 198.51.100.7, whose route is through eth0")?;
     cluster.lab.passed();
     Ok(())
 }
@@ -105,7 +113,16 @@ fn replies_get_through_a_smaller_mtu_and_an_asymmetric_route() -> Result<()> {
         probe::hold(&cluster.client, target)?.finish()?;
     }
 
-    cluster.nodes[0].machine.sh("ip route del default")?;
+    // Once the uplink has a route to the client, its replies take that one.
+    cluster.nodes[0].machine.sh("ip route add default via 10.75.0.9 metric 500")?;
+    cluster.router.sh("ip rule add iif br0 from 10.75.0.0/24 blackhole")?;
+    for target in paths::kernel_ports(&["10.75.0.1".parse()?]) {
+        probe::hold(&cluster.client, target)
+            .with_context(|| format!("no reply by the uplink from {target}"))?
+            .finish()?;
+    }
+
+    cluster.nodes[0].machine.sh("ip route flush exact 0.0.0.0/0")?;
     wait_for_output(&cluster, &["route"], "this machine has no default route")?;
     cluster.lab.passed();
     Ok(())
@@ -182,7 +199,7 @@ fn a_tun_device_with_an_mtu_of_1280_can_be_the_uplink() -> Result<()> {
 
 /// As on Proxmox, where bridged frames also pass the firewall.
 #[test]
-#[ignore = "needs lab"]
+#[ignore = "needs lab, nft"]
 fn a_bridge_can_be_the_uplink_and_its_guests_are_left_alone() -> Result<()> {
     let (mut cluster, _world) = prepare("bridge")?;
     let host = cluster.nodes[0].machine.clone();
@@ -192,6 +209,10 @@ fn a_bridge_can_be_the_uplink_and_its_guests_are_left_alone() -> Result<()> {
     script(&guest, "ethtool -K eth0 tx on; ip addr add 10.77.0.90/24 dev eth0; ip route add default via 10.77.0.1")?;
     cluster.use_bridge_as_uplink(0)?;
     script(&host, "ip link set tap0 master vmbr0; sysctl -eqw net.bridge.bridge-nf-call-iptables=1")?;
+    script(
+        &host,
+        "nft 'add table ip own; add chain ip own input { type filter hook input priority 0; ct state new; }'",
+    )?;
     let held = [probe::hold(&guest, paths::WORLD)?, probe::hold(&host, paths::WORLD)?];
     let offloads = host.sh("ethtool -k eth0")?;
 
@@ -199,6 +220,11 @@ fn a_bridge_can_be_the_uplink_and_its_guests_are_left_alone() -> Result<()> {
     let edges = usual_edges()?;
     paths::deploy(&cluster, &edges)?;
     wait_for_mode(&cluster, 0, "tc", "bridge")?;
+    // Not every kernel has br_netfilter loaded.
+    if host.sh("sysctl -qw net.bridge.bridge-nf-call-ip6tables=1").is_ok() {
+        wait_for_output(&cluster, &["route"], "net.bridge.bridge-nf-call-ip6tables=0")?;
+        host.sh("sysctl -qw net.bridge.bridge-nf-call-ip6tables=0")?;
+    }
     paths::check(&cluster, &edges)?;
     for target in paths::kernel_ports(&edges[..1]).into_iter().chain([paths::WORLD]) {
         probe::from_machine(&guest, target)?;
@@ -209,6 +235,33 @@ fn a_bridge_can_be_the_uplink_and_its_guests_are_left_alone() -> Result<()> {
     ensure!(host.sh("ethtool -k eth0")? == offloads, "the card's offloads have changed");
     cluster.lab.passed();
     Ok(())
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn a_public_bridge_serves_both_families_and_a_strict_mesh_lets_a_node_call_itself() -> Result<()> {
+    let (mut cluster, _world) = prepare("pubbr")?;
+    cluster.use_bridge_as_uplink(0)?;
+    add_private_network(&mut cluster)?;
+    cluster.nodes[0].settings = r#"kernel_port_interfaces = ["vmbr0"]"#;
+    cluster.start_agents()?;
+    let public = &usual_edges()?[..2];
+    paths::deploy(&cluster, public)?;
+
+    mesh::set_mode(&cluster, None, "strict")?;
+    for entry in [public[0], "10.75.0.1".parse()?] {
+        probe::hold(&cluster.nodes[1].machine, SocketAddr::new(entry, paths::PORTS[3]))?.finish()?;
+    }
+    cluster.lab.passed();
+    Ok(())
+}
+
+/// Gives an address behind the default route a kernel port.
+fn register_external_instance(cluster: &Cluster) -> Result<()> {
+    let service = r#"{"Name": "far", "Address": "198.51.100.7", "Port": 8080, "Tags": ["urlprefix-:8010 proto=tcp"]}"#;
+    let token = format!("X-Consul-Token: {}", cluster.servers[0].management_token()?);
+    let url = "http://127.0.0.1:8500/v1/agent/service/register";
+    cluster.nodes[1].machine.run(&["curl", "-sSf", "-X", "PUT", "-H", &token, "-d", service, url]).map(drop)
 }
 
 /// Gives each node a /32 address on a link of its own, and a public address at the router. Its packets that match the

@@ -13,7 +13,7 @@ mod services;
 
 pub use dialer::merge_unique;
 
-use super::{AllocReports, Assignment, SessionStatus};
+use super::{AllocReports, Assignment, LinkGaps, SessionStatus};
 use crate::cluster::discovery::ServerDiscovery;
 use crate::cluster::enroll::{EnrollError, NodeCredentials, TrustBundle};
 use crate::cluster::routing::{DeltaError, LatestRouting, SavedRouting};
@@ -81,6 +81,7 @@ pub struct Session {
     pub pressure: watch::Receiver<Pressure>,
     /// They wait here while there is no session.
     pub incidents: mpsc::Receiver<Incident>,
+    pub link_gaps: LinkGaps,
 }
 
 /// A server refused this node and gave a reason.
@@ -177,7 +178,7 @@ impl Session {
         let seed = (self.jitter.fork(2).fraction() * u64::MAX as f64) as u64;
         let id = self.node.borrow().id;
         let address = self.node.borrow().address;
-        let probes = crate::cluster::probes::start(id, address, routes.subscribe(), seed);
+        let probes = crate::cluster::probes::start(id, address, routes.subscribe(), self.link_gaps.clone(), seed);
         let routing = LatestRouting::new(routes, id, Arc::clone(&self.saved_routing));
         let mut continuity = Continuity { routing, first_epoch: None };
         let mut records = None;
