@@ -292,7 +292,7 @@ impl Model<'_> {
         let ports = [l4.src_port, port];
         ipv6::dnat(&mut self.frame[..], L3, ip, l4, dst, ports).ok_or(Reason::Truncated)?;
         ipv6::decrement_hop_limit(&mut self.frame[..], L3, ip).ok_or(Reason::Truncated)?;
-        self.arrive(addr, true)
+        self.arrive(addr, entry.is_some())
     }
 
     fn refuse_v6(&mut self, ip: &Ipv6, l4: &Transport, reason: Reason, entry: Entry) -> Step {
