@@ -6,7 +6,7 @@
 //! | input | DNS queries of allocations and containers, and the mesh's tunnels to the node's overlay address |
 //! | forward | everything from and to allocations; our own table decides what may come in from outside |
 //! | output | everything to allocations |
-//! | firewalld's prerouting | IPv6 from the overlay, which arrives by the uplink and is answered through another link |
+//! | firewalld's prerouting | IPv6 from and to the overlay, which arrives by one link and is answered through another |
 //!
 //! The node's other ports stay closed. A firewall that has rules of its own for our interfaces, or for the tunnels' port,
 //! gets none of ours for them.
@@ -14,7 +14,7 @@
 use super::listing::{self, ListedRule, Rules};
 use super::nftables::{Batch, Chain, FORWARD, INPUT, OUTPUT, PREROUTING};
 use super::placement::{self, Placement};
-use super::rules::{Action, Match, Rule};
+use super::rules::{Action, Match, Rule, State};
 use super::{ENGINES, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, TABLE_PREFIX, from, from_link, list, to};
 use crate::error::Error;
 use crate::node::forwarding_path;
@@ -119,7 +119,15 @@ impl Network {
         if direction == Direction::Prerouting {
             let listed = listing::rules_of(chain)?;
             let prefix = overlay.ipv6_prefix.filter(|_| listed.iter().any(|rule| rule.checks_reverse_path));
-            let wanted = prefix.map(|prefix| self.accept(&format!(" from {prefix}"), vec![Match::Ipv6Source(prefix)]));
+            let mut wanted = Vec::new();
+            if let Some(prefix) = prefix {
+                wanted.push(self.accept(&format!(" from {prefix}"), vec![Match::Ipv6Source(prefix)]));
+                // Clients of kernel ports reach the node's own instances at an address in the overlay.
+                wanted.push(self.accept(&format!(" to {prefix}"), vec![Match::Ipv6Destination(prefix)]));
+                // The programs' "packet too big" for such an instance's reply always arrives by the uplink.
+                let errors = vec![Match::Protocol(nix::libc::IPPROTO_ICMPV6 as u8), Match::State(State::Established)];
+                wanted.push(self.accept(" ICMPv6 errors", errors));
+            }
             return self.replace_rules(chain, &listed, wanted.as_slice(), 0..=0);
         }
 

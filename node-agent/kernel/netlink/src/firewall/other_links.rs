@@ -2,13 +2,15 @@
 
 use super::listing::find;
 use super::tracking::dump_request;
+use super::{IPV4, IPV6};
 use crate::Network;
+use crate::error::Error;
 use crate::message::dump;
 use ipnet::Ipv4Net;
 use nix::ifaddrs::InterfaceAddress;
-use nix::net::if_::InterfaceFlags;
+use nix::net::if_::{InterfaceFlags, if_indextoname, if_nametoindex};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 // linux/rtnetlink.h, linux/if_link.h
@@ -26,6 +28,8 @@ pub struct OtherLinks {
     pub(crate) with_ipv4: BTreeSet<String>,
     pub(crate) with_ipv6: BTreeSet<String>,
     bridges: BTreeSet<String>,
+    /// The index of each interface with an address, which stays when it is renamed.
+    indices: BTreeMap<String, u32>,
 }
 
 impl Network {
@@ -34,10 +38,29 @@ impl Network {
         if self.needs_masquerade() {
             for (address, link) in machine_addresses() {
                 let of_family = if address.is_ipv4() { &mut links.with_ipv4 } else { &mut links.with_ipv6 };
+                links.indices.extend(if_nametoindex(link.as_str()).map(|index| (link.clone(), index)));
                 of_family.insert(link);
             }
         }
         links
+    }
+
+    /// Disables forwarding where it was enabled under a former name. The record of that would be lost with the next rules,
+    /// and with it the rule that keeps the interface from routing for others.
+    pub fn release_renamed(&self, before: &OtherLinks) -> Result<(), Error> {
+        for (former, index) in &before.indices {
+            let Ok(name) = if_indextoname(*index) else { continue };
+            let name = name.to_string_lossy().into_owned();
+            if name == *former {
+                continue;
+            }
+            for family in [&IPV4, &IPV6] {
+                if let Some(mark) = self.forwarding_marks(family)?.get(former) {
+                    family.restore_forwarding((&name, mark))?;
+                }
+            }
+        }
+        Ok(())
     }
 }
 

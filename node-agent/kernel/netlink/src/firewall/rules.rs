@@ -45,6 +45,8 @@ pub enum Match {
     Source(Ipv4Net),
     /// The packet is one of IPv6, and comes from this prefix of whole bytes.
     Ipv6Source(Ipv6Net),
+    /// As [`Self::Ipv6Source`], for its destination.
+    Ipv6Destination(Ipv6Net),
     /// The packet is for this range of addresses.
     DestinationRange(Ipv4Net),
     /// The packet is for this address, and of its family.
@@ -234,12 +236,8 @@ impl Match {
             }
             Self::Ipv4 => meta_equals(NFPROTO, NFPROTO_IPV4),
             Self::Source(range) => address_in(SOURCE, range),
-            Self::Ipv6Source(range) => {
-                let prefix = &range.network().octets()[..usize::from(range.prefix_len() / 8)];
-                let source =
-                    vec![header(NETWORK_HEADER, (IPV6_SOURCE_AT, prefix.len() as u32)), compare(EQUAL, prefix)];
-                [meta_equals(NFPROTO, NFPROTO_IPV6), source].concat()
-            }
+            Self::Ipv6Source(range) => ipv6_in(IPV6_SOURCE_AT, range),
+            Self::Ipv6Destination(range) => ipv6_in(IPV6_DESTINATION.0, range),
             Self::DestinationRange(range) => address_in(DESTINATION, range),
             Self::Address(address) => {
                 let (family, field, octets) = match address {
@@ -276,6 +274,12 @@ impl Action {
             ],
         }
     }
+}
+
+fn ipv6_in(offset: u32, range: &Ipv6Net) -> Vec<Expression> {
+    let prefix = &range.network().octets()[..usize::from(range.prefix_len() / 8)];
+    let address = vec![header(NETWORK_HEADER, (offset, prefix.len() as u32)), compare(EQUAL, prefix)];
+    [meta_equals(NFPROTO, NFPROTO_IPV6), address].concat()
 }
 
 /// Whether an address field of the IP header is in the range.

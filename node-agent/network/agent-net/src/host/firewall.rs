@@ -108,6 +108,9 @@ impl Firewall {
     /// Writes the rules again; established connections continue.
     pub fn apply(&mut self, network: &Network) {
         self.is_router = network.is_router(self.egress_link.as_deref());
+        if let Err(error) = network.release_renamed(&self.others) {
+            tracing::error!(error = one_line(&error), "failed to disable forwarding on a renamed interface");
+        }
         self.others = network.other_links();
         let outcome = network.restore(&self.saved).and_then(|()| network.apply_firewall(self.egress_link.as_deref()));
         if outcome.is_err()
