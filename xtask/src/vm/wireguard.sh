@@ -38,8 +38,8 @@ packets() { # FILTER: how many the capture has
   /usr/bin/tcpdump -Z root -r /tmp/wire.pcap -n -q "$1" 2>/dev/null | wc -l
 }
 
-# Probes of liveness use the tunnel's port, too. They are shorter than any tunnelled packet.
-TUNNELLED='udp port 6081 and greater 80'
+# Probes of any size use the tunnel's port, too. They carry no packet, and their option has the type 4, or 5 in a reply.
+TUNNELLED='udp port 6081 and udp[18] != 4 and udp[18] != 5'
 # The first is in the instances' pages, the second in a DNS query.
 MARKERS='hello.from udp-marker'
 
@@ -114,11 +114,14 @@ key=$(cat /tmp/n2/wireguard.key)
 [ $(stat -c %a /tmp/n2/wireguard.key) = 600 ] || fail "others can read the private key"
 stop_agent n2
 ask client 10.77.0.12:8081
-start_agent n2 --config /tmp/wireguard.hcl
+echo 'client { uplink_mode = "tc" }' >/tmp/tc.hcl
+start_agent n2 --config /tmp/wireguard.hcl --config /tmp/tc.hcl
+patiently reports n2 'uplink mode: tc'
 patiently reports n2 web
 [ "$(cat /tmp/n2/wireguard.key)" = "$key" ] || fail "the key has changed"
 ask client 10.77.0.12:8081
-echo "WireGuard outlasts its agent"
+ask guest 10.77.0.12:8081
+echo "WireGuard outlasts its agent, and the bond works in TC mode"
 
 # Events take programs of their own, which need more stack.
 nsenter --net=/run/netns/n2 meshctl route flows --follow >/tmp/events.log 2>&1 &
