@@ -44,6 +44,8 @@ pub struct Watch {
 pub struct Changes {
     pub links: bool,
     pub addresses: bool,
+    /// Another program has added or removed a route.
+    pub routes: bool,
     /// A link or a route has changed, or an address was removed. The kernel removes routes silently along with those.
     pub may_have_damaged: bool,
     pub sysctls: bool,
@@ -106,6 +108,7 @@ impl Changes {
         Self {
             links: true,
             addresses: true,
+            routes: true,
             may_have_damaged: true,
             sysctls: true,
             is_incomplete: true,
@@ -147,6 +150,7 @@ impl Changes {
                 self.may_have_damaged |= kind == DEL_ADDRESS;
             }
             NEW_ROUTE | DEL_ROUTE => {
+                self.routes = true;
                 self.may_have_damaged |= !payload.get(5).is_some_and(|protocol| DAEMON_PROTOCOLS.contains(protocol));
             }
             NEW_NEIGHBOUR | DEL_NEIGHBOUR => self.neighbours.extend(word(4)),

@@ -114,9 +114,9 @@ pub fn on_other(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reas
 /// Handles IPv6 packets that leave the node's own network namespace, through the uplink or into an
 /// allocation.
 ///
-/// Replies from the node's mapped address come here only on their way to its own allocations;
-/// [`tc_v6`] handles all others. A UDP socket that listens at all addresses replies to external
-/// clients from one of the node's external addresses.
+/// Replies from the node's mapped address come here on their way to its own allocations, or by a
+/// routing rule; [`tc_v6`] handles all others. A UDP socket that listens at all addresses replies to
+/// external clients from one of the node's external addresses.
 #[classifier]
 pub fn tc_v6_uplink(ctx: TcContext) -> i32 {
     tc::verdict(try_tc_v6_uplink(&ctx))
@@ -165,6 +165,11 @@ fn try_tc_v6_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         return pmtu::send_too_big(ctx, mtu::to_entry(entry, uplink));
     }
     reverse_nat(ctx, &ip, &l4, &flow, src, uplink).map_err(|_| Reason::AdjustRoomFailed)?;
+    // A routing rule, such as a VPN's, has led the reply past the overlay's route and its MTU.
+    if l4.flags & TCP_SYN != 0 && header.proto == PROTO_TCP {
+        let max = mtu::mss(mtu::to_entry(flow.entry(), uplink), IPV6);
+        tc::clamp_mss(ctx, L3 + IPV6, max).map_err(|_| Reason::AdjustRoomFailed)?;
+    }
     let path = return_path(&ip, &l4, &flow, entry, uplink);
     if path.entry.is_zero() || path.entry == uplink.addr {
         return Ok(send_by_port_interface(ctx, uplink).unwrap_or(TC_ACT_UNSPEC));

@@ -64,8 +64,8 @@ pub struct Interfaces {
     /// Further interfaces with kernel ports, and their addresses. They need TC mode. Whether there are any must not change
     /// after [`Datapath::attach`].
     pub with_ports: BTreeMap<String, BTreeSet<IpAddr>>,
-    /// Another interface than the uplink that has the default route, and so gets the replies of the node's own backends.
-    pub with_default_route: Option<String>,
+    /// Other interfaces to which the routes may lead the replies of the node's own backends.
+    pub with_replies: BTreeSet<String>,
     /// The addresses of all interfaces, by which the programs recognise the machine as a client of its own backends.
     pub own_addresses: BTreeSet<IpAddr>,
 }
@@ -121,8 +121,8 @@ impl Datapath {
         }
 
         // Replies must be translated before the first request is.
-        let Interfaces { with_ports, with_default_route, .. } = self.config.interfaces.clone();
-        for interface in with_ports.keys().chain(&with_default_route) {
+        let Interfaces { with_ports, with_replies, .. } = self.config.interfaces.clone();
+        for interface in with_ports.keys().chain(&with_replies) {
             hooks.extend(self.attach_at(interface, TcAttachType::Egress)?);
         }
         for interface in with_ports.keys() {

@@ -19,6 +19,8 @@ const DEFAULT_ROUTE_PROBE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8,
 /// Minimum time between two reads of the neighbour table. A single change is read at once; later ones
 /// of a burst wait for the next tick.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// Routes may change all the time. Following them takes at most one part in this many of the stack's time.
+const ROUTE_CHECK_SHARE: u32 = 50;
 
 #[derive(Debug)]
 pub struct NextHops {
@@ -29,11 +31,15 @@ pub struct NextHops {
     /// Next hops of clients that replies were dropped for.
     clients: ClientHops,
     neighbours: BTreeMap<NextHop, Neighbour>,
+    /// Next hops that have failed and not answered since. The table does not list them while the kernel asks again.
+    failed: BTreeSet<NextHop>,
     /// The MAC address of the next hop towards each node, as of the last read.
     macs: OrdMap<IpAddr, Mac>,
     read_at: Instant,
     /// The neighbour table, or a next hop, has changed since the table was last read.
     is_stale: bool,
+    have_routes_changed: bool,
+    next_route_check: Instant,
     /// The index of the uplink if that is a layer-3 device, whose next hops need no resolving.
     layer_3: Option<u32>,
 }
@@ -45,9 +51,12 @@ impl Default for NextHops {
             nodes: HashMap::new(),
             clients: ClientHops::default(),
             neighbours: BTreeMap::new(),
+            failed: BTreeSet::new(),
             macs: OrdMap::new(),
             read_at: Instant::now(),
             is_stale: false,
+            have_routes_changed: false,
+            next_route_check: Instant::now(),
             layer_3: None,
         }
     }
@@ -71,6 +80,12 @@ impl NextHops {
             _ => None,
         };
         routers.filter_map(|(_, hop)| with_mac(hop)).collect_map()
+    }
+
+    /// Whether the kernel has given up on the IPv4 default router.
+    pub fn is_default_router_silent(&self) -> bool {
+        let router = self.by_destination.get(&DEFAULT_ROUTE_PROBE).filter(|hop| hop.address != DEFAULT_ROUTE_PROBE);
+        router.is_some_and(|hop| self.failed.contains(hop))
     }
 
     /// Resolves the neighbours again that have a router's former MAC address, such as its IPv6 addresses.
@@ -191,6 +206,25 @@ impl NextHops {
         }
     }
 
+    pub fn on_routes_changed(&mut self) {
+        self.have_routes_changed = true;
+    }
+
+    /// Resolves the next hops that a change of the routes has replaced, if that is due.
+    pub async fn follow_routes(&mut self, network: &Network) {
+        let began = Instant::now();
+        if began < self.next_route_check || !std::mem::take(&mut self.have_routes_changed) {
+            return;
+        }
+        let destinations: Vec<IpAddr> = self.nodes.keys().copied().chain([DEFAULT_ROUTE_PROBE]).collect();
+        for address in destinations {
+            if network.next_hop(address).await.is_ok_and(|hop| self.by_destination.get(&address) != Some(&hop)) {
+                self.resolve(network, address).await;
+            }
+        }
+        self.next_route_check = began + began.elapsed() * ROUTE_CHECK_SHARE;
+    }
+
     /// Resolves the default routers.
     pub async fn resolve_default_routers(&mut self, network: &Network) {
         self.resolve_again(network, &[DEFAULT_ROUTE_PROBE, DEFAULT_ROUTE_PROBE_IPV6]).await;
@@ -262,6 +296,9 @@ impl NextHops {
     }
 
     fn on_read(&mut self, found: BTreeMap<NextHop, Neighbour>) -> bool {
+        let has_failed =
+            |hop: &&NextHop| found.get(hop).map_or(self.failed.contains(hop), |state| *state == Neighbour::Failed);
+        self.failed = self.by_destination.values().filter(has_failed).copied().collect();
         self.neighbours = with_last_known(found, &self.neighbours, self.by_destination.values());
         // A VPN may add its route to a node only later, so every node counts as behind a layer-3 uplink.
         let mac = |hop| self.layer_3.map(|_| bpf_loader::LAYER_3_MAC).or_else(|| self.neighbours.get(hop)?.mac());

@@ -11,7 +11,6 @@ use bpf_loader::netdev::nic;
 use bpf_loader::{Interfaces, UplinkMode};
 use netlink::Network;
 use ordered::CollectMap;
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,13 +19,11 @@ use usertext::one_line;
 
 /// How long a starting agent puts off a change of mode until it has a session.
 const SESSION_PATIENCE: Duration = Duration::from_secs(5);
-/// Bounds the time of [`Stack::check_external_instances`].
-const ROUTE_LOOKUPS_MAX: usize = 256;
 
 #[derive(Default)]
 pub(super) struct InterfaceState {
     /// `None` without an uplink.
-    selector: Option<ModeSelector>,
+    pub selector: Option<ModeSelector>,
     /// The mode that the selector was last told of.
     attached: Option<UplinkMode>,
     inherited: Option<InheritedMode>,
@@ -34,10 +31,10 @@ pub(super) struct InterfaceState {
     /// The machine's addresses that have no kernel ports, with their interfaces.
     pub closed_addresses: BTreeMap<IpAddr, String>,
     /// Those of all interfaces.
-    own_addresses: BTreeSet<IpAddr>,
-    attach_problem: Problem,
+    pub own_addresses: BTreeSet<IpAddr>,
+    pub attach_problem: Problem,
     /// A kernel port leads to an instance that is behind another interface.
-    external_problem: Problem,
+    pub external_problem: Problem,
 }
 
 /// An earlier agent's mode, which is about to change.
@@ -50,8 +47,9 @@ struct InheritedMode {
 impl InterfaceState {
     pub async fn read(config: &NetConfig, network: &Network) -> Self {
         let Some(uplink) = &config.uplink else { return Self::default() };
-        let others =
-            OtherInterfaces::default().read_again(network, uplink, &config.data_path.kernel_port_interfaces).await;
+        let others = OtherInterfaces::default()
+            .read_again(network, uplink, &config.data_path.kernel_port_interfaces, BTreeSet::new())
+            .await;
         others.notices().iter().for_each(|notice| tracing::warn!("{notice}"));
         let selector = ModeSelector::new(uplink, &config.data_path, &config.node_id.to_string());
         let mut state = Self { selector: Some(selector), others, ..Self::default() };
@@ -109,7 +107,7 @@ impl Stack {
         let others = self
             .interfaces
             .others
-            .read_again(&self.network, uplink, &self.config.data_path.kernel_port_interfaces)
+            .read_again(&self.network, uplink, &self.config.data_path.kernel_port_interfaces, self.reply_interfaces())
             .await;
         let has_changed = others != self.interfaces.others;
         if has_changed {
@@ -124,6 +122,15 @@ impl Stack {
         if self.uplink.set_other_mtus(&self.interfaces.others) {
             self.update_mtu().await;
         }
+    }
+
+    /// Any interface may have the route to a client. Only instances in the node's own network depend on that.
+    fn reply_interfaces(&self) -> BTreeSet<String> {
+        let closed = &self.interfaces.closed_addresses;
+        if closed.is_empty() || dataplane::instance_ports(self.publisher.image()).is_empty() {
+            return BTreeSet::new();
+        }
+        closed.values().cloned().collect()
     }
 
     pub(super) fn check_own_addresses(&mut self) {
@@ -154,110 +161,6 @@ impl Stack {
         if self.has_wrong_mode() {
             self.attach_interfaces().await;
         }
-    }
-
-    /// Messages for the operator.
-    pub(super) fn interface_notices(&self) -> Vec<String> {
-        let state = &self.interfaces;
-        let mut notices: Vec<String> = state.selector.iter().flat_map(ModeSelector::notices).collect();
-        notices.extend(state.others.notices().iter().cloned().chain(state.attach_problem.notice()));
-        if self.overlay.ipv6_prefix.is_some() && self.uplink.path_mtu() < bpf_loader::MTU_MIN_IPV6 {
-            let fits = self.uplink.path_mtu();
-            let needed = self.uplink.mtu() + bpf_loader::MTU_MIN_IPV6 - fits;
-            notices.push(format!(
-                "IPv6 does not fit into the tunnel, which carries {fits} bytes: TCP works, but longer IPv6 datagrams to \
-                 other nodes are lost; raise the uplink's MTU to {needed}, or use IPv4 for UDP"
-            ));
-        }
-        notices.extend(self.misrouted_peer());
-        notices.extend(state.external_problem.notice());
-        let receiving = || self.config.uplink.iter().chain(&self.config.data_path.kernel_port_interfaces);
-        for name in receiving().filter(|name| netlink::is_link_down(name)) {
-            notices.push(format!("{name} is down or has no carrier, so no traffic reaches the node there"));
-        }
-        if let Some(other) = self.config.uplink.as_deref().and_then(netlink::arp_competitor) {
-            notices.push(format!(
-                "{other} also answers ARP for the uplink's address, which can lead clients and nodes past the data path; \
-                 set the sysctls net.ipv4.conf.all.arp_ignore=1 and net.ipv4.conf.all.arp_announce=2"
-            ));
-        }
-        if state.others.lacks_default_route && dataplane::has_host_instance_at_kernel_port(self.publisher.image()) {
-            notices.push(
-                "this machine has no default route, so its instances in network mode `host` cannot answer distant clients \
-                 of kernel ports; add one through the uplink, or use network mode `bridge`"
-                    .to_owned(),
-            );
-        }
-        if self.may_lose_ipv6_fragments() {
-            notices.push(
-                "with connection tracking, the bridge joins IPv6 fragments, so long datagrams to kernel ports do not reach \
-                 other nodes; set the sysctl net.bridge.bridge-nf-call-ip6tables=0 unless its guests' firewall needs it"
-                    .to_owned(),
-            );
-        }
-        if self.datapath.uplink_mode() == UplinkMode::Tc {
-            for name in receiving().filter(|name| nic::merges_beyond_64_kib(name)) {
-                notices.push(format!(
-                    "{name} merges packets beyond 64 KiB (BIG TCP), which breaks uploads to kernel ports; run `ip link set \
-                     {name} gro_max_size 65536 gro_ipv4_max_size 65536`"
-                ));
-            }
-        }
-        notices
-    }
-
-    /// The programs fragment only IPv4 again.
-    fn may_lose_ipv6_fragments(&self) -> bool {
-        const SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-ip6tables";
-        self.interfaces.others.has_bridge
-            && self.interfaces.own_addresses.iter().any(IpAddr::is_ipv6)
-            && dataplane::kernel_ports(self.publisher.image()).iter().any(|port| port.proto == dataplane::Proto::Udp)
-            && std::fs::read_to_string(SYSCTL).is_ok_and(|value| value.trim() == "1")
-    }
-
-    /// Names a node that the machine reaches only through another interface. Probes follow the routes, and so miss that.
-    pub(super) fn misrouted_peer(&self) -> Option<String> {
-        // WireGuard follows the routes too, and a VPN may add its own later.
-        let uplink = self.uplink.get().filter(|uplink| uplink.mac.is_some() && !self.config.data_path.wireguard)?;
-        let subnets = LazyCell::new(|| netlink::ipv4_subnets(&uplink.name));
-        for (peer, hop) in self.next_hops.by_destination() {
-            if let (IpAddr::V4(peer), IpAddr::V4(gateway)) = (*peer, hop.address)
-                && hop.ifindex != uplink.ifindex
-                && self.publisher.image().node_by_addr.contains_key(&peer.into())
-                && !subnets.iter().any(|subnet| subnet.contains(&gateway))
-            {
-                return Some(format!(
-                    "the route to the node at {peer} does not lead through the uplink {}, as tunnels must; give all nodes \
-                     uplinks in the same network (`client.network_interface`)",
-                    uplink.name
-                ));
-            }
-        }
-        None
-    }
-
-    /// Flows to external instances have the uplink's address as their source, and their replies are expected there.
-    pub(super) async fn check_external_instances(&mut self) {
-        // Replies in a VLAN do pass the uplink.
-        let Some(uplink) = self.uplink.get().filter(|_| !self.datapath.has_vlans()) else {
-            return self.interfaces.external_problem.set(None);
-        };
-        let mut problem = None;
-        for address in
-            dataplane::external_instances_at_kernel_ports(self.publisher.image()).into_iter().take(ROUTE_LOOKUPS_MAX)
-        {
-            if let Ok(link) = self.network.egress_link(address).await
-                && link != uplink.name
-            {
-                problem = Some(format!(
-                    "a kernel port leads to the instance at {address}, whose route is through {link}, but its replies \
-                     must reach the uplink {}; give it an address or a route there, or use an HTTP route",
-                    uplink.name
-                ));
-                break;
-            }
-        }
-        self.interfaces.external_problem.set(problem);
     }
 
     fn has_wrong_mode(&self) -> bool {

@@ -10,6 +10,7 @@ mod allocs;
 mod containers;
 mod egress;
 mod intentions;
+mod interface_notices;
 mod interfaces;
 mod mesh;
 mod nodes;
@@ -488,6 +489,10 @@ impl Stack {
         if !changes.neighbours.is_empty() || changes.is_incomplete {
             self.publisher.changed.nodes |= self.next_hops.on_changed(&self.network).await;
         }
+        // The kernel removes a link's routes without a notification.
+        if changes.routes || changes.links {
+            self.next_hops.on_routes_changed();
+        }
         self.suspect_damage(changes);
         Ok(())
     }
@@ -505,6 +510,7 @@ impl Stack {
         self.retry_addresses().await;
         self.check_sources();
         self.test_uplink().await;
+        self.next_hops.follow_routes(&self.network).await;
         self.publisher.changed.nodes |= self.next_hops.catch_up(&self.network).await;
         self.dispatch_events();
         self.publisher.mark_due();

@@ -1,4 +1,4 @@
-//! The machine's interfaces besides the uplink: those with kernel ports, and that of the default route.
+//! The machine's interfaces besides the uplink: those with kernel ports, and those that replies may be routed to.
 
 use crate::overlay::next_hops::DEFAULT_ROUTE_PROBE;
 use bpf_loader::netdev::nic;
@@ -16,7 +16,8 @@ const ADDRESSES_MAX: usize = 16;
 pub struct OtherInterfaces {
     /// Those of `client.kernel_port_interfaces`, with only their served addresses. `None` for one that is missing.
     with_ports: BTreeMap<String, Option<Uplink>>,
-    with_default_route: Option<Uplink>,
+    /// See [`Interfaces::with_replies`].
+    with_replies: Vec<Uplink>,
     pub lacks_default_route: bool,
     /// The uplink or an interface with kernel ports is a bridge.
     pub has_bridge: bool,
@@ -24,7 +25,14 @@ pub struct OtherInterfaces {
 }
 
 impl OtherInterfaces {
-    pub async fn read_again(&self, network: &Network, uplink: &str, with_ports: &BTreeSet<String>) -> Self {
+    /// The default route's interface is added to `with_replies`.
+    pub async fn read_again(
+        &self,
+        network: &Network,
+        uplink: &str,
+        with_ports: &BTreeSet<String>,
+        mut with_replies: BTreeSet<String>,
+    ) -> Self {
         let mut found = Self::default();
         for name in with_ports {
             let interface = match network.uplink(name).await {
@@ -44,11 +52,9 @@ impl OtherInterfaces {
         found.has_bridge = nic::is_bridge(uplink) || with_ports.iter().any(|name| nic::is_bridge(name));
         let default_route = network.egress_link(DEFAULT_ROUTE_PROBE).await;
         found.lacks_default_route = default_route.is_err();
-        if let Ok(name) = default_route
-            && name != uplink
-            && !with_ports.contains(&name)
-        {
-            found.with_default_route = network.uplink(&name).await.ok();
+        with_replies.extend(default_route);
+        for name in with_replies.difference(with_ports).filter(|name| *name != uplink) {
+            found.with_replies.extend(network.uplink(name).await);
         }
         found
     }
@@ -64,7 +70,7 @@ impl OtherInterfaces {
 
     /// The interfaces that have a program.
     pub fn all(&self) -> impl Iterator<Item = &Uplink> {
-        self.with_ports().chain(&self.with_default_route)
+        self.with_ports().chain(&self.with_replies)
     }
 
     pub fn attachments(&self, mode: UplinkMode, own_addresses: BTreeSet<IpAddr>) -> Interfaces {
@@ -73,8 +79,8 @@ impl OtherInterfaces {
             let addresses = interface.iter().flat_map(|interface| &interface.addresses);
             with_ports.insert(name.clone(), addresses.copied().collect());
         }
-        let with_default_route = self.with_default_route.as_ref().map(|interface| interface.name.clone());
-        Interfaces { mode, with_ports, with_default_route, own_addresses }
+        let with_replies = self.with_replies.iter().map(|interface| interface.name.clone()).collect();
+        Interfaces { mode, with_ports, with_replies, own_addresses }
     }
 
     /// Messages for the operator.

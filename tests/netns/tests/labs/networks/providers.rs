@@ -8,6 +8,7 @@ use netns::scenarios::side_by_side;
 use netns::traffic::probe;
 use netns::{Cluster, Machine, mesh, paths, wait_for, wire};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 const PUBLIC_PORTS: &str = r#"kernel_port_interfaces = ["eth0"]"#;
 
@@ -24,6 +25,17 @@ fn nodes_with_a_lone_address_behind_source_checks_serve_at_translated_addresses(
     wait_for_mode(&cluster, 0, "native", "passed its test")?;
     wait_for_mode(&cluster, 1, "tc", "checksum offload")?;
     paths::check(&cluster, &edges)?;
+
+    // The route to the other node changes, to a dead router and back. The periodic pass can follow only one of those.
+    let node = &cluster.nodes[0].machine;
+    node.sh("ip neigh add 172.31.1.9 dev eth0 lladdr 02:00:00:00:00:09")?;
+    for (router, is_alive) in [("172.31.1.9", false), ("172.31.1.1", true)] {
+        node.sh(&format!("ip route replace 192.168.2.2 via {router} dev eth0 onlink"))?;
+        wait_for(&format!("the tunnel to use {router}"), Duration::from_secs(25), || {
+            let answers = cluster.client.sh("curl -sf -m 3 http://203.0.113.1:8002/").is_ok();
+            Ok((answers == is_alive).then_some(()))
+        })?;
+    }
     cluster.lab.passed();
     Ok(())
 }
@@ -52,12 +64,19 @@ fn nat_between_nodes_is_named_by_the_agent_and_by_doctor() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs lab"]
+#[ignore = "needs lab, nft"]
 fn a_public_interface_leads_outside_and_has_kernel_ports_only_on_request() -> Result<()> {
     let (mut cluster, _world) = prepare("two")?;
     let private = add_private_network(&mut cluster)?;
     let _database = paths::serve(&cluster, &private)?;
     cluster.nodes[1].settings = PUBLIC_PORTS;
+    // firewalld's reverse path filter.
+    script(
+        &cluster.nodes[1].machine,
+        "nft add table inet firewalld
+         nft 'add chain inet firewalld filter_PREROUTING { type filter hook prerouting priority 10; }'
+         nft add rule inet firewalld filter_PREROUTING meta nfproto ipv6 fib saddr . mark . iif oif missing drop",
+    )?;
     cluster.start_agents()?;
     let edges = usual_edges()?;
     let (closed, open) = edges.split_at(2);
@@ -91,7 +110,7 @@ fn a_public_interface_leads_outside_and_has_kernel_ports_only_on_request() -> Re
 }
 
 #[test]
-#[ignore = "needs lab"]
+#[ignore = "needs lab, nft"]
 fn replies_get_through_a_smaller_mtu_and_an_asymmetric_route() -> Result<()> {
     let (mut cluster, _world) = prepare("uneven")?;
     let private = add_private_network(&mut cluster)?;
@@ -122,6 +141,27 @@ fn replies_get_through_a_smaller_mtu_and_an_asymmetric_route() -> Result<()> {
             .finish()?;
     }
 
+    // The second node's own route to the client leads through a third interface.
+    script(
+        &cluster.nodes[1].machine,
+        "ip link add vpn0 up arp off type veth peer name vpn1; ip link set vpn1 up
+         ip addr add 192.168.9.1/32 dev vpn0; ip route add 10.78.0.0/24 dev vpn0",
+    )?;
+    paths::wait_until_served(&cluster, public)?;
+
+    // Under a new name, that interface still does not route for others.
+    let wait_for_guard = |link: &str| {
+        wait_for(&format!("the rule for {link}"), START_TIMEOUT, || {
+            let rules = cluster.nodes[1].machine.sh("nft list ruleset ip")?;
+            Ok(rules.lines().any(|rule| rule.contains(link) && rule.contains("drop")).then_some(()))
+        })
+    };
+    wait_for_guard("vpn0")?;
+    script(&cluster.nodes[1].machine, "ip link set vpn0 down; ip link set vpn0 name wan0 up")?;
+    wait_for_guard("wan0")?;
+
+    cluster.router.sh("ip addr del 10.77.0.1/24 dev br0")?;
+    wait_for_output(&cluster, &["route"], "default router does not answer")?;
     cluster.nodes[0].machine.sh("ip route flush exact 0.0.0.0/0")?;
     wait_for_output(&cluster, &["route"], "this machine has no default route")?;
     cluster.lab.passed();
@@ -189,8 +229,16 @@ fn a_tun_device_with_an_mtu_of_1280_can_be_the_uplink() -> Result<()> {
     paths::deploy(&cluster, &edges)?;
     paths::check(&cluster, &edges)?;
 
-    wait_for_output(&cluster, &["route"], "IPv6 does not fit into the tunnel")?;
     for target in paths::kernel_ports(&usual_edges()?) {
+        probe::hold(&cluster.client, target)?.finish()?;
+    }
+
+    // The VPN's rule also catches the replies of the second node's own instance.
+    cluster.client.sh("ip -6 route flush cache")?;
+    cluster.nodes[1].machine.sh("ip -6 route add 2001:db8:78::/64 dev ts0 table 52")?;
+    cluster.nodes[1].machine.sh("ip -6 rule add pref 5270 lookup 52")?;
+    wait_for_output(&cluster, &["route"], "IPv6 does not fit into the tunnel")?;
+    for target in paths::kernel_ports(&usual_edges()?[..2]) {
         probe::hold(&cluster.client, target)?.finish()?;
     }
     cluster.lab.passed();
