@@ -39,7 +39,7 @@ impl Demand {
                     slot_pairs = slot_pairs.max(base.saturating_add(slots.len() as u32).div_ceil(2));
                 }
                 Write::SetBackend(id, _) => backends = backends.max(id.saturating_add(1)),
-                // Only backends with an IPv6 address have entries there.
+                // Only backends with an IPv6 address need an entry there for each flow.
                 Write::SetExternalIpv6(..) => snat_clients = maps::SNAT_CLIENTS_MAX,
                 Write::SetPolicy(_, policy) => has_affinity |= policy.affinity != 0,
                 _ => {}
