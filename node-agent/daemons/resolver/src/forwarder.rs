@@ -6,17 +6,18 @@
 
 use crate::client_limit::{ClientLimit, ClientPermit};
 use crate::framing::{framed, read_message};
+use crate::silent::{SilentServers, connect_udp};
 use crate::stats::Stats;
 use dns::{ForwardedQuery, ResponseCache, Transport, is_conclusive};
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -24,6 +25,8 @@ use tokio::time::{sleep, timeout};
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a nameserver's answer is still used. C libraries wait that long.
 const LATE_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a later nameserver's denial of a name waits for a silent one, which may be the only one to know that name.
+const DENIAL_DELAY: Duration = Duration::from_millis(100);
 const QUERIES_MAX: usize = 512;
 const QUERIES_PER_CLIENT_MAX: usize = 128;
 /// Limits for prepared queries that fail over through the servers, which may take seconds.
@@ -67,11 +70,16 @@ struct Cache {
     consul: Vec<SocketAddr>,
     /// The machine's own, and when they were read.
     own: Option<(Vec<SocketAddr>, Instant)>,
+    silent: SilentServers,
     hits: u64,
     misses: u64,
 }
 
 impl Cache {
+    fn uses(&self, server: SocketAddr) -> bool {
+        self.recursors.contains(&server) || self.consul.contains(&server)
+    }
+
     /// The nameservers to ask. Forgets all responses if they have changed.
     fn follow(&mut self, upstream: Upstream<'_>, read_own: fn() -> Vec<SocketAddr>) -> &[SocketAddr] {
         let (known, current) = match upstream {
@@ -127,6 +135,7 @@ impl Forwarder {
             recursors: Vec::new(),
             consul: Vec::new(),
             own: None,
+            silent: SilentServers::default(),
             hits: 0,
             misses: 0,
         };
@@ -195,18 +204,34 @@ impl PendingForward {
     /// Asks one nameserver after the other, and returns the first conclusive response, or else the last one. The next
     /// nameserver is asked when one fails or is slow, and the slow one can still answer.
     async fn exchange(&self, transport: Transport, id: u16) -> Option<Vec<u8>> {
-        let mut unasked = self.nameservers.iter();
+        let silent = self.cache.lock().silent.clone();
+        let mut unasked = self.nameservers.iter().copied();
+        let mut has_silent = false;
         let mut pending = FuturesUnordered::new();
         let mut refusal = None;
         loop {
-            pending.extend(unasked.next().map(|server| self.ask(*server, transport, id)));
+            let asked = unasked.next();
+            pending.extend(asked.map(|server| self.ask(server, transport, id)));
+            if unasked.len() > 0 && asked.is_some_and(|server| silent.contains(server)) {
+                has_silent = true;
+                continue;
+            }
             tokio::select! {
                 finished = pending.next() => match finished {
+                    Some(Some(denial)) if has_silent && is_conclusive(&denial) && !has_records(&denial) => {
+                        let other = timeout(DENIAL_DELAY, pending.next()).await.ok().flatten().flatten();
+                        return other.filter(|other| has_records(other)).or(Some(denial));
+                    }
                     Some(Some(response)) if is_conclusive(&response) => return Some(response),
                     Some(response) => refusal = response.or(refusal),
                     None => return refusal,
                 },
-                () = sleep(self.timeout), if unasked.len() > 0 => {}
+                () = sleep(self.timeout), if unasked.len() > 0 => {
+                    if let Some(late) = asked {
+                        let cache = Arc::clone(&self.cache);
+                        silent.suspect(late, move || cache.lock().uses(late));
+                    }
+                }
             }
         }
     }
@@ -220,16 +245,22 @@ impl PendingForward {
         };
         let response = timeout(self.timeout.max(LATE_ANSWER_TIMEOUT), exchange).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        if response.is_ok() {
+            self.cache.lock().silent.on_answer(server);
+        }
         response.inspect_err(|error| tracing::debug!(%server, %error, "failed to query a nameserver")).ok()
     }
+}
+
+/// Whether the answer section has any (RFC 1035, section 4.1.1).
+fn has_records(response: &[u8]) -> bool {
+    response.get(6..8).is_some_and(|count| count != [0, 0])
 }
 
 /// Queries by UDP. Each query uses a new socket with a random source port, which makes forged responses
 /// harder.
 async fn query_udp(query: &ForwardedQuery, id: u16, server: SocketAddr) -> io::Result<Vec<u8>> {
-    let any = if server.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(server).await?;
+    let socket = connect_udp(server).await?;
     socket.send(&query.with_id(id)).await?;
     let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {

@@ -21,6 +21,7 @@ mod process;
 mod protocol;
 mod query_failover;
 mod responder;
+mod silent;
 mod stats;
 mod tcp;
 #[cfg(test)]

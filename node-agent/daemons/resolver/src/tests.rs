@@ -324,6 +324,36 @@ async fn a_slow_nameserver_is_still_heard_after_the_next_one_has_been_asked() {
 }
 
 #[tokio::test]
+async fn a_nameserver_that_answers_only_its_own_zone_is_still_asked() {
+    let internal = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
+    let mut state = Arc::into_inner(resolver_state()).expect("nobody else has it");
+    state.upstream_timeout = Some(Duration::from_millis(20));
+    state.recursors = [vec![internal.local_addr().expect("an address")], mock_nameservers()].concat();
+    let (_newest, watch) = watch::channel(Some(Arc::new(state)));
+    let responder = Responder::new(watch, Forwarder::new(Vec::new), Path::new(""));
+    let ask = async |name| {
+        let reply = reply(&responder, &question_for(name), ALLOC.into(), Transport::Udp);
+        code(&responder.finish(reply, Transport::Udp).await)
+    };
+
+    // It ignores this query and five probes, after which it counts as silent.
+    ask("example.org.").await;
+    let mut buffer = [0; 512];
+    for _ in 0..6 {
+        internal.recv_from(&mut buffer).await.expect("receives");
+    }
+    tokio::spawn(async move {
+        while let Ok((length, client)) = internal.recv_from(&mut buffer).await {
+            let mut response = Message::from_vec(&buffer[..length]).expect("decodes").into_response();
+            let data = RData::A(std::net::Ipv4Addr::new(192, 0, 2, 1).into());
+            response.answers.push(Record::from_rdata(response.queries[0].name().clone(), 60, data));
+            internal.send_to(&response.to_vec().expect("encodes"), client).await.expect("sends");
+        }
+    });
+    assert_eq!(ask("nobody.corp.").await, ResponseCode::NoError);
+}
+
+#[tokio::test]
 async fn the_cache_answers_only_clients_that_get_recursion() {
     let upstream = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
     let address = upstream.local_addr().expect("an address");
