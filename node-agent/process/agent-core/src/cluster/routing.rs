@@ -3,6 +3,7 @@
 use crate::datapath::DataPath;
 use crate::util::clock::every;
 use model::{Generation, NodeId, RoutingDelta, RoutingSnapshot};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -53,6 +54,12 @@ impl LatestRouting {
     pub fn resumable(&self) -> Option<Generation> {
         let is_sound = matches!(self.trust, Trust::Current | Trust::Earlier);
         self.received.as_ref().filter(|_| is_sound).map(|routing| routing.generation)
+    }
+
+    /// The servers' addresses. `None` until the current session has sent or confirmed the routing.
+    pub fn servers(&self) -> Option<Vec<SocketAddr>> {
+        let routing = self.received.as_ref().filter(|_| self.trust == Trust::Current)?;
+        Some(routing.servers.addresses.iter().map(|(_, address)| *address).collect())
     }
 
     /// Whether a check has found a difference that no server has been told of.

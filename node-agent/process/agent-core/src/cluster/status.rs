@@ -1,5 +1,7 @@
 //! The state of the session, as other subsystems see it.
 
+use crate::util::clock::{now, since};
+use model::Timestamp;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -14,6 +16,8 @@ pub struct SessionStatus {
     pub connected_to: Option<SocketAddr>,
     pub servers: Vec<SocketAddr>,
     pub last_error: Option<String>,
+    /// When the last session ended, or else when the agent started. `None` during a session.
+    pub disconnected_at: Option<Timestamp>,
     /// The cluster's feature level. 0 without a session.
     pub feature_level: u32,
     /// The address from which the servers have last seen this node connect.
@@ -21,6 +25,18 @@ pub struct SessionStatus {
 }
 
 impl SessionStatus {
+    /// Of an agent that has not dialled yet.
+    pub fn at_start(servers: Vec<SocketAddr>) -> Self {
+        Self { servers, disconnected_at: Some(now()), ..Self::default() }
+    }
+
+    /// A message for the operator while there is no session.
+    pub fn notice(&self) -> Option<String> {
+        let since = since(self.disconnected_at?);
+        let cause = self.last_error.as_deref().unwrap_or("none has accepted it yet");
+        Some(format!("this node has had no server {since}, so it misses changes to jobs and routes: {cause}"))
+    }
+
     /// Waits, for a limited time, until a server has accepted this node or an attempt has failed.
     /// This matters only shortly after the agent's start.
     pub async fn wait_for_first_attempt(mut status_rx: watch::Receiver<Self>) {

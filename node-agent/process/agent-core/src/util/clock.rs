@@ -17,6 +17,13 @@ pub fn every(period: Duration) -> Interval {
     interval
 }
 
+/// Formats the beginning of something that lasts, such as `since 2025-03-01T12:00:00Z (1m 30s)`.
+pub fn since(start: Timestamp) -> String {
+    let at = std::time::UNIX_EPOCH + start.since(Timestamp(0));
+    let elapsed = Duration::from_secs(now().since(start).as_secs());
+    format!("since {} ({})", humantime::format_rfc3339_seconds(at), human(elapsed))
+}
+
 /// Formats a duration for a message, such as `300ms` or `1m 30s`.
 pub fn human(duration: Duration) -> impl Display {
     humantime::format_duration(duration)

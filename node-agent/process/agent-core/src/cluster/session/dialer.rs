@@ -66,6 +66,15 @@ impl Dialer {
         self.failures = 0;
         self.redirections = 0;
         self.leader = Some(server);
+        self.on_advertised(advertised);
+    }
+
+    /// Whether these are the servers that were last advertised, in any order.
+    pub fn has_advertised(&self, servers: &[SocketAddr]) -> bool {
+        servers.len() == self.advertised.len() && servers.iter().all(|server| self.advertised.contains(server))
+    }
+
+    pub fn on_advertised(&mut self, advertised: &[SocketAddr]) {
         self.advertised = advertised.to_vec();
         self.servers = merge_unique(advertised, &self.configured);
     }

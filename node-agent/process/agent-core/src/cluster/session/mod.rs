@@ -244,10 +244,11 @@ impl Session {
     fn set_disconnected(&self, error: String, dialer: &Dialer) {
         let servers = dialer.servers.clone();
         // A cluster's feature level never falls.
-        let SessionStatus { feature_level, seen_from, .. } = *self.status.borrow();
+        let SessionStatus { feature_level, seen_from, disconnected_at, .. } = *self.status.borrow();
         self.status.send_replace(SessionStatus {
             servers,
             last_error: Some(error),
+            disconnected_at: disconnected_at.or(Some(crate::util::clock::now())),
             feature_level,
             seen_from,
             connected_to: None,
@@ -279,7 +280,10 @@ impl Session {
                 probes.mark_changed();
                 let services = ServiceReporter::new(self.services.clone(), server_level);
                 let outbound = Outbound { messages, reports, probes, services };
-                match self.exchange(server, inbound, outbound, heartbeat_interval, &mut continuity.routing).await {
+                match self
+                    .exchange(server, inbound, outbound, heartbeat_interval, &mut continuity.routing, dialer)
+                    .await
+                {
                     SessionEnd::NodeChanged => ConnectionEnd::Redirected(Some(server)),
                     SessionEnd::Lost(error) => ConnectionEnd::Lost { error, welcomed: true },
                     SessionEnd::Broken(error) => {
@@ -323,6 +327,7 @@ impl Session {
             seen_from,
             servers,
             last_error: None,
+            disconnected_at: None,
             feature_level,
         });
     }
@@ -394,6 +399,7 @@ impl Session {
         mut outbound: Outbound,
         heartbeat: Duration,
         routing: &mut LatestRouting,
+        dialer: &mut Dialer,
     ) -> SessionEnd {
         let heartbeat = heartbeat.max(HEARTBEAT_MIN);
         let mut heartbeats = interval_at(Instant::now() + heartbeat, heartbeat);
@@ -455,6 +461,17 @@ impl Session {
             if let Err(error) = step {
                 return SessionEnd::Lost(error);
             }
+            self.follow_servers(routing, dialer).await;
+        }
+    }
+
+    /// Servers join and leave during a session. The routing of an older release lists none.
+    async fn follow_servers(&self, routing: &LatestRouting, dialer: &mut Dialer) {
+        let Some(servers) = routing.servers().filter(|servers| !servers.is_empty()) else { return };
+        if !dialer.has_advertised(&servers) {
+            dialer.on_advertised(&servers);
+            self.status.send_modify(|status| status.servers.clone_from(&dialer.servers));
+            self.store_servers(&servers).await;
         }
     }
 
