@@ -133,11 +133,22 @@ pub(crate) fn recent_requests(view: &View, is_wanted: impl Fn(AllocId) -> bool) 
         SeriesKey::Instance { service, alloc: Some(id), .. } if is_wanted(*id) => Some((*id, Arc::clone(service))),
         _ => None,
     });
+    let failing = totals.iter().filter(|(_, total)| total.stats.counters.connections_failed > 0);
+    let failing: std::collections::BTreeSet<_> = failing.map(|((_, service), _)| Arc::clone(service)).collect();
+    let by_service = view.group(Family::Paths, REQUESTS_WINDOW, |key| match key {
+        SeriesKey::Path(path) => failing.get(&path.service).cloned(),
+        _ => None,
+    });
     let mut recent = RecentRequests::new();
     for ((id, service), total) in totals {
         let counters = total.stats.counters;
         let unanswered = counters.timeouts + counters.unavailable;
-        let requests = Requests { total: counters.requests, errors: counters.status_5xx, unanswered };
+        // A caller cannot tell what a policy has refused, which is no fault of the instance.
+        let has_refusals = by_service
+            .get(&service)
+            .is_some_and(|all| all.stats.counters.denied + all.stats.counters.refused_plain > 0);
+        let unconnected = if has_refusals { 0 } else { counters.connections_failed };
+        let requests = Requests { total: counters.calls(), errors: counters.status_5xx, unanswered, unconnected };
         recent.entry(id).or_default().push((service, requests));
     }
     recent

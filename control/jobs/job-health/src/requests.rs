@@ -22,6 +22,8 @@ pub struct Requests {
     pub errors: u64,
     /// Those that have timed out, or got no valid response.
     pub unanswered: u64,
+    /// Connections that it has refused or not answered, which also count in `total`. Nodes' probes are among them.
+    pub unconnected: u64,
 }
 
 /// A cause for each service of the job that has failing instances.
@@ -50,7 +52,14 @@ fn of_service(catalog: &Catalog, service: &str, instances: &[(&Allocation, Reque
     } else {
         "get no answer"
     };
-    let message = format!("service `{service}` is failing: {percent} % of its requests {outcome}");
+    let message = if 2 * sum(|requests| requests.unconnected) > sum(Requests::failures) {
+        format!(
+            "service `{service}` is failing: connections to its instance on `{}` are refused or time out",
+            worst.node_name
+        )
+    } else {
+        format!("service `{service}` is failing: {percent} % of its requests {outcome}")
+    };
     let hint = why_failing(catalog, worst).unwrap_or_else(|| format!("see `meshctl route {service}`"));
     let cause = Cause::new(CauseKind::Traffic, Severity::Error, message).with_hint(hint).in_alloc(worst);
     Some(Cause { count: failing.count() as u32, ..cause })
@@ -58,7 +67,7 @@ fn of_service(catalog: &Catalog, service: &str, instances: &[(&Allocation, Reque
 
 impl Requests {
     fn failures(&self) -> u64 {
-        self.errors + self.unanswered
+        self.errors + self.unanswered + self.unconnected
     }
 
     fn is_failing(&self) -> bool {

@@ -568,7 +568,8 @@ fn a_job_whose_requests_fail_is_degraded() {
         alloc.address = Some([10, 64, 0, host].into());
     }
     let mut expect = |of_instances: [(u64, u64, u64); 2], state, causes: &[&str]| {
-        let requests = of_instances.map(|(total, errors, unanswered)| Requests { total, errors, unanswered });
+        let requests =
+            of_instances.map(|(total, errors, unanswered)| Requests { total, errors, unanswered, unconnected: 0 });
         let by_alloc = world.allocs.iter().zip(requests);
         world.recent = by_alloc.map(|(alloc, requests)| (alloc.id, vec![("web".into(), requests)])).collect();
         world.expect(state, causes);
