@@ -12,6 +12,7 @@
 #![no_std]
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
 
+mod attempt;
 mod backend_cache;
 mod barrier_var;
 mod byte_order;
@@ -29,6 +30,7 @@ mod tests;
 pub mod traffic;
 mod vip_table;
 
+pub use attempt::Attempt;
 pub use backend_cache::CachedBackend;
 pub use barrier_var::{barrier_memory, barrier_var, barrier_var_u64};
 pub use byte_order::{Be16, Be32};
@@ -97,6 +99,9 @@ pub const VIP_WAKES: u16 = 512;
 /// [`VipValue::flags`]: the address is from a pool, so every node has this frontend, and the port alone does not name
 /// the service.
 pub const VIP_POOL_ADDR: u16 = 1024;
+/// [`VipValue::flags`]: a kernel port with several instances. A connection's first refusal is dropped, so that its
+/// retransmitted SYN can find another one.
+pub const VIP_REDISPATCH: u16 = 2048;
 
 /// [`Policy::flags`]: replies go from the backend's node directly to the client (direct server return).
 pub const POLICY_DSR: u32 = 1;
@@ -944,6 +949,18 @@ pub mod maps {
         OTHER_TRAFFIC "other_traffic" Array<TrafficCounters> OTHER_TRAFFIC_MAX = 1;
         /// `TrafficKey -> 0`: the callers that wait for a service without a backend. The agent empties it.
         WAKE_REQUESTS "wake_requests" LruHash<TrafficKey, u32> WAKE_REQUESTS_MAX = 4_096;
+        /// `slot ->` [`super::Attempt`], mmapable.
+        ATTEMPTS "attempts" Array<u64> ATTEMPTS_MAX = 2_048;
+        /// `FlowKey -> 0`: the connections whose first refusal was dropped.
+        REFUSED_FLOWS "refused_flows" LruHash<FlowKey, u32> REFUSED_FLOWS_MAX = 4_096;
+        /// `address and port -> generation` of the routing in which a service has left them. The key is the word of a
+        /// `VipKey` without a protocol, and port 0 stands for all. Not preallocated, like the next one.
+        RETIRED_PORTS "retired_ports" Hash<u64, u64> RETIRED_PORTS_MAX = 16_384;
+        /// `address or block of a node -> generation` that its routing has at least. It is refused at ports that were retired
+        /// later. Address 0 has an entry while any other has.
+        STALE_NODES "stale_nodes" Hash<Be32, u64> STALE_NODES_MAX = 16_384;
+        /// `0 -> generation` of the routing that the maps were compiled from, or zero. Only the next agent reads it.
+        GENERATION "generation" Array<u64> GENERATION_MAX = 1;
         /// The edge of a socket: socket storage, freed together with the socket.
         SOCKET_TRAFFIC "socket_traffic" SkStorage<SocketTraffic> SOCKET_TRAFFIC_MAX = 0;
         /// `prefix, MeshPortKey -> MeshPort`. Not preallocated, like the next one.

@@ -185,4 +185,8 @@ reasons! {
     AwaitingInstance = 52, "awaiting_instance", Dropped;
     /// An allocation's new flow to the outside found no free source port, or no room in the masquerade table.
     MasqueradeExhausted = 53, "masquerade_exhausted", Dropped;
+    /// An instance's refusal of a connection to a kernel port was dropped, so that the client's next SYN finds another.
+    RefusalDropped = 54, "refusal_dropped", Dropped;
+    /// A node with outdated routes sent a connection to an address that its service has left.
+    StaleRoute = 55, "stale_route", Answered;
 }

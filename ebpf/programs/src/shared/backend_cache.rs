@@ -20,15 +20,16 @@
 //! [`barrier`] explains the memory ordering.
 
 use crate::shared::{
-    barrier,
+    attempts, barrier,
     flow_table::{self, Admitted, Client, now},
     lookup,
     maps::{BACKENDS, ENTRY_FLOWS, RING_HEADS, RING_SLOTS},
     telemetry::metrics,
 };
 use abi::{
-    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, CacheBucket, CacheEntry, CachedBackend, NODE_SELF,
-    PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink, VipKey, VipValue, maps::POLICIES_MAX,
+    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, CacheBucket, CacheEntry, CachedBackend,
+    FLOW_CONFIRMED, FLOW_ENDED, FLOW_UDP, NODE_SELF, PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink,
+    VipKey, VipValue, maps::POLICIES_MAX,
 };
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use packet::{
@@ -172,6 +173,9 @@ impl CacheHandle {
             Ok(id) => found(id, Be16::default()),
             Err(reason) => return self.failure(reason),
         };
+        if l4.is_syn() {
+            attempts::on_syn(picked as u32);
+        }
         self.insert(CachedBackend::new(
             picked as u32,
             Be16::default(),
@@ -246,6 +250,10 @@ impl CacheHandle {
         if cached.stamp() == stamp {
             return found(cached.backend(), cached.port());
         }
+        if (cached.stamp().state() & FLOW_CONFIRMED) | (stamp.state() & (FLOW_UDP | FLOW_ENDED)) == 0 {
+            attempts::on_confirmed(cached.backend());
+        }
+
         // The port is forgotten once per time unit. The packet then visits the flow table, which
         // keeps the flow alive there too.
         let port = if cached.stamp().seen() == self.now { cached.port() } else { Be16::default() };

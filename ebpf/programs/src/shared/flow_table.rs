@@ -37,7 +37,7 @@
 //! update is left to the flow's next packet.
 
 use crate::shared::{
-    barrier, lookup,
+    attempts, barrier, lookup,
     maps::{ALIAS_HINTS, ALIASES, FLOWS},
     telemetry::{edges, metrics},
 };
@@ -47,7 +47,7 @@ use abi::{
 use aya_ebpf::{bindings::BPF_ANY, helpers::bpf_jiffies64};
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use packet::{
-    FlowHash, TCP_RST, TCP_SYN, Transport,
+    FlowHash, TCP_ACK, TCP_RST, TCP_SYN, Transport,
     flows::{self, NONE},
     ipv6::Digest,
 };
@@ -649,8 +649,15 @@ pub fn lookup_reply(is_from_host: bool, key: FlowKey, l4: &Transport) -> Result<
     // An established connection that was inserted again has no reply on record either, but it is
     // not a new connection.
     let is_handshake = !l4.is_tcp() || l4.flags & (TCP_SYN | TCP_RST) != 0;
-    if flow.stamp().state() & FLOW_REPLIED == 0 && is_handshake && edges::is_enabled() {
-        flow.with_key(&key, l4.src_port).count_first_reply(l4.flags & TCP_RST != 0);
+    if flow.stamp().state() & FLOW_REPLIED == 0 && is_handshake {
+        if edges::is_enabled() {
+            flow.with_key(&key, l4.src_port).count_first_reply(l4.flags & TCP_RST != 0);
+        }
+        // Only the reset that answers a SYN acknowledges anything (RFC 9293, section 3.10.7.1).
+        if l4.flags == TCP_RST | TCP_ACK && attempts::drops_refusal(&key, flow.original_dst(), flow.original_dst_port())
+        {
+            return Err(Reason::RefusalDropped);
+        }
     }
     Ok(Some(flow))
 }

@@ -148,6 +148,18 @@ pub static WAKE_REQUESTS: LruHashMap<TrafficKey, u32, { size::WAKE_REQUESTS_MAX 
 #[btf_map(name = "socket_traffic")]
 pub static SOCKET_TRAFFIC: SkStorage<SocketTraffic> = SkStorage::new();
 
+// Failures of instances, and nodes with outdated routes.
+#[btf_map(name = "attempts")]
+pub static ATTEMPTS: Array<u64, { size::ATTEMPTS_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "refused_flows")]
+pub static REFUSED_FLOWS: LruHashMap<FlowKey, u32, { size::REFUSED_FLOWS_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "retired_ports")]
+pub static RETIRED_PORTS: HashMap<u64, u64, { size::RETIRED_PORTS_MAX as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "stale_nodes")]
+pub static STALE_NODES: HashMap<Be32, u64, { size::STALE_NODES_MAX as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "generation")]
+pub static GENERATION: Array<u64, { size::GENERATION_MAX as usize }> = Array::new();
+
 // The service mesh.
 #[btf_map(name = "mesh_ports")]
 pub static MESH_PORTS: LpmTrie<MeshPortKey, MeshPort, { size::MESH_PORTS_MAX as usize }> = LpmTrie::new();

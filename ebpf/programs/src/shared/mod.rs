@@ -2,6 +2,7 @@
 //! or `sock`.
 
 pub mod admission;
+pub mod attempts;
 pub mod backend_cache;
 mod barrier;
 pub mod dns_answers;

@@ -13,6 +13,7 @@ use crate::{
         telemetry::{events, metrics},
     },
     sock::{
+        fence,
         mesh::{
             self,
             strict::{self, Admission},
@@ -45,7 +46,11 @@ fn is_lookup_allowed(ctx: &SkLookupContext) -> bool {
     let proto = unsafe { read_word(&raw const (*ctx.lookup).protocol) } as u8;
     let tuple = tuple_of(ctx);
 
-    // The mesh decides first.
+    if fence::is_enabled() && fence::refuses(&tuple, proto) {
+        return false;
+    }
+
+    // The mesh decides next.
     if proto == PROTO_TCP && mesh::is_enabled() {
         match strict::check(&tuple) {
             Admission::Open => {}

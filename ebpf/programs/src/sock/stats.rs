@@ -7,23 +7,25 @@
 
 use crate::{
     shared::{
+        attempts,
         ip::{self, AF_INET},
         maps::{BACKENDS, PEERS},
         telemetry::{edges, metrics},
     },
     sock::{
         mesh::{self, handshakes},
+        socket_lb::LOCALHOST,
         traffic,
     },
 };
-use abi::{BACKEND_NONE, Backend, BackendCounters, Be16, Be32, Peers, mesh::ROLE_REDIRECTED};
+use abi::{Attempt, BACKEND_NONE, Backend, BackendCounters, Be16, Be32, Peers, mesh::ROLE_REDIRECTED};
 use aya_ebpf::{
     bindings::{
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_STATE_CB,
         BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT,
         bpf_sock, bpf_sock_ops,
     },
-    helpers::generated::bpf_sk_storage_get,
+    helpers::{bpf_get_netns_cookie, generated::bpf_sk_storage_get},
     macros::sock_ops,
     programs::SockOpsContext,
 };
@@ -39,6 +41,10 @@ pub fn socket_stats(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
         // The socket is about to send its SYN.
         BPF_SOCK_OPS_TCP_CONNECT_CB => {
+            if let Some(attempt) = attempt(&ctx) {
+                attempts::on_connect(attempt);
+            }
+
             // A handshake that has begun in the mesh ends there, also if the last port leaves it
             // meanwhile. So none of its steps depends on that alone.
             let is_meshed = mesh::is_enabled() || mesh::state(socket(&ctx)).is_some();
@@ -55,7 +61,13 @@ pub fn socket_stats(ctx: SockOpsContext) -> u32 {
             }
         }
         // An outgoing connection has completed its handshake.
-        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB if edges::is_enabled() => {
+        BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => {
+            if let Some(attempt) = attempt(&ctx) {
+                attempts::on_established(attempt);
+            }
+            if !edges::is_enabled() {
+                return USE_DEFAULTS;
+            }
             let socket = socket(&ctx);
             // SAFETY: the field is readable for this program type.
             let rtt_eighths_us = unsafe { (&raw const (*ctx.ops).srtt_us).read_volatile() };
@@ -71,6 +83,22 @@ pub fn socket_stats(ctx: SockOpsContext) -> u32 {
         _ => {}
     }
     USE_DEFAULTS
+}
+
+/// Where a socket of this node connects to, if that may be an instance.
+#[inline(always)]
+fn attempt(ctx: &SockOpsContext) -> Option<Attempt> {
+    // The mesh proxy holds a redirected SYN until an instance has accepted the connection.
+    if let Some(state) = mesh::state(socket(ctx)).filter(|state| state.role == ROLE_REDIRECTED) {
+        return Some(Attempt::to(state.backend, state.backend_port));
+    }
+    // SAFETY: the helper takes this program type's context.
+    if !mesh::is_own_netns(unsafe { bpf_get_netns_cookie(ctx.ops.cast()) }) {
+        return None;
+    }
+    let ([addr, _], port) = remote(ctx);
+    // An external instance may have any address.
+    (addr.to_bytes()[0] != LOCALHOST.to_bytes()[0]).then_some(Attempt::to(addr, port))
 }
 
 /// Asks the kernel to call the program whenever this socket changes its state.

@@ -329,6 +329,29 @@ impl Datapath {
         TrafficTable::open(&self.pins)
     }
 
+    /// Returns a handle that reads which instances have not completed their handshakes.
+    pub fn attempt_table(&self) -> Result<crate::AttemptTable, KernelError> {
+        crate::AttemptTable::open(&self.pins)
+    }
+
+    /// What [`Self::set_generation`] has last been given, also by an earlier agent.
+    pub fn generation(&self) -> Result<u64, KernelError> {
+        self.maps.generation.get(&0, 0).map_err(crate::error::on_map(maps::GENERATION))
+    }
+
+    pub fn set_generation(&mut self, generation: u64) -> Result<(), KernelError> {
+        self.maps.generation.set(0, generation, 0).map_err(crate::error::on_map(maps::GENERATION))
+    }
+
+    pub fn load_fences(&self) -> Result<dataplane::Fences, KernelError> {
+        crate::maps::fences::read(&self.pins)
+    }
+
+    /// They take effect in the namespaces that are passed to [`Self::enforce_intentions`].
+    pub fn publish_fences(&mut self, fences: &dataplane::Fences) -> Result<(), KernelError> {
+        crate::maps::fences::write(&self.pins, fences)
+    }
+
     fn peers(&self) -> Result<OwnedFd, KernelError> {
         let path = self.pins.map(maps::PEERS);
         sys::pinned(&path).map_err(|source| KernelError::Path { path, source })

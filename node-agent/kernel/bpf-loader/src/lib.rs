@@ -49,6 +49,7 @@ pub use egress::{EgressFilters, EgressGrants, FilteredAlloc};
 pub use error::KernelError;
 pub use http_hooks::{HookError, HookedInterface, HttpConnection, HttpHooks, remove_http_filters};
 pub use loading::{load_failures, trial};
+pub use maps::attempts::AttemptTable;
 pub use maps::dns::DnsTable;
 pub use maps::events::EventSelector;
 pub use maps::flows::{FlowPhase, FlowPressure};

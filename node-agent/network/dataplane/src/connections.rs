@@ -5,7 +5,7 @@
 //! one, so the next rounds correct the remaining imbalance.
 
 use crate::routes::BackendState;
-use crate::tags;
+use crate::{Failing, tags};
 use model::{
     AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNodes, RoutedService, TaskGroup,
     overlay_address,
@@ -77,7 +77,11 @@ pub fn managed(service: &RoutedService, node: NodeId) -> Vec<ManagedInstance> {
             address: managed_address(instance)?,
             is_in_host_network: instance.network == InstanceNetwork::Host,
             policy: policy_of(instance),
-            state: BackendState::of(instance),
+            state: match BackendState::of(instance) {
+                // Only a failing check is a reason to ask keep-alive clients to leave. Nothing is reset either way.
+                BackendState::Avoided if Failing::of(instance) != Some(Failing::Check) => BackendState::Active,
+                state => state,
+            },
             weight: instance.weight,
             slow_start: instance.balancing.slow_start,
         })
@@ -192,6 +196,15 @@ mod tests {
         let managed = managed(&service, NodeId::from_random(1));
         let found: Vec<_> = managed.iter().map(|instance| (instance.address, instance.policy.is_http)).collect();
         assert_eq!(found, [(address(2), true), (address(5), false)]);
+    }
+
+    #[test]
+    fn keep_alive_clients_leave_an_avoided_instance_only_for_a_failing_check() {
+        for (failing, expected) in [(Failing::Check, BackendState::Avoided), (Failing::Gone, BackendState::Active)] {
+            let mut avoided = Instance { health: Health::Critical, ..instance(2, HTTP) };
+            failing.mark(&mut avoided);
+            assert_eq!(managed(&service([avoided]), NodeId::from_random(1))[0].state, expected);
+        }
     }
 
     #[test]

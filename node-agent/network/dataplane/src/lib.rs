@@ -12,6 +12,8 @@
 pub mod compile;
 pub mod connections;
 pub mod egress;
+mod failing;
+mod fences;
 pub mod image;
 pub mod indices;
 pub mod intentions;
@@ -27,6 +29,8 @@ mod tests;
 pub mod trace;
 
 pub use compile::{Changes, Compilation, ForwardedPort, compile, pool_service, update};
+pub use failing::Failing;
+pub use fences::Fences;
 pub use image::{MapDelta, MapImage, Ring, Write, diff};
 pub use indices::{
     Indices, external_instances_at_kernel_ports, has_host_instance_at_kernel_port, has_kernel_ports, host_ports,

@@ -55,6 +55,8 @@ pub enum BackendState {
     SlowStart,
     Critical,
     Draining,
+    /// See [`crate::Failing`].
+    Avoided,
     /// Its node is down.
     Down,
 }
@@ -83,6 +85,7 @@ impl FrontendSource {
 impl BackendState {
     pub fn of(instance: &Instance) -> Self {
         match instance.health {
+            _ if !instance.is_active() && crate::Failing::of(instance).is_some() => BackendState::Avoided,
             _ if instance.draining => BackendState::Draining,
             Health::Passing | Health::Warning => BackendState::Active,
             Health::Critical => BackendState::Critical,
@@ -95,6 +98,7 @@ impl BackendState {
             BackendState::SlowStart => "slow-start",
             BackendState::Critical => "critical",
             BackendState::Draining => "draining",
+            BackendState::Avoided => "avoided",
             BackendState::Down => "down",
         }
     }

@@ -50,7 +50,7 @@ pub fn packet_netns_address(cookie: u64) -> Option<Be32> {
 
 /// Whether the network namespace is the node's, or that of one of its allocations or containers.
 #[inline(always)]
-fn is_own_netns(cookie: u64) -> bool {
+pub fn is_own_netns(cookie: u64) -> bool {
     SOCKET_LB_NETNS.get_ptr(cookie).is_some() || packet_netns_address(cookie).is_some()
 }
 

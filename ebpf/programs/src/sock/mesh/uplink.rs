@@ -1,4 +1,4 @@
-//! Applies [`strict`] at the uplink's ingress, to ports of the node itself. Docker and Podman
+//! Applies [`strict`] and the [`fence`] at the uplink's ingress, to ports of the node itself. Docker and Podman
 //! publish ports by NAT, so the node never looks for a listener of those connections, and
 //! `intention_check` does not run. The engines publish for IPv4 only.
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     shared::{ip, lookup, telemetry::edges},
-    sock::tuple::SocketTuple,
+    sock::{fence, tuple::SocketTuple},
     tc::{self, Skb, offload},
 };
 use abi::{
@@ -35,7 +35,7 @@ pub fn tc_strict(ctx: TcContext) -> i32 {
 /// Returns `None` for a packet that may pass.
 #[inline(always)]
 fn try_tc_strict(ctx: &TcContext) -> Option<i32> {
-    let uplink = lookup::uplink().filter(|_| super::is_enabled())?;
+    let uplink = lookup::uplink().filter(|_| super::is_enabled() || fence::is_enabled())?;
     let skb = Skb { ctx };
     tc::pull(ctx, tc::HEADERS);
     ether_type(&skb).ok()?;
@@ -56,14 +56,19 @@ fn try_tc_strict(ctx: &TcContext) -> Option<i32> {
     let ports = ctx.load::<u32>(at).ok()?;
     let remote_port = Be16::from_raw(ports as u16);
     let local_port = Be16::from_raw((ports >> 16) as u16);
-    let port = Port::at(ip.dst, local_port);
-    if !port.has(PORT_LOCAL) || !port.has(PORT_STRICT) || edges::is_in_overlay(ip.dst) {
+    if edges::is_in_overlay(ip.dst) {
         return None;
     }
+
     let local = Ip6::MAPPED.map_ipv4(ip.dst);
     let remote = Ip6::MAPPED.map_ipv4(ip.src);
-    if strict::check(&SocketTuple { local, remote, local_port, remote_port }) != Admission::Refused {
-        return None;
+    let tuple = SocketTuple { local, remote, local_port, remote_port };
+    if !(fence::is_enabled() && fence::refuses(&tuple, PROTO_TCP)) {
+        let port = Port::at(ip.dst, local_port);
+        let is_strict = super::is_enabled() && port.has(PORT_LOCAL) && port.has(PORT_STRICT);
+        if !is_strict || strict::check(&tuple) != Admission::Refused {
+            return None;
+        }
     }
     Some(reset(ctx, uplink).unwrap_or(TC_ACT_SHOT))
 }

@@ -1,7 +1,7 @@
 //! Memory of an array map, shared with the programs.
 #![expect(unsafe_code, reason = "shared memory is reached through raw pointers")]
 
-use std::sync::atomic::{Ordering, fence};
+use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::{io, marker::PhantomData, num::NonZeroUsize, ops::Range, os::fd::AsFd, ptr::NonNull};
 
 use aya::Pod;
@@ -80,6 +80,15 @@ impl<T: Pod> Mapped<T> {
         let at = || index as usize * Self::STRIDE - self.skipped;
         // SAFETY: inside the mapping, which holds these elements.
         self.elements.contains(&index).then(|| unsafe { self.start.as_ptr().byte_add(at()).cast() })
+    }
+}
+
+impl Mapped<u64> {
+    /// For words that programs write too.
+    pub fn words(&self) -> &[AtomicU64] {
+        let Some(first) = self.at(self.elements.start) else { return &[] };
+        // SAFETY: the mapping holds these aligned words for as long as the handle is borrowed.
+        unsafe { std::slice::from_raw_parts(first.cast(), self.elements.len()) }
     }
 }
 

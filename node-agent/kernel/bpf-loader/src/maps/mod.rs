@@ -1,8 +1,10 @@
 //! Access to the programs' maps from user space.
 
 pub(crate) mod affinities;
+pub(crate) mod attempts;
 pub(crate) mod dns;
 pub(crate) mod events;
+pub(crate) mod fences;
 pub(crate) mod flows;
 pub(crate) mod mesh;
 pub(crate) mod mmap;
@@ -42,6 +44,7 @@ use crate::{
 const LOADER_FLAGS: u32 = UPLINK_VLANS | UPLINK_MESH;
 
 pub(crate) struct Maps {
+    pub generation: aya::maps::Array<MapData, u64>,
     vips: Vips,
     policies: Mapped<Policy>,
     sources: LpmTrie<MapData, Source, u32>,
@@ -109,6 +112,7 @@ impl Maps {
             reasons: take(object, name::REASONS)?,
             dns: DnsTable::new(take(object, name::DNS_ANSWERS)?, take(object, name::DNS_ZONE)?),
             mesh: MeshMaps::take(object)?,
+            generation: take(object, name::GENERATION)?,
             unresolved: take(object, name::UNRESOLVED)?,
             event_filter: take(object, name::EVENT_FILTER)?,
             events: take(object, name::EVENTS)?,

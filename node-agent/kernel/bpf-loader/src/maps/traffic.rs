@@ -132,6 +132,6 @@ fn requests_of(counters: &TrafficCounters) -> TrafficCounters {
     TrafficCounters { responses, unanswered, response_time, ..TrafficCounters::default() }
 }
 
-fn pinned<M: TryFrom<Map, Error = MapError>>(pins: &Pins, name: &'static str) -> Result<M, KernelError> {
+pub(super) fn pinned<M: TryFrom<Map, Error = MapError>>(pins: &Pins, name: &'static str) -> Result<M, KernelError> {
     MapData::from_pin(pins.map(name)).and_then(Map::from_map_data).and_then(M::try_from).map_err(on_map(name))
 }

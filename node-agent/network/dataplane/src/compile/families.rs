@@ -58,6 +58,9 @@ impl Compiler<'_> {
         // The last instance of a service that scales to zero is about to stop. New flows wait for the next one.
         let eligible = if service.standby().is_some() { Vec::new() } else { eligible(backends.iter().copied()) };
         let flags = flags | if service.scales_to_zero() { abi::VIP_WAKES } else { 0 };
+        let can_redispatch =
+            source == FrontendSource::KernelPort && frontend_key.proto == abi::PROTO_TCP && backends.len() > 1;
+        let flags = flags | if can_redispatch { abi::VIP_REDISPATCH } else { 0 };
         let members = self.ring_members(service, &frontend_key, &eligible, settings);
         self.check_weights(service, frontend_key.port.get(), &members);
 

@@ -499,7 +499,7 @@ fn service_tag(name: &str) -> u32 {
 
 /// Splits a range into the /26 blocks of the kernel's map. The catalog never assigns ranges smaller
 /// than that.
-fn split_block(range: &IpNet) -> Vec<Be32> {
+pub(crate) fn split_block(range: &IpNet) -> Vec<Be32> {
     let IpNet::V4(range) = range else { return Vec::new() };
     let Ok(blocks) = range.subnets(abi::BLOCK_PREFIX_LEN as u8) else { return Vec::new() };
     blocks.take(BLOCKS_PER_RANGE_MAX).map(|block| block.network().into()).collect()

@@ -345,7 +345,7 @@ fn route_tags_open_the_port_on_this_nodes_own_address() {
     Arc::make_mut(&mut services[0].instances[1]).tags.push(KERNEL_PORT_TAG.to_owned());
     let compilation = fresh(&snapshot(services));
     assert_eq!(behind(compilation.image(), key("10.77.0.11", 80)), addresses(["10.64.1.2", "10.64.2.2"]));
-    assert_eq!(compilation.image().vips[&key("10.77.0.11", 80)].flags, abi::VIP_NODE_ADDR);
+    assert_eq!(compilation.image().vips[&key("10.77.0.11", 80)].flags, abi::VIP_NODE_ADDR | abi::VIP_REDISPATCH);
     let sources: Vec<_> = compilation.services[0].frontends.iter().map(|frontend| frontend.source).collect();
     assert_eq!(sources, [FrontendSource::Vip, FrontendSource::KernelPort]);
 }
@@ -559,7 +559,7 @@ fn a_kernel_port_with_a_local_listener_is_flagged() {
         let compilation = fresh(&snapshot(services));
         assert_eq!(
             compilation.image().vips[&key("10.77.0.11", 80)].flags,
-            abi::VIP_NODE_ADDR | flag,
+            abi::VIP_NODE_ADDR | abi::VIP_REDISPATCH | flag,
             "{address}:{port}"
         );
     }
@@ -1460,7 +1460,11 @@ fn frontends_are_reached_by_either_family_unless_the_service_takes_one() {
     assert_eq!(uplink.ipv6_prefix.map_ipv4(addr("10.43.0.1")), ipv6_prefix.map(Ipv4Addr::new(10, 43, 0, 1)).into());
     let further = both.image().map_key(ip("2001:db8::12")).expect("it is known");
     let vip = both.image().vips[&VipKey { addr: further, ..key("0.0.0.0", 80) }];
-    assert_eq!(vip.flags, abi::VIP_NODE_ADDR | abi::VIP_ONLY_IPV6, "the surrogate is not listed as a frontend");
+    assert_eq!(
+        vip.flags,
+        abi::VIP_NODE_ADDR | abi::VIP_ONLY_IPV6 | abi::VIP_REDISPATCH,
+        "the surrogate is not listed as a frontend"
+    );
     let mut moved = snapshot.clone();
     moved.uplink.as_mut().expect("an uplink").secondary_addresses_ipv6 = ["2001:db8::13".parse().expect("one")].into();
     assert_eq!(update(&moved, &mut both, &services_changed(["web"])), None, "all ports are affected");
