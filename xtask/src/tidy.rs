@@ -18,6 +18,7 @@ const PURE: &[&str] = &[
     "traffic",
     "job-health",
     "autoscaler",
+    "avoidance",
     "failover",
     "exports",
     "audit",

@@ -13,6 +13,7 @@ const QUICK_CRATES: &[&str] = &[
     "artifact-source",
     "audit",
     "autoscaler",
+    "avoidance",
     "bexpr",
     "broker",
     "catalog",

@@ -1,0 +1,233 @@
+//! Passes events to the three sources of verdicts, and combines what they find.
+
+use crate::instances::Instances;
+use crate::nodes::Nodes;
+use crate::reports::{self, Reports};
+use crate::{Action, Body, Cause, Context, FailedConnections, InstanceKey, LocalHealth, Message, PortState, Verdicts};
+use model::{Instance, InstanceNetwork, NodeId, RoutingSnapshot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// The kernel reports a failed handshake within this many ticks, and cannot tell this node's own probes from others.
+const ECHO_TICKS: u64 = 2;
+
+pub struct Detector {
+    context: Context,
+    nodes: Nodes,
+    instances: Instances,
+    reports: Reports,
+    /// The instances that the routing lists on this node, by service.
+    listed: BTreeMap<String, Vec<Arc<Instance>>>,
+    /// The silent nodes and their instances, as of the last tick or routing.
+    silent: (BTreeSet<NodeId>, Vec<InstanceKey>),
+    /// When each port was last probed, unless it has accepted since.
+    probed_at: BTreeMap<SocketAddr, u64>,
+    actions: Vec<Action>,
+}
+
+impl Detector {
+    /// `secret` must be random.
+    pub fn new(own: NodeId, secret: u64) -> Self {
+        Self {
+            context: Context { own, routing: RoutingSnapshot::default(), now: 0, secret },
+            nodes: Nodes::default(),
+            instances: Instances::default(),
+            reports: Reports::default(),
+            listed: BTreeMap::new(),
+            silent: Default::default(),
+            probed_at: BTreeMap::new(),
+            actions: Vec::new(),
+        }
+    }
+
+    pub fn routing(&self) -> &RoutingSnapshot {
+        &self.context.routing
+    }
+
+    pub fn own_instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.listed.values().flatten()
+    }
+
+    /// Of several causes, an instance gets the one that says most.
+    pub fn verdicts(&self) -> Verdicts {
+        let mut verdicts = Verdicts::new();
+        verdicts.extend(self.instances.verdicts());
+        verdicts.extend(self.reports.verdicts());
+        verdicts.extend(self.silent.1.iter().map(|key| (key.clone(), Cause::NodeSilent)));
+        verdicts
+    }
+
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        for action in &self.actions {
+            if let Action::Connect(address) = action {
+                self.probed_at.insert(as_kernel_sees(*address), self.context.now);
+            }
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    pub fn take_failed_connections(&mut self) -> BTreeMap<InstanceKey, FailedConnections> {
+        std::mem::take(&mut self.instances.failed)
+    }
+
+    pub fn on_routing(&mut self, routing: RoutingSnapshot) {
+        let before = std::mem::replace(&mut self.context.routing, routing);
+        for (old, new) in before.services_changed(&self.context.routing) {
+            if let Some(old) = old {
+                self.listed.remove(&old.name);
+            }
+            for own in new.iter().flat_map(|new| &new.instances).filter(|one| one.node_id == self.context.own) {
+                self.listed.entry(own.service.clone()).or_default().push(Arc::clone(own));
+            }
+        }
+        if before.nodes != self.context.routing.nodes {
+            self.nodes.on_nodes_changed(&self.context);
+        }
+        self.instances.on_routing(&self.context);
+        self.reports.on_routing(&self.context);
+        self.list_silent();
+    }
+
+    /// Goes on with an earlier agent's verdicts, after the first routing.
+    pub fn restore(&mut self, verdicts: Verdicts) {
+        for (key, cause) in verdicts {
+            let Some(instance) = key.find_active(&self.context.routing) else { continue };
+            match cause {
+                Cause::CheckFailed if instance.node_id != self.context.own => {
+                    self.reports.restore(&self.context, key, cause)
+                }
+                Cause::Refused | Cause::Unanswered => self.instances.put_on_probation(&self.context, instance),
+                _ => self.put_on_probation(&[key]),
+            }
+        }
+    }
+
+    /// Also due after a new routing, which `health` must not be older than.
+    pub fn on_local_health(&mut self, health: LocalHealth) {
+        self.reports.health = health;
+        let recovered = self.reports.compare(&self.context, self.listed.values().flatten(), &mut self.actions);
+        self.put_on_probation(&recovered);
+    }
+
+    /// `attempts` are the addresses with handshakes that have not completed, each with its number of forwarded SYNs.
+    pub fn on_tick(&mut self, mut attempts: BTreeMap<SocketAddr, u64>) {
+        self.context.now += 1;
+        self.probed_at.retain(|_, at| *at + ECHO_TICKS >= self.context.now);
+        attempts.retain(|address, syns| *syns > 0 || !self.probed_at.contains_key(address));
+
+        if attempts.values().any(|syns| *syns > 0) {
+            self.nodes.on_client(&self.context);
+        }
+        let returned = self.nodes.on_tick(&self.context, &mut self.actions);
+        // A node may return from a reboot, and its hints have not arrived meanwhile.
+        let of_returned = self.instances_on(&returned);
+        self.put_on_probation(&of_returned);
+        reports::query(&self.context, of_returned, &mut self.actions);
+        if self.silent.0 != self.nodes.silent() {
+            self.list_silent();
+        }
+
+        let expired = self.reports.on_tick(&self.context, &mut self.actions);
+        self.put_on_probation(&expired);
+        if !attempts.is_empty() {
+            self.on_attempts(&attempts);
+        }
+        self.instances.on_tick(&self.context, &mut self.nodes, &mut self.actions);
+    }
+
+    fn on_attempts(&mut self, attempts: &BTreeMap<SocketAddr, u64>) {
+        let context = &self.context;
+        let mut suspects = Vec::new();
+        for instance in context.routing.services.values().flat_map(|service| &service.instances) {
+            let Some(syns) = attempts.get(&SocketAddr::new(instance.address, instance.port)) else { continue };
+            let key = InstanceKey::of(instance);
+            if instance.is_active() && !self.reports.has_verdict(&key) {
+                self.instances.suspect(context, instance, *syns);
+                suspects.push(key);
+            }
+        }
+        reports::query(context, suspects, &mut self.actions);
+
+        // This also covers the ports of mesh proxies, and instances that cannot be examined.
+        let addresses: BTreeSet<IpAddr> = attempts.keys().map(SocketAddr::ip).collect();
+        for node in crate::peers(&context.routing, context.own) {
+            let mut in_blocks =
+                node.blocks.iter().flat_map(|block| addresses.range(block.network()..=block.broadcast()));
+            if addresses.contains(&node.address) || in_blocks.next().is_some() {
+                self.nodes.suspect(context, node.id, &mut self.actions);
+            }
+        }
+    }
+
+    pub fn on_probe_answer(&mut self, from: IpAddr, nonce: u64) {
+        if self.context.asked_at(nonce).is_some() {
+            self.nodes.on_probe_answer(&self.context, from);
+        }
+    }
+
+    pub fn on_port_answer(&mut self, from: SocketAddr, state: PortState) {
+        if state == PortState::Open {
+            self.probed_at.remove(&as_kernel_sees(from));
+        }
+        self.nodes.on_port_answer(&self.context, from);
+        self.instances.on_port_answer(&self.context, from, state, &mut self.actions);
+    }
+
+    /// The caller has checked that the message is from the address of the node that it names.
+    pub fn on_message(&mut self, Message { from, body }: Message) {
+        match body {
+            Body::NodeSilent(id) => self.nodes.suspect(&self.context, id, &mut self.actions),
+            Body::InstancesFailed(keys) => {
+                let keys = keys.iter().map(|key| key.as_known_on(from, &self.context.routing));
+                let keys = keys.filter(|key| !self.reports.has_verdict(key));
+                reports::query(&self.context, keys, &mut self.actions);
+            }
+            Body::Query { nonce, instances } => {
+                self.actions.push(Action::Send(from, self.reports.answer(&self.context, nonce, instances)));
+            }
+            Body::Answer { nonce, instances } => {
+                let Some(asked_at) = self.context.asked_at(nonce) else { return };
+                let recovered = self.reports.on_answer(&self.context, from, asked_at, instances);
+                self.put_on_probation(&recovered);
+            }
+            Body::GenerationQuery | Body::Generation(_) => {}
+        }
+    }
+
+    /// A task without checks runs before it listens, so even its own agent's word does not bring an instance back.
+    fn put_on_probation(&mut self, keys: &[InstanceKey]) {
+        for instance in keys.iter().filter_map(|key| key.find_active(&self.context.routing)) {
+            // An outside address may be silent to TCP for good.
+            if instance.network != InstanceNetwork::External {
+                self.instances.put_on_probation(&self.context, instance);
+            }
+        }
+    }
+
+    fn list_silent(&mut self) {
+        let nodes = self.nodes.silent();
+        let instances = self.instances_on(&nodes);
+        self.silent = (nodes, instances);
+    }
+
+    fn instances_on(&self, nodes: &BTreeSet<NodeId>) -> Vec<InstanceKey> {
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+        let all = self.context.routing.services.values().flat_map(|service| &service.instances);
+        // A program may register another machine's address, which outlives the node.
+        let on_nodes = all.filter(|one| {
+            nodes.contains(&one.node_id) && !(one.is_registered() && one.network == InstanceNetwork::External)
+        });
+        on_nodes.filter(|instance| instance.is_active()).map(|instance| InstanceKey::of(instance)).collect()
+    }
+}
+
+/// The kernel knows an IPv6 address of the overlay by the IPv4 address inside it.
+fn as_kernel_sees(address: SocketAddr) -> SocketAddr {
+    match address.ip() {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(mapped) => (std::net::Ipv4Addr::from_bits(mapped.to_bits() as u32), address.port()).into(),
+    }
+}
