@@ -17,6 +17,8 @@ mod instances;
 mod message;
 mod nodes;
 mod reports;
+#[cfg(test)]
+mod tests;
 mod verdict;
 
 pub use detector::Detector;

@@ -1,0 +1,108 @@
+//! Generated histories of one node's addresses, while two other nodes come and go.
+
+use super::world::{instance, node, routing};
+use crate::{Action, Fencer, History};
+use model::{AllocId, Generation, Instance, NodeStatus, RoutedNode};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+
+/// By port.
+type Listed = BTreeMap<u16, Arc<Instance>>;
+
+fn is_refused(fencer: &Fencer, from: usize, port: u16) -> bool {
+    let fences = fencer.fences().unwrap();
+    let retired = fences.retired.get(&SocketAddrV4::new(Ipv4Addr::new(10, 64, 0, 2), port));
+    fences.stale.get(&Ipv4Addr::new(10, 0, from as u8, 1)).zip(retired).is_some_and(|(known, retired)| known < retired)
+}
+
+#[test]
+fn a_stale_node_reaches_the_instances_that_it_knows_and_no_other_service() {
+    let mut refusals = 0;
+    for seed in 0..20 {
+        let mut random = ChaCha8Rng::seed_from_u64(seed);
+        let mut fencer = Fencer::new(node(0).id, Some(History::default()));
+        let mut routing = routing(3, []);
+        let mut listed = Listed::new();
+        let mut away = BTreeMap::<usize, Listed>::new();
+        for generation in 1..150 {
+            let port = random.random_range(1..4);
+            let peer = random.random_range(1..3);
+            match random.random_range(0..8) {
+                0 if away.remove(&peer).is_none() => _ = away.insert(peer, listed.clone()),
+                1 => {
+                    let saved = serde_json::to_vec(fencer.history()).unwrap();
+                    fencer = Fencer::new(node(0).id, serde_json::from_slice(&saved).unwrap());
+                }
+                2 | 3 => _ = listed.remove(&port),
+                _ => {
+                    let service = ["a", "b", "c"][random.random_range(0..3)].to_owned();
+                    let alloc_id = AllocId::from_random(generation.into());
+                    listed.insert(port, Arc::new(Instance { service, alloc_id, port, ..instance(0) }));
+                }
+            }
+            let status = if away.contains_key(&peer) { NodeStatus::Suspect } else { NodeStatus::Ready };
+            routing.nodes.insert(Arc::new(RoutedNode { status, ..node(peer) }));
+            routing.generation = Generation(generation);
+            fencer.on_routing(&routing, listed.values());
+            for _ in 0..if random.random_ratio(1, 30) { 2000 } else { 5 } {
+                for action in fencer.on_tick(true) {
+                    let Action::Send(to, _) = action else { unreachable!() };
+                    if routing.nodes.get(to).unwrap().status == NodeStatus::Ready {
+                        fencer.on_generation(to, generation);
+                    }
+                }
+            }
+
+            for peer in 1..3 {
+                for (port, expected) in away.get(&peer).unwrap_or(&listed) {
+                    let Some(actual) = listed.get(port) else { continue };
+                    let is_refused = is_refused(&fencer, peer, *port);
+                    assert!(is_refused || actual.service == expected.service, "seed {seed}, step {generation}");
+                    assert!(!is_refused || actual.alloc_id != expected.alloc_id, "seed {seed}, step {generation}");
+                    refusals += usize::from(is_refused);
+                }
+            }
+        }
+    }
+    assert!(refusals > 100);
+}
+
+#[test]
+fn a_new_node_fences_its_block_only_from_those_that_are_away_already() {
+    let mut routing = routing(3, []);
+    let mut fencer = Fencer::new(node(0).id, None);
+    for peer in [1, 2] {
+        routing.nodes.insert(Arc::new(RoutedNode { status: NodeStatus::Suspect, ..node(peer) }));
+        fencer.on_routing(&routing, [].iter());
+    }
+    assert_eq!([is_refused(&fencer, 1, 0), is_refused(&fencer, 2, 0)], [true, false]);
+
+    routing.nodes.remove(node(1).id);
+    fencer.on_routing(&routing, [].iter());
+    for _ in 0..2000 {
+        fencer.on_tick(true);
+    }
+    assert_eq!(fencer.fences(), Some(dataplane::Fences::default()));
+}
+
+#[test]
+fn a_silent_node_is_fenced_from_a_static_port_before_the_servers_miss_it() {
+    let mut routing = routing(3, []);
+    let mut fencer = Fencer::new(node(0).id, Some(History::default()));
+    fencer.on_routing(&routing, [Arc::new(Instance { address: node(0).address, ..instance(0) })].iter());
+    routing.generation = Generation(2);
+    fencer.on_routing(&routing, [].iter());
+    assert_eq!(fencer.on_tick(true).len(), 2);
+    fencer.on_generation(node(1).id, 2);
+
+    // If it stays ready, it is of a release that does not answer.
+    for (ticks, expected) in [(2, dataplane::Fences::sources_of(&node(2)).collect()), (120, Vec::new())] {
+        for _ in 0..ticks {
+            fencer.on_tick(true);
+        }
+        assert_eq!(Vec::from_iter(fencer.fences().unwrap().stale.into_keys()), expected);
+    }
+}
