@@ -58,7 +58,7 @@ mod worker;
 
 pub use auth::Scheme;
 pub use daemon::certificates::{CertificateReport, CertificateStatus, CertificateUpdate, ClusterCertificate};
-pub use daemon::health::{ServiceHealth, Unhealthy};
+pub use daemon::health::{Freshness, ServiceHealth, Unhealthy};
 pub use daemon::pages::Pages;
 pub use daemon::protocol::{
     AllocationRanges, CloseTap, GetReport, ListOpenRequests, ListWaiting, NodeState, OverrideList, ReadTap, Report,
@@ -71,6 +71,7 @@ pub use telemetry::spans::SpanReport;
 pub use telemetry::stats::{RouteStats, StatsByRoute, metric_families};
 pub use telemetry::tap::{TAPS_MAX, TapBatch, TapEvent, TapFilter};
 pub use telemetry::traffic::{Caller, TrafficEntry};
+pub use transport::probe::probe_port;
 
 use ::daemon::{DaemonClient, DaemonDir, DaemonKind};
 

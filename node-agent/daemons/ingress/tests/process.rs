@@ -68,7 +68,8 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     let mut control = ingress::client(daemon_dir, &options.health_only()).connect().await.unwrap();
     check("/health", "503", "no routes yet");
 
-    let health = |has_healthy_instance, probes| Some(ServiceHealth { has_healthy_instance, probes });
+    let health =
+        |has_healthy_instance, probes| Some(ServiceHealth { has_healthy_instance, probes, ..ServiceHealth::default() });
     // TCP refuses to connect to a multicast address, without sending anything.
     let nowhere = SocketAddr::from(([224, 0, 0, 1], 1));
     let services = [

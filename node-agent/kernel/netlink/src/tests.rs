@@ -709,7 +709,7 @@ fn forwarding_that_was_on_before_stays_on() {
 
 fn open_firewalls(network: &Network) -> Vec<BlockingChain> {
     let tunnels = Some("10.64.9.1:15008".parse().expect("an address"));
-    network.open_other_firewalls(OverlayAddresses { tunnels, ipv6_prefix: None }).expect("lists")
+    network.open_other_firewalls(OverlayAddresses { tunnels, ..OverlayAddresses::default() }).expect("lists")
 }
 
 /// The rules of a chain of the table `inet own`. Ours are `D` for DNS, `T` for tunnels and `A` for allocations, and

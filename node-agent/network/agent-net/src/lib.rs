@@ -41,16 +41,16 @@ use agent_core::config::{DataPathConfig, DnsServerConfig, UplinkModeSetting};
 use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, DataPath, NetError, NetworkRequest};
 use agent_core::node::repairs::Repairs;
 use agent_core::util::pulse::Pulse;
-use bpf_loader::TrafficTable;
+use bpf_loader::{AttemptTable, TrafficTable};
 use daemon::DaemonDir;
-use dataplane::KernelPort;
+use dataplane::{Fences, KernelPort};
 use futures::future::BoxFuture;
 pub use host::saved_settings::SavedSettingsFile;
 pub use host_only::HostOnly;
-use model::{AllocId, NodeId, RoutingSnapshot};
+use model::{AllocId, Generation, NodeId, RoutingSnapshot};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 pub use overlay::wireguard::create_device as create_wireguard_device;
-pub use policy::dns_acl::{DnsAcl, DnsAclWatch, watch_dns_acl};
+pub use policy::dns_acl::{DnsAcl, DnsAclWatch, SavedDnsAcl, watch_dns_acl};
 pub use policy::intentions::{IntentionsWatch, watch_intentions};
 use stack::Command;
 pub use stack::cgroup2_root;
@@ -93,6 +93,8 @@ pub struct NetConfig {
     pub withheld_ports: Vec<RangeInclusive<u16>>,
     /// Which names DNS may reveal.
     pub dns_acl: DnsAclWatch,
+    /// Where [`watch_dns_acl`] saves it.
+    pub saved_dns_acl: Option<SavedDnsAcl>,
     pub intentions: IntentionsWatch,
     pub repairs: Repairs,
     /// `None` for a stack that belongs to no cluster.
@@ -255,6 +257,18 @@ impl DataPath for NetStack {
 
     fn subscribe(&self, query: EventQuery) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, NetError>> {
         self.call(move |reply| Command::Subscribe { query, reply })
+    }
+
+    fn resume(&self, saved: Generation) -> BoxFuture<'_, Result<bool, NetError>> {
+        self.call(move |reply| Command::Resume { saved, reply })
+    }
+
+    fn set_fences(&self, fences: Fences) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(|reply| Command::SetFences { fences, reply })
+    }
+
+    fn attempt_table(&self) -> BoxFuture<'_, Result<AttemptTable, NetError>> {
+        self.call(|reply| Command::AttemptTable { reply })
     }
 
     fn traffic_table(&self) -> BoxFuture<'_, Result<TrafficTable, NetError>> {

@@ -48,6 +48,7 @@ pub struct Subsystems {
     pub data_dir: DataDir,
     pub ingress: Ingress,
     pub announcer: agent_addresses::Announcer,
+    pub avoidance: agent_avoidance::Avoidance,
     pub registry: Registry,
     pub service_mesh: ServiceMesh,
     pub servers: ServerClient,

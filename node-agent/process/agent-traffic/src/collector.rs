@@ -44,6 +44,7 @@ const FAILED_CALLS_MAX: usize = 256;
 pub struct Collector {
     pub data_path: Arc<dyn DataPath>,
     pub ingress: Ingress,
+    pub avoidance: agent_avoidance::Avoidance,
     pub service_mesh: ServiceMesh,
     pub allocs: Allocs,
     pub node: watch::Receiver<Arc<Node>>,
@@ -169,11 +170,13 @@ impl Collector {
             tokio::join!(self.observe_kernel(kernel, workloads), self.observe_proxies(workloads));
         observations.extend(of_proxies);
         redirected.reconcile(&mut observations, Instant::now().into_std());
-        self.live.add(&observations);
         load.meter.add(&observations, &self.routing());
         for wake in observations.iter().filter_map(wakes::of_failed_call) {
             let _ = load.failed_calls.try_send(wake);
         }
+        // Only now, because these are no load.
+        observations.extend(self.observe_unanswered().await);
+        self.live.add(&observations);
         observations
     }
 
@@ -194,6 +197,16 @@ impl Collector {
         *slot = Some(kernel);
         let log = |error: &KernelError| tracing::warn!(error = one_line(error), "failed to read the traffic counters");
         observed.inspect_err(log).unwrap_or_default()
+    }
+
+    async fn observe_unanswered(&self) -> Vec<Observation> {
+        let failed = self.avoidance.take_failed_connections();
+        if failed.is_empty() {
+            return Vec::new();
+        }
+        // Without the ports, the connections count for the service, and for none of its routes.
+        let kernel_ports = timeout(SOURCE_TIMEOUT, self.data_path.kernel_ports()).await.ok().and_then(Result::ok);
+        crate::kernel::unanswered(failed, &kernel_ports.unwrap_or_default())
     }
 
     async fn observe_proxies(&self, workloads: &Workloads) -> Vec<Observation> {

@@ -7,6 +7,7 @@
 use super::directory::Directory;
 use super::observation::{Connections, Observation};
 use super::workloads::Callers;
+use avoidance::{FailedConnections, InstanceKey};
 use bpf_loader::{KernelCaller, OriginalDst, TrafficCounters, TrafficEnds, TrafficEntry, TrafficKey};
 use dataplane::{KernelPort, Proto};
 use model::{AllocId, NodeId, RoutingSnapshot};
@@ -160,6 +161,31 @@ impl Tracked {
             region: None,
         })
     }
+}
+
+/// The connections that have failed at the caller's node, unseen by the instance's. The kernel does not record their
+/// frontend, so those of clients count for the service's first kernel port.
+pub fn unanswered(
+    failed: BTreeMap<InstanceKey, FailedConnections>,
+    kernel_ports: &BTreeMap<KernelPort, String>,
+) -> Vec<Observation> {
+    let mut observations = Vec::new();
+    for (InstanceKey { service, alloc, .. }, FailedConnections { of_clients, of_probes }) in failed {
+        let port = kernel_ports.iter().find(|(port, owner)| port.proto == Proto::Tcp && **owner == service);
+        let clients = match port {
+            Some((port, _)) => (Caller::Outside, Some(route_name(port.port, port.proto)), of_clients),
+            None => (Caller::Other, None, of_clients),
+        };
+        for (caller, route, failed) in [clients, (Caller::Node, None, of_probes)] {
+            if failed > 0 {
+                let key =
+                    FlowKey { route, instance: Some(alloc), ..FlowKey::new(Source::Kernel, caller, service.as_str()) };
+                let connections = Connections { failed, ..Connections::default() };
+                observations.push(Observation { connections, ..Observation::new(key, connections.counters()) });
+            }
+        }
+    }
+    observations
 }
 
 /// Gives names to the kernel's wake requests.

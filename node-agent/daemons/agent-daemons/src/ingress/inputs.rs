@@ -22,6 +22,7 @@ pub struct ServerInputs {
     pub routing: watch::Receiver<Option<RoutingSnapshot>>,
     pub overrides: watch::Receiver<Option<Arc<RouteOverrides>>>,
     pub is_drained: watch::Receiver<Option<bool>>,
+    pub link: watch::Receiver<SessionStatus>,
 }
 
 /// What is needed to serve from the routing cache.
@@ -59,13 +60,24 @@ impl ServerInputs {
         let routing = self.routing.borrow().clone()?;
         let overrides = self.overrides.borrow().clone()?;
         let is_drained = (*self.is_drained.borrow())?;
-        Some(IngressState { own, routing, overrides, is_drained, is_restored: false, lacks_kernel_routes: false })
+        let is_disconnected = self.link.borrow().connected_to.is_none();
+        Some(IngressState {
+            own,
+            routing,
+            overrides,
+            is_drained,
+            is_disconnected,
+            is_restored: false,
+            has_saved_routing: false,
+            lacks_kernel_routes: false,
+        })
     }
 
     /// Replaces the parts of a saved state that the servers have sent, whatever their generation.
     pub fn apply_to(&self, mut cached: IngressState) -> IngressState {
         if let Some(routing) = &*self.routing.borrow() {
             (cached.routing, cached.lacks_kernel_routes) = (routing.clone(), false);
+            cached.has_saved_routing = false;
         }
         let overrides = self.overrides.borrow().clone().unwrap_or(cached.overrides);
         IngressState { overrides, is_drained: self.is_drained.borrow().unwrap_or(cached.is_drained), ..cached }
@@ -81,6 +93,7 @@ impl ServerInputs {
             changed = self.routing.changed() => changed.is_ok(),
             changed = self.overrides.changed() => changed.is_ok(),
             changed = self.is_drained.changed() => changed.is_ok(),
+            changed = self.link.changed() => changed.is_ok(),
         }
     }
 }

@@ -71,6 +71,8 @@ pub struct RouteSources<'a> {
     pub own: OwnNode,
     pub data_dir: &'a Path,
     pub routing: watch::Receiver<Option<RoutingSnapshot>>,
+    /// The same as the servers have sent it, for the disk.
+    pub routing_to_save: watch::Receiver<Option<RoutingSnapshot>>,
     pub cluster: &'a ServerClient,
     pub link: watch::Receiver<SessionStatus>,
     pub data_path: Arc<dyn DataPath>,
@@ -108,7 +110,7 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
         tracing::warn!(error = one_line(&error), "failed to stop the ingress of an earlier agent");
     }
     let daemon = options.map(|options| IngressDaemon { dir, options: options.clone() });
-    let RouteSources { own, data_dir, routing, cluster, link, data_path, allocs } = sources;
+    let RouteSources { own, data_dir, routing, routing_to_save, cluster, link, data_path, allocs } = sources;
     let (overrides_tx, overrides) = watch::channel(None);
     let (drained_tx, is_drained) = watch::channel(None);
     let (state_tx, state) = watch::channel(None);
@@ -124,13 +126,17 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
         delivered,
     };
     tasks.spawn(fetcher.run());
-    let fallback =
-        CacheFallback { path: routing_cache::path(data_dir), link, data_path: Arc::clone(&data_path), allocs };
+    let fallback = CacheFallback {
+        path: routing_cache::path(data_dir),
+        link: link.clone(),
+        data_path: Arc::clone(&data_path),
+        allocs,
+    };
     tasks.spawn(inputs::watch_overrides(cluster.clone(), overrides_tx));
     tasks.spawn(inputs::watch_drain(cluster.clone(), drained_tx));
-    let from_servers = ServerInputs { routing, overrides, is_drained: is_drained.clone() };
+    let from_servers = ServerInputs { routing, overrides, is_drained: is_drained.clone(), link };
     tasks.spawn(inputs::publish_state(own, from_servers, fallback, state_tx));
-    tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone()));
+    tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone(), routing_to_save));
     if let Some(daemon) = &daemon {
         tasks.spawn(Supervisor::new(daemon.clone(), problem_tx, delivered_tx).run(state.clone(), assets.clone()));
         let standby = Standby { daemon: daemon.clone(), state: state.clone(), data_path: Arc::clone(&data_path) };

@@ -1,9 +1,9 @@
 //! The last routing on disk, for an agent that starts while no server answers.
 //!
 //! The file is a cache: a CRC-32 followed by one protobuf message. It is replaced by renaming and never synced, and a
-//! damaged one is ignored. It feeds the ingress and names what `meshctl route` finds in the kernel. It is never written
-//! to the kernel's maps, which are either newer or, after a reboot, would let allocations start at other addresses than
-//! those that the other nodes know. After the loss of all servers, it tells what their snapshot lacks.
+//! damaged one is ignored. It feeds the ingress and names what `meshctl route` finds in the kernel. It is written
+//! to the kernel's maps only if those were compiled from the same generation.
+//! After the loss of all servers, it tells what their snapshot lacks.
 
 use super::state::{IngressState, OwnNode, RouteOverrides};
 use agent_core::cluster::AllocReports;
@@ -42,11 +42,28 @@ pub fn path(data: &Path) -> PathBuf {
     data.join("routing.cache")
 }
 
-/// Saves what the servers send, for as long as the agent runs.
-pub async fn save_on_change(path: PathBuf, mut state: watch::Receiver<Option<IngressState>>) {
+/// Saves what the servers send, for as long as the agent runs. `routing` is the state's, with the instances that this
+/// node avoids still active.
+pub async fn save_on_change(
+    path: PathBuf,
+    mut state: watch::Receiver<Option<IngressState>>,
+    mut routing: watch::Receiver<Option<RoutingSnapshot>>,
+) {
     let mut has_failed = false;
-    while state.changed().await.is_ok() {
+    let mut saved = None;
+    loop {
+        tokio::select! {
+            Ok(()) = state.changed() => {}
+            Ok(()) = routing.changed() => {}
+            else => return,
+        }
         let Some(latest) = state.borrow_and_update().clone().filter(|state| !state.is_restored) else { continue };
+        let Some(routing) = routing.borrow_and_update().clone() else { continue };
+        let content = Some((routing.generation, Arc::clone(&latest.overrides), latest.is_drained));
+        if std::mem::replace(&mut saved, content) == saved && !has_failed {
+            continue;
+        }
+        let latest = IngressState { routing, ..latest };
         let file = path.clone();
         let cached = latest.clone();
         let written =
@@ -92,7 +109,16 @@ pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {
     let message = pb::ServerMessage::from_bytes(&routing)?;
     let Ok(ServerMessage::Routing(routing)) = ServerMessage::try_from(message) else { return Err(damaged()) };
     let overrides = Arc::new(RouteOverrides::parse(overrides));
-    Ok(IngressState { own, routing, overrides, is_drained, is_restored: true, lacks_kernel_routes: false })
+    Ok(IngressState {
+        own,
+        routing,
+        overrides,
+        is_drained,
+        is_restored: true,
+        has_saved_routing: true,
+        is_disconnected: true,
+        lacks_kernel_routes: false,
+    })
 }
 
 /// The routing that the agent with this data directory has saved last, if any.

@@ -5,7 +5,7 @@ use super::IngressDaemon;
 use super::state::IngressState;
 use agent_core::datapath::DataPath;
 use agent_core::util::clock::every;
-use ingress::{AdminSocket, Unhealthy, answer_health_check};
+use ingress::{AdminSocket, Freshness, Unhealthy, answer_health_check};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,8 +96,9 @@ impl Standby {
                 return Err(Unhealthy::HttpNotServed);
             }
         }
+        let freshness = if state.is_disconnected { Freshness::Stale } else { Freshness::Current };
         match service {
-            Some(service) => state.health(&service).ok_or(Unhealthy::UnknownService)?.check().await,
+            Some(service) => state.health(&service).ok_or(Unhealthy::UnknownService)?.check(freshness)?.run().await,
             None => Ok(()),
         }
     }

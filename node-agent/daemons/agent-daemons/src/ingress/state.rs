@@ -2,6 +2,7 @@
 
 use agent_core::cluster::client::Entries;
 use agent_core::datapath::TUNNEL_PORT;
+use dataplane::Failing;
 use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
 use model::node::topology::is_remote_endpoint;
@@ -14,6 +15,8 @@ use std::sync::Arc;
 
 /// The number of nodes that `/health/SERVICE` tries to reach.
 const PROBES_MAX: usize = 3;
+/// The number of instances that it tries while the routes may be stale.
+const PORTS_MAX: usize = 8;
 
 /// Operators' route overrides, as stored and as parsed.
 #[derive(Debug, Default, PartialEq)]
@@ -38,6 +41,9 @@ pub struct IngressState {
     pub is_drained: bool,
     /// Some of this was saved by an earlier run of the agent.
     pub is_restored: bool,
+    /// The routing is straight from the disk, so it may be older than the ingress's, and avoids nothing.
+    pub has_saved_routing: bool,
+    pub is_disconnected: bool,
     pub lacks_kernel_routes: bool,
 }
 
@@ -109,7 +115,8 @@ impl IngressState {
     fn node_state(&self) -> NodeState {
         NodeState {
             lost: self.unreachable_ranges(),
-            is_restored: self.is_restored,
+            is_restored: self.has_saved_routing,
+            is_disconnected: self.is_disconnected,
             lacks_kernel_routes: self.lacks_kernel_routes,
             mesh_policy: self.routing.mesh.policy.index.0,
         }
@@ -135,19 +142,49 @@ impl IngressState {
         let Some(service) = self.routing.services.get(name) else {
             // The service exists only in overrides, whose targets have no health checks.
             let has_healthy_instance = self.routes_of(name)?.tags.values().any(|targets| !targets.is_empty());
-            return Some(ServiceHealth { has_healthy_instance, probes: Vec::new() });
+            return Some(ServiceHealth { has_healthy_instance, is_published: true, ..ServiceHealth::default() });
         };
         let healthy: Vec<&Instance> = service
             .instances
             .iter()
             .map(Arc::as_ref)
             .filter(|instance| instance.is_active() && instance.weight > 0)
+            .filter(|instance| Failing::of(instance) != Some(Failing::Check))
             // Kernel ports do not lead through gateways.
             .filter(|instance| !is_remote_endpoint(instance) || !self.has_kernel_port(name, instance))
             .collect();
         // A load balancer must go on sending the requests that wake a service.
         let has_healthy_instance = !healthy.is_empty() || service.standby().is_some();
-        Some(ServiceHealth { has_healthy_instance, probes: self.probes(&healthy) })
+        let mut tags = service.instances.iter().flat_map(|instance| &instance.tags);
+        let has_route = tags.any(|tag| route_tags::tag::Tag::parse(tag).is_some());
+        let is_published = has_route && service.standby().is_none();
+        let ports = if is_published { self.ports(&healthy) } else { Vec::new() };
+        let is_failing = healthy.iter().all(|instance| Failing::of(instance).is_some());
+        Some(ServiceHealth { has_healthy_instance, probes: self.probes(&healthy), ports, is_failing, is_published })
+    }
+
+    /// The ports of a few instances, this node's first. Empty if some instance may serve without accepting TCP from here.
+    fn ports(&self, healthy: &[&Instance]) -> Vec<SocketAddr> {
+        let takes_tcp = |instance: &&Instance| {
+            instance.port != 0
+                && instance.connect_port.is_none()
+                && instance.balancing.families.has_ipv4()
+                && !is_remote_endpoint(instance)
+                && instance.tags.iter().any(|tag| self.can_probe(tag))
+        };
+        if !healthy.iter().all(takes_tcp) {
+            return Vec::new();
+        }
+        let (own, others): (Vec<&Instance>, Vec<_>) = healthy.iter().partition(|one| one.node_id == self.own.id);
+        own.into_iter().chain(others).take(PORTS_MAX).map(|one| SocketAddr::new(one.address, one.port)).collect()
+    }
+
+    /// Whether a TCP connection from the ingress tells if this tag's route works.
+    fn can_probe(&self, tag: &str) -> bool {
+        // Kernel ports do not need the mesh proxy, which may have no keys after a start without servers.
+        let may_lack_keys = self.is_restored && self.routing.mesh.policy.is_active();
+        let Some(route) = route_tags::tag::Tag::parse(tag) else { return false };
+        route.is_for_ingress() || !may_lack_keys && !dataplane::tags::enables_udp(tag)
     }
 
     fn has_kernel_port(&self, service: &str, instance: &Instance) -> bool {

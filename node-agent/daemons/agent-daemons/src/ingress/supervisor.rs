@@ -102,8 +102,9 @@ impl Supervisor {
             self.needs_http |= self.running.as_ref().is_some_and(|daemon| daemon.serves_http);
         }
         let has_earlier_routes = self.running.as_ref().is_some_and(|daemon| daemon.has_earlier_routes);
-        let update =
-            latest.filter(|state| !(state.is_restored && has_earlier_routes)).and_then(|state| self.advance(state));
+        let update = latest
+            .filter(|state| !(state.has_saved_routing && has_earlier_routes))
+            .and_then(|state| self.advance(state));
         if self.needs_start() && is_due {
             self.start().await;
         }

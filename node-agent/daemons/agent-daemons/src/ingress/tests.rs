@@ -46,6 +46,8 @@ fn ingress_state(instances: impl IntoIterator<Item = Instance>) -> IngressState 
         overrides: Arc::default(),
         is_drained: false,
         is_restored: false,
+        has_saved_routing: false,
+        is_disconnected: false,
         lacks_kernel_routes: false,
     }
 }
@@ -161,7 +163,8 @@ fn servers_override_a_cache_with_a_higher_generation() {
     let routing = watch::channel(Some(older)).1;
     let overrides = watch::channel(None).1;
     let is_drained = watch::channel(None).1;
-    let merged = ServerInputs { routing, overrides, is_drained }.apply_to(restored);
+    let link = watch::channel(Default::default()).1;
+    let merged = ServerInputs { routing, overrides, is_drained, link }.apply_to(restored);
     assert_eq!(targets(&merged), ["10.64.3.3"]);
     assert!(merged.is_drained && !merged.lacks_kernel_routes);
 }
@@ -206,4 +209,12 @@ fn certificates_are_saved_for_root_only_and_loaded_unless_corrupt() {
     }
     std::fs::create_dir(path.with_added_extension("new")).unwrap();
     assert!(written.save(&path).is_err() && !path.exists(), "a failed write leaves no old keys");
+}
+
+#[test]
+fn a_last_instance_whose_check_fails_is_not_healthy() {
+    let mut last = instance(1, 2);
+    let name = last.service.clone();
+    dataplane::Failing::Check.mark(&mut last);
+    assert!(!ingress_state([last]).health(&name).unwrap().has_healthy_instance);
 }

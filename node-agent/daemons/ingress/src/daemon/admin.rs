@@ -78,12 +78,12 @@ async fn serve_connection(
 async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Response<Full<Bytes>> {
     let path = uri.path();
     if let Some(service) = service_in(path) {
-        let checked = async { coordinator.service_health(&service)?.check().await };
+        let checked = async { coordinator.service_health(&service)?.run().await };
         return health(checked.await);
     }
     let is_local = peer.ip().to_canonical().is_loopback();
     match (path, is_local) {
-        ("/health", _) => health(coordinator.node_health()),
+        ("/health", _) => health(async { coordinator.node_health()?.run().await }.await),
         ("/api/routes" | "/metrics", false) => text_response(
             StatusCode::FORBIDDEN,
             "text/plain",

@@ -2,7 +2,7 @@
 //! everything that a successor needs.
 
 use crate::daemon::certificates::CertificateStore;
-use crate::daemon::health::{ServiceHealth, Unhealthy};
+use crate::daemon::health::{Freshness, HealthCheck, ServiceHealth, Unhealthy};
 use crate::daemon::ledger::{Ledger, Recent};
 use crate::daemon::pages::Pages;
 use crate::daemon::protocol::{
@@ -25,6 +25,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
+
+/// An agent collects the traffic counts every five seconds.
+const AGENT_SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(8);
 
 pub struct Coordinator {
     pub options: Options,
@@ -52,6 +55,7 @@ struct State {
     is_shutting_down: bool,
     /// This process has received a health check.
     was_checked: bool,
+    agent_heard_at: Option<Instant>,
     services: BTreeMap<String, ServiceTags>,
     health: BTreeMap<String, ServiceHealth>,
     node: NodeState,
@@ -60,6 +64,11 @@ struct State {
 }
 
 impl State {
+    fn freshness(&self) -> Freshness {
+        let has_agent = self.agent_heard_at.is_some_and(|at| at.elapsed() < AGENT_SILENCE_MAX);
+        if has_agent && !self.node.is_disconnected { Freshness::Current } else { Freshness::Stale }
+    }
+
     /// Checks the conditions that apply to all services.
     fn check(&mut self) -> Result<(), Unhealthy> {
         self.was_checked = true;
@@ -99,6 +108,7 @@ impl Coordinator {
 
     /// Handles a request from the agent; `None` if it is invalid.
     pub fn on_request(&self, kind: u8, body: &[u8]) -> Option<Vec<u8>> {
+        self.state().agent_heard_at = Some(Instant::now());
         match kind {
             UPDATE => {
                 self.apply(serde_json::from_slice(body).ok()?);
@@ -176,23 +186,23 @@ impl Coordinator {
     }
 
     /// Whether load balancers should send to this node. A replaced process answers for its successor.
-    pub fn node_health(&self) -> Result<(), Unhealthy> {
+    pub fn node_health(&self) -> Result<HealthCheck, Unhealthy> {
         let mut state = self.state();
         state.check()?;
         if self.options.is_health_only && !state.services.is_empty() {
             return Err(Unhealthy::HttpNotServed);
         }
-        Ok(())
+        HealthCheck::of_node(state.health.values(), state.freshness())
     }
 
-    /// What is known of a service's instances, unless the node itself is unable to serve it.
-    pub fn service_health(&self, service: &str) -> Result<ServiceHealth, Unhealthy> {
+    /// How to check a service's instances, unless the node itself is unable to serve it.
+    pub fn service_health(&self, service: &str) -> Result<HealthCheck, Unhealthy> {
         let mut state = self.state();
         state.check()?;
         if self.options.is_health_only && state.services.contains_key(service) {
             return Err(Unhealthy::HttpNotServed);
         }
-        state.health.get(service).cloned().ok_or(Unhealthy::UnknownService)
+        state.health.get(service).ok_or(Unhealthy::UnknownService)?.check(state.freshness())
     }
 
     /// Reports unhealthy from now on, but continues to serve. Returns whether a load balancer may have to notice that.

@@ -1,15 +1,17 @@
 //! What `/health` and `/health/SERVICE` tell load balancers.
 
+use crate::probe_port;
 use serde::{Deserialize, Serialize};
-use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Allows for one lost SYN, and is below two seconds, the shortest timeout of an ALB's health checks.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The first probe nearly always succeeds, so the others start only after this time.
+const HEAD_START: Duration = Duration::from_millis(50);
+const PROBES_MAX: usize = 128;
 
 /// What the agent knows about the instances of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +20,35 @@ pub struct ServiceHealth {
     /// Closed ports at the addresses of some healthy instances. A refused connection shows that the path works, and no
     /// application sees it. Empty if the path to some healthy instance cannot be tested this way.
     pub probes: Vec<SocketAddr>,
+    /// The TCP ports of some healthy instances, which take the place of `probes` while `is_failing` or the routes may be stale.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<SocketAddr>,
+    /// The agent finds all healthy instances failing.
+    #[serde(default)]
+    pub is_failing: bool,
+    /// Whether it has an HTTP route or a kernel port, and is not scaled to zero.
+    #[serde(default)]
+    pub is_published: bool,
+}
+
+/// Whether the routes still follow the instances and their checks. They do not without an agent or a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    Current,
+    Stale,
+}
+
+#[derive(Clone, Copy)]
+enum Probe {
+    /// Any answer will do.
+    Path(SocketAddr),
+    Listener(SocketAddr),
+}
+
+/// The probes of which one has to succeed, if there are any.
+pub struct HealthCheck {
+    probes: Vec<Probe>,
+    failure: Unhealthy,
 }
 
 /// Why a health check fails. The text is the body of the response.
@@ -39,33 +70,88 @@ pub enum Unhealthy {
     NoHealthyInstance,
     #[error("the service has healthy instances, but this node cannot reach them; check the network between the nodes")]
     Unreachable,
+    #[error("no route leads to an instance that this node can reach; see `meshctl route` on this node")]
+    NoRouteWorks,
+    #[error(
+        "the instances that this node knows are gone or unreachable, and it has no agent or no server to learn of others"
+    )]
+    StaleRoutes,
     #[error("the ingress process is not responding; check whether it is stopped or gets no CPU time")]
     Stalled,
 }
 
 impl ServiceHealth {
-    /// Succeeds as soon as one of the probes is answered.
-    pub async fn check(self) -> Result<(), Unhealthy> {
+    pub fn check(&self, freshness: Freshness) -> Result<HealthCheck, Unhealthy> {
         if !self.has_healthy_instance {
             return Err(Unhealthy::NoHealthyInstance);
         }
-        if self.probes.is_empty() {
+        Ok(if (freshness == Freshness::Stale || self.is_failing) && !self.ports.is_empty() {
+            let probes = self.ports.iter().copied().map(Probe::Listener).collect();
+            let failure = if freshness == Freshness::Stale { Unhealthy::StaleRoutes } else { Unhealthy::Unreachable };
+            HealthCheck { probes, failure }
+        } else {
+            HealthCheck {
+                probes: self.probes.iter().copied().map(Probe::Path).collect(),
+                failure: Unhealthy::Unreachable,
+            }
+        })
+    }
+}
+
+impl HealthCheck {
+    /// A node is healthy while any published service works through it. A service that is down for all nodes does not count
+    /// against one that knows so from the servers.
+    pub fn of_node<'a>(
+        services: impl Iterator<Item = &'a ServiceHealth>,
+        freshness: Freshness,
+    ) -> Result<Self, Unhealthy> {
+        let mut probes = Vec::new();
+        let mut has_down = false;
+        for service in services.filter(|service| service.is_published) {
+            match service.check(freshness) {
+                Ok(check) if freshness == Freshness::Current && !service.is_failing => {
+                    return Ok(Self { probes: Vec::new(), ..check });
+                }
+                Ok(check) if check.probes.is_empty() => return Ok(check),
+                Ok(check) => probes.extend(check.probes),
+                Err(_) => has_down = true,
+            }
+        }
+        match freshness {
+            Freshness::Current => Ok(Self { probes, failure: Unhealthy::NoRouteWorks }),
+            Freshness::Stale if has_down && probes.is_empty() => Err(Unhealthy::StaleRoutes),
+            Freshness::Stale => Ok(Self { probes, failure: Unhealthy::StaleRoutes }),
+        }
+    }
+
+    /// Succeeds as soon as one of the probes does.
+    pub async fn run(self) -> Result<(), Unhealthy> {
+        let Some((first, others)) = self.probes.split_first() else { return Ok(()) };
+        let mut running = JoinSet::from_iter([first.succeeds()]);
+        if let Ok(Some(Ok(true))) = timeout(HEAD_START, running.join_next()).await {
             return Ok(());
         }
-        let mut probes: JoinSet<bool> = self.probes.into_iter().map(is_reachable).collect();
-        while let Some(outcome) = probes.join_next().await {
+        for probe in others.iter().step_by(self.probes.len().div_ceil(PROBES_MAX)) {
+            running.spawn(probe.succeeds());
+        }
+        while let Some(outcome) = running.join_next().await {
             if outcome.unwrap_or(false) {
                 return Ok(());
             }
         }
-        Err(Unhealthy::Unreachable)
+        Err(self.failure)
     }
 }
 
-async fn is_reachable(address: SocketAddr) -> bool {
-    match timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => true,
-        Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
-        Err(_) => false,
+impl Probe {
+    async fn succeeds(self) -> bool {
+        match self {
+            Self::Path(address) => match probe_port(address, PROBE_TIMEOUT).await {
+                Ok(_) => true,
+                // Kernel ports work while the socket hooks refuse for lack of a mesh proxy.
+                Err(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+            },
+            Self::Listener(address) => probe_port(address, PROBE_TIMEOUT).await.unwrap_or(false),
+        }
     }
 }

@@ -87,6 +87,8 @@ pub struct NodeState {
     pub lost: BTreeSet<IpNet>,
     /// The routes are those that the agent has saved, as no server has answered yet.
     pub is_restored: bool,
+    /// The agent has no session with a server.
+    pub is_disconnected: bool,
     /// The kernel serves no ports and reaches no allocations, as after a reboot without a server.
     pub lacks_kernel_routes: bool,
     /// Changes whenever the kernel may redirect other connections through the service mesh than before.

@@ -7,6 +7,7 @@ mod batch;
 mod buffer;
 mod connection;
 mod pipe;
+pub mod probe;
 mod socket;
 mod stall;
 

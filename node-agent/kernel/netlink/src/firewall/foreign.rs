@@ -3,12 +3,12 @@
 //!
 //! | chain | accepts |
 //! |---|---|
-//! | input | DNS queries of allocations and containers, and the mesh's tunnels to the node's overlay address |
+//! | input | DNS queries of allocations and containers, and the mesh's tunnels and agents' datagrams to the node's overlay address |
 //! | forward | everything from and to allocations; our own table decides what may come in from outside |
 //! | output | everything to allocations |
 //! | firewalld's prerouting | IPv6 from and to the overlay, which arrives by one link and is answered through another |
 //!
-//! The node's other ports stay closed. A firewall that has rules of its own for our interfaces, or for the tunnels' port,
+//! The node's other ports stay closed. A firewall that has rules of its own for our interfaces, or for one of those ports,
 //! gets none of ours for them.
 
 use super::listing::{self, ListedRule, Rules};
@@ -54,6 +54,8 @@ pub enum Direction {
 pub struct OverlayAddresses {
     /// The mesh's listener.
     pub tunnels: Option<SocketAddrV4>,
+    /// The UDP ports of the same address at which agents talk to each other.
+    pub agent_ports: &'static [u16],
     pub ipv6_prefix: Option<Ipv6Net>,
 }
 
@@ -160,10 +162,15 @@ impl Network {
         }
         if let Some(listener) =
             overlay.tunnels.filter(|_| direction == Direction::Input && chain.family != NFPROTO_IPV6)
-            && !mentions(&rules, |value| value == listener.port().to_be_bytes())
         {
-            wanted.push(self.tunnel_rule(listener, chain));
+            let udp = overlay.agent_ports.iter().map(|port| (*port, true));
+            for (port, is_udp) in [(listener.port(), false)].into_iter().chain(udp) {
+                if !mentions(&rules, |value| value == port.to_be_bytes()) {
+                    wanted.push(self.overlay_rule(SocketAddrV4::new(*listener.ip(), port), is_udp, chain));
+                }
+            }
         }
+
         match places {
             Some(places) => self.replace_rules(chain, listed, &wanted, places),
             None if wanted.is_empty() => Ok(()),
@@ -194,11 +201,12 @@ impl Network {
         }
     }
 
-    fn tunnel_rule(&self, listener: SocketAddrV4, chain: &Chain) -> Wanted {
+    fn overlay_rule(&self, listener: SocketAddrV4, is_udp: bool, chain: &Chain) -> Wanted {
         let family = (chain.family == NFPROTO_INET).then_some(Match::Ipv4);
         let address = Match::DestinationRange(Ipv4Net::from(*listener.ip()));
-        let port = Match::Port { port: listener.port(), is_udp: false };
-        self.accept(&format!(" tunnels to {listener}"), family.into_iter().chain([address, port]).collect())
+        let port = Match::Port { port: listener.port(), is_udp };
+        let purpose = if is_udp { "agents" } else { "tunnels" };
+        self.accept(&format!(" {purpose} to {listener}"), family.into_iter().chain([address, port]).collect())
     }
 
     fn accept(&self, purpose: &str, matches: Vec<Match>) -> Wanted {

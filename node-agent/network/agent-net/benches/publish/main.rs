@@ -146,6 +146,7 @@ async fn start() -> Result<NetStack> {
     let config = NetConfig {
         repairs: Default::default(),
         saved_settings: None,
+        saved_dns_acl: None,
         link_gaps: None,
         node_id: node_id(0),
         node_name: "n0".to_owned(),

@@ -129,20 +129,22 @@ impl LocalAllocs {
     }
 
     /// The address that `found`, what exists of any allocation's network, has for this one, or a free one.
-    /// `None` if all are in use.
+    /// One that is `retired` comes last, because other nodes may still send there. `None` if all are in use.
     pub fn choose_address(
         &mut self,
         id: AllocId,
         found: &BTreeMap<String, ExistingNetwork>,
         blocks: &[IpNet],
+        retired: &BTreeSet<IpAddr>,
     ) -> Option<IpAddr> {
         if let Some(address) = found.get(&id.short()).and_then(|existing| existing.address) {
             return Some(address);
         }
         // Addresses of incompletely removed networks are still in use.
         let left = found.values().filter_map(|existing| existing.address);
-        let used = self.all().map(|alloc| alloc.address).chain(left).collect();
-        self.last_address = Some(ipam::next_free(blocks, &used, self.last_address)?);
+        let used: BTreeSet<IpAddr> = self.all().map(|alloc| alloc.address).chain(left).collect();
+        let unknown_to_others = ipam::next_free(blocks, &(&used | retired), self.last_address);
+        self.last_address = Some(unknown_to_others.or_else(|| ipam::next_free(blocks, &used, self.last_address))?);
         self.last_address
     }
 

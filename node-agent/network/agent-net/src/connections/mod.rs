@@ -14,6 +14,8 @@ pub mod orphans;
 mod stats;
 mod worker;
 
+pub use stats::PORT as STATS_PORT;
+
 use super::Reply;
 use agent_core::datapath::NetError;
 use model::{AllocId, NodeId, RoutingSnapshot};

@@ -1,10 +1,11 @@
 //! Sockets whose backends are gone: TCP connections are closed, and UDP sockets are connected to another backend.
 
 use bpf_loader::{Reconnected, SocketTerminator, StaleUdpPeers};
-use dataplane::{MapDelta, MapImage, Proto};
+use dataplane::{Failing, MapDelta, MapImage, Proto};
+use model::{Instance, RoutedService, RoutingSnapshot};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
+use std::net::{IpAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -34,6 +35,15 @@ impl OrphanedSockets {
     pub fn on_write(&mut self, delta: &MapDelta) {
         self.backends.extend(delta.removed_backends().map(|backend| (backend, Instant::now())));
         self.udp.on_write(delta);
+    }
+
+    /// UDP sockets also leave an instance that this node avoids as gone, although its backend stays.
+    pub fn on_routing(&mut self, before: &RoutingSnapshot, routing: &RoutingSnapshot) {
+        for (old, new) in before.services_changed(routing) {
+            for backend in gone_udp_instances(new).difference(&gone_udp_instances(old)) {
+                self.udp.on_backend_gone(*backend);
+            }
+        }
     }
 
     /// Returns the TCP backends whose connections are to be closed now, and notes the UDP backends for
@@ -77,6 +87,19 @@ impl OrphanedSockets {
             done.send(outcome).ok();
         });
     }
+}
+
+fn gone_udp_instances(service: Option<&RoutedService>) -> BTreeSet<SocketAddrV4> {
+    let mut gone = BTreeSet::new();
+    for instance in service.iter().flat_map(|service| &service.instances).filter(|instance| !instance.is_active()) {
+        if let Instance { address: IpAddr::V4(address), port, tags, .. } = &**instance
+            && Failing::of(instance) == Some(Failing::Gone)
+            && tags.iter().any(|tag| dataplane::tags::enables_udp(tag))
+        {
+            gone.insert(SocketAddrV4::new(*address, *port));
+        }
+    }
+    gone
 }
 
 /// Closes the TCP connections to these backends, on a separate thread because there may be many namespaces.

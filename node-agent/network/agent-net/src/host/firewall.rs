@@ -6,7 +6,9 @@
 //! appear in every report.
 
 use super::saved_settings::SavedSettingsFile;
+use crate::connections::STATS_PORT;
 use crate::problem::Problem;
+use agent_core::datapath::PEER_PORT;
 use ipnet::Ipv6Net;
 use model::mesh::mtls::TUNNEL_LISTENER_PORT;
 use netlink::{
@@ -292,10 +294,11 @@ impl Firewall {
         }
     }
 
-    /// Lets the mesh's tunnels to the node's overlay address pass other firewalls.
+    /// Lets the mesh's tunnels and other agents' datagrams to the node's overlay address pass other firewalls.
     pub fn accept_tunnels(&mut self, network: &Network, overlay_address: IpAddr) {
         if let IpAddr::V4(address) = overlay_address {
             self.overlay.tunnels = Some(SocketAddrV4::new(address, TUNNEL_LISTENER_PORT));
+            self.overlay.agent_ports = &[STATS_PORT, PEER_PORT];
             self.check_other_firewalls(network);
         }
     }
@@ -361,7 +364,9 @@ fn explain(blocking: &BlockingChain) -> String {
         }
         Direction::Input => (
             "allocations cannot reach the node's DNS resolver, or the mesh's tunnels fail",
-            format!("port 53 from the interfaces `mc+`, and TCP port {TUNNEL_LISTENER_PORT}"),
+            format!(
+                "port 53 from the interfaces `mc+`, UDP ports {STATS_PORT} and {PEER_PORT}, and TCP port {TUNNEL_LISTENER_PORT}"
+            ),
         ),
         Direction::Forward => {
             ("allocations have no external connectivity", "traffic from and to the interfaces `mc+`".to_owned())

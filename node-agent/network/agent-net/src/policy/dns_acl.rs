@@ -3,11 +3,14 @@
 
 use acl::{Acl, Kind, Permission, Verb};
 use agent_core::cluster::client::{Entries, Lookup, ServerClient};
+use atomic_file::{Durability, PRIVATE};
 use futures::future::BoxFuture;
 use model::RoutingSnapshot;
 use model::discovery::builtin::CONSUL;
 use std::borrow::Cow;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 use tokio::sync::watch;
 
 /// `None` until a server has sent the policy.
@@ -20,16 +23,44 @@ pub enum DnsAcl {
     Policy(Acl),
 }
 
+/// The file with the rules by which the resolver answers, for an agent that starts while no server does.
+#[derive(Clone, Debug)]
+pub struct SavedDnsAcl(PathBuf);
+
+impl SavedDnsAcl {
+    pub fn in_data_dir(data_dir: &Path) -> Self {
+        Self(data_dir.join("dns-rules.json"))
+    }
+
+    pub(crate) fn load(&self) -> io::Result<DnsAcl> {
+        let rules: Option<Entries> = serde_json::from_slice(&fs::read(&self.0)?)?;
+        Ok(DnsAcl::of(rules.as_ref()))
+    }
+
+    fn save(&self, rules: Option<&Entries>) {
+        let bytes = serde_json::to_vec(&rules).map_err(io::Error::from);
+        if let Err(error) = bytes.and_then(|bytes| atomic_file::write(&self.0, &bytes, PRIVATE, Durability::Unsynced)) {
+            tracing::warn!(%error, path = %self.0.display(), "failed to save the rules for DNS");
+            // Older rules might reveal more. This fails if there are none.
+            let _ = fs::remove_file(&self.0);
+        }
+    }
+}
+
 /// Watches the rules of the current token.
 pub fn watch_dns_acl(
     servers: ServerClient,
     mut token: watch::Receiver<Option<String>>,
     names: watch::Sender<Option<DnsAcl>>,
+    saved: SavedDnsAcl,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let on_update = |found: Option<Entries>| {
-            let fresh = Some(found.map_or(DnsAcl::AllowAll, |entries| DnsAcl::Policy(parse_rules(&entries))));
-            names.send_if_modified(|current| std::mem::replace(current, fresh.clone()) != fresh);
+            let fresh = Some(DnsAcl::of(found.as_ref()));
+            if *names.borrow() != fresh {
+                saved.save(found.as_ref());
+                names.send_replace(fresh);
+            }
         };
         loop {
             let lookup = Lookup::DnsRules(token.borrow_and_update().clone());
@@ -61,6 +92,10 @@ fn parse_rules(entries: &Entries) -> Acl {
 }
 
 impl DnsAcl {
+    fn of(rules: Option<&Entries>) -> Self {
+        rules.map_or(Self::AllowAll, |entries| Self::Policy(parse_rules(entries)))
+    }
+
     pub fn filter<'a>(&self, routing: &'a RoutingSnapshot) -> Cow<'a, RoutingSnapshot> {
         let Self::Policy(rights) = self else { return Cow::Borrowed(routing) };
         let may = |name: &str| {

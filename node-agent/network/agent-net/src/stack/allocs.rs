@@ -135,7 +135,8 @@ impl Stack {
             return Ok(alloc.address);
         }
         let found = self.network.list().await?;
-        self.allocs.choose_address(id, &found, &self.overlay.blocks).ok_or(NetError::AddressesExhausted)
+        let retired = self.retired_addresses();
+        self.allocs.choose_address(id, &found, &self.overlay.blocks, &retired).ok_or(NetError::AddressesExhausted)
     }
 
     pub(super) async fn create_netns(&mut self, id: AllocId) -> Result<AllocNetwork, NetError> {

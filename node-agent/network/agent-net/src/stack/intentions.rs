@@ -34,7 +34,7 @@ impl Enforcement {
 }
 
 impl Stack {
-    /// Attaches the program that enforces intentions and strict ports, now that its tables are written.
+    /// Attaches the program that enforces intentions, strict ports and fences, now that its tables are written.
     pub(super) fn attach_enforcement(&mut self) -> Result<(), NetError> {
         let Some(compilation) = self.publisher.compilation().filter(|compilation| compilation.knows_intentions())
         else {
@@ -43,6 +43,7 @@ impl Stack {
         let protected = self.allocs.all().filter(|alloc| compilation.protects_any_at(alloc.address));
         let mut desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.clone())).collect_map();
         desired.extend(self.strict_namespaces());
+        desired.extend(self.fenced_namespaces());
         let desired: BTreeMap<u32, &Path> =
             desired.iter().map(|(index, netns)| (*index, netns.as_path())).collect_map();
         let attached = desired.keys().copied().collect();
@@ -73,7 +74,7 @@ impl Stack {
     }
 
     fn is_ready(&self, waiter: &Waiter) -> bool {
-        let Some(routing) = &self.routing else {
+        let Some(routing) = self.routing_of_servers() else {
             // The agent was restarted, and no server has answered yet: the maps are as they were.
             let own = self.allocs.get(&waiter.id.short());
             return !waiter.enforces_intentions

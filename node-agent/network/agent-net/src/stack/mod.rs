@@ -9,6 +9,7 @@
 mod allocs;
 mod containers;
 mod egress;
+mod fences;
 mod intentions;
 mod interface_notices;
 mod interfaces;
@@ -16,6 +17,7 @@ mod mesh;
 mod nodes;
 mod repair;
 mod reports;
+mod resume;
 mod sites;
 mod traces;
 
@@ -117,6 +119,17 @@ pub enum Command {
     SetRouting {
         routing: Box<RoutingSnapshot>,
         reply: Reply<()>,
+    },
+    Resume {
+        saved: model::Generation,
+        reply: Reply<bool>,
+    },
+    SetFences {
+        fences: dataplane::Fences,
+        reply: Reply<()>,
+    },
+    AttemptTable {
+        reply: Reply<bpf_loader::AttemptTable>,
     },
     Report {
         reply: Reply<RouteReport>,
@@ -241,6 +254,8 @@ struct Stack {
     /// Has the nodes and instances of this network only.
     routing: Option<RoutingSnapshot>,
     sites: sites::RemoteSites,
+    resumed: Option<resume::Resumed>,
+    fences: dataplane::Fences,
     /// Addresses in `routing` that stand for ports of 127.0.0.1; see [`super::host::loopback`].
     loopback: BTreeSet<SocketAddrV4>,
     uplink: WatchedUplink,
@@ -318,6 +333,8 @@ impl Stack {
             host_networks: HostNetworkAddresses::new(config.data_path.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),
             sites: sites::RemoteSites::new(config.node_id),
+            resumed: None,
+            fences: datapath.load_fences()?,
             mesh: MeshPublisher::adopt(&datapath)?,
             dns_names: DnsNameWriter::new(
                 resolver::empty_zone(&config.dns.options.domain, &config.datacenter)?
@@ -457,6 +474,9 @@ impl Stack {
             Command::Remove { id, reply } => send_reply(reply, self.remove(id).await),
             Command::Retain { ids, reply } => send_reply(reply, self.retain(&ids).await),
             Command::SetRouting { routing, reply } => self.on_routing(*routing, reply).await,
+            Command::Resume { saved, reply } => send_reply(reply, self.resume(saved)),
+            Command::SetFences { fences, reply } => send_reply(reply, self.set_fences(fences)),
+            Command::AttemptTable { reply } => send_reply(reply, self.datapath.attempt_table().map_err(Into::into)),
             Command::Report { reply } => self.on_report(reply),
             Command::ReportAdopted { names, reply } => {
                 let adopted = dataplane::Compilation::adopted(self.publisher.indices().clone(), &names);

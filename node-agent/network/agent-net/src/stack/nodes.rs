@@ -16,7 +16,9 @@ use usertext::one_line;
 
 impl Stack {
     pub(super) async fn on_routing(&mut self, mut routing: RoutingSnapshot, reply: Reply<()>) {
-        if self.routing.as_ref().is_some_and(|current| current.generation > routing.generation) {
+        // Generations may begin again in a cluster that replaces a lost one.
+        let was_resumed = self.resumed.take_if(|resumed| resumed.generation != routing.generation).is_some();
+        if !was_resumed && self.routing.as_ref().is_some_and(|current| current.generation > routing.generation) {
             return send_reply(reply, Ok(()));
         }
         routing.ipv6_prefix = routing.ipv6_prefix.filter(|_| netlink::has_ipv6());
@@ -24,6 +26,7 @@ impl Stack {
             self.loopback = loopback::use_overlay_address(&mut routing, self.config.node_id);
         }
         let (routing, has_new_sites) = self.sites.update(&routing);
+        self.record_generation(routing.generation);
         self.prepare_egress();
 
         // Find out what has changed, and note it for the next compilation.
@@ -36,6 +39,7 @@ impl Stack {
         match &self.routing {
             Some(current) => {
                 self.publisher.changed.services.extend(services_changed(current, &routing));
+                self.orphans.on_routing(current, &routing);
                 self.publisher.all_changed |= current.addresses != routing.addresses;
             }
             None => self.publisher.all_changed = true,
@@ -130,7 +134,8 @@ impl Stack {
     /// answers with everything that it has.
     fn publish_zone(&mut self) {
         let Some(routing) = &self.sites.regional else { return };
-        if let Some(names) = &*self.config.dns_acl.borrow_and_update() {
+        let saved = self.resumed.as_ref().and_then(|resumed| resumed.dns_acl.as_ref());
+        if let Some(names) = self.config.dns_acl.borrow_and_update().as_ref().or(saved) {
             let server = self.overlay.address().unwrap_or(self.config.address);
             // DNS needs neither the allocations nor the mesh.
             let named = RoutingSnapshot {

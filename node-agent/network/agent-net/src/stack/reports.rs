@@ -49,7 +49,7 @@ impl Stack {
             backend_resets: self.datapath.backend_resets(),
             drops,
         };
-        let generation = self.routing.as_ref().map_or(0, |routing| routing.generation.0);
+        let generation = self.routing_of_servers().map_or(0, |routing| routing.generation.0);
         let tables = self.tables()?;
         let notices = self.notices(&tables);
         let compilation = self.publisher.compilation().or(adopted);

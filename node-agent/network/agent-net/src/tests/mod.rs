@@ -127,6 +127,7 @@ impl NetStackLab {
         NetConfig {
             repairs: Default::default(),
             saved_settings: None,
+            saved_dns_acl: None,
             link_gaps: None,
             node_id: self.nodes[usize::from(number) - 1],
             node_name: format!("n{number}"),
@@ -807,6 +808,7 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
     let config = NetConfig {
         repairs: Default::default(),
         saved_settings: None,
+        saved_dns_acl: None,
         link_gaps: None,
         node_id: NodeId::from_random(9),
         node_name: "n9".to_owned(),

@@ -6,10 +6,10 @@ mod error;
 pub use drivers::ContainerNetwork;
 pub use error::NetError;
 
-use bpf_loader::TrafficTable;
-use dataplane::KernelPort;
+use bpf_loader::{AttemptTable, TrafficTable};
+use dataplane::{Fences, KernelPort};
 use futures::future::BoxFuture;
-use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot, TaskGroup};
+use model::{AllocId, AllocatedPort, DnsConfig, Generation, PortGuard, RoutingSnapshot, TaskGroup};
 use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,6 +20,8 @@ use tokio::sync::mpsc;
 
 /// UDP port of the tunnels between nodes (Geneve).
 pub const TUNNEL_PORT: u16 = 6081;
+/// UDP port of their overlay addresses at which agents tell each other of failures.
+pub const PEER_PORT: u16 = 6084;
 /// Size of the tunnel headers: outer Ethernet, IPv4, UDP, Geneve and its option.
 pub const TUNNEL_OVERHEAD: u32 = 62;
 /// What to do about NAT between nodes.
@@ -113,6 +115,18 @@ pub trait DataPath: Send + Sync {
     fn retain_networks(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), NetError>>;
     /// Replaces the routing. Snapshots are complete, so only the newest one matters.
     fn set_routing(&self, routing: RoutingSnapshot) -> BoxFuture<'_, Result<(), NetError>>;
+    /// Whether the maps that an earlier agent has left were compiled from this generation, so that the saved routing may be
+    /// set without a server.
+    fn resume(&self, _saved: Generation) -> BoxFuture<'_, Result<bool, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
+    fn set_fences(&self, _fences: Fences) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// The kernel's table of handshakes that have not completed.
+    fn attempt_table(&self) -> BoxFuture<'_, Result<AttemptTable, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
+    }
     /// What the kernel's maps contain now, with their counters.
     fn report(&self) -> BoxFuture<'_, Result<RouteReport, NetError>>;
     /// Adds to a report how many connections the instances hold, which requires querying their nodes.

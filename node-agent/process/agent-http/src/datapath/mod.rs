@@ -76,6 +76,8 @@ pub(super) async fn routes(
         Err(error) => return (StatusCode::INTERNAL_SERVER_ERROR, one_line(&error)).into_response(),
     };
     agent.ingress.add_to_report(&mut report).await;
+    report.notices.extend(agent.session.borrow().notice());
+    agent.avoidance.add_to_report(&mut report);
     report.notices.extend(agent.service_mesh.gateway_problems());
     report.notices.extend(agent.service_mesh.path_problem());
     report.notices.extend(agent.service_mesh.load_failures());

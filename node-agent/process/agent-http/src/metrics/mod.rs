@@ -90,9 +90,18 @@ async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
     families.extend(dns.iter().flat_map(|stats| stats.metric_families()));
     families.extend(log_shipper::metric_families(&agent.allocs.log_sink_stats()));
     families.extend(repair_families(&agent.repairs));
+    families.push(avoidance_family(agent.avoidance.count()));
     families.extend(agent_volumes::metric_families(&agent.config().name, &agent.volume_data.conditions()));
     families.extend(telemetry::collect(agent).await);
     Ok(families)
+}
+
+fn avoidance_family(count: usize) -> Family {
+    Family::gauge(
+        "meshctl_node_avoided_instances",
+        "Instances that the servers list as healthy, and that this node avoids.",
+    )
+    .series([(Vec::new(), count as f64)])
 }
 
 fn repair_families(repairs: &Repairs) -> Vec<Family> {

@@ -35,6 +35,7 @@ fn sections() -> [(&'static str, Vec<Family>); 13] {
         }),
         ("Log sinks", log_shipper::metric_families(&[("loki".to_owned(), Default::default())].into())),
         ("Traffic of services", agent_traffic::TrafficTotals::example().metric_families()),
+        ("Failover", vec![super::avoidance_family(0)]),
         ("Repairs", super::repair_families(&Default::default())),
         ("Host volumes", {
             let backups = nomad_api::VolumeBackupState { last: Some(Default::default()), ..Default::default() };

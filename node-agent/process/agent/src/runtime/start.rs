@@ -40,7 +40,7 @@ use daemon::DaemonDir;
 use drivers::Launcher;
 use futures::future::LocalBoxFuture;
 use log_shipper::{LogShipper, NodeLabels};
-use model::{Node, NodeId, RoutingSnapshot};
+use model::{Generation, Node, NodeId, RoutingSnapshot};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
@@ -116,6 +116,20 @@ impl Agent {
         };
         let volume_data = VolumeData::start(&config, volume_sources, &mut work);
         let registry = start_registry(&config, &local).await?;
+        let applied_routing = routing::forward(Arc::clone(&data_path), cluster.effective_tx.subscribe());
+        let avoidance_sources = agent_avoidance::Sources {
+            node: description.watch(),
+            data_dir: config.data_dir.clone(),
+            routing: cluster.routing.clone(),
+            saved_routing: saved_routing(&config, local.id),
+            applied: applied_routing.clone(),
+            session: cluster.status.clone(),
+            data_path: Arc::clone(&data_path),
+            allocs: allocs.clone(),
+            registered: registry.watch(),
+            secret: random_bits().map_err(AgentError::Random)? as u64,
+        };
+        let avoidance = agent_avoidance::start(avoidance_sources, cluster.effective_tx.clone(), &mut work);
         let ingress = start_ingress(&config, &local, &cluster, &data_path, allocs.reports(), &mut work);
         let announcer = start_announcer(&config, &local, &cluster, &data_path, &ingress, &mut work);
 
@@ -136,6 +150,7 @@ impl Agent {
             reports: allocs.reports(),
             ingress,
             announcer,
+            avoidance,
             servers: cluster.client.clone(),
             authorizer: Arc::new(agent_http::Authorizer::new(
                 cluster.client.clone(),
@@ -171,6 +186,7 @@ impl Agent {
             pressure,
             incidents,
             cluster,
+            applied_routing,
             store: local.store,
             jitter: local.jitter,
             refusal: refusal_tx,
@@ -296,6 +312,9 @@ struct ClusterHandles {
     routing_tx: watch::Sender<Option<RoutingSnapshot>>,
     routing: watch::Receiver<Option<RoutingSnapshot>>,
     views: Views,
+    /// The routing without the instances that this node avoids. Whatever forwards traffic uses this one.
+    effective_tx: watch::Sender<Option<RoutingSnapshot>>,
+    effective_views: Views,
     client: ServerClient,
     link_gaps: LinkGaps,
 }
@@ -311,14 +330,29 @@ impl ClusterHandles {
         let stored_servers = local.store.servers()?;
         let limit = if config.compatibility_mode { DISCOVERY_TIMEOUT_SHORT } else { DISCOVERY_TIMEOUT };
         let servers = session::merge_unique(&discovery.resolve(limit).await, &stored_servers);
-        let (status_tx, status) = watch::channel(SessionStatus { servers, ..SessionStatus::default() });
+        let (status_tx, status) = watch::channel(SessionStatus::at_start(servers));
         let (routing_tx, routing) = watch::channel(None);
         let (views, following) = sites::follow(local.id, routing.clone());
+        work.spawn(following);
+        let (effective_tx, effective) = watch::channel(None);
+        let (effective_views, following) = sites::follow(local.id, effective);
         work.spawn(following);
         let client = ServerClient::unenrolled(status.clone());
         credentials.into_iter().for_each(|credentials| client.set_credentials(credentials));
         let link_gaps = LinkGaps::new(status.clone());
-        Ok(Self { discovery, stored_servers, status_tx, status, routing_tx, routing, views, client, link_gaps })
+        Ok(Self {
+            discovery,
+            stored_servers,
+            status_tx,
+            status,
+            routing_tx,
+            routing,
+            views,
+            effective_tx,
+            effective_views,
+            client,
+            link_gaps,
+        })
     }
 
     /// The data sources of templates and artifacts.
@@ -367,7 +401,8 @@ async fn start_data_path(
     work: &mut JoinSet<()>,
 ) -> Result<Arc<dyn DataPath>, AgentError> {
     let (dns_acl_tx, dns_acl) = watch::channel(None);
-    work.spawn(agent_net::watch_dns_acl(cluster.client.clone(), dns_token, dns_acl_tx).in_current_span());
+    let saved_acl = agent_net::SavedDnsAcl::in_data_dir(&config.data_dir);
+    work.spawn(agent_net::watch_dns_acl(cluster.client.clone(), dns_token, dns_acl_tx, saved_acl).in_current_span());
     if !config.mode.has_data_path() {
         let directory = resolver::directory(&config.data_dir);
         // The resolver of an earlier agent with a data path would keep the port.
@@ -422,9 +457,12 @@ fn start_service_mesh(
     }
     let dir = daemon_dir(config, local, service_mesh::directory(&config.data_dir));
     let ingress_cgroups = config.ingress.as_ref().map(|_| cgroups::daemon_dirs(&dir.node, ingress::DAEMON.command));
+    // A saved routing must not replace what the proxy has, because its keys and intentions are not saved.
+    let (view_tx, view) = watch::channel(None);
+    work.spawn(watchers::relay_after(cluster.routing.clone(), cluster.effective_views.whole.clone(), view_tx));
     let sources = service_mesh::Sources {
         node: description.watch(),
-        view: cluster.views.whole.clone(),
+        view,
         servers: cluster.client.clone(),
         data_path: Arc::clone(data_path),
         allocs_dir: local.data_dir.allocs(),
@@ -445,7 +483,8 @@ fn start_ingress(
     let sources = ingress::RouteSources {
         own: ingress::OwnNode { id: local.id, is_loopback_only: config.address.is_loopback() },
         data_dir: &config.data_dir,
-        routing: cluster.views.balanced.clone(),
+        routing: cluster.effective_views.balanced.clone(),
+        routing_to_save: cluster.views.balanced.clone(),
         cluster: &cluster.client,
         link: cluster.status.clone(),
         data_path: Arc::clone(data_path),
@@ -512,6 +551,7 @@ struct SessionStart {
     pressure: watch::Receiver<model::Pressure>,
     incidents: tokio::sync::mpsc::Receiver<Incident>,
     cluster: ClusterHandles,
+    applied_routing: watch::Receiver<Generation>,
     store: Store,
     jitter: Jitter,
     refusal: oneshot::Sender<RegistrationRefused>,
@@ -521,14 +561,14 @@ impl SessionStart {
     /// Completes the enrollment, and keeps the session with the servers. Other nodes send packets to a node with an
     /// uplink as soon as it registers, so its data path has to be ready before.
     async fn run(self, credentials: Option<NodeCredentials>, enrollment: Enrollment) {
-        let Self { api, pressure, incidents, mut cluster, store, jitter, refusal } = self;
+        let Self { api, pressure, incidents, mut cluster, applied_routing, store, jitter, refusal } = self;
         let credentials = match credentials {
             Some(credentials) => credentials,
             None => {
                 let credentials = enrollment.keep_trying(&cluster.status_tx).await;
                 let servers = cluster.discovery.resolve(DISCOVERY_TIMEOUT).await;
                 let servers = session::merge_unique(&servers, &cluster.stored_servers);
-                cluster.status_tx.send_replace(SessionStatus { servers, ..SessionStatus::default() });
+                cluster.status_tx.send_replace(SessionStatus::at_start(servers));
                 cluster.client.set_credentials(credentials.clone());
                 credentials
             }
@@ -536,15 +576,13 @@ impl SessionStart {
         if api.config.uplink.is_some() && api.data_path.attached().await.is_err() {
             return;
         }
-        let applied_routing = routing::forward(Arc::clone(&api.data_path), cluster.routing_tx.subscribe());
-        let data_dir = api.config.data_dir.clone();
         let node_id = api.description.watch().borrow().id;
         let routes = cluster.routing_tx.subscribe();
         let status = cluster.status_tx.subscribe();
         let path_check =
             agent_core::cluster::path_check::run(Arc::clone(&api.description), routes, status, api.repairs.clone());
         let session = Session {
-            saved_routing: Arc::new(move || ingress::load_routing(&data_dir, node_id)),
+            saved_routing: saved_routing(&api.config, node_id),
             node: api.description.watch(),
             tunnels: Tunnels::new(credentials.clone(), agent_http::tunnel_router(api.clone())),
             credentials,
@@ -567,10 +605,16 @@ impl SessionStart {
     }
 }
 
+fn saved_routing(config: &AgentConfig, node_id: NodeId) -> routing::SavedRouting {
+    let data_dir = config.data_dir.clone();
+    Arc::new(move || ingress::load_routing(&data_dir, node_id))
+}
+
 fn collector(api: &ApiState, views: &Views) -> Collector {
     Collector {
         data_path: Arc::clone(&api.data_path),
         ingress: api.ingress.clone(),
+        avoidance: api.avoidance.clone(),
         service_mesh: api.service_mesh.clone(),
         allocs: api.allocs.clone(),
         node: api.description.watch(),
@@ -647,6 +691,7 @@ fn net_config(
             .collect(),
         withheld_ports: config.node.ports.reserved.clone(),
         dns_acl,
+        saved_dns_acl: Some(agent_net::SavedDnsAcl::in_data_dir(&config.data_dir)),
         intentions,
         repairs: local.repairs.clone(),
         link_gaps: Some(cluster.link_gaps.clone()),

@@ -104,6 +104,20 @@ fn unresponsive(reports: &AllocReports, registered: &RegistrationSet) -> BTreeSe
     ids
 }
 
+/// Passes the values of `from` on, from the moment at which `gate` has one.
+pub async fn relay_after<G, T: Clone>(
+    mut gate: watch::Receiver<Option<G>>,
+    mut from: watch::Receiver<T>,
+    to: watch::Sender<T>,
+) {
+    if gate.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    while from.changed().await.is_ok() {
+        to.send_replace(from.borrow_and_update().clone());
+    }
+}
+
 /// Periodically refreshes a part of the node's description: container engines and hardware may come and go. Each part
 /// has its own loop, because a hanging engine or disk may block it.
 async fn refresh_periodically(description: Arc<NodeDescription>, refresh: fn(&NodeDescription)) {

@@ -13,6 +13,9 @@
 //!            wireguard.key      the private key, if the node uses WireGuard
 //!            self-drain         from a drain that the node started itself until it is eligible again
 //!            routing.cache      the last routes, for a start without servers, see `daemons::ingress`
+//!            dns-rules.json     which names DNS may reveal, for the same
+//!            fences.json        the addresses that services have left, see `agent_avoidance`
+//!            failing.json       the instances that the node finds failing, likewise
 //!            addresses.json     the addresses from pools that the node announces, see `agent_addresses`
 //!            host-settings      kernel settings as they were before the agent changed them, see `agent_net`
 //!            resolver/          socket and log of the DNS daemon

@@ -1,0 +1,135 @@
+//! What this node's tasks, checks and registered services say about its instances.
+
+use crate::Sources;
+use agent_allocs::Allocs;
+use agent_core::cluster::AllocReports;
+use avoidance::{Cause, InstanceKey, LocalHealth};
+use model::{
+    AddressMode, AllocUpdate, Allocation, Health, NetworkMode, Node, RegistrationSet, Service, TaskPhase, namespace,
+};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Minimum time between two listings, each of which copies all allocations.
+const LISTING_INTERVAL_MIN: Duration = Duration::from_millis(250);
+
+pub struct HealthSource {
+    reports: watch::Receiver<AllocReports>,
+    registered: watch::Receiver<RegistrationSet>,
+    definitions: watch::Receiver<Vec<Definition>>,
+}
+
+/// What one instance depends on.
+#[derive(PartialEq)]
+struct Definition {
+    key: InstanceKey,
+    tasks: Vec<String>,
+    checks: Vec<String>,
+}
+
+impl HealthSource {
+    pub async fn start(sources: &Sources, tasks: &mut JoinSet<()>) -> Self {
+        let allocs = sources.allocs.clone();
+        let node = sources.node.clone();
+        let (publisher, definitions) = watch::channel(list(&allocs, &node).await);
+        let mut reports = allocs.reports();
+        tasks.spawn(async move {
+            while reports.changed().await.is_ok() {
+                let listed = list(&allocs, &node).await;
+                if *publisher.borrow() != listed {
+                    publisher.send_replace(listed);
+                }
+                tokio::time::sleep(LISTING_INTERVAL_MIN).await;
+            }
+        });
+        Self { reports: sources.allocs.reports(), registered: sources.registered.clone(), definitions }
+    }
+
+    pub fn has_allocs(&self) -> bool {
+        !self.reports.borrow().is_empty()
+    }
+
+    pub async fn changed(&mut self) {
+        tokio::select! {
+            Ok(()) = self.reports.changed() => {}
+            Ok(()) = self.registered.changed() => {}
+            Ok(()) = self.definitions.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+
+    pub fn current(&mut self) -> LocalHealth {
+        let reports = Arc::clone(&self.reports.borrow_and_update());
+        let mut health = LocalHealth::default();
+        health
+            .present
+            .extend(reports.values().filter(|report| !report.client.is_terminal()).map(|report| report.alloc_id));
+        for definition in self.definitions.borrow_and_update().iter() {
+            if let Some(cause) = reports.get(&definition.key.alloc).and_then(|report| definition.failure(report)) {
+                health.failing.insert(definition.key.clone(), cause);
+            }
+        }
+
+        let registered = self.registered.borrow_and_update().clone();
+        let is_node_critical = registered.checks.iter().any(|check| check.health == Health::Critical);
+        for service in registered.services.values() {
+            let alloc = service.instance_id();
+            health.present.insert(alloc);
+            if is_node_critical || service.health() == Health::Critical {
+                let key = InstanceKey { service: service.service.clone(), alloc, port: service.port };
+                health.failing.insert(key, Cause::CheckFailed);
+            }
+        }
+        health
+    }
+}
+
+impl Definition {
+    /// What the report lacks is no failure, because the definition may be of another version.
+    fn failure(&self, report: &AllocUpdate) -> Option<Cause> {
+        let mut tasks = self.tasks.iter().filter_map(|name| report.task_states.get(name));
+        if tasks.clone().any(|task| task.phase != TaskPhase::Running || task.leaving) {
+            let has_running = tasks.any(|task| task.phase == TaskPhase::Running);
+            return Some(if has_running { Cause::Restarting } else { Cause::Stopped });
+        }
+        let mut checks = self.checks.iter().filter_map(|id| report.checks.get(id));
+        checks.any(|check| check.health == Health::Critical).then_some(Cause::CheckFailed)
+    }
+
+    fn of(alloc: &Allocation, node: &Node, service: &Service, tasks: Vec<String>) -> Option<Self> {
+        let has_own_address = match alloc.task_group()?.network_mode() {
+            NetworkMode::Bridge => true,
+            NetworkMode::Cni => service.address_mode == AddressMode::Alloc,
+            NetworkMode::Host | NetworkMode::None => false,
+        };
+        let port = match &service.port_label {
+            Some(label) if has_own_address => alloc.service_port(label)?.to,
+            Some(label) => alloc.service_port(label)?.host_port,
+            None => 0,
+        };
+        let name = namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned();
+        let checks = service.checks.iter().map(|check| check.id(&service.name)).collect();
+        Some(Self { key: InstanceKey { service: name, alloc: alloc.id, port }, tasks, checks })
+    }
+}
+
+async fn list(allocs: &Allocs, node: &watch::Receiver<Arc<Node>>) -> Vec<Definition> {
+    let listed = allocs.list().await;
+    let node = Arc::clone(&node.borrow());
+    let mut definitions = Vec::new();
+    for alloc in listed.iter().filter(|one| !one.report.client.is_terminal()).map(|one| &one.alloc) {
+        let Some(group) = alloc.task_group() else { continue };
+        let long_running = group.tasks.iter().filter(|task| task.is_long_running()).map(|task| task.name.clone());
+        for service in &group.services {
+            definitions.extend(Definition::of(alloc, &node, service, long_running.clone().collect()));
+        }
+        for task in &group.tasks {
+            for service in &task.services {
+                definitions.extend(Definition::of(alloc, &node, service, vec![task.name.clone()]));
+            }
+        }
+    }
+    definitions
+}
