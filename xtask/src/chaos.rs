@@ -20,6 +20,9 @@ pub struct Arguments {
     /// Test the servers and agents of this version, git revision or binary.
     #[arg(long)]
     revision: Option<String>,
+    /// Inject one unplanned failure at a time, and check how long requests fail.
+    #[arg(long)]
+    failover: bool,
     #[command(subcommand)]
     focus: Option<Focus>,
 }
@@ -68,5 +71,10 @@ fn mix_faults(arguments: &Arguments) -> Result<()> {
     let binary = arguments.revision.as_deref().map(upgrade::old_binary::binary).transpose()?;
     let fresh_seed = SystemTime::now().duration_since(UNIX_EPOCH)?.subsec_nanos().into();
     let duration = Duration::from_secs(arguments.minutes.saturating_mul(60));
-    netns::chaos::run(&netns::chaos::Options { seed: arguments.seed.unwrap_or(fresh_seed), duration, binary })
+    let options = netns::chaos::Options { seed: arguments.seed.unwrap_or(fresh_seed), duration, binary };
+    if arguments.failover {
+        build::lab_programs()?;
+        return netns::chaos::failover::run(&options);
+    }
+    netns::chaos::run(&options)
 }

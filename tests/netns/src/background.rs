@@ -19,6 +19,11 @@ impl<T: Send + 'static> Background<T> {
         Ok(Self { stop, thread: Some(enter(&machine.path(), move || work(&reply))?) })
     }
 
+    /// Tells the work to stop, and does not wait for that.
+    pub fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
     /// Stops the work, and returns its result.
     pub fn finish(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);

@@ -271,6 +271,28 @@ impl Cluster {
         self.router.sh(&format!("ip link set {} up", machine.name())).map(drop)
     }
 
+    /// Silently drops all frames between a machine and `others`, which matches machines' names in nftables's syntax.
+    pub fn cut(&self, machine: &str, others: &str) -> Result<()> {
+        self.drop_at_switch(&[
+            &format!("iifname {machine} oifname {others}"),
+            &format!("oifname {machine} iifname {others}"),
+        ])
+    }
+
+    /// Drops the frames that match one of these expressions of nftables, until [`Self::heal_switch`].
+    pub fn drop_at_switch(&self, matches: &[&str]) -> Result<()> {
+        let mut commands =
+            "add table bridge cut; add chain bridge cut c { type filter hook forward priority 0; }".to_owned();
+        for expression in matches {
+            commands += &format!("; add rule bridge cut c {expression} drop");
+        }
+        self.router.run(&["nft", &commands]).map(drop)
+    }
+
+    pub fn heal_switch(&self) -> Result<()> {
+        self.router.run(&["nft", "add table bridge cut; delete table bridge cut"]).map(drop)
+    }
+
     /// Adds a server on a new machine, and returns when it can vote. `wrap` is put in front of its command.
     pub fn add_server(&mut self, wrap: &[&str]) -> Result<usize> {
         let index = self.servers.len();

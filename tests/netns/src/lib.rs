@@ -23,6 +23,7 @@ pub mod chaos;
 pub mod cluster;
 pub mod compose;
 pub mod docker;
+pub mod failover;
 pub mod federation;
 pub mod host;
 pub mod http;

@@ -10,6 +10,7 @@ mod consul;
 mod containers;
 mod dns;
 mod election;
+mod failover;
 mod federation;
 mod haproxy;
 mod jobs;
@@ -51,6 +52,8 @@ pub enum Benchmark {
     Datapath,
     /// DNS queries.
     Dns,
+    /// How long requests fail after an instance or a node has, beside HAProxy.
+    Failover,
     /// Changes, failover and throughput between regions.
     Federation,
     /// HTTP, gRPC and TLS through the ingress.
@@ -106,6 +109,9 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Consul => with_optimised_binary().and_then(|()| consul::run(parts)),
         Benchmark::Containers => with_optimised_binary().and_then(|()| containers::run(parts)),
         Benchmark::Dns => with_optimised_binary().and_then(|()| dns::run(parts)),
+        Benchmark::Failover => {
+            with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| failover::run(parts))
+        }
         Benchmark::Federation => {
             with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| federation::run(parts))
         }

@@ -34,6 +34,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ),
     ("diagnoses", "job-health cli-workloads cli-services cli-cluster ui"),
     (ESSENTIALS, ""),
+    ("failover", "avoidance agent-avoidance agent-net agent-daemons dataplane bpf-loader ingress job-health"),
     ("federation", "gossip exports multiregion connect agent-daemons agent-net dns api-mesh cli-cluster ui"),
     ("firewalls", "netlink agent-net"),
     ("host_networks", "agent-net dataplane bpf-loader scheduler"),

@@ -9,6 +9,7 @@
 //! The seed decides the operations, their targets and their pauses, but not how the processes interleave.
 
 mod clients;
+pub mod failover;
 mod growth;
 mod lost_servers;
 mod operation;

@@ -41,13 +41,15 @@ pub(super) enum Operation {
     FreezeDaemons,
     FreezeTask,
     Partition,
+    /// Two nodes cannot reach each other, but both reach everything else.
+    CutPeers,
     FillDisk,
 }
 
 use Operation::*;
 
 impl Operation {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         MoveVolume,
         BackUpVolume,
         BrokenUpdate,
@@ -70,6 +72,7 @@ impl Operation {
         KillDaemons,
         KillTask,
         Partition,
+        CutPeers,
         FillDisk,
     ];
 
@@ -85,6 +88,7 @@ impl Operation {
                 | FreezeDaemons
                 | FreezeTask
                 | Partition
+                | CutPeers
                 | FillDisk
         )
     }
@@ -113,6 +117,7 @@ impl Operation {
             ChangeKey | RotateCa | Restore | CollectGarbage | KillAllServers | LoseAllServers => format!("{self:?}"),
             BackUpVolume => format!("{self:?}"),
             MoveVolume => format!("{self:?} to n{number}"),
+            CutPeers => format!("{self:?} n{number} and n{}", number % MACHINES + 1),
             KillServer | FreezeServer => format!("{self:?} s{number}"),
             Partition | FillDisk => format!("{self:?} of n{number} and s{number}"),
             Drain | ForcedDrain | KillAgent | KillMeshProxy | KillDaemons | KillTask | FreezeAgent | FreezeDaemons
@@ -149,6 +154,7 @@ impl Chaos {
             KillTask => self.choose_task(target).map(|pid| signal_all(pid, Signal::SIGKILL)),
             FreezeServer | FreezeAgent | FreezeDaemons | FreezeTask => self.freeze(operation, target),
             Partition => self.machines(target).into_iter().try_for_each(|machine| self.cluster.disconnect(machine)),
+            CutPeers => self.cluster.cut(&node, &self.cluster.nodes[(target + 1) % MACHINES].name),
             FillDisk => self.fillers(target).iter().try_for_each(fill),
         }
     }
@@ -162,6 +168,7 @@ impl Chaos {
             KillServer | KillAllServers => self.resume_servers(),
             KillAgent => self.cluster.start_agent(target, None),
             Partition => self.machines(target).into_iter().try_for_each(|machine| self.cluster.reconnect(machine)),
+            CutPeers => self.cluster.heal_switch(),
             FillDisk => Ok(self.fillers(target).iter().try_for_each(fs::remove_file)?),
             FreezeServer | FreezeAgent | FreezeDaemons | FreezeTask => {
                 signal_all(self.frozen.drain(..), Signal::SIGCONT);

@@ -60,11 +60,11 @@ mod tests {
     use rand::SeedableRng;
 
     #[test]
-    fn every_pair_overlaps_within_ninety_rounds() {
+    fn every_pair_overlaps_within_a_hundred_rounds() {
         for seed in 0..20 {
             let mut random = rand_xoshiro::Xoshiro256PlusPlus::seed_from_u64(seed);
             let mut schedule = Schedule::default();
-            for _ in 0..90 {
+            for _ in 0..100 {
                 assert_eq!(schedule.next_round(&mut random).len(), OPERATIONS_PER_ROUND);
             }
             assert_eq!(schedule.pairs.len(), all_pairs(), "seed {seed}");

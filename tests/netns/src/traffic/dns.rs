@@ -2,7 +2,7 @@
 
 use crate::background::Background;
 use crate::machine::Machine;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -51,6 +51,12 @@ pub fn has_address(name: &str) -> Result<bool> {
     is_answered(&query(name))
 }
 
+/// The last address in the node's answer, whose order is random.
+pub fn some_address(name: &str) -> Result<Ipv4Addr> {
+    let answer = ask(&query(name))?.context("DNS has no address")?;
+    Ok((*answer.last_chunk::<4>().context("the answer is too short")?).into())
+}
+
 /// A query for A records (RFC 1035, section 4.1).
 fn query(name: &str) -> Vec<u8> {
     let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -58,12 +64,17 @@ fn query(name: &str) -> Vec<u8> {
     header.into_iter().chain(labels).chain([0, 0, 1, 0, 1]).collect()
 }
 
-/// Whether the answer has a record and no error.
 fn is_answered(question: &[u8]) -> Result<bool> {
+    Ok(ask(question)?.is_some())
+}
+
+/// The answer, if it has a record and no error.
+fn ask(question: &[u8]) -> Result<Option<Vec<u8>>> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     socket.connect((Ipv4Addr::LOCALHOST, PORT))?;
     socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut answer = [0; 512];
     let received = socket.send(question).and_then(|_| socket.recv(&mut answer));
-    Ok(received.is_ok_and(|length| length > HEADER && answer[3] & 0xf == 0 && answer[7] > 0))
+    let length = received.ok().filter(|length| *length > HEADER && answer[3] & 0xf == 0 && answer[7] > 0);
+    Ok(length.map(|length| answer[..length].to_vec()))
 }

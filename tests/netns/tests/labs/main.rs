@@ -16,6 +16,7 @@ mod dataplane;
 mod dev;
 mod diagnoses;
 mod essentials;
+mod failover;
 mod federation;
 mod firewalls;
 mod host_networks;
