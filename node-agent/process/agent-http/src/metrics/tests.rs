@@ -9,7 +9,7 @@ use nomad_api::routes::{RouteReport, RouteService, TableFill};
 use std::collections::BTreeSet;
 
 /// All families under their headings, with every label that they can have.
-fn sections() -> [(&'static str, Vec<Family>); 13] {
+fn sections() -> [(&'static str, Vec<Family>); 14] {
     let service = RouteService { backends: vec![datapath::tests::backend("a1", "")], ..RouteService::default() };
     let report = RouteReport {
         services: vec![service],
