@@ -97,6 +97,8 @@ async fn a_node_is_reported_drained_until_it_is_eligible_again() {
     assert!(is_drained().await);
     put(&server, &format!("{path}/eligibility"), &json!({ "Eligibility": "eligible" })).await.json();
     assert!(!is_drained().await);
+    put(&server, &format!("{path}/eligibility"), &json!({ "Eligibility": "ineligible" })).await.json();
+    assert!(!is_drained().await, "the drain is over");
     drop(session);
     server.shutdown().await;
 }
