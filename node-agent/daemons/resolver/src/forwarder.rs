@@ -9,6 +9,7 @@ use crate::framing::{framed, read_message};
 use crate::silent::{SilentServers, connect_udp};
 use crate::stats::Stats;
 use dns::{ForwardedQuery, ResponseCache, Transport, is_conclusive};
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::fs;
@@ -26,7 +27,9 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a nameserver's answer is still used. C libraries wait that long.
 const LATE_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a later nameserver's denial of a name waits for a silent one, which may be the only one to know that name.
-const DENIAL_DELAY: Duration = Duration::from_millis(100);
+const DENIAL_DELAY: Duration = Duration::from_millis(300);
+/// Limits the sockets that wait for a silent nameserver after the client has had its response.
+const LATE_QUERIES_MAX: usize = 64;
 const QUERIES_MAX: usize = 512;
 const QUERIES_PER_CLIENT_MAX: usize = 128;
 /// Limits for prepared queries that fail over through the servers, which may take seconds.
@@ -62,6 +65,8 @@ pub enum Forwarded {
     Pending(PendingForward),
 }
 
+type Answer = BoxFuture<'static, Option<Vec<u8>>>;
+
 struct Cache {
     responses: ResponseCache,
     started_at: Instant,
@@ -71,6 +76,7 @@ struct Cache {
     /// The machine's own, and when they were read.
     own: Option<(Vec<SocketAddr>, Instant)>,
     silent: SilentServers,
+    late_queries: Arc<Semaphore>,
     hits: u64,
     misses: u64,
 }
@@ -80,7 +86,7 @@ impl Cache {
         self.recursors.contains(&server) || self.consul.contains(&server)
     }
 
-    /// The nameservers to ask. Forgets all responses if they have changed.
+    /// The nameservers to ask. Forgets all responses if they have changed, or if one that was passed over has returned.
     fn follow(&mut self, upstream: Upstream<'_>, read_own: fn() -> Vec<SocketAddr>) -> &[SocketAddr] {
         let (known, current) = match upstream {
             Upstream::Consul(servers) => (&mut self.consul, servers),
@@ -90,7 +96,7 @@ impl Cache {
             }
             Upstream::Recursors(servers) => (&mut self.recursors, servers),
         };
-        if known != current {
+        if self.silent.take_returned() || known != current {
             *known = current.to_vec();
             self.responses.clear();
         }
@@ -136,6 +142,7 @@ impl Forwarder {
             consul: Vec::new(),
             own: None,
             silent: SilentServers::default(),
+            late_queries: Arc::new(Semaphore::new(LATE_QUERIES_MAX)),
             hits: 0,
             misses: 0,
         };
@@ -211,16 +218,20 @@ impl PendingForward {
         let mut refusal = None;
         loop {
             let asked = unasked.next();
-            pending.extend(asked.map(|server| self.ask(server, transport, id)));
+            pending.extend(asked.map(|server| self.ask(server, transport, id, silent.clone())));
             if unasked.len() > 0 && asked.is_some_and(|server| silent.contains(server)) {
                 has_silent = true;
                 continue;
             }
             tokio::select! {
                 finished = pending.next() => match finished {
-                    Some(Some(denial)) if has_silent && is_conclusive(&denial) && !has_records(&denial) => {
-                        let other = timeout(DENIAL_DELAY, pending.next()).await.ok().flatten().flatten();
-                        return other.filter(|other| has_records(other)).or(Some(denial));
+                    Some(Some(response)) if has_silent && is_conclusive(&response) => {
+                        let mut other = None;
+                        if !has_records(&response) {
+                            other = timeout(DENIAL_DELAY, pending.next()).await.ok().flatten().flatten();
+                        }
+                        self.listen_further(pending);
+                        return other.filter(|other| has_records(other)).or(Some(response));
                     }
                     Some(Some(response)) if is_conclusive(&response) => return Some(response),
                     Some(response) => refusal = response.or(refusal),
@@ -236,19 +247,29 @@ impl PendingForward {
         }
     }
 
-    async fn ask(&self, server: SocketAddr, transport: Transport, id: u16) -> Option<Vec<u8>> {
-        let exchange = async {
-            match transport {
-                Transport::Udp => query_udp(&self.query, id, server).await,
-                Transport::Tcp => query_tcp(&self.query, id, server).await,
+    /// Keeps the unanswered queries open for a while, because an answer that comes too late still ends a silence.
+    fn listen_further(&self, pending: FuturesUnordered<Answer>) {
+        let Ok(permit) = Arc::clone(&self.cache.lock().late_queries).try_acquire_owned() else { return };
+        tokio::spawn(timeout(UPSTREAM_TIMEOUT, async move {
+            pending.count().await;
+            drop(permit);
+        }));
+    }
+
+    fn ask(&self, server: SocketAddr, transport: Transport, id: u16, silent: SilentServers) -> Answer {
+        let query = self.query.clone();
+        let limit = self.timeout.max(LATE_ANSWER_TIMEOUT);
+        Box::pin(async move {
+            let response = match transport {
+                Transport::Udp => timeout(limit, query_udp(&query, id, server)).await,
+                Transport::Tcp => timeout(limit, query_tcp(&query, id, server)).await,
+            };
+            let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            if response.is_ok() {
+                silent.on_answer(server);
             }
-        };
-        let response = timeout(self.timeout.max(LATE_ANSWER_TIMEOUT), exchange).await;
-        let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        if response.is_ok() {
-            self.cache.lock().silent.on_answer(server);
-        }
-        response.inspect_err(|error| tracing::debug!(%server, %error, "failed to query a nameserver")).ok()
+            response.inspect_err(|error| tracing::debug!(%server, %error, "failed to query a nameserver")).ok()
+        })
     }
 }
 

@@ -18,31 +18,61 @@ const MISSES_MAX: u32 = 4;
 /// The time between two probes: of a suspect, and of a silent nameserver.
 const SUSPECT_INTERVAL: Duration = Duration::from_millis(200);
 const SILENT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an answer to a query outweighs missed probes. A forwarder without its uplink answers no probe, but still has its
+/// own zones.
+const ANSWER_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// The nameservers that are being probed, and the probes that each has missed since its last answer. Clones share them.
+/// Clones share their state.
 #[derive(Clone, Default)]
-pub struct SilentServers(Arc<Mutex<BTreeMap<SocketAddr, u32>>>);
+pub struct SilentServers(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    probed: BTreeMap<SocketAddr, Probed>,
+    has_returned: bool,
+}
+
+#[derive(Default)]
+struct Probed {
+    misses: u32,
+    answered_at: Option<Instant>,
+}
+
+impl Probed {
+    fn is_silent(&self) -> bool {
+        self.misses >= MISSES_MAX && self.answered_at.is_none_or(|at| at.elapsed() > ANSWER_LIFETIME)
+    }
+}
 
 impl SilentServers {
     pub fn contains(&self, server: SocketAddr) -> bool {
-        self.0.lock().get(&server).is_some_and(|misses| *misses >= MISSES_MAX)
+        self.0.lock().probed.get(&server).is_some_and(Probed::is_silent)
     }
 
-    /// A forwarder without its uplink answers no probe, but still has its own zones.
+    /// Whether a silent nameserver has answered since the last call.
+    pub fn take_returned(&self) -> bool {
+        std::mem::take(&mut self.0.lock().has_returned)
+    }
+
     pub fn on_answer(&self, server: SocketAddr) {
-        if let Some(misses) = self.0.lock().get_mut(&server) {
-            *misses = 0;
+        let mut state = self.0.lock();
+        let Some(probed) = state.probed.get_mut(&server) else { return };
+        let was_silent = probed.is_silent();
+        probed.answered_at = Some(Instant::now());
+        if was_silent {
+            tracing::info!(%server, "a silent nameserver answers again");
+            state.has_returned = true;
         }
     }
 
     /// Probes the server until it answers, or until it is no longer `in_use`.
     pub fn suspect(&self, server: SocketAddr, in_use: impl Fn() -> bool + Send + 'static) {
-        let mut probed = self.0.lock();
-        if probed.contains_key(&server) {
+        let mut state = self.0.lock();
+        if state.probed.contains_key(&server) {
             return;
         }
-        probed.insert(server, 0);
-        drop(probed);
+        state.probed.insert(server, Probed::default());
+        drop(state);
         let suspect = Suspect { all: self.clone(), server };
         tokio::spawn(async move {
             if let Err(error) = suspect.probe(in_use).await {
@@ -68,19 +98,17 @@ impl Suspect {
             if socket.send(&PROBE).await.is_ok()
                 && matches!(timeout_at(deadline, socket.recv(&mut [0])).await, Ok(Ok(_)))
             {
-                if misses >= MISSES_MAX {
-                    tracing::info!(%server, "a silent nameserver answers again");
-                }
+                self.all.on_answer(server);
                 break;
             }
             // An ICMP error ends the wait early.
             sleep_until(deadline).await;
-            if let Some(counted) = self.all.0.lock().get_mut(&server) {
-                *counted = counted.saturating_add(1);
-                if misses < MISSES_MAX && *counted == MISSES_MAX {
+            misses = misses.saturating_add(1);
+            if let Some(probed) = self.all.0.lock().probed.get_mut(&server) {
+                probed.misses = misses;
+                if misses == MISSES_MAX && probed.is_silent() {
                     tracing::warn!(%server, "a nameserver does not answer; no longer waiting for it");
                 }
-                misses = misses.max(*counted);
             }
         }
         Ok(())
@@ -89,7 +117,7 @@ impl Suspect {
 
 impl Drop for Suspect {
     fn drop(&mut self) {
-        self.all.0.lock().remove(&self.server);
+        self.all.0.lock().probed.remove(&self.server);
     }
 }
 

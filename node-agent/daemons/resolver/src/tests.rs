@@ -327,7 +327,6 @@ async fn a_slow_nameserver_is_still_heard_after_the_next_one_has_been_asked() {
 async fn a_nameserver_that_answers_only_its_own_zone_is_still_asked() {
     let internal = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
     let mut state = Arc::into_inner(resolver_state()).expect("nobody else has it");
-    state.upstream_timeout = Some(Duration::from_millis(20));
     state.recursors = [vec![internal.local_addr().expect("an address")], mock_nameservers()].concat();
     let (_newest, watch) = watch::channel(Some(Arc::new(state)));
     let responder = Responder::new(watch, Forwarder::new(Vec::new), Path::new(""));
@@ -342,15 +341,23 @@ async fn a_nameserver_that_answers_only_its_own_zone_is_still_asked() {
     for _ in 0..6 {
         internal.recv_from(&mut buffer).await.expect("receives");
     }
-    tokio::spawn(async move {
-        while let Ok((length, client)) = internal.recv_from(&mut buffer).await {
-            let mut response = Message::from_vec(&buffer[..length]).expect("decodes").into_response();
+    let mut answer_after = async |delay| loop {
+        let (length, client) = internal.recv_from(&mut buffer).await.expect("receives");
+        let mut response = Message::from_vec(&buffer[..length]).expect("decodes").into_response();
+        if !response.queries[0].name().is_root() {
             let data = RData::A(std::net::Ipv4Addr::new(192, 0, 2, 1).into());
             response.answers.push(Record::from_rdata(response.queries[0].name().clone(), 60, data));
-            internal.send_to(&response.to_vec().expect("encodes"), client).await.expect("sends");
+            tokio::time::sleep(delay).await;
+            break internal.send_to(&response.to_vec().expect("encodes"), client).await.expect("sends");
         }
-    });
-    assert_eq!(ask("nobody.corp.").await, ResponseCode::NoError);
+    };
+
+    // Its first answer is too late for the client, but from then on it gets its time.
+    assert_eq!(ask("nobody.corp.").await, ResponseCode::NXDomain);
+    answer_after(Duration::ZERO).await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    let (code, _) = tokio::join!(ask("nobody.corp."), answer_after(Duration::from_millis(400)));
+    assert_eq!(code, ResponseCode::NoError);
 }
 
 #[tokio::test]
