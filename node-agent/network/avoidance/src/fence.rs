@@ -59,8 +59,8 @@ pub struct Fencer {
     ticks: u32,
     /// A generation, and for how many ticks of a session it has been known.
     settling: (u64, u32),
-    /// For how many ticks the nodes that were away have been ready.
-    returning: BTreeMap<NodeId, u32>,
+    /// The generation at which each node that was away became ready, and the ticks since then.
+    returning: BTreeMap<NodeId, (u64, u32)>,
     has_changed: bool,
     /// The generations that all nodes are being asked for, each with its age in ticks.
     roll_calls: BTreeMap<u64, u32>,
@@ -140,7 +140,7 @@ impl Fencer {
             match change.new.map(|node| node.status) {
                 None => _ = self.history.away.remove(&id),
                 Some(NodeStatus::Ready) if self.history.away.contains_key(&id) => {
-                    _ = self.returning.insert(change.id, 0)
+                    _ = self.returning.insert(change.id, (self.generation, 0))
                 }
                 Some(NodeStatus::Ready | NodeStatus::Initializing) => {}
                 Some(NodeStatus::Suspect | NodeStatus::Disconnected | NodeStatus::Down) => {
@@ -182,12 +182,13 @@ impl Fencer {
     }
 
     fn settle(&mut self) {
-        for ticks in self.returning.values_mut() {
+        for (_, ticks) in self.returning.values_mut() {
             *ticks += 1;
         }
-        for (id, _) in self.returning.extract_if(.., |_, ticks| *ticks >= RETURN_TICKS) {
-            self.history.away.remove(&id.to_string());
-            self.history.confirmed.insert(id.to_string(), self.generation);
+        for (id, (at_return, _)) in self.returning.extract_if(.., |_, (_, ticks)| *ticks >= RETURN_TICKS) {
+            // It may have been cut off again since its return, unnoticed so far.
+            let reported = self.history.away.remove(&id.to_string()).unwrap_or(0);
+            self.history.confirmed.insert(id.to_string(), at_return.max(reported));
             self.has_changed = true;
         }
 

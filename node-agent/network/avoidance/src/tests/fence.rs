@@ -89,6 +89,28 @@ fn a_new_node_fences_its_block_only_from_those_that_are_away_already() {
 }
 
 #[test]
+fn a_node_that_is_cut_off_again_just_after_its_return_stays_fenced() {
+    let mut routing = routing(2, []);
+    let mut fencer = Fencer::new(node(0).id, Some(History::default()));
+    let steps = [
+        (NodeStatus::Suspect, 1, 10),
+        (NodeStatus::Ready, 1, 50),
+        (NodeStatus::Ready, 2, 70),
+        (NodeStatus::Suspect, 2, 200),
+    ];
+    for (status, owner, ticks) in steps {
+        routing.generation.0 += 1;
+        routing.nodes.insert(Arc::new(RoutedNode { status, ..node(1) }));
+        let listed = Instance { service: format!("s{owner}"), alloc_id: AllocId::from_random(owner), ..instance(0) };
+        fencer.on_routing(&routing, [Arc::new(listed)].iter());
+        for _ in 0..ticks {
+            fencer.on_tick(true);
+        }
+        assert_eq!(is_refused(&fencer, 1, 8080), owner == 2);
+    }
+}
+
+#[test]
 fn a_silent_node_is_fenced_from_a_static_port_before_the_servers_miss_it() {
     let mut routing = routing(3, []);
     let mut fencer = Fencer::new(node(0).id, Some(History::default()));
