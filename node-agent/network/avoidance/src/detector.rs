@@ -53,7 +53,12 @@ impl Detector {
     pub fn verdicts(&self) -> Verdicts {
         let mut verdicts = Verdicts::new();
         verdicts.extend(self.instances.verdicts());
-        verdicts.extend(self.reports.verdicts());
+        for (key, reported) in self.reports.verdicts() {
+            let cause = verdicts.entry(key).or_insert(reported);
+            if reported != Cause::Restarting || *cause == Cause::Probation {
+                *cause = reported;
+            }
+        }
         verdicts.extend(self.silent.1.iter().map(|key| (key.clone(), Cause::NodeSilent)));
         verdicts
     }
@@ -142,7 +147,7 @@ impl Detector {
         for instance in context.routing.services.values().flat_map(|service| &service.instances) {
             let Some(syns) = attempts.get(&SocketAddr::new(instance.address, instance.port)) else { continue };
             let key = InstanceKey::of(instance);
-            if instance.is_active() && !self.reports.has_verdict(&key) {
+            if instance.is_active() && !self.reports.is_conclusive(&key) {
                 self.instances.suspect(context, instance, *syns);
                 suspects.push(key);
             }

@@ -80,8 +80,13 @@ impl Instances {
         });
     }
 
-    /// Has the instance examined.
+    /// Has the instance examined, if it could be avoided or there are SYNs to account for. In the mesh, a probe takes a place in
+    /// its accept queue.
     pub fn suspect(&mut self, context: &Context, instance: &Arc<Instance>, lost_syns: u64) {
+        let is_alone = context.routing.services.get(&instance.service).is_some_and(|all| all.instances.len() == 1);
+        if is_alone && lost_syns == 0 {
+            return;
+        }
         if let Some(suspect) = self.entry(context, instance) {
             suspect.is_pending |= suspect.examination.is_none();
             suspect.lost_syns += lost_syns;

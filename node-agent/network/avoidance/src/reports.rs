@@ -62,6 +62,13 @@ impl Reports {
         self.own.contains_key(key) || self.of_peers.contains_key(key)
     }
 
+    /// Whether a probe can add nothing. An instance that is restarting may or may not serve.
+    pub fn is_conclusive(&self, key: &InstanceKey) -> bool {
+        let own = self.own.get(key).map(|failure| failure.cause);
+        let of_peer = self.of_peers.get(key).map(|report| report.cause);
+        own.or(of_peer).is_some_and(|cause| cause != Cause::Restarting)
+    }
+
     /// Takes over an earlier agent's report, until the next answer.
     pub fn restore(&mut self, context: &Context, key: InstanceKey, cause: Cause) {
         self.of_peers.insert(key, Report { cause, asked_at: context.now });

@@ -62,7 +62,8 @@ impl Cause {
         match self {
             Self::Restarting | Self::Probation => Failing::Leaving,
             Self::CheckFailed => Failing::Check,
-            Self::Stopped | Self::Refused | Self::Unanswered | Self::NodeSilent => Failing::Gone,
+            Self::Stopped | Self::Refused | Self::Unanswered => Failing::Gone,
+            Self::NodeSilent => Failing::CutOff,
         }
     }
 }
@@ -105,7 +106,7 @@ fn without_failing(service: &RoutedService, verdicts: &Verdicts) -> RoutedServic
         match failing {
             _ if rank(Some(failing)) <= best => {}
             Failing::Leaving => instance.draining = true,
-            Failing::Check | Failing::Gone => instance.health = Health::Critical,
+            Failing::Check | Failing::Gone | Failing::CutOff => instance.health = Health::Critical,
         }
     }
     applied
@@ -117,6 +118,6 @@ fn rank(failing: Option<Failing>) -> u8 {
         None => 0,
         Some(Failing::Leaving) => 1,
         Some(Failing::Check) => 2,
-        Some(Failing::Gone) => 3,
+        Some(Failing::Gone | Failing::CutOff) => 3,
     }
 }

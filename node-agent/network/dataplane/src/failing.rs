@@ -11,14 +11,16 @@ pub enum Failing {
     /// It may still serve the clients that it has.
     Leaving,
     Check,
-    /// It has stopped, or cannot be reached.
+    /// It has stopped, or does not accept connections.
     Gone,
+    /// Its node does not answer through the tunnel.
+    CutOff,
 }
 
 impl Failing {
     pub fn of(instance: &Instance) -> Option<Self> {
         let mark = instance.meta.get(KEY)?;
-        [Self::Leaving, Self::Check, Self::Gone].into_iter().find(|failing| failing.as_str() == mark)
+        [Self::Leaving, Self::Check, Self::Gone, Self::CutOff].into_iter().find(|failing| failing.as_str() == mark)
     }
 
     pub fn mark(self, instance: &mut Instance) {
@@ -30,6 +32,7 @@ impl Failing {
             Self::Leaving => "leaving",
             Self::Check => "check",
             Self::Gone => "gone",
+            Self::CutOff => "cut off",
         }
     }
 }

@@ -62,18 +62,19 @@ impl HealthSource {
 
     pub fn current(&mut self) -> LocalHealth {
         let reports = Arc::clone(&self.reports.borrow_and_update());
+        let registered = self.registered.borrow_and_update().clone();
+        let is_node_critical = registered.checks.iter().any(|check| check.health == Health::Critical);
         let mut health = LocalHealth::default();
         health
             .present
             .extend(reports.values().filter(|report| !report.client.is_terminal()).map(|report| report.alloc_id));
         for definition in self.definitions.borrow_and_update().iter() {
-            if let Some(cause) = reports.get(&definition.key.alloc).and_then(|report| definition.failure(report)) {
+            let failure = reports.get(&definition.key.alloc).and_then(|report| definition.failure(report));
+            if let Some(cause) = failure.or(is_node_critical.then_some(Cause::CheckFailed)) {
                 health.failing.insert(definition.key.clone(), cause);
             }
         }
 
-        let registered = self.registered.borrow_and_update().clone();
-        let is_node_critical = registered.checks.iter().any(|check| check.health == Health::Critical);
         for service in registered.services.values() {
             let alloc = service.instance_id();
             health.present.insert(alloc);

@@ -158,9 +158,28 @@ impl IngressState {
         let mut tags = service.instances.iter().flat_map(|instance| &instance.tags);
         let has_route = tags.any(|tag| route_tags::tag::Tag::parse(tag).is_some());
         let is_published = has_route && service.standby().is_none();
-        let ports = if is_published { self.ports(&healthy) } else { Vec::new() };
         let is_failing = healthy.iter().all(|instance| Failing::of(instance).is_some());
-        Some(ServiceHealth { has_healthy_instance, probes: self.probes(&healthy), ports, is_failing, is_published })
+        let (probes, ports) = match self.broken_tunnels(name, &healthy) {
+            Some(tunnels) => (tunnels, Vec::new()),
+            None if is_published => (self.probes(&healthy), self.ports(&healthy)),
+            None => (self.probes(&healthy), Vec::new()),
+        };
+        Some(ServiceHealth { has_healthy_instance, probes, ports, is_failing, is_published })
+    }
+
+    /// Closed ports at the far ends of the tunnels, if all instances are cut off. A kernel port needs the tunnel also for an
+    /// instance in the host's network, which a probe of its own port would reach without.
+    fn broken_tunnels(&self, service: &str, healthy: &[&Instance]) -> Option<Vec<SocketAddr>> {
+        let mut ends = Vec::new();
+        for instance in healthy {
+            if Failing::of(instance) != Some(Failing::CutOff) || !self.has_kernel_port(service, instance) {
+                return None;
+            }
+            let node = self.routing.nodes.get(instance.node_id)?;
+            ends.push(SocketAddr::new(model::overlay_address(&node.blocks)?, TUNNEL_PORT));
+        }
+        ends.truncate(PROBES_MAX);
+        Some(ends)
     }
 
     /// The ports of a few instances, this node's first. Empty if some instance may serve without accepting TCP from here.

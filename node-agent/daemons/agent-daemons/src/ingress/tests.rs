@@ -70,9 +70,23 @@ fn services_without_http_routes_have_a_health_too() {
         Instance { health: Health::Critical, ..by_port(2, 2) },
         Instance { draining: true, ..by_port(3, 3) },
     ]);
-    assert_eq!(sick.update_from(&healthy).unwrap().health["web"], Some(ingress::ServiceHealth::default()));
+    let down = ingress::ServiceHealth { is_failing: true, is_published: true, ..Default::default() };
+    assert_eq!(sick.update_from(&healthy).unwrap().health["web"], Some(down));
     let removed = IngressState { routing: RoutingSnapshot::default(), ..sick.clone() };
     assert_eq!(removed.update_from(&sick).unwrap().health["web"], None);
+}
+
+#[test]
+fn a_kernel_port_is_probed_through_the_tunnel_to_a_node_that_is_cut_off() {
+    let tags = vec!["urlprefix-:80 proto=tcp".to_owned()];
+    let mut in_host = Instance { tags, network: model::InstanceNetwork::Host, ..instance(2, 2) };
+    dataplane::Failing::CutOff.mark(&mut in_host);
+    let blocks = vec!["10.64.9.0/26".parse().unwrap()];
+    let node = model::RoutedNode { id: in_host.node_id, blocks, ..fixtures::routed_node() };
+    let mut state = ingress_state([in_host]);
+    state.routing.nodes = [Arc::new(node)].into();
+    let health = state.health("web").unwrap();
+    assert_eq!((health.probes, health.ports), (vec!["10.64.9.1:6081".parse().unwrap()], Vec::new()));
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn gone_udp_instances(service: Option<&RoutedService>) -> BTreeSet<SocketAddrV4>
     let mut gone = BTreeSet::new();
     for instance in service.iter().flat_map(|service| &service.instances).filter(|instance| !instance.is_active()) {
         if let Instance { address: IpAddr::V4(address), port, tags, .. } = &**instance
-            && Failing::of(instance) == Some(Failing::Gone)
+            && matches!(Failing::of(instance), Some(Failing::Gone | Failing::CutOff))
             && tags.iter().any(|tag| dataplane::tags::enables_udp(tag))
         {
             gone.insert(SocketAddrV4::new(*address, *port));

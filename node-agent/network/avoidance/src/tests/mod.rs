@@ -40,6 +40,22 @@ fn all_nodes_follow_the_owners_report_and_a_probe_brings_the_instance_back() {
 }
 
 #[test]
+fn among_restarting_instances_one_that_refuses_is_avoided() {
+    let mut world = World::new(3, 1);
+    for number in 0..3 {
+        world.report(number, Some(Cause::Restarting));
+    }
+    world.run(100);
+    world.machines[1].program = Program::Closed;
+    world.machines[0].detector.on_tick([((instance(1).address, 8080).into(), 1)].into());
+    world.run(500);
+    let detector = &world.machines[0].detector;
+    let applied = apply(detector.routing(), &detector.verdicts());
+    let active: Vec<_> = applied.services["web"].instances.iter().map(|one| one.is_active()).collect();
+    assert_eq!(active, [true, false, true]);
+}
+
+#[test]
 fn a_stale_node_follows_the_successor_at_a_host_port() {
     let mut world = World::new(3, 1);
     let successor = Instance { network: model::InstanceNetwork::Host, ..instance(1) };
@@ -197,6 +213,18 @@ fn a_service_without_tcp_is_not_blamed_and_probes_end_with_its_clients() {
     world.machines[0].packets_sent = 0;
     world.run(4000);
     assert_eq!(world.machines[0].packets_sent, 20, "two neighbours, every 400 ms");
+}
+
+#[test]
+fn a_lone_instance_is_not_probed_for_its_callers() {
+    let address = (instance(1).address, 8080).into();
+    for count in [1, 2] {
+        let mut detector = crate::Detector::new(node(0).id, 7);
+        detector.on_routing(routing(3, (1..=count).map(instance)));
+        detector.on_tick([(address, 0)].into());
+        let is_probe = |action: &crate::Action| matches!(action, crate::Action::Connect(to) if *to == address);
+        assert_eq!(detector.take_actions().iter().any(is_probe), count > 1);
+    }
 }
 
 #[test]

@@ -30,11 +30,12 @@ impl SessionStatus {
         Self { servers, disconnected_at: Some(now()), ..Self::default() }
     }
 
-    /// A message for the operator while there is no session.
+    /// A message for the operator while there is no session. An agent that has had none knows only its own start.
     pub fn notice(&self) -> Option<String> {
         let since = since(self.disconnected_at?);
         let cause = self.last_error.as_deref().unwrap_or("none has accepted it yet");
-        Some(format!("this node has had no server {since}, so it misses changes to jobs and routes: {cause}"))
+        let bound = if self.seen_from.is_none() { " or longer" } else { "" };
+        Some(format!("this node has had no server {since}{bound}, so it misses changes to jobs and routes: {cause}"))
     }
 
     /// Waits, for a limited time, until a server has accepted this node or an attempt has failed.
