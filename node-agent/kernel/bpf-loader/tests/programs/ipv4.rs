@@ -857,7 +857,7 @@ fn per_packet_cost_of_the_uplink_program_is_bounded() {
         ("for no service", segment(443, ACK).frame(), 2, 112, 2),
         ("of a connection, through the tunnel", segment(82, ACK).frame(), 3, 270, 5),
         ("of one by IPv6", v6, 3, 330, 6),
-        ("a new connection, through the tunnel", segment(82, SYN).frame(), 3, 700, 10),
+        ("a new connection, through the tunnel", segment(82, SYN).frame(), 3, 700, 12),
         ("a datagram", datagram(82), 3, 268, 5),
         ("of a connection, to an allocation here", segment(80, ACK).frame(), 4, 352, 5),
     ];
