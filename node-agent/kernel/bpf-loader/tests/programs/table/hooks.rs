@@ -2,6 +2,7 @@
 
 use super::ipv6::{counterpart, others_ipv6, services_ipv6};
 use super::*;
+use crate::common::netns::Netns;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
@@ -67,8 +68,14 @@ fn run_tc(table: &mut Table, frame: &[u8], has_sum: bool) -> std::io::Result<(u3
 #[test]
 #[ignore = "needs ebpf, ip"]
 fn xdp_and_tc_make_the_same_of_generated_frames() {
-    let mut xdp = Table::of(services_ipv6());
-    let mut tc = Table::of(services_ipv6());
+    let xdp = Table::of(services_ipv6());
+    let tc = Table::of(services_ipv6());
+
+    // Away from the machine's routes, because only TC can wait for a gateway that is not resolved.
+    Netns::new().within(|| compare(xdp, tc));
+}
+
+fn compare(mut xdp: Table, mut tc: Table) {
     let program = tc.datapath.tc_ingress_program().unwrap().fd().unwrap().try_clone().unwrap();
     let strategy = damaged(seeds());
     let mut runner = TestRunner::deterministic();
