@@ -138,7 +138,7 @@ mod tests {
         let first = socket.local_addr().unwrap();
         let silent = SilentServers::default();
         silent.suspect(first, || true);
-        assert!(!silent.contains(first), "a suspicion is no verdict");
+        assert!(!silent.contains(first), "it has not missed any probe yet");
 
         for _ in 0..MISSES_MAX {
             socket.recv_from(&mut [0; 64]).await.unwrap();

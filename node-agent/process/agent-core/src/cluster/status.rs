@@ -25,7 +25,7 @@ pub struct SessionStatus {
 }
 
 impl SessionStatus {
-    /// Of an agent that has not dialled yet.
+    /// Returns the status of an agent that has not tried to connect yet.
     pub fn at_start(servers: Vec<SocketAddr>) -> Self {
         Self { servers, disconnected_at: Some(now()), ..Self::default() }
     }
