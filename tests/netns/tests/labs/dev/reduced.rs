@@ -40,9 +40,11 @@ job "cache" {
 
 /// Checks all that the reduced mode promises while the example runs. `cause` is part of the reason that it gives.
 fn check_example(local: &Local, dev: &Running, cause: &str) -> Result<()> {
-    // The server rightly warns if the machine has a network in the cluster's address range, as Podman's bridge is.
+    // These warnings are about the machine, and true: Podman's bridge is in the cluster's address range, and compilers
+    // beside the tests keep all cores busy.
     let printed = dev.output();
-    let lines: Vec<&str> = printed.lines().filter(|line| !line.contains("overlaps a local network")).collect();
+    let is_about_machine = |line: &str| line.contains("overlaps a local network") || line.contains(" CPU time ");
+    let lines: Vec<&str> = printed.lines().filter(|line| !is_about_machine(line)).collect();
     let output = lines.join("\n");
     let notice: Vec<&str> = output.lines().take_while(|line| !line.contains("HTTP on")).collect();
     ensure!(notice.len() == 2, "expected two lines before the addresses:\n{output}");
