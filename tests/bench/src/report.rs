@@ -128,9 +128,11 @@ pub(crate) fn row_text(row: &Row) -> String {
     let mut lines = vec![head];
     if !row.baselines.is_empty() || !row.references.is_empty() || row.subject.cpu_us().is_some() {
         lines.extend([&row.subject].into_iter().chain(&row.baselines).map(series_text));
-        let ratio = |series: &Series| row.subject.value() / series.value();
-        lines
-            .extend(row.references.iter().map(|series| format!("{}  ratio {:.2}", series_text(series), ratio(series))));
+        let ratio = |series: &Series| match row.subject.value() / series.value() {
+            ratio if ratio.is_finite() => format!("  ratio {ratio:.2}"),
+            _ => String::new(),
+        };
+        lines.extend(row.references.iter().map(|series| format!("{}{}", series_text(series), ratio(series))));
     }
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
 }
