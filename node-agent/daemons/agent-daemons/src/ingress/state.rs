@@ -164,7 +164,8 @@ impl IngressState {
             None if is_published => (self.probes(&healthy), self.ports(&healthy)),
             None => (self.probes(&healthy), Vec::new()),
         };
-        Some(ServiceHealth { has_healthy_instance, probes, ports, is_failing, is_published })
+        let bypasses_proxy = self.may_lack_keys() && healthy.iter().any(|one| self.has_kernel_port(name, one));
+        Some(ServiceHealth { has_healthy_instance, probes, ports, is_failing, is_published, bypasses_proxy })
     }
 
     /// Closed ports at the far ends of the tunnels, if all instances are cut off. A kernel port needs the tunnel also for an
@@ -200,10 +201,13 @@ impl IngressState {
 
     /// Whether a TCP connection from the ingress tells if this tag's route works.
     fn can_probe(&self, tag: &str) -> bool {
-        // Kernel ports do not need the mesh proxy, which may have no keys after a start without servers.
-        let may_lack_keys = self.is_restored && self.routing.mesh.policy.is_active();
         let Some(route) = route_tags::tag::Tag::parse(tag) else { return false };
-        route.is_for_ingress() || !may_lack_keys && !dataplane::tags::enables_udp(tag)
+        route.is_for_ingress() || !self.may_lack_keys() && !dataplane::tags::enables_udp(tag)
+    }
+
+    /// The mesh proxy may have no keys after a start without servers. Kernel ports do not need it.
+    fn may_lack_keys(&self) -> bool {
+        self.is_restored && self.routing.mesh.policy.is_active()
     }
 
     fn has_kernel_port(&self, service: &str, instance: &Instance) -> bool {

@@ -29,6 +29,9 @@ pub struct ServiceHealth {
     /// Whether it has an HTTP route or a kernel port, and is not scaled to zero.
     #[serde(default)]
     pub is_published: bool,
+    /// It has a kernel port, which works without the mesh proxy, and that may lack its keys. `ports` go through the proxy.
+    #[serde(default)]
+    pub bypasses_proxy: bool,
 }
 
 /// Whether the routes still follow the instances and their checks. They do not without an agent or a server.
@@ -82,6 +85,11 @@ pub enum Unhealthy {
 
 impl ServiceHealth {
     pub fn check(&self, freshness: Freshness) -> Result<HealthCheck, Unhealthy> {
+        // The agent runs in that case, and sets `is_failing` by probes of its own.
+        self.check_routes(if self.bypasses_proxy { Freshness::Current } else { freshness })
+    }
+
+    fn check_routes(&self, freshness: Freshness) -> Result<HealthCheck, Unhealthy> {
         if !self.has_healthy_instance {
             return Err(Unhealthy::NoHealthyInstance);
         }
@@ -107,15 +115,21 @@ impl HealthCheck {
     ) -> Result<Self, Unhealthy> {
         let mut probes = Vec::new();
         let mut has_down = false;
+        let mut without_proxy = None;
         for service in services.filter(|service| service.is_published) {
-            match service.check(freshness) {
+            match service.check_routes(freshness) {
                 Ok(check) if freshness == Freshness::Current && !service.is_failing => {
                     return Ok(Self { probes: Vec::new(), ..check });
                 }
+                Ok(check) if service.bypasses_proxy && service.ports.is_empty() => without_proxy = Some(check),
                 Ok(check) if check.probes.is_empty() => return Ok(check),
                 Ok(check) => probes.extend(check.probes),
                 Err(_) => has_down = true,
             }
+        }
+        // A kernel port must not hide that no HTTP route works.
+        if let Some(check) = without_proxy.filter(|_| probes.is_empty()) {
+            return Ok(check);
         }
         match freshness {
             Freshness::Current => Ok(Self { probes, failure: Unhealthy::NoRouteWorks }),
@@ -153,5 +167,26 @@ impl Probe {
             },
             Self::Listener(address) => probe_port(address, PROBE_TIMEOUT).await.unwrap_or(false),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_keys_the_node_is_judged_by_http_routes_and_a_kernel_port_by_its_path() {
+        let kernel_port = ServiceHealth {
+            has_healthy_instance: true,
+            is_published: true,
+            bypasses_proxy: true,
+            probes: vec!["10.64.0.2:6081".parse().unwrap()],
+            ..ServiceHealth::default()
+        };
+        let both = ServiceHealth { ports: vec!["10.64.0.2:80".parse().unwrap()], ..kernel_port.clone() };
+        let of_node = |services: &[ServiceHealth]| HealthCheck::of_node(services.iter(), Freshness::Stale).unwrap();
+        assert!(matches!(both.check(Freshness::Stale).unwrap().probes[..], [Probe::Path(_)]));
+        assert!(matches!(of_node(&[kernel_port.clone(), both]).probes[..], [Probe::Listener(_)]));
+        assert!(matches!(of_node(&[kernel_port]).probes[..], [Probe::Path(_)]));
     }
 }
