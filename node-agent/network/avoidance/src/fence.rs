@@ -4,7 +4,7 @@
 //! retired after the generation that it is known to have. An address is forgotten once every node has a later one.
 //!
 //! The servers take seconds to notice a lost session. Where an address may be reused sooner, all nodes are asked at once, and
-//! those that do not answer are fenced for that time.
+//! those that do not answer are fenced for that time. An allocation starts only when that is done for its host ports.
 
 use crate::{Action, Body};
 use dataplane::Fences;
@@ -121,9 +121,39 @@ impl Fencer {
         }
         self.history.replace_listed(owners, self.generation);
 
+        self.call_roll(own.address);
+    }
+
+    /// Prepares for an allocation with these services to listen at a host port. Returns whether [`Self::fences`] keeps away
+    /// every node that may still route another service there. If not, ask again after a tick.
+    pub fn claim(&mut self, address: SocketAddrV4, services: &BTreeSet<String>) -> bool {
+        let is_other = |owner: &Owner| !services.contains(&owner.service);
+        // A registered service that is still listed may stand for this very allocation.
+        if self.history.listed.get(&address).into_iter().flatten().any(|one| is_other(one) && !one.is_registered) {
+            return false;
+        }
+        let mut newest = 0;
+        for (owner, generation) in self.history.retired.get_mut(&address).into_iter().flatten() {
+            if is_other(owner) {
+                // Its program has given up the port after all.
+                self.has_changed |= std::mem::take(&mut owner.is_registered);
+                newest = newest.max(*generation);
+            }
+        }
+        if newest == 0 || self.generation == 0 {
+            return newest == 0;
+        }
+        if newest <= self.called.max(self.history.settled) {
+            return true;
+        }
+        let ticks = *self.roll_calls.entry(newest).or_default();
+        ticks >= OVERDUE.start || self.behind(Some(newest)) == self.behind(None)
+    }
+
+    fn call_roll(&mut self, own_address: IpAddr) {
         // The roll call also serves a node that knew the new instance: it is not fenced when it loses its session.
         let contested = self.history.fenced_ports().filter(|(address, _)| {
-            let is_static = own.address == *address.ip() && !DYNAMIC_PORTS.contains(&address.port());
+            let is_static = own_address == *address.ip() && !DYNAMIC_PORTS.contains(&address.port());
             is_static || self.history.is_in_use(*address)
         });
         let newest = contested.map(|(_, generation)| generation).max().unwrap_or(0);

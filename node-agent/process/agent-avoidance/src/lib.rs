@@ -16,14 +16,14 @@ mod worker;
 
 pub use status::Avoidance;
 
-use agent_allocs::Allocs;
+use agent_allocs::{Allocs, PortClaim};
 use agent_core::cluster::SessionStatus;
 use agent_core::cluster::routing::SavedRouting;
 use agent_core::datapath::DataPath;
 use model::{Generation, Node, RegistrationSet, RoutingSnapshot};
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
@@ -38,6 +38,7 @@ pub struct Sources {
     pub session: watch::Receiver<SessionStatus>,
     pub data_path: Arc<dyn DataPath>,
     pub allocs: Allocs,
+    pub port_claims: mpsc::UnboundedReceiver<PortClaim>,
     pub registered: watch::Receiver<RegistrationSet>,
     /// A random number.
     pub secret: u64,

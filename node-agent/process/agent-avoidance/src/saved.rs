@@ -3,6 +3,7 @@
 use atomic_file::{Durability, PRIVATE};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,11 +14,18 @@ use tracing::Instrument;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-pub struct Saved<T>(watch::Sender<T>);
+/// The files that are behind their values.
+pub type Unsaved = watch::Sender<BTreeSet<PathBuf>>;
+
+pub struct Saved<T> {
+    value: watch::Sender<T>,
+    path: PathBuf,
+    unsaved: Unsaved,
+}
 
 impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> Saved<T> {
     /// Also returns the earlier agent's value, unless there is no file.
-    pub fn open(path: PathBuf, tasks: &mut JoinSet<()>) -> (Self, Option<T>) {
+    pub fn open(path: PathBuf, unsaved: &Unsaved, tasks: &mut JoinSet<()>) -> (Self, Option<T>) {
         let loaded = match load(&path) {
             Ok(value) => Some(value),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -27,14 +35,17 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync
             }
         };
         let (sender, receiver) = watch::channel(loaded.clone().unwrap_or_default());
-        tasks.spawn(save_on_change(path, receiver).in_current_span());
-        (Self(sender), loaded)
+        tasks.spawn(save_on_change(path.clone(), receiver, unsaved.clone()).in_current_span());
+        (Self { value: sender, path, unsaved: unsaved.clone() }, loaded)
     }
 
     /// Saves it in the background.
     pub fn set(&self, value: &T) {
-        if *self.0.borrow() != *value {
-            self.0.send_replace(value.clone());
+        if *self.value.borrow() != *value {
+            self.unsaved.send_modify(|unsaved| {
+                unsaved.insert(self.path.clone());
+                self.value.send_replace(value.clone());
+            });
         }
     }
 }
@@ -43,7 +54,7 @@ fn load<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 
-async fn save_on_change(path: PathBuf, mut value: watch::Receiver<impl Serialize>) {
+async fn save_on_change(path: PathBuf, mut value: watch::Receiver<impl Serialize>, unsaved: Unsaved) {
     let mut has_failed = false;
     while value.changed().await.is_ok() {
         let bytes = serde_json::to_vec(&*value.borrow_and_update());
@@ -51,6 +62,8 @@ async fn save_on_change(path: PathBuf, mut value: watch::Receiver<impl Serialize
         let saving =
             tokio::task::spawn_blocking(move || atomic_file::write(&file, &bytes?, PRIVATE, Durability::Intact));
         let saved = saving.await.map_err(io::Error::other).flatten();
+        // Nobody waits for a write that fails.
+        unsaved.send_if_modified(|unsaved| !value.has_changed().unwrap_or(false) && unsaved.remove(&path));
         if let Err(error) = &saved {
             if !has_failed {
                 tracing::warn!(%error, path = %path.display(), "failed to save a file for the next agent; will retry");

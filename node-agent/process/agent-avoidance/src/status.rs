@@ -1,5 +1,6 @@
 //! What the node avoids, why and since when: for the log, `meshctl route` and metrics.
 
+use crate::saved::Unsaved;
 use agent_core::util::clock::{now, since};
 use avoidance::{Cause, FailedConnections, InstanceKey, Verdicts};
 use model::{RoutingSnapshot, Timestamp};
@@ -8,13 +9,18 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Further instances have their reason only in their service's table.
 const NOTICES_MAX: usize = 10;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Clones share their state.
 #[derive(Clone, Default)]
-pub struct Avoidance(Arc<Mutex<State>>);
+pub struct Avoidance {
+    state: Arc<Mutex<State>>,
+    pub(crate) unsaved: Unsaved,
+}
 
 #[derive(Default)]
 struct State {
@@ -32,8 +38,16 @@ struct Failing {
 }
 
 impl Avoidance {
+    /// Waits until the next agent's files are written. On a busy disk they are seconds behind.
+    pub async fn flush(&self) {
+        let mut unsaved = self.unsaved.subscribe();
+        if tokio::time::timeout(FLUSH_TIMEOUT, unsaved.wait_for(|files| files.is_empty())).await.is_err() {
+            tracing::warn!("failed to save the history of this node's addresses: the disk does not answer");
+        }
+    }
+
     pub(crate) fn update(&self, verdicts: &Verdicts, routing: &RoutingSnapshot, effective: &RoutingSnapshot) {
-        let failing = &mut self.0.lock().failing;
+        let failing = &mut self.state.lock().failing;
         let mut before = std::mem::take(failing);
         for (key, cause) in verdicts {
             let Some(instance) = key.find_active(routing) else { continue };
@@ -59,7 +73,7 @@ impl Avoidance {
 
     pub(crate) fn add_failed(&self, failed: BTreeMap<InstanceKey, FailedConnections>) {
         for (key, FailedConnections { of_clients, of_probes }) in failed {
-            let mut state = self.0.lock();
+            let mut state = self.state.lock();
             let total = state.failed_connections.entry(key).or_default();
             total.of_clients += of_clients;
             total.of_probes += of_probes;
@@ -68,11 +82,11 @@ impl Avoidance {
 
     /// What has failed since the last call.
     pub fn take_failed_connections(&self) -> BTreeMap<InstanceKey, FailedConnections> {
-        std::mem::take(&mut self.0.lock().failed_connections)
+        std::mem::take(&mut self.state.lock().failed_connections)
     }
 
     pub fn add_to_report(&self, report: &mut RouteReport) {
-        let failing = &self.0.lock().failing;
+        let failing = &self.state.lock().failing;
         for (key, entry) in failing {
             let service = report.services.iter_mut().find(|service| service.name == key.service);
             let backends = service.into_iter().flat_map(|service| &mut service.backends);
@@ -91,7 +105,7 @@ impl Avoidance {
     }
 
     pub fn count(&self) -> usize {
-        self.0.lock().failing.values().filter(|entry| entry.is_avoided).count()
+        self.state.lock().failing.values().filter(|entry| entry.is_avoided).count()
     }
 }
 

@@ -50,10 +50,11 @@ pub async fn run(sources: Sources, effective: watch::Sender<Option<RoutingSnapsh
     let own = sources.node.borrow().id;
     let mut tasks = JoinSet::new();
     let health = HealthSource::start(&sources, &mut tasks).await;
-    let (saved_verdicts, earlier_verdicts) = Saved::open(sources.data_dir.join("failing.json"), &mut tasks);
+    let (saved_verdicts, earlier_verdicts) =
+        Saved::open(sources.data_dir.join("failing.json"), &status.unsaved, &mut tasks);
     let worker = Worker {
         detector: Detector::new(own, sources.secret),
-        fences: FenceKeeper::start(&sources, health.has_allocs(), &mut tasks),
+        fences: FenceKeeper::start(&sources, health.has_allocs(), &status.unsaved, &mut tasks),
         health,
         sockets: Sockets::new(own),
         attempts: None,
@@ -93,6 +94,7 @@ impl Worker {
                     self.on_received(received);
                     self.receive_waiting();
                 }
+                Some(claim) = self.sources.port_claims.recv() => self.fences.on_claim(claim),
                 _ = ticks.tick() => self.on_tick(),
             }
             let verdicts = self.detector.verdicts();

@@ -16,6 +16,7 @@ pub mod fs;
 pub mod host_volumes;
 mod log_shipping;
 mod manager;
+mod port_claims;
 mod runner;
 mod state_machine;
 pub mod task_files;
@@ -24,6 +25,7 @@ mod usage;
 pub use cleanup::kill::{control_directories, kill_tasks};
 pub use cores::Cores;
 pub use disk_migration::migrated_dirs_in;
+pub use port_claims::{PortClaim, PortClaims};
 pub use runner::{ActionResult, AllocAction, LaunchLimiter, TaskUsage};
 pub use usage::{CpuPercent, Usage};
 
@@ -78,6 +80,7 @@ pub struct AllocContext {
     pub container_disk_limits: bool,
     pub csi: Csi,
     pub volume_holds: host_volumes::VolumeHolds,
+    pub port_claims: PortClaims,
     pub cni: Cni,
     pub service_mesh: Arc<dyn MeshMembership>,
     pub task_api: TaskApi,

@@ -8,7 +8,7 @@ use netns::instances::wait_for_backends;
 use netns::mesh::{self, TIMEOUT};
 use netns::{Cluster, Machine, wait_for};
 use std::net::{SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// More than can succeed before a request to a silent instance times out.
 const STREAK: u64 = 70;
@@ -52,6 +52,16 @@ fn connect_udp(lab: &FailoverLab) -> Result<Vec<UdpSocket>> {
     lab.caller.enter(move || (0..20).map(connect).collect())?.join().ok().flatten().context("the thread panicked")?
 }
 
+fn never_answers(client: &Machine, address: SocketAddr) -> Result<()> {
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(15) {
+        let has_answered = mesh::get(client, address, "/").is_ok_and(|answer| answer.status == 200);
+        ensure!(!has_answered, "another service answered at {address} after {:?}", began.elapsed());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
 fn crash_without_agent(lab: &mut FailoverLab, loads: &[Load]) -> Result<()> {
     let victim = lab.victim_pid()?;
     lab.prepare(Circumstance::AgentDead)?;
@@ -75,7 +85,7 @@ fn a_node_avoids_what_is_dead_without_a_server() -> Result<()> {
 
     // n3 avoids nothing without its agent. So there a client gets its refusal, but only for its second SYN.
     let took = wait_for("a refusal at n3", TIMEOUT, || {
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         let error = mesh::get(&lab.cluster.client, port(&lab.cluster, 2, 80)?, "/").err();
         Ok(error.filter(|error| format!("{error:#}").contains("refused")).map(|_| began.elapsed()))
     })?;
@@ -135,13 +145,15 @@ fn a_stale_node_reaches_no_other_service_and_leaves_the_balancer() -> Result<()>
     wait_for("the shop to stop", TIMEOUT, || Ok(mesh::get(&cluster.client, shared, "/").err().map(drop)))?;
     cluster.nodes[0].agent.take().unwrap().stop()?;
     cluster.start_agent(0, None)?;
-    internal.submit(&cluster)?;
-    mesh::wait_for_status(&cluster.client, shared, "/", 200)?;
-
-    for public in [80, 9999] {
-        let answer = mesh::get(&cluster.client, port(&cluster, 1, public)?, "/");
-        ensure!(!answer.is_ok_and(|answer| answer.status == 200), "the internal service answers at port {public}");
-    }
+    // Not one request may get through: from the task's start until after the servers have missed n2.
+    let public = [port(&cluster, 1, 80)?, port(&cluster, 1, 9999)?];
+    let client = &cluster.client;
+    std::thread::scope(|threads| {
+        let callers = public.map(|address| threads.spawn(move || never_answers(client, address)));
+        internal.submit(&cluster)?;
+        mesh::wait_for_status(client, shared, "/", 200)?;
+        callers.into_iter().try_for_each(|caller| caller.join().unwrap())
+    })?;
     mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9998)?, "/health", 503)?;
 
     cluster.start_agent(1, None)?;

@@ -128,3 +128,31 @@ fn a_silent_node_is_fenced_from_a_static_port_before_the_servers_miss_it() {
         assert_eq!(Vec::from_iter(fencer.fences().unwrap().stale.into_keys()), expected);
     }
 }
+
+#[test]
+fn another_service_gets_a_host_port_only_when_every_node_has_answered_or_is_fenced() {
+    let address = "10.0.0.1:8080".parse().unwrap();
+    let former = Instance { address: node(0).address, ..instance(0) };
+    let same = [former.service.clone()].into();
+    let other = ["other".to_owned()].into();
+    for answers in [true, false] {
+        let mut routing = routing(2, []);
+        let mut fencer = Fencer::new(node(0).id, Some(History::default()));
+        assert!(fencer.claim(address, &other));
+        fencer.on_routing(&routing, [Arc::new(former.clone())].iter());
+        assert!(fencer.claim(address, &same) && !fencer.claim(address, &other));
+        routing.generation = Generation(2);
+        fencer.on_routing(&routing, [].iter());
+        assert!(fencer.claim(address, &same) && !fencer.claim(address, &other));
+
+        if answers {
+            fencer.on_generation(node(1).id, 2);
+        } else {
+            for _ in 0..3 {
+                fencer.on_tick(true);
+            }
+        }
+        assert!(fencer.claim(address, &other));
+        assert_eq!(fencer.fences().unwrap().stale.is_empty(), answers);
+    }
+}

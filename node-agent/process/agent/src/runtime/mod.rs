@@ -216,6 +216,7 @@ impl Agent {
                 tokio::time::sleep(LEAVE_GRACE).await;
             }
         }
+        self.api.avoidance.flush().await;
         Ok(stop.map_or(Ended::Left, |_| Ended::Stopped))
     }
 

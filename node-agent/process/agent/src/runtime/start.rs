@@ -107,6 +107,7 @@ impl Agent {
         let (mut context, task_connections) =
             alloc_context(&config, &local, node, &data_path, sources, csi.clone(), service_mesh.clone())?;
         context.volume_holds = host_volumes.holds().clone();
+        let port_claims = context.port_claims.subscribe();
         let allocs = Allocs::start(context, local.store.clone()).await?;
         let volume_sources = agent_volumes::Sources {
             host_volumes: host_volumes.clone(),
@@ -127,6 +128,7 @@ impl Agent {
             data_path: Arc::clone(&data_path),
             allocs: allocs.clone(),
             registered: registry.watch(),
+            port_claims,
             secret: random_bits().map_err(AgentError::Random)? as u64,
         };
         let avoidance = agent_avoidance::start(avoidance_sources, cluster.effective_tx.clone(), &mut work);
@@ -729,6 +731,7 @@ fn alloc_context(
         container_disk_limits: config.tasks.container_disk_limits,
         csi,
         volume_holds: Default::default(),
+        port_claims: Default::default(),
         cni: Cni::new(local.data_dir.root(), config.tasks.cni.clone()),
         service_mesh: Arc::new(service_mesh),
         task_api,

@@ -109,6 +109,7 @@ impl Harness {
         let data = DataDir::open(dir.path()).unwrap();
         let context = AllocContext {
             volume_holds: Default::default(),
+            port_claims: Default::default(),
             node: watch::Sender::new(Arc::new(agent_core::fixtures::node())).subscribe(),
             launcher: Launcher::new("/nowhere/meshctl"),
             drivers: vec![Box::new(HangingDriver)],

@@ -146,7 +146,11 @@ impl Setup {
             let migrated = disk_migration::migrate(&self.context, &self.alloc, write_history).await;
             migrated.map_err(SetupError::DiskMigration)?;
         }
-        set_up_network(&self.context, &self.alloc, self.address, self.network_timeout).await
+        let network = set_up_network(&self.context, &self.alloc, self.address, self.network_timeout).await?;
+        if self.is_first {
+            self.context.port_claims.wait(&self.alloc, &self.context.node()).await;
+        }
+        Ok(network)
     }
 
     fn create_directory(&self) -> io::Result<()> {

@@ -95,6 +95,7 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
     let own = fingerprint::node(&config, node, Default::default(), &Default::default());
     AllocContext {
         volume_holds: Default::default(),
+        port_claims: Default::default(),
         node: watch::Sender::new(Arc::new(own)).subscribe(),
         data_dir: data.clone(),
         launcher: Launcher::new(env!("CARGO_BIN_EXE_test-supervisor")),
