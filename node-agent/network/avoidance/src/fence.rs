@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use model::{EVERY_PORT, Instance, NodeChange, NodeId, NodeStatus, RoutedNodes, RoutingSnapshot};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
 /// Ticks after which every node that is still ready has a generation. A new leader waits up to a minute for sessions.
@@ -40,6 +40,10 @@ pub struct History {
     away: BTreeMap<String, u64>,
     /// What nodes have said of themselves, while that is later than `settled`.
     confirmed: BTreeMap<String, u64>,
+    /// The node's first generation, while a node that is away may know an earlier machine at its address.
+    joined: Option<u64>,
+    /// See [`Body::Source`].
+    sources: BTreeMap<String, Ipv4Addr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -105,6 +109,7 @@ impl Fencer {
         self.follow_nodes(&routing.nodes);
         if std::mem::take(&mut self.is_new) {
             self.history.settled = self.generation;
+            self.history.joined = Some(self.generation);
             for address in own.blocks.iter().flat_map(IpNet::hosts).skip(1) {
                 if let IpAddr::V4(address) = address {
                     self.history.retire(SocketAddrV4::new(address, EVERY_PORT), Owner::default(), self.generation);
@@ -116,6 +121,9 @@ impl Fencer {
         let mut owners = BTreeMap::<SocketAddrV4, BTreeSet<Owner>>::new();
         for instance in listed {
             for address in addresses_of(instance) {
+                if own.address == *address.ip() && !instance.is_registered() {
+                    self.history.retire_inherited(address);
+                }
                 owners.entry(address).or_default().insert(Owner::of(instance));
             }
         }
@@ -132,6 +140,7 @@ impl Fencer {
         if self.history.listed.get(&address).into_iter().flatten().any(|one| is_other(one) && !one.is_registered) {
             return false;
         }
+        self.has_changed |= self.history.retire_inherited(address);
         let mut newest = 0;
         for (owner, generation) in self.history.retired.get_mut(&address).into_iter().flatten() {
             if is_other(owner) {
@@ -168,7 +177,10 @@ impl Fencer {
             let id = change.id.to_string();
             self.returning.remove(&change.id);
             match change.new.map(|node| node.status) {
-                None => _ = self.history.away.remove(&id),
+                None => {
+                    self.history.away.remove(&id);
+                    self.history.sources.remove(&id);
+                }
                 Some(NodeStatus::Ready) if self.history.away.contains_key(&id) => {
                     _ = self.returning.insert(change.id, (self.generation, 0))
                 }
@@ -189,6 +201,10 @@ impl Fencer {
             Some(away) => *away = known,
             None => _ = self.history.confirmed.insert(id, known),
         }
+    }
+
+    pub fn on_source(&mut self, node: NodeId, source: Ipv4Addr) {
+        self.has_changed |= self.history.sources.insert(node.to_string(), source) != Some(source);
     }
 
     /// Without a session, this node would not hear that another has lost its own.
@@ -268,7 +284,8 @@ impl Fencer {
             // Another machine may have taken over the address of a dead one, so the living come last.
             let (living, dead): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|node| node.status.is_reachable());
             for node in dead.into_iter().chain(living) {
-                for source in Fences::sources_of(node) {
+                let other = self.history.sources.get(&node.id.to_string()).copied();
+                for source in Fences::sources_of(node).chain(other) {
                     match behind.get(&node.id) {
                         Some(known) => stale.insert(source, *known),
                         None => stale.remove(&source),
@@ -300,6 +317,7 @@ impl History {
             return;
         }
         self.settled = 0;
+        self.joined = None;
         self.confirmed.clear();
         self.away.clear();
         for (_, generation) in self.retired.values_mut().flatten() {
@@ -328,8 +346,17 @@ impl History {
         }
     }
 
+    /// An earlier machine may have had any service at a static host port. Returns whether this changes anything.
+    fn retire_inherited(&mut self, address: SocketAddrV4) -> bool {
+        let is_unknown = !DYNAMIC_PORTS.contains(&address.port()) && !self.retired.contains_key(&address);
+        let Some(joined) = self.joined.filter(|_| is_unknown) else { return false };
+        self.retire(address, Owner::default(), joined);
+        true
+    }
+
     fn forget_known(&mut self) {
         let known_to_all = self.away.values().copied().fold(self.settled, u64::min);
+        self.joined.take_if(|joined| *joined <= known_to_all);
         for former in self.retired.values_mut() {
             former.retain(|(_, generation)| *generation > known_to_all);
         }

@@ -3,7 +3,7 @@
 use crate::{Cause, InstanceKey};
 use model::NodeId;
 use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Keeps a message with usual names within one packet.
 pub(crate) const INSTANCES_PER_MESSAGE_MAX: usize = 8;
@@ -34,6 +34,8 @@ pub enum Body {
     GenerationQuery,
     /// The generation of the routing that the sender forwards by.
     Generation(u64),
+    /// The sender's connections to the receiver come from this address, which is not its advertised one.
+    Source(Ipv4Addr),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ mod fences;
 mod health;
 mod saved;
 mod sockets;
+mod source_address;
 mod status;
 mod worker;
 

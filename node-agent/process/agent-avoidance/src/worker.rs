@@ -4,6 +4,7 @@ use crate::fences::FenceKeeper;
 use crate::health::HealthSource;
 use crate::saved::Saved;
 use crate::sockets::{Received, Sockets};
+use crate::source_address::SourceAnnouncer;
 use crate::{Avoidance, Sources};
 use agent_core::datapath::NetError;
 use agent_core::util::clock::every;
@@ -34,6 +35,7 @@ struct Worker {
     fences: FenceKeeper,
     health: HealthSource,
     sockets: Sockets,
+    announcer: SourceAnnouncer,
     attempts: Option<AttemptTable>,
     /// What `effective` was made with. `None` before the first routing.
     verdicts: Option<Verdicts>,
@@ -57,6 +59,7 @@ pub async fn run(sources: Sources, effective: watch::Sender<Option<RoutingSnapsh
         fences: FenceKeeper::start(&sources, health.has_allocs(), &status.unsaved, &mut tasks),
         health,
         sockets: Sockets::new(own),
+        announcer: SourceAnnouncer::default(),
         attempts: None,
         verdicts: None,
         saved_verdicts,
@@ -145,7 +148,8 @@ impl Worker {
         self.status.add_failed(self.detector.take_failed_connections());
 
         let has_session = self.sources.session.borrow().connected_to.is_some();
-        for action in self.fences.on_tick(has_session) {
+        let announcements = self.announcer.on_tick(self.detector.routing(), self.sources.node.borrow().id);
+        for action in self.fences.on_tick(has_session).into_iter().chain(announcements) {
             self.sockets.perform(action, self.detector.routing());
         }
     }
@@ -178,6 +182,7 @@ impl Worker {
                 self.sockets.perform(Action::Send(message.from, answer), self.detector.routing());
             }
             Body::Generation(generation) => self.fences.fencer.on_generation(message.from, generation),
+            Body::Source(source) => self.fences.fencer.on_source(message.from, source),
             // The peer may know of an instance that has started since the last review.
             Body::Query { .. } if self.needs_review => {
                 self.review();

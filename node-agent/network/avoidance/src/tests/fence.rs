@@ -156,3 +156,27 @@ fn another_service_gets_a_host_port_only_when_every_node_has_answered_or_is_fenc
         assert_eq!(fencer.fences().unwrap().stale.is_empty(), answers);
     }
 }
+
+#[test]
+fn a_reinstalled_machine_fences_its_static_host_ports() {
+    let address = "10.0.0.1:8080".parse().unwrap();
+    for (status, is_fenced) in [(NodeStatus::Suspect, true), (NodeStatus::Ready, false)] {
+        let mut routing = routing(2, []);
+        routing.nodes.insert(Arc::new(RoutedNode { status, ..node(1) }));
+        let mut fencer = Fencer::new(node(0).id, None);
+        fencer.on_routing(&routing, [].iter());
+        assert!(fencer.claim(address, &["web".to_owned()].into()));
+        assert_eq!(fencer.fences().unwrap().retired.contains_key(&address), is_fenced);
+    }
+}
+
+#[test]
+fn a_stale_node_is_also_fenced_at_the_source_address_that_it_has_named() {
+    let second = Ipv4Addr::new(10, 0, 1, 77);
+    let mut routing = routing(2, []);
+    routing.nodes.insert(Arc::new(RoutedNode { status: NodeStatus::Suspect, ..node(1) }));
+    let mut fencer = Fencer::new(node(0).id, None);
+    fencer.on_routing(&routing, [].iter());
+    fencer.on_source(node(1).id, second);
+    assert!(fencer.fences().unwrap().stale.contains_key(&second));
+}
