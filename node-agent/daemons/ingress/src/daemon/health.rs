@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 /// Allows for one lost SYN, and is below two seconds, the shortest timeout of an ALB's health checks.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The first probe nearly always succeeds, so the others start only after this time.
 const HEAD_START: Duration = Duration::from_millis(50);
 const PROBES_MAX: usize = 128;
@@ -45,7 +46,8 @@ pub enum Freshness {
 enum Probe {
     /// Any answer will do.
     Path(SocketAddr),
-    Listener(SocketAddr),
+    /// With a closed port at the same address, whose answer shows that a silent listener's accept queue is only full.
+    Listener(SocketAddr, Option<SocketAddr>),
 }
 
 /// The probes of which one has to succeed, if there are any.
@@ -94,7 +96,10 @@ impl ServiceHealth {
             return Err(Unhealthy::NoHealthyInstance);
         }
         Ok(if (freshness == Freshness::Stale || self.is_failing) && !self.ports.is_empty() {
-            let probes = self.ports.iter().copied().map(Probe::Listener).collect();
+            let closed_at = |port: &SocketAddr| {
+                self.probes.iter().find(|closed| !self.is_failing && closed.ip() == port.ip()).copied()
+            };
+            let probes = self.ports.iter().map(|port| Probe::Listener(*port, closed_at(port))).collect();
             let failure = if freshness == Freshness::Stale { Unhealthy::StaleRoutes } else { Unhealthy::Unreachable };
             HealthCheck { probes, failure }
         } else {
@@ -165,7 +170,12 @@ impl Probe {
                 // Kernel ports work while the socket hooks refuse for lack of a mesh proxy.
                 Err(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
             },
-            Self::Listener(address) => probe_port(address, PROBE_TIMEOUT).await.unwrap_or(false),
+            Self::Listener(address, closed) => match (probe_port(address, PROBE_TIMEOUT).await, closed) {
+                (Err(error), Some(closed)) if error.kind() == std::io::ErrorKind::TimedOut => {
+                    probe_port(closed, CLOSED_PORT_TIMEOUT).await.is_ok()
+                }
+                (outcome, _) => outcome.unwrap_or(false),
+            },
         }
     }
 }
@@ -186,7 +196,22 @@ mod tests {
         let both = ServiceHealth { ports: vec!["10.64.0.2:80".parse().unwrap()], ..kernel_port.clone() };
         let of_node = |services: &[ServiceHealth]| HealthCheck::of_node(services.iter(), Freshness::Stale).unwrap();
         assert!(matches!(both.check(Freshness::Stale).unwrap().probes[..], [Probe::Path(_)]));
-        assert!(matches!(of_node(&[kernel_port.clone(), both]).probes[..], [Probe::Listener(_)]));
+        assert!(matches!(of_node(&[kernel_port.clone(), both]).probes[..], [Probe::Listener(..)]));
         assert!(matches!(of_node(&[kernel_port]).probes[..], [Probe::Path(_)]));
+    }
+
+    #[tokio::test]
+    async fn a_full_accept_queue_does_not_fail_a_stale_node() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let port = listener.local_addr().unwrap();
+        let _queued = tokio::net::TcpStream::connect(port).await.unwrap();
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        for (probes, is_healthy) in [(vec![closed.local_addr().unwrap()], true), (Vec::new(), false)] {
+            let health = ServiceHealth { has_healthy_instance: true, probes, ports: vec![port], ..Default::default() };
+            assert_eq!(health.check(Freshness::Stale).unwrap().run().await.is_ok(), is_healthy);
+        }
     }
 }
