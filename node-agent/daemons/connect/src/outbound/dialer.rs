@@ -303,6 +303,8 @@ impl Dialer {
             Answer::Accepted => return Ok(lease),
             // The other side closes a tunnel whose certificate has expired.
             Answer::Expired => drop(lease),
+            // This is about the tunnel's own address, so it would refuse every later connection too.
+            Answer::ForgedSource => drop(lease),
             // Any other refusal is about this one connection, so the tunnel can carry the next.
             _ => self.pool.put(lease),
         }
@@ -318,7 +320,15 @@ impl Dialer {
         address: SocketAddr,
     ) -> Result<Box<Tunnel>, DialError> {
         let limit = connect_timeout(&self.shared.tables(), attempt);
-        let connected = within(limit, self.netns_for(attempt.caller, route).connect(address)).await;
+        let connect = || within(limit, self.netns_for(attempt.caller, route).connect(address));
+        let mut connected = connect().await;
+        // A connection that began while the other node was out of the routing has the uplink's address as its source.
+        let source = connected.as_ref().ok().and_then(|socket| socket.local_addr().ok()).map(|local| local.ip());
+        let is_misrouted =
+            source.is_some_and(|ip| !ip.is_loopback() && !self.shared.tables().nodes.is_overlay_address(ip));
+        if is_misrouted && matches!(route, Route::Node(_)) {
+            connected = connect().await;
+        }
         let mut socket = connected.map_err(|source| DialError::Connect { address, source })?;
 
         // A node's listener serves many services, so the server name has to say whose certificate is wanted.

@@ -316,6 +316,10 @@ async fn a_node_cannot_name_an_address_of_another_as_the_source() {
     cluster.sync().await;
     assert!(cluster.call().await.is_err());
     assert_eq!(cluster.server.refusals().await, [refusal("web", "db", MeshRefusal::ForgedSource)]);
+    let established = std::process::Command::new("ss")
+        .args(["-Htn", "state", "established", &format!("dport = :{TUNNEL_PORT}")])
+        .output();
+    assert_eq!(established.unwrap().stdout, b"", "the tunnel is not used again, because its own address may be wrong");
 
     cluster.server.update.nodes.entries.extend(["n0", "n2"].map(|key| (key.to_owned(), None)));
     cluster.sync().await;
