@@ -437,6 +437,7 @@ impl FailureDetector {
                     (NodeStatus::Disconnected, format!("{AGENT_CONNECTED}, but {probes}"))
                 }
             }
+            Some(LinkState::Live) if !distrusts_probes && self.may_have_just_died(now, node, probes) => stays(),
             Some(LinkState::Live) if node.status == NodeStatus::Initializing => stays(),
             Some(LinkState::Live) => (NodeStatus::Ready, String::new()),
             _ if probes.is_unreachable() => self.unanswered(now, node, probes),
@@ -449,6 +450,14 @@ impl FailureDetector {
             }
             None => self.without_link(now, node, probes),
         }
+    }
+
+    /// The session of a dead node seems live for a moment. That one of its probers falls silent then is no sign of life.
+    fn may_have_just_died(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> bool {
+        let since = self.disconnected_since.get(&incarnation(node));
+        node.reason.starts_with(AGENT_CONNECTED)
+            && probes.reporting == probes.unanswered
+            && since.is_some_and(|since| now.saturating_sub(*since) < PROBED_FOR)
     }
 
     /// Status of a node that has not joined yet. Its allocations may still run, so they are not replaced,
@@ -811,5 +820,22 @@ mod tests {
         assert!(is_held(&nodes[3].reason) && detector.mass_failure(came + HOUR / 2).is_none());
         let after = evaluated(&mut detector, &mut nodes, came + HOUR, came + 2 * HOUR);
         assert_eq!(after, [Ready, Suspect, Suspect, Down], "what answers its peers is never given up");
+    }
+
+    #[test]
+    fn a_dead_node_stays_disconnected_when_one_of_its_probers_loses_its_session() {
+        let seconds = Duration::from_secs;
+        let id = NodeId::from_random;
+        let prober = |own, other| {
+            let report = Report { answering: [id(other)].into(), unreachable: [id(3)].into(), ..Report::default() };
+            NodeObservation { id: id(own), report: Some(report), ..restored(&[]).remove(0) }
+        };
+        let mut nodes = [prober(1, 2), prober(2, 1), NodeObservation { report: None, ..prober(3, 1) }];
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(0), seconds(1))[2], NodeStatus::Disconnected);
+        nodes[1].link = None;
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(1), seconds(3))[2], NodeStatus::Disconnected);
+        // By now its session has proved to be live.
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(3), seconds(6))[2], NodeStatus::Ready);
     }
 }
