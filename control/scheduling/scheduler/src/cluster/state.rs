@@ -213,7 +213,12 @@ impl ClusterState {
 
     fn change_live<T>(&mut self, node: NodeId, change: impl FnOnce(&mut LiveAllocs) -> T) -> T {
         let Some(state) = self.nodes.get_mut(&node) else {
-            return change(self.orphans.entry(node).or_default());
+            let mut live = self.orphans.remove(&node).unwrap_or_default();
+            let result = change(&mut live);
+            if !live.allocs.is_empty() {
+                self.orphans.insert(node, live);
+            }
+            return result;
         };
         let state = Arc::make_mut(state);
         let before = self.free.bucket_of(state);
@@ -336,4 +341,26 @@ fn hash_of_class(node: &Node) -> u64 {
     }
     node.inventory.class_key().hash(&mut hasher);
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_remains_of_an_unknown_node_when_its_last_allocation_is_gone() {
+        let job = Arc::new(model::Job::named("web"));
+        let alloc = Arc::new(Allocation::pending(
+            AllocId::from_random(1),
+            model::EvalId::from_random(1),
+            NodeId::from_random(1),
+            job,
+            "api",
+            model::Timestamp::NEVER,
+        ));
+        let mut state = ClusterState::of(Index(1), [], [&alloc]);
+        assert_eq!(state.orphans.len(), 1);
+        state.change_alloc(Some(&alloc), None);
+        assert!(state.orphans.is_empty());
+    }
 }

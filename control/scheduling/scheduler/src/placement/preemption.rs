@@ -5,13 +5,16 @@
 //! ended, and the new allocation waits for that. Allocations that are about to end anyway are
 //! waited for before anything is preempted.
 
+use crate::ClusterState;
 use crate::cluster::proposed::{ProposedNode, ProposedState};
 use crate::placement::{PlacementRequest, Rejection};
 use crate::random::Random;
 use crate::rank::score;
 use model::alloc::resources;
 use model::{AllocId, Allocation, DesiredStatus, JobId, Node, NodeId};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 pub(crate) const PRIORITY_DELTA: u8 = 10;
@@ -27,6 +30,8 @@ pub(crate) struct Victims {
     ids: BTreeSet<AllocId>,
     by_job: BTreeMap<JobId, u32>,
     by_group: BTreeMap<(JobId, String), u32>,
+    /// How many allocations system jobs should have. Counting that takes a look at every node.
+    wanted: Rc<RefCell<BTreeMap<JobId, u32>>>,
 }
 
 /// The allocations to preempt on a node.
@@ -43,19 +48,33 @@ impl Victims {
     }
 
     /// Whether the allocation may be preempted for one of this priority, at all.
-    fn is_preemptible(&self, alloc: &Allocation, priority: u8, healthy: u32) -> bool {
+    fn is_preemptible(&self, alloc: &Allocation, priority: u8, state: &ClusterState) -> bool {
         alloc.desired == DesiredStatus::Run
             && alloc.job.priority.saturating_add(PRIORITY_DELTA) <= priority
             && !self.ids.contains(&alloc.id)
-            && self.budget_allows(alloc, healthy)
+            && self.budget_allows(alloc, state)
     }
 
     /// Whether the disruption budget allows to stop the allocation. An unhealthy one costs nothing.
-    fn budget_allows(&self, alloc: &Allocation, healthy: u32) -> bool {
+    fn budget_allows(&self, alloc: &Allocation, state: &ClusterState) -> bool {
         let Some(budget) = alloc.job.disruption.filter(|_| alloc.is_healthy()) else { return true };
-        let wanted: u32 = alloc.job.groups.iter().map(|group| group.count).sum();
         let taken = self.by_job.get(alloc.job_id()).copied().unwrap_or(0);
-        wanted.saturating_sub(healthy) + taken < budget.max_unavailable
+        self.wanted(&alloc.job, state).saturating_sub(state.healthy(alloc.job_id())) + taken < budget.max_unavailable
+    }
+
+    fn wanted(&self, job: &model::Job, state: &ClusterState) -> u32 {
+        if !job.kind.is_system() {
+            return job.groups.iter().map(|group| group.count).sum();
+        }
+        *self.wanted.borrow_mut().entry(job.id.clone()).or_insert_with(|| {
+            let mut wanted = 0;
+            for group in job.groups.iter().filter(|group| group.count > 0) {
+                let feasibility = crate::feasibility::Feasibility::new(job, group);
+                let in_service = state.nodes().filter(|node| node.status.is_reachable() && node.drain.is_none());
+                wanted += in_service.filter(|node| feasibility.allows(node)).count() as u32;
+            }
+            wanted
+        })
     }
 
     /// How badly the allocation suits as a victim; the lowest is preferred.
@@ -150,9 +169,8 @@ fn on_node(
 ) -> Option<Vec<Arc<Allocation>>> {
     // Order the candidates. One that holds a static port of the group comes first, because no other can free that port.
     let state = proposed.state.state(node)?;
-    let healthy = |alloc: &Allocation| proposed.state.healthy(alloc.job_id());
     let is_candidate = |alloc: &&Arc<Allocation>| {
-        *alloc.job_id() != request.job.id && victims.is_preemptible(alloc, request.job.priority, healthy(alloc))
+        *alloc.job_id() != request.job.id && victims.is_preemptible(alloc, request.job.priority, proposed.state)
     };
     let mut candidates: Vec<&Arc<Allocation>> = state.live.allocs.iter().filter(is_candidate).collect();
     let candidate = proposed.proposed(state);
@@ -165,12 +183,13 @@ fn on_node(
     // Free their resources one by one until the group fits. The budgets are checked again on a copy of the counts,
     // because several candidates may belong to one job, and this node may not be chosen in the end.
     let mut chosen: Vec<Arc<Allocation>> = Vec::new();
-    let mut budget = Victims { by_job: victims.by_job.clone(), ..Victims::default() };
+    let mut budget =
+        Victims { by_job: victims.by_job.clone(), wanted: Rc::clone(&victims.wanted), ..Victims::default() };
     for alloc in candidates {
         if fits(proposed, request, node) {
             break;
         }
-        if budget.budget_allows(alloc, proposed.state.healthy(alloc.job_id())) {
+        if budget.budget_allows(alloc, proposed.state) {
             budget.add(alloc);
             proposed.free_resources(alloc);
             chosen.push(Arc::clone(alloc));
