@@ -19,8 +19,11 @@ pub(crate) async fn read(State(state): AppState, request: OperatorRequest) -> Ap
         // The servers are the instances of the service `consul`, which is not billable.
         let servers = if state.compatibility_mode() { catalog.cluster().servers().count() } else { 0 };
         let proxies: serde_json::Map<_, _> = PROXY_KINDS.iter().map(|kind| ((*kind).to_owned(), 0.into())).collect();
+        // A node with an agent may also have an external record of the same name.
+        let mut nodes: BTreeSet<_> = catalog.nodes().iter_named().map(|node| &node.name).collect();
+        nodes.extend(catalog.registrations().external_nodes().map(|node| &node.name));
         let usage = json!({
-            "Nodes": catalog.nodes().iter_named().count() + catalog.registrations().external_nodes().count(),
+            "Nodes": nodes.len(),
             "Services": names.len() + usize::from(servers > 0),
             "ServiceInstances": instances + servers,
             "BillableServiceInstances": instances,
