@@ -16,7 +16,12 @@ use http_util::host::is_own_address;
 use server_core::util::ErrorChain;
 use std::net::SocketAddr;
 
-pub(crate) async fn join(gate: &JoinGate, joiner: &Joiner, address: SocketAddr) -> Result<(), JoinPeerError> {
+pub(crate) async fn join(
+    gate: &JoinGate,
+    joiner: &Joiner,
+    initial_token: Option<[u8; 32]>,
+    address: SocketAddr,
+) -> Result<(), JoinPeerError> {
     // A server with a certificate of this cluster's CA is a member already.
     match pki::check_cluster(address, &gate.pki.credentials().current().ca_pem()).await {
         Err(pki::FirstContactError::UnknownCa { .. }) => {}
@@ -40,7 +45,7 @@ pub(crate) async fn join(gate: &JoinGate, joiner: &Joiner, address: SocketAddr) 
         return Err(JoinPeerError::Failed(format!("both servers are named `{}`; rename one of them", own.name)));
     }
     gate.replica.read_barrier().await.map_err(|error| failed(&error))?;
-    if let Some(contents) = user_data(&gate.replica.snapshot()) {
+    if let Some(contents) = user_data(&gate.replica.snapshot(), initial_token) {
         return Err(JoinPeerError::NotEmpty(contents));
     }
 
@@ -50,8 +55,8 @@ pub(crate) async fn join(gate: &JoinGate, joiner: &Joiner, address: SocketAddr) 
     Ok(())
 }
 
-/// What would be lost with this cluster, or `None` if nothing.
-pub(crate) fn user_data(catalog: &Catalog) -> Option<&'static str> {
+/// What would be lost with this cluster, or `None` if nothing. `initial_token` is the digest of the configured one.
+pub(crate) fn user_data(catalog: &Catalog, initial_token: Option<[u8; 32]>) -> Option<&'static str> {
     if catalog.cluster().servers().count() > 1 {
         return Some("other servers");
     }
@@ -88,16 +93,16 @@ pub(crate) fn user_data(catalog: &Catalog) -> Option<&'static str> {
     };
 
     match contents {
-        _ if has_acl_data(&image.acl) => Some("ACL tokens or policies"),
+        _ if has_acl_data(&image.acl, initial_token) => Some("ACL tokens or policies"),
         _ if !contents.jobs.is_empty() => Some("jobs"),
         _ if !contents.kv.is_empty() || !contents.variables.is_empty() => Some("keys or variables"),
         _ => (contents != empty).then_some("data"),
     }
 }
 
-fn has_acl_data(acl: &AclRecords) -> bool {
+fn has_acl_data(acl: &AclRecords, initial_token: Option<[u8; 32]>) -> bool {
     // The next start creates this one from the configuration again.
-    let has_tokens = acl.consul.tokens.iter().any(|token| token.description != "Initial Management Token");
+    let has_tokens = acl.consul.tokens.iter().any(|token| Some(token.digest) != initial_token);
     let others =
         [acl.tokens.len(), acl.policies.len(), acl.roles.len(), acl.consul.policies.len(), acl.consul.roles.len()];
     has_tokens || others.iter().any(|count| *count > 0)
@@ -105,4 +110,18 @@ fn has_acl_data(acl: &AclRecords) -> bool {
 
 fn failed(error: &(dyn std::error::Error + 'static)) -> JoinPeerError {
     JoinPeerError::Failed(ErrorChain(error).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cluster_state::acl::consul::ConsulToken;
+
+    #[test]
+    fn the_configured_token_is_known_by_its_secret_and_not_by_its_name() {
+        let description = "Initial Management Token".to_owned();
+        let mut acl = AclRecords::default();
+        acl.consul.tokens.push(ConsulToken { description, digest: [1; 32], ..ConsulToken::anonymous() });
+        assert_eq!([None, Some([2; 32]), Some([1; 32])].map(|digest| has_acl_data(&acl, digest)), [true, true, false]);
+    }
 }

@@ -287,7 +287,7 @@ impl Server {
         let state = Arc::clone(&self.state);
         let data_dir = self.data_dir.clone();
         self.shutdown().await;
-        if let Some(contents) = peer_join::user_data(&state.snapshot()) {
+        if let Some(contents) = peer_join::user_data(&state.snapshot(), state.callers().initial_digest()) {
             tracing::warn!("not joining the other cluster: this one now has {contents}");
             state.config().joiner.merge_target().send_replace(None);
             return Ok(());
@@ -491,7 +491,7 @@ fn is_alone(config: &ServerConfig) -> bool {
 
 async fn serve_joins(state: Arc<ServerState>) {
     let joiner = &state.config().joiner;
-    joiner.serve(|address| peer_join::join(state.join_gate(), joiner, address)).await;
+    joiner.serve(|address| peer_join::join(state.join_gate(), joiner, state.callers().initial_digest(), address)).await;
 }
 
 /// Raises the limit of open files. Shells usually start processes with a limit of 1024, but every

@@ -256,6 +256,11 @@ impl Callers {
         Some(Rules::on_consul_api(catalog, &caller.principal, mode, &self.datacenter)).filter(|one| !one.is_management)
     }
 
+    /// The digest of the configured initial management token.
+    pub fn initial_digest(&self) -> Option<[u8; 32]> {
+        self.initial_digest
+    }
+
     /// If the secret is the configured initial management token, waits until this server has stored it.
     pub async fn wait_for_initial_token(&self, secret: &str) {
         if self.initial_digest == Some(pki::sha256(secret.as_bytes())) {
