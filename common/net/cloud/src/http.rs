@@ -1,18 +1,17 @@
-//! Requests to cloud APIs and metadata services, and their error responses. They use no proxy.
+//! Requests to cloud APIs and metadata services, and their error responses. Only those of a pool use a proxy.
 
 use crate::CloudError;
 use bytes::Bytes;
 use http_client::header::{HOST, USER_AGENT};
-use http_client::{Incoming, Proxies, RESPONSE_TIMEOUT, Request, Uri, send_with_timeout};
+use http_client::{Incoming, Pool, Proxies, RESPONSE_TIMEOUT, Request, Uri, send_with_timeout};
 use hyper::body::Body;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use std::error::Error;
+use std::convert::Infallible;
 use std::fmt::Display;
-use std::time::Duration;
 use tokio::time::timeout;
 
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Everything but the unreserved characters (RFC 3986, section 2.3).
 const ESCAPED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -47,34 +46,48 @@ impl<'a> ApiRequest<'a> {
 
     /// Sends the request and returns the body of a successful response as text.
     pub async fn text(mut self) -> Result<String, CloudError> {
-        let host = host_of(&self.uri()?);
+        let uri = self.uri()?;
+        let host = host_of(&uri);
         let body = std::mem::take(&mut self.body);
-        read_text(self.send(body, RESPONSE_TIMEOUT).await?, &host).await
+        let response =
+            send_with_timeout(RESPONSE_TIMEOUT, &uri, false, &Proxies::default(), self.build(&uri, body)?).await;
+        let response = response.map_err(|error| request_failed(&host, error))?;
+        let status = response.status();
+        let text = read_text(response.into_body(), &host).await?;
+        if status.is_success() {
+            return Ok(text);
+        }
+        Err(CloudError::Status { host, status: status.as_u16(), reason: error_message(&text) })
     }
 
     /// Sends the request with this body and returns the body of a successful response.
-    pub async fn send<B>(self, body: B, limit: Duration) -> Result<Incoming, CloudError>
+    pub async fn fetch<B>(self, pool: &Pool, body: B, bytes_max: usize) -> Result<Bytes, CloudError>
     where
-        B: Body<Data = Bytes> + Send + 'static,
-        B::Error: Into<Box<dyn Error + Send + Sync>>,
+        B: Body<Data = Bytes, Error = Infallible> + Send + 'static,
     {
         let uri = self.uri()?;
         let host = host_of(&uri);
+        let fetched = pool.fetch(&uri, self.build(&uri, body)?, bytes_max).await;
+        let (status, bytes) = fetched.map_err(|error| request_failed(&host, error))?;
+        if status.is_success() {
+            return Ok(bytes);
+        }
+        Err(CloudError::Status {
+            host,
+            status: status.as_u16(),
+            reason: error_message(&String::from_utf8_lossy(&bytes)),
+        })
+    }
+
+    fn build<B>(&self, uri: &Uri, body: B) -> Result<Request<B>, CloudError> {
+        let host = host_of(uri);
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::builder().method(self.method).uri(path).header(HOST, host.as_str());
         request = request.header(USER_AGENT, http_client::USER_AGENT);
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
-        let request = request.body(body).map_err(|error| request_failed(&host, error))?;
-        let response = send_with_timeout(limit, &uri, false, &Proxies::default(), request).await;
-        let response = response.map_err(|error| request_failed(&host, error))?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response.into_body());
-        }
-        let text = read_text(response.into_body(), &host).await?;
-        Err(CloudError::Status { host, status: status.as_u16(), reason: error_message(&text) })
+        request.body(body).map_err(|error| request_failed(&host, error))
     }
 
     pub async fn json(self) -> Result<Value, CloudError> {
@@ -95,19 +108,10 @@ fn request_failed(host: &str, reason: impl Display) -> CloudError {
 }
 
 async fn read_text(body: Incoming, host: &str) -> Result<String, CloudError> {
-    let body = read_body(body, host, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT).await?;
-    Ok(String::from_utf8_lossy(&body).into_owned())
-}
-
-pub(crate) async fn read_body(
-    body: Incoming,
-    host: &str,
-    bytes_max: usize,
-    limit: Duration,
-) -> Result<Bytes, CloudError> {
-    let timed_out = |_| Err(http_client::Error::Timeout { operation: "reading the response", limit });
-    let body = timeout(limit, http_client::read_body(body, bytes_max)).await.unwrap_or_else(timed_out);
-    body.map_err(|error| request_failed(host, error))
+    let timed_out = |_| Err(http_client::Error::Timeout { operation: "reading the response", limit: RESPONSE_TIMEOUT });
+    let body =
+        timeout(RESPONSE_TIMEOUT, http_client::read_body(body, RESPONSE_BYTES_MAX)).await.unwrap_or_else(timed_out);
+    Ok(String::from_utf8_lossy(&body.map_err(|error| request_failed(host, error))?).into_owned())
 }
 
 pub(crate) fn escape(text: &str) -> String {

@@ -61,7 +61,14 @@ impl CloudError {
 
     /// Whether the same request may succeed a little later.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Unreachable { .. }) || self.is_throttling() || self.mentions("RequestTimeout")
+        matches!(self, Self::Unreachable { .. })
+            || self.is_throttling()
+            || self.mentions("RequestTimeout")
+            || self.asks_for_checksum()
+    }
+
+    fn asks_for_checksum(&self) -> bool {
+        self.mentions("Content-MD5") || self.mentions("MissingContentMD5")
     }
 
     /// Whether this is an error response with this code or text.

@@ -7,11 +7,12 @@
 //!  └──────────────── send ──────────────┘          blocking::Client: the same for code without a runtime
 //! ```
 //!
-//! Each request has a connection of its own. The asynchronous functions do not follow redirects, because their callers
-//! differ in which credentials another host may get.
+//! Without a [`Pool`], each request has a connection of its own. The asynchronous functions do not follow redirects, because
+//! their callers differ in which credentials another host may get.
 
 pub mod blocking;
 mod error;
+mod pool;
 mod proxy;
 mod request;
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod url;
 pub use error::Error;
 pub use hyper::body::Incoming;
 pub use hyper::{Method, Request, Response, StatusCode, Uri, header};
+pub use pool::Pool;
 pub use proxy::{Proxies, basic_authorization};
 pub use request::{exchange, read_body, send, send_with_timeout, send_with_tls};
 pub use rustls::pki_types::ServerName;

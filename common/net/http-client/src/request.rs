@@ -133,7 +133,11 @@ pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, Err
 }
 
 /// Rewrites a request to the absolute form that a proxy forwards (RFC 9112, section 3.2.2).
-fn address_to_proxy<B>(request: &mut Request<B>, uri: &Uri, proxy: &Proxy) -> Result<(), hyper::http::Error> {
+pub(crate) fn address_to_proxy<B>(
+    request: &mut Request<B>,
+    uri: &Uri,
+    proxy: &Proxy,
+) -> Result<(), hyper::http::Error> {
     *request.uri_mut() = format!("http://{}{}", authority(uri), request.uri()).parse::<Uri>()?;
     if let Some(value) = &proxy.authorization {
         request.headers_mut().insert(PROXY_AUTHORIZATION, HeaderValue::from_str(value)?);

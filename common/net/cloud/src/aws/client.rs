@@ -101,7 +101,14 @@ impl AwsClient {
         if let Some((credentials, _)) = recent.as_ref().filter(|(_, at)| at.elapsed() < REUSE_CREDENTIALS_FOR) {
             return Ok(credentials.clone());
         }
-        let credentials = self.fetch_credentials(permission).await?;
+        let credentials = match (self.fetch_credentials(permission).await, recent.as_ref()) {
+            // They are usually valid for hours. If they are not, the service says so.
+            (Err(error), Some((earlier, _))) => {
+                tracing::warn!(%error, "failed to renew the AWS credentials; using the earlier ones");
+                earlier.clone()
+            }
+            (fetched, _) => fetched?,
+        };
         *recent = Some((credentials.clone(), Instant::now()));
         Ok(credentials)
     }

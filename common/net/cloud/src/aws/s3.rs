@@ -2,23 +2,26 @@
 
 use crate::aws::client::Service;
 use crate::aws::sigv4::AwsCredentials;
-use crate::http::{ApiRequest, escape, query, read_body};
+use crate::http::{ApiRequest, RESPONSE_BYTES_MAX, escape, query};
 use crate::{AwsClient, CloudError};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use http_client::{Pool, Proxies};
 use hyper::body::{Body, Frame};
 use std::convert::Infallible;
 use std::fmt;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// S3's limit for a single request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
 /// Each has up to a thousand objects.
 const PAGES_MAX: usize = 2000;
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone)]
 pub struct Bucket {
@@ -26,6 +29,9 @@ pub struct Bucket {
     name: String,
     /// Empty, or ends with a slash.
     prefix: String,
+    pool: Arc<Pool>,
+    /// Object Lock requires a checksum. Some services other than AWS refuse this kind, so they get it once they ask for one.
+    sends_checksum: Arc<AtomicBool>,
 }
 
 /// The contents of an object. Its length and digest have to be known before it is sent.
@@ -35,27 +41,72 @@ pub struct Upload {
     pub chunks: mpsc::Receiver<Bytes>,
 }
 
+impl Upload {
+    pub fn of(parts: &[Bytes]) -> Self {
+        // Progress is noticed chunk by chunk.
+        const CHUNK_BYTES: usize = 64 << 10;
+        let bytes: usize = parts.iter().map(Bytes::len).sum();
+        let (sender, chunks) = mpsc::channel(parts.len() + bytes / CHUNK_BYTES + 1);
+        let mut digest = pki::Digest::default();
+        for part in parts {
+            digest.update(part);
+            for chunk in part.chunks(CHUNK_BYTES) {
+                sender.try_send(part.slice_ref(chunk)).expect("the channel has room for all chunks");
+            }
+        }
+        Self { bytes: bytes as u64, sha256: digest.finish(), chunks }
+    }
+}
+
 impl Bucket {
     pub fn new(client: &AwsClient, name: &str, prefix: &str) -> Self {
-        Self { client: client.clone(), name: name.to_owned(), prefix: prefix.to_owned() }
+        Self {
+            client: client.clone(),
+            name: name.to_owned(),
+            prefix: prefix.to_owned(),
+            pool: Arc::new(Pool::new(Proxies::from_env())),
+            sends_checksum: Arc::new(Service::S3.custom_endpoint(&client.variables).is_none().into()),
+        }
     }
 
     pub async fn put(&self, name: &str, upload: Upload) -> Result<(), CloudError> {
-        const PERMISSION: &str = "s3:PutObject";
-        let credentials = self.client.credentials(PERMISSION).await?;
-        let request = ApiRequest { method: "PUT", ..ApiRequest::get(self.object_url(&credentials, name)) };
-        let request = Service::S3.sign(&credentials, request, &upload.sha256)?;
-        let request = request.header("content-length", upload.bytes.to_string());
-        request.send(upload, TRANSFER_TIMEOUT).await.map(drop).map_err(|error| error.with_permission_hint(PERMISSION))
+        self.put_with_type(name, upload, "application/octet-stream").await
     }
 
     pub async fn put_json(&self, name: &str, document: String) -> Result<(), CloudError> {
+        self.put_with_type(name, Upload::of(&[document.into()]), "application/json").await
+    }
+
+    async fn put_with_type(&self, name: &str, upload: Upload, content_type: &str) -> Result<(), CloudError> {
         const PERMISSION: &str = "s3:PutObject";
         let credentials = self.client.credentials(PERMISSION).await?;
-        let url = self.object_url(&credentials, name);
-        let request = ApiRequest { method: "PUT", body: document, ..ApiRequest::get(url) };
-        let request = request.header("content-type", "application/json");
-        Service::S3.call(&credentials, request).await.map(drop).map_err(|error| error.with_permission_hint(PERMISSION))
+        let mut request = ApiRequest { method: "PUT", ..ApiRequest::get(self.object_url(&credentials, name)) };
+        request = request.header("content-type", content_type);
+        if self.sends_checksum.load(Ordering::Relaxed) {
+            request = request.header("x-amz-checksum-sha256", STANDARD.encode(upload.sha256));
+        }
+        let request = Service::S3.sign(&credentials, request, &upload.sha256)?;
+        let request = request.header("content-length", upload.bytes.to_string());
+        let sent = request.fetch(&self.pool, upload, RESPONSE_BYTES_MAX).await;
+        if sent.as_ref().is_err_and(CloudError::asks_for_checksum) {
+            self.sends_checksum.store(true, Ordering::Relaxed);
+        }
+        sent.map(drop).map_err(|error| error.with_permission_hint(PERMISSION))
+    }
+
+    /// Signs and sends a request without a body.
+    async fn call(
+        &self,
+        credentials: &AwsCredentials,
+        request: ApiRequest<'static>,
+        permission: &'static str,
+    ) -> Result<Bytes, CloudError> {
+        let request = Service::S3.sign(credentials, request, &pki::sha256(b""))?;
+        let bytes_max = usize::try_from(OBJECT_BYTES_MAX).unwrap_or(usize::MAX);
+        request
+            .fetch(&self.pool, String::new(), bytes_max)
+            .await
+            .map_err(|error| error.with_permission_hint(permission))
     }
 
     pub async fn get(&self, name: &str) -> Result<Bytes, CloudError> {
@@ -70,20 +121,18 @@ impl Bucket {
         if let Some(range) = range {
             request = request.header("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
         }
-        let request = Service::S3.sign(&credentials, request, &pki::sha256(b""))?;
-        let body = request
-            .send(String::new(), TRANSFER_TIMEOUT)
-            .await
-            .map_err(|error| error.with_permission_hint(PERMISSION))?;
-        let bytes_max = usize::try_from(OBJECT_BYTES_MAX).unwrap_or(usize::MAX);
-        read_body(body, &self.to_string(), bytes_max, TRANSFER_TIMEOUT).await
+        self.call(&credentials, request, PERMISSION).await
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), CloudError> {
         const PERMISSION: &str = "s3:DeleteObject";
         let credentials = self.client.credentials(PERMISSION).await?;
         let request = ApiRequest { method: "DELETE", ..ApiRequest::get(self.object_url(&credentials, name)) };
-        Service::S3.call(&credentials, request).await.map(drop).map_err(|error| error.with_permission_hint(PERMISSION))
+        match self.call(&credentials, request, PERMISSION).await {
+            // Unlike S3, Google's storage reports an object that is gone already.
+            Err(error) if error.mentions("NoSuchKey") => Ok(()),
+            deleted => deleted.map(drop),
+        }
     }
 
     /// The names that begin with `start`, without the bucket's prefix.
@@ -120,10 +169,7 @@ impl Bucket {
             let fields = token.into_iter().chain(delimiter.map(|delimiter| ("delimiter", delimiter)));
             let fields = query(fields.chain([("list-type", "2"), ("prefix", prefix.as_str())]));
             let request = ApiRequest::get(format!("{}/?{fields}", self.url(&credentials)));
-            let text = Service::S3
-                .call(&credentials, request)
-                .await
-                .map_err(|error| error.with_permission_hint(PERMISSION))?;
+            let text = String::from_utf8_lossy(&self.call(&credentials, request, PERMISSION).await?).into_owned();
             let page = roxmltree::Document::parse(&text).map_err(|error| CloudError::Unreachable {
                 host: self.to_string(),
                 reason: format!("invalid XML in the list of objects: {error}"),
