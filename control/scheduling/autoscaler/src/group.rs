@@ -334,7 +334,7 @@ impl Change {
         };
         let job_id = self.job.id.clone();
         if self.is_dry_run {
-            Command::ScaleJob { job_id, event, eval }
+            Command::ScaleJob { job_id, event, eval, enforce_index: None }
         } else {
             Command::Autoscale { job_id, version: self.job.version, event, eval }
         }

@@ -487,7 +487,7 @@ fn scale(cluster: &mut Cluster, job: &str, count: u32) -> String {
     let eval = cluster.eval(job);
     let job_id = eval.job_id.clone();
     let event = scaling_event(&cluster.catalog.jobs().get(&job_id).unwrap().groups[0], count);
-    match cluster.apply(Command::ScaleJob { job_id: job_id.clone(), event, eval }) {
+    match cluster.apply(Command::ScaleJob { job_id: job_id.clone(), event, eval, enforce_index: None }) {
         Ok(_) => format!("{job} version {}\n", cluster.catalog.jobs().get(&job_id).unwrap().version),
         Err(refusal) => format!("{refusal}\n"),
     }

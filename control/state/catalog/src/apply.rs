@@ -158,7 +158,10 @@ impl Catalog {
                 self.launch_periodic(at, parent, *launch, child.as_deref(), eval)?
             }
             Command::RestartJob { job_id, eval } => self.restart_job(at, job_id, eval)?,
-            Command::ScaleJob { job_id, event, eval } => self.scale_job(at, job_id, event, eval)?,
+            Command::ScaleJob { job_id, event, eval, enforce_index } => {
+                self.jobs.check_index(job_id, *enforce_index)?;
+                self.scale_job(at, job_id, event, eval)?;
+            }
             Command::Autoscale { job_id, version, event, eval } => self.autoscale(at, job_id, *version, event, eval)?,
             Command::SetTakeover { job_id, shares, eval } => self.set_takeover(at, job_id, shares, eval)?,
             Command::MarkStable { job_id, version, stable } => self.mark_version(at, job_id, *version, *stable)?,

@@ -56,6 +56,8 @@ pub(crate) struct LevelRules {
     pub stores_stalls: bool,
     /// From [`features::VOLUME_DATA`] on, findings include a volume's full disk.
     pub stores_full_volumes: bool,
+    /// From [`features::INDEPENDENT_SIDECARS`] on, a poststart sidecar that is down drains no instance.
+    pub has_independent_sidecars: bool,
 }
 
 impl LevelRules {
@@ -82,6 +84,7 @@ impl LevelRules {
             stores_reloads: feature_level >= features::GATED_RELOADS,
             stores_stalls: feature_level >= features::STALLED_TASKS,
             stores_full_volumes: feature_level >= features::VOLUME_DATA,
+            has_independent_sidecars: feature_level >= features::INDEPENDENT_SIDECARS,
         }
     }
 }

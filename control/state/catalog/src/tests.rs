@@ -718,6 +718,27 @@ fn a_groups_service_does_not_wait_for_tasks_that_end_or_come_later() {
 }
 
 #[test]
+fn a_poststart_sidecar_that_has_crashed_drains_nothing() {
+    let mut web = job("web", 1);
+    let lifecycle = Some(model::Lifecycle { hook: model::LifecycleHook::Poststart, sidecar: true });
+    let shipper = model::Task { name: "shipper".to_owned(), lifecycle, ..web.groups[0].tasks[0].clone() };
+    web.groups[0].tasks.push(shipper);
+    let mut log = Log::running_job(web);
+    log.state.feature_level = 13;
+    let mut report = update(&log, 1, ClientStatus::Running);
+    let states = [TaskPhase::Running, TaskPhase::Pending].map(|phase| TaskState {
+        phase,
+        started_at: Timestamp(1),
+        ..TaskState::default()
+    });
+    report.task_states = ["main", "shipper"].map(str::to_owned).into_iter().zip(states).collect();
+    log.update(1, vec![report]);
+    assert!(log.state.services().instances().next().unwrap().draining);
+    log.raise_level();
+    assert!(!log.state.services().instances().next().unwrap().draining);
+}
+
+#[test]
 fn a_group_service_keeps_its_connections_while_one_task_restarts() {
     let mut web = job("web", 1);
     let shipper = model::Task { name: "shipper".to_owned(), ..web.groups[0].tasks[0].clone() };

@@ -122,9 +122,9 @@ async fn list(allocs: &Allocs, node: &watch::Receiver<Arc<Node>>) -> Vec<Definit
     let mut definitions = Vec::new();
     for alloc in listed.iter().filter(|one| !one.report.client.is_terminal()).map(|one| &one.alloc) {
         let Some(group) = alloc.task_group() else { continue };
-        let long_running = group.tasks.iter().filter(|task| task.is_long_running()).map(|task| task.name.clone());
+        let backing = group.tasks.iter().filter(|task| task.backs_group_services()).map(|task| task.name.clone());
         for service in &group.services {
-            definitions.extend(Definition::of(alloc, &node, service, long_running.clone().collect()));
+            definitions.extend(Definition::of(alloc, &node, service, backing.clone().collect()));
         }
         for task in &group.tasks {
             for service in &task.services {

@@ -34,7 +34,7 @@ oneof! {
         DispatchJob { child, eval },
         LaunchPeriodic { parent, launch, child, eval },
         MarkStable { job_id, version, stable },
-        ScaleJob { job_id, event, eval },
+        ScaleJob { job_id, event, eval, enforce_index },
         Autoscale { job_id, version, event, eval },
         SetTakeover { job_id, shares, eval },
         RestartJob { job_id, eval },

@@ -590,6 +590,7 @@ fn node() -> impl Strategy<Value = Node> {
                         [numbers[1] as usize % 3],
                     meta: BTreeMap::from([("message".to_owned(), "new kernel".to_owned())]),
                     authors: Default::default(),
+                    is_superseded: numbers[0].is_multiple_of(2),
                 })
             }),
             epoch: Epoch(numbers[3]),
@@ -707,6 +708,7 @@ fn command() -> impl Strategy<Value = Command> {
             }
         }),
         (word(), scaling_event(), eval()).prop_map(|(id, event, eval)| Command::ScaleJob {
+            enforce_index: event.count.map(|count| Index(count.into())),
             job_id: JobId::in_default(id),
             event,
             eval

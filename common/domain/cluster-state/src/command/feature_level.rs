@@ -45,6 +45,7 @@ impl Command {
             | Command::RemoveServer { .. }
             | Command::SetFeatureLevel { .. } => features::INITIAL,
             Command::ChangeLink(change) => change.feature_level(),
+            Command::ScaleJob { enforce_index: Some(_), .. } => features::CONDITIONAL_SCALING,
             Command::RegisterJob { job, .. }
             | Command::PlaceJob { job, .. }
             | Command::DispatchJob { child: job, .. }

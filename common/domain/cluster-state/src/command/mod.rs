@@ -284,6 +284,7 @@ pub enum Command {
         event: ScalingEvent,
         /// Added only if the count changes.
         eval: Evaluation,
+        enforce_index: Option<Index>,
     },
     /// A decision of the built-in autoscaler. It changes the count within the job's version, and is refused if the job
     /// has another version by now, or the group another count than the event's `previous_count`.

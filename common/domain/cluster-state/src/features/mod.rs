@@ -9,7 +9,7 @@ mod job;
 pub use job::{adapt_job, job_level};
 
 /// The newest level that this build supports.
-pub const FEATURE_LEVEL: u32 = 13;
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
 pub const BASELINE: u32 = 8;
@@ -143,3 +143,25 @@ pub const NODE_LIMIT: u32 = 13;
 pub const INSTANCE_LIMIT: u32 = 13;
 /// A refused tag of an external service stays refused when the service's checks or its node change.
 pub const CHECKS_KEEP_REFUSED_TAGS: u32 = 13;
+/// A group's services keep their traffic while a poststart sidecar is down.
+pub const INDEPENDENT_SIDECARS: u32 = 14;
+/// A node's last drain records that the node has been eligible since.
+pub const SUPERSEDED_DRAINS: u32 = 14;
+/// An allocation records how far a node has prepared its replacement, and stops only when that is ready.
+pub const PREPARATIONS: u32 = 14;
+/// A kernel port belongs to one service.
+pub const PORT_OWNERS: u32 = 14;
+/// Allocations record that they have served. Until then, their instances decide nothing for the whole service.
+pub const STARTING_INSTANCES: u32 = 14;
+/// A request to scale a job is refused if the job has changed since the index that it names.
+pub const CONDITIONAL_SCALING: u32 = 14;
+/// A restore of the cluster's own snapshot does not bring back the ACL tokens that were deleted since.
+pub const LASTING_REVOCATIONS: u32 = 14;
+/// A server that is recovered without the others takes over what the nodes know and its log lacks.
+pub const ADOPTING_RECOVERY: u32 = 14;
+/// A node that was given up only for its agent's absence gets back the allocations that still run.
+pub const RETURNING_ALLOCS: u32 = 14;
+/// Audit mode can leave in force what intentions deny.
+pub const AUDIT_KEEPS_DENIALS: u32 = 14;
+/// Volumes are recovered from backups and move together, deleted ones stay deleted, and `verify_percent` is stored.
+pub const VOLUME_RECOVERY: u32 = 14;

@@ -584,6 +584,11 @@ impl Task {
         self.vault.is_some() || !self.identities.is_empty()
     }
 
+    /// Whether its group's services need the task. They work before a poststart sidecar has begun, and so also without it.
+    pub fn backs_group_services(&self) -> bool {
+        self.lifecycle.is_none_or(|lifecycle| lifecycle.sidecar && lifecycle.hook == LifecycleHook::Prestart)
+    }
+
     /// Whether the task runs for as long as its allocation: main tasks and sidecars.
     pub fn is_long_running(&self) -> bool {
         self.lifecycle.is_none_or(|lifecycle| lifecycle.sidecar && lifecycle.hook != LifecycleHook::Poststop)

@@ -139,6 +139,8 @@ pub struct LastDrain {
     /// Metadata from the drain request, such as a `message`.
     pub meta: BTreeMap<String, String>,
     pub authors: DrainAuthors,
+    /// The node has been eligible since, so this drain is not why it is ineligible now.
+    pub is_superseded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,7 +177,8 @@ impl Node {
 
     /// Whether the node is being drained, or was drained and is still ineligible.
     pub fn is_drained(&self) -> bool {
-        let was_emptied = self.last_drain.as_ref().is_some_and(|drain| drain.status == DrainStatus::Complete);
+        let was_emptied =
+            self.last_drain.as_ref().is_some_and(|drain| drain.status == DrainStatus::Complete && !drain.is_superseded);
         self.drain.is_some() || (was_emptied && self.eligibility == Eligibility::Ineligible)
     }
 

@@ -4,7 +4,7 @@
 use super::http::HttpApi;
 use catalog::Catalog;
 use cluster_state::{KvEntry, Namespace, Table, Variable};
-use model::{AllocId, Allocation, Index, Node, NodeEventKind, NodeId};
+use model::{AllocId, Allocation, Index, NodeId};
 use pki::SealKey;
 use server_core::auth::acl::{Callers, Rules};
 use server_core::auth::node_scope::{job_of, live_alloc, may_read};
@@ -225,7 +225,7 @@ fn reply(
         What::Variables(query) => list_variables(catalog, query),
         What::Service(query) => Some(instances(&*context.http, catalog, node_id, query)?),
         What::Anonymous(query) => context.callers.dns_rules(catalog, query.token.as_deref()).map(rule_entries),
-        What::Drained(_) => catalog.nodes().get(node_id).filter(|node| is_out_for_drain(node)).map(|_| Vec::new()),
+        What::Drained(_) => catalog.nodes().get(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
         What::Intentions(_) => {
             let verdict = |allow| if allow { &b"allow"[..] } else { b"deny" };
             let rules = connect::rules(&context.callers, catalog);
@@ -252,13 +252,6 @@ fn rule_entries(rules: Rules) -> Vec<pb::KeyValue> {
 fn items(context: &WatchContext, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {
     let items = variables::open(&context.seal, variable).map_err(|error| Status::internal(error.to_string()))?;
     Ok(items.iter().map(|(key, value)| variable_entry(variable, key, value.as_bytes())).collect())
-}
-
-/// A node keeps the record of its last drain, so only its events show that it has become ineligible for another reason.
-fn is_out_for_drain(node: &Node) -> bool {
-    let mut newest_first = node.events.iter().rev().map(|event| event.kind);
-    let reason = newest_first.find(|kind| matches!(kind, NodeEventKind::DrainComplete | NodeEventKind::Ineligible));
-    node.drain.is_some() || node.is_drained() && reason != Some(NodeEventKind::Ineligible)
 }
 
 fn pair(key: &str, value: &[u8]) -> pb::KeyValue {

@@ -19,7 +19,14 @@ impl Catalog {
         if eligibility == Eligibility::Eligible && existing.drain.is_some() {
             return Err(Refusal::NodeDraining { id });
         }
-        self.put_node(at, Node { eligibility, ..Node::clone(&existing) });
+        let mut node = Node { eligibility, ..Node::clone(&existing) };
+        if let Some(drain) = &mut node.last_drain
+            && existing.eligibility == Eligibility::Eligible
+            && self.feature_level >= cluster_state::features::SUPERSEDED_DRAINS
+        {
+            drain.is_superseded = true;
+        }
+        self.put_node(at, node);
         Ok(())
     }
 
@@ -85,6 +92,7 @@ impl Catalog {
             status,
             meta: kept_meta.clone(),
             authors: Default::default(),
+            is_superseded: false,
         })
     }
 }

@@ -80,7 +80,9 @@ impl Catalog {
 
         // The vector is stored, and `collect` would allocate at least four entries.
         let mut instances = Vec::with_capacity(services.clone().count());
-        instances.extend(services.filter_map(|service| instance(alloc, node, node_health, group, service, modified)));
+        instances.extend(
+            services.filter_map(|service| instance(alloc, node, node_health, group, service, modified, self.rules())),
+        );
         instances.sort_by(|a, b| (a.port, &a.service).cmp(&(b.port, &b.service)));
         instances
     }
@@ -109,12 +111,15 @@ fn is_restarting(alloc: &Allocation, task: &str) -> bool {
 }
 
 /// Whether a task behind the service restarts, now or in a moment: the service's own task or, for a
-/// service of the group, any long-running task.
-fn is_leaving(alloc: &Allocation, group: &TaskGroup, service: &Service) -> bool {
+/// service of the group, any that backs it.
+fn is_leaving(alloc: &Allocation, group: &TaskGroup, service: &Service, rules: LevelRules) -> bool {
     let is_to_leave = |task: &Task| alloc.task_states.get(&task.name).is_some_and(|state| state.leaving);
     let leaves = |task: &Task| is_to_leave(task) || is_restarting(alloc, &task.name);
     match group.tasks.iter().find(|task| task.services.contains(service)) {
         Some(own) => leaves(own),
+        None if rules.has_independent_sidecars => {
+            group.tasks.iter().filter(|task| task.backs_group_services()).any(leaves)
+        }
         None => group.tasks.iter().filter(|task| task.is_long_running()).any(leaves),
     }
 }
@@ -128,6 +133,7 @@ fn instance(
     group: &TaskGroup,
     service: &Service,
     modified: Index,
+    rules: LevelRules,
 ) -> Option<Instance> {
     let (address, network) = match group.network_mode() {
         NetworkMode::Bridge => (alloc.address?, InstanceNetwork::Bridge),
@@ -162,7 +168,7 @@ fn instance(
         weight: service.weights.of(health),
         network,
         health,
-        draining: alloc.desired == DesiredStatus::Stop || is_leaving(alloc, group, service),
+        draining: alloc.desired == DesiredStatus::Stop || is_leaving(alloc, group, service, rules),
         modified_at_index: modified,
         balancing: service.with_connect(balancing),
         meta: meta.into_owned(),

@@ -60,3 +60,25 @@ fn every_configurable_object_supports_cas() {
         log.refused(edited.with_cas(Some(made)));
     }
 }
+
+#[test]
+fn of_two_scale_requests_for_the_same_index_the_second_is_refused() {
+    let mut log = Log::running();
+    let enforce_index = log.state.jobs().indices(&super::job_id("web")).map(|indices| indices.job_modified);
+    let [first, second] = [2, 3].map(|count| {
+        let event = cluster_state::ScalingEvent {
+            group: "main".to_owned(),
+            count: Some(count),
+            previous_count: 0,
+            message: String::new(),
+            is_error: false,
+            meta: String::new(),
+            eval_id: None,
+            at: model::Timestamp::NEVER,
+            index: log.state.index(),
+        };
+        Command::ScaleJob { job_id: super::job_id("web"), event, eval: log.new_eval("web"), enforce_index }
+    });
+    log.must(first);
+    assert!(matches!(log.refused(second), cluster_state::Refusal::JobIndexConflict { .. }));
+}

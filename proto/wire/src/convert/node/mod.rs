@@ -22,7 +22,9 @@ message! {
 
 message! { Drain = pb::Drain { started_at, deadline, ignore_system } }
 
-message! { LastDrain = pb::LastDrain { started_at, updated_at, status, meta, authors with omit_default } }
+message! {
+    LastDrain = pb::LastDrain { started_at, updated_at, status, meta, authors with omit_default, is_superseded }
+}
 
 message! { NodeResources = pb::NodeResources { cpu_mhz, memory_mb, disk_mb } }
 

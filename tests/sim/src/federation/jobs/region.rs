@@ -82,7 +82,7 @@ impl Region {
             index: Index(0),
         };
         let eval = self.eval(id);
-        self.apply(Command::ScaleJob { job_id: id.clone(), event, eval })
+        self.apply(Command::ScaleJob { job_id: id.clone(), event, eval, enforce_index: None })
     }
 
     pub fn step(&mut self, now: Duration) -> Result<(), String> {
