@@ -420,10 +420,8 @@ fn recover(data_dir: &Path, name: Option<String>, the_others_are_lost: bool) -> 
     ensure!(the_others_are_lost, "{CONFIRM_LOSS}");
     let removed = server::recover(data_dir, &name.map_or_else(hostname, Ok)?)?;
     println!("Recovered as a single-server cluster; removed peers: {}.", removed.len());
-    println!("Changes that this server had not received are lost, and nodes will undo them. If it was down or cut off");
-    println!(
-        "before the others were lost, restore a snapshot of it instead; see \"Most servers are lost\" in the manual."
-    );
+    println!("Changes that this server had not received are lost, except the jobs that its nodes run.");
+    println!("See \"Most servers are lost\" in the manual.");
     println!("Start it with `meshctl server run`, then join new servers with new tokens.");
     Ok(())
 }

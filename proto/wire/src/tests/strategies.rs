@@ -920,6 +920,7 @@ fn ca_state(number: u64) -> CaState {
             trusted_until: Timestamp(number),
             snapshot_index: Index(number / 2),
             restored_at: Index(number / 5),
+            is_own_log: number > 1000,
         }),
     }
 }

@@ -126,6 +126,8 @@ pub struct AclRecords {
     pub settings: Vec<(ServerId, AclSettings)>,
     pub sso: SsoRecords,
     pub replication: ReplicationRecords,
+    /// The tokens that only a restore has removed, oldest first. A later snapshot may bring them back.
+    pub displaced: Vec<AccessorId>,
 }
 
 impl AclChange {

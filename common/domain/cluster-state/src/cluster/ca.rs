@@ -30,6 +30,15 @@ pub struct Predecessor {
     pub snapshot_index: Index,
     /// The index of the restore, in this cluster's log.
     pub restored_at: Index,
+    /// What was lost is the end of this cluster's own log, by `server recover`. Cleared at `trusted_until`.
+    pub is_own_log: bool,
+}
+
+impl Predecessor {
+    /// Whether its nodes are still believed.
+    pub fn is_trusted(&self) -> bool {
+        self.is_own_log || !self.authorities.is_empty()
+    }
 }
 
 /// A replacement of the CA that is in progress.

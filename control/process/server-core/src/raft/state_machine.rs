@@ -48,8 +48,8 @@ impl CatalogMachine {
     }
 
     /// The whole state, as if the given later index had been applied.
-    pub fn freeze_at(self, index: u64) -> SnapshotSerializer {
-        self.catalog.send_modify(|catalog| catalog.advance_indexes_to(Index(index)));
+    pub fn freeze_at(self, index: u64, now: model::Timestamp) -> SnapshotSerializer {
+        self.catalog.send_modify(|catalog| catalog.recover_at(Index(index), now));
         self.snapshot()
     }
 }

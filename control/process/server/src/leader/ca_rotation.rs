@@ -111,7 +111,7 @@ impl CaRotator {
     /// Retires the CAs of a lost cluster when their time is over. Returns when to look again.
     async fn expire_predecessor(&self) -> Duration {
         let state = Arc::clone(self.replica.snapshot().cluster().ca_state());
-        let Some(predecessor) = state.predecessor.as_ref().filter(|lost| !lost.authorities.is_empty()) else {
+        let Some(predecessor) = state.predecessor.as_ref().filter(|lost| lost.is_trusted()) else {
             return Duration::MAX;
         };
         let left = predecessor.trusted_until.since(clock::now());
@@ -125,7 +125,7 @@ impl CaRotator {
 
     async fn retire_predecessor(&self) -> Result<(), ProposeError> {
         self.replica.propose(Command::ChangeCa(CaChange::RetirePredecessor)).await?;
-        tracing::warn!("retired the lost cluster's CA");
+        tracing::warn!("retired the lost cluster's CA; its nodes' records are no longer taken over");
         Ok(())
     }
 

@@ -20,10 +20,16 @@ const TICK: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(20);
 /// A check of thousands of nodes takes some 10 ms. The pause after it is at least this many times as long.
 const PAUSE_FACTOR: u32 = 4;
+/// How long nodes are awaited after `server recover`. Unlike after a restore, they reconnect by themselves.
+const RECONNECT_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(replica: Arc<Replica>, sessions: Arc<Sessions>, timing: Timing) {
     let started = Instant::now();
-    let mut detector = FailureDetector::new(detector_config(&timing), Duration::ZERO);
+    let mut config = detector_config(&timing);
+    if replica.snapshot().cluster().is_recovering_own_log() {
+        config.await_for = RECONNECT_WAIT;
+    }
+    let mut detector = FailureDetector::new(config, Duration::ZERO);
     let mut mass_failure = None;
     loop {
         let catalog = replica.snapshot();

@@ -21,7 +21,8 @@ pub fn recover(data_dir: &Path, name: &str) -> Result<Vec<u64>, RecoverError> {
     let (data_dir, server) = DataDir::open(data_dir, name)?;
     let (machine, _handles) = CatalogMachine::new(Arc::new(halt_process));
     let now = SystemTime::UNIX_EPOCH.elapsed()?;
-    let recovered = consensus::recover(&data_dir.raft_dir(), server.id, now, machine, CatalogMachine::freeze_at)?;
+    let freeze = |machine: CatalogMachine, index| machine.freeze_at(index, model::Timestamp::NEVER.plus(now));
+    let recovered = consensus::recover(&data_dir.raft_dir(), server.id, now, machine, freeze)?;
     data_dir.mark_recovered()?;
     Ok(recovered.removed)
 }

@@ -3,6 +3,7 @@
 mod consul;
 mod nomad;
 mod replication;
+mod revocations;
 mod settings;
 mod sso;
 
@@ -39,6 +40,8 @@ pub struct Acl {
     settings: OrdMap<ServerId, AclSettings>,
     sso: SsoTables,
     copies: Copies,
+    /// See [`AclRecords::displaced`].
+    displaced: Arc<[AccessorId]>,
 }
 
 impl Catalog {
@@ -112,6 +115,7 @@ impl Acl {
             settings: self.settings.iter().map(|(server, settings)| (*server, *settings)).collect(),
             sso: self.sso.records(),
             replication: self.copies.records(),
+            displaced: self.displaced.to_vec(),
         }
     }
 
@@ -124,6 +128,7 @@ impl Acl {
             settings: records.settings.into_iter().collect(),
             sso: SsoTables::from_records(records.sso),
             copies: Copies::from_records(records.replication),
+            displaced: records.displaced.into(),
             ..Acl::default()
         };
         for token in records.tokens {

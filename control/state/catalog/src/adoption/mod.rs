@@ -8,6 +8,7 @@
 //! its word starts nothing: see [`RecoveryHold`].
 
 mod allocs;
+mod recovery;
 mod select;
 
 use crate::{ApplyContext, Catalog};
@@ -82,6 +83,6 @@ impl Catalog {
     }
 
     fn trusted_predecessor(&self) -> Option<&Predecessor> {
-        self.cluster.ca_state().predecessor.as_ref().filter(|predecessor| !predecessor.authorities.is_empty())
+        self.cluster.ca_state().predecessor.as_ref().filter(|predecessor| predecessor.is_trusted())
     }
 }

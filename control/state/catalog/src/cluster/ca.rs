@@ -59,6 +59,7 @@ impl Cluster {
                 let mut state = CaState::clone(&self.ca);
                 if let Some(predecessor) = &mut state.predecessor {
                     predecessor.authorities.clear();
+                    predecessor.is_own_log = false;
                 }
                 state
             }

@@ -31,6 +31,25 @@ impl Cluster {
         self.authorities().chain(self.inherited_authorities())
     }
 
+    /// Whether the awaited nodes are members that have yet to reconnect after `server recover`.
+    pub fn is_recovering_own_log(&self) -> bool {
+        self.ca.predecessor.as_ref().is_some_and(|lost| lost.is_own_log && lost.authorities.is_empty())
+    }
+
+    /// Records that the cluster's log after `known` may be lost.
+    pub(crate) fn succeed_own_log(&mut self, at: ApplyContext, known: Index) {
+        let Some(first) = self.first_certificate_der() else { return };
+        let predecessor = Predecessor {
+            first_certificate_der: first.to_vec(),
+            authorities: self.inherited_authorities().to_vec(),
+            trusted_until: at.time.plus(SERVICE_CERTIFICATE_VALIDITY_MAX),
+            snapshot_index: known,
+            restored_at: at.index,
+            is_own_log: true,
+        };
+        self.ca = Arc::new(CaState { predecessor: Some(predecessor), ..CaState::clone(&self.ca) });
+    }
+
     /// Records that another snapshot of the lost cluster has replaced the first.
     pub(crate) fn on_predecessor_restored(&mut self, at: ApplyContext, lost: &Cluster, snapshot_index: Index) {
         let is_same = |own: &&Predecessor| Some(&own.first_certificate_der[..]) == lost.first_certificate_der();
@@ -52,6 +71,7 @@ impl Cluster {
             trusted_until: at.time.plus(SERVICE_CERTIFICATE_VALIDITY_MAX),
             snapshot_index,
             restored_at: at.index,
+            is_own_log: false,
         };
         self.ca = Arc::new(CaState { predecessor: Some(predecessor), ..CaState::clone(&self.ca) });
 

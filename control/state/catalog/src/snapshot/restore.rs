@@ -67,6 +67,10 @@ impl Catalog {
                 restored_work::keep_children(&mut merged, self);
             }
         }
+        if is_earlier_state && self.feature_level >= features::LASTING_REVOCATIONS && !self.has_missed(image) {
+            self.acl.keep_revocations(&mut merged.acl);
+        }
+
         let mut restored = Catalog::from_image(rebase_indexes(at, merged, &known));
 
         // A restore never lowers the feature level. The rest of this command follows the rules of the resulting one.
@@ -142,6 +146,13 @@ impl Catalog {
         };
         // Until the nodes have joined, this cluster knows no more than any of the snapshots.
         first == Some(&own.first_certificate_der) && self.nodes.awaiting_rejoin().next().is_none()
+    }
+
+    /// Whether the snapshot has changes of lost servers that never reached this cluster.
+    fn has_missed(&self, image: &CatalogImage) -> bool {
+        let theirs = image.ca.predecessor.as_ref().map(|lost| lost.restored_at);
+        let own = self.cluster.ca_state().predecessor.as_ref();
+        own.is_some_and(|own| theirs != Some(own.restored_at) && image.index > own.snapshot_index)
     }
 
     /// A cluster that has nodes has addresses and certificates of its own in use. It succeeds only once, so that a second

@@ -185,3 +185,22 @@ fn a_published_setting_lasts_until_a_member_replaces_it() {
     assert_eq!(publish(&mut log, 2, Some(false), None), Some(false));
     assert_eq!(log.state.acl().published_settings().consul, Some(ConsulAclMode::Allow));
 }
+
+#[test]
+fn a_restore_brings_back_no_deleted_token_but_those_that_another_restore_has_removed() {
+    let names = |log: &Log| log.state.image().acl.tokens.into_iter().map(|token| token.name).collect::<Vec<_>>();
+    let mut log = Log::running();
+    log.must(change(AclChange::SetPolicy(policy("read"))));
+    log.must(change(AclChange::Bootstrap(token(1, &[]))));
+    log.must(change(AclChange::AddToken(token(2, &["read"]))));
+    let first = super::restore(&log);
+    log.must(change(AclChange::AddToken(token(3, &["read"]))));
+    let second = super::restore(&log);
+    log.must(change(AclChange::AddToken(token(4, &[]))));
+    log.must(change(AclChange::DeleteTokens([1, 2].map(AccessorId::from_random).into())));
+
+    log.must(first);
+    assert_eq!(names(&log), ["t4"]);
+    log.must(second);
+    assert_eq!(names(&log), ["t3", "t4"]);
+}

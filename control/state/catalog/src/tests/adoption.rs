@@ -187,3 +187,16 @@ fn a_node_is_believed_only_once_and_only_while_the_lost_cluster_is_trusted() {
     join(&mut heir, &of_another_cluster, 3);
     assert!(!has_api(&heir));
 }
+
+#[test]
+fn a_stale_server_that_is_recovered_takes_over_what_it_has_missed() {
+    let (lost, _) = changed_cluster();
+    let mut stale = Log::running();
+    stale.state.recover_at(model::Index(1000), Timestamp::from_secs(100));
+    for n in 1..=3 {
+        assert!(stale.state.wants_records_of(node_id(n)));
+        join(&mut stale, &records(&lost, n), n);
+    }
+    assert_eq!(reachable(&stale.state.routing()), reachable(&lost.state.routing()));
+    assert_eq!(live(&stale), live(&lost));
+}

@@ -93,7 +93,7 @@ impl ToModel<AclChange> for pb::AclChange {
 message! {
     AclRecords = pb::AclRecords {
         tokens, policies, roles, bootstrapped_at, consul with omit_default, settings, sso with omit_default,
-        replication with omit_default,
+        replication with omit_default, displaced,
     }
 }
 

@@ -66,5 +66,7 @@ message! { CaState = pb::CaState { successor, rotation, predecessor } }
 message! { CaRotation = pb::CaRotation { next, cross_certificate_der, stage, announced_at } }
 
 message! {
-    Predecessor = pb::Predecessor { first_certificate_der, authorities, trusted_until, snapshot_index, restored_at }
+    Predecessor = pb::Predecessor {
+        first_certificate_der, authorities, trusted_until, snapshot_index, restored_at, is_own_log,
+    }
 }

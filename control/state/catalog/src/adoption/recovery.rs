@@ -1,0 +1,35 @@
+//! Prepares the state of a server that goes on without the others, whose last changes it may have missed.
+
+use crate::{ApplyContext, Catalog};
+use cluster_state::{JobRecord, features};
+use model::node::NO_LONGER_AWAITED;
+use model::{AWAITING_REJOIN, Index, NodeStatus, Timestamp};
+
+impl Catalog {
+    /// Continues at `index`, and has every node show its records as after a restore.
+    pub fn recover_at(&mut self, index: Index, time: Timestamp) {
+        let known = self.index;
+        self.advance_indexes_to(index);
+        if self.feature_level < features::ADOPTING_RECOVERY {
+            return;
+        }
+        let at = ApplyContext { index, time, feature_level: self.feature_level };
+        self.cluster.succeed_own_log(at, known);
+
+        for node in self.nodes.iter().cloned().collect::<Vec<_>>() {
+            let (status, reason) = match node.status {
+                NodeStatus::Down => (NodeStatus::Down, NO_LONGER_AWAITED),
+                NodeStatus::Disconnected => (NodeStatus::Disconnected, AWAITING_REJOIN),
+                _ => (NodeStatus::Suspect, AWAITING_REJOIN),
+            };
+            // This is refused only for a node that is down, and whose name or address another one has taken.
+            _ = self.set_node_status(at, node.id, node.epoch, status, reason);
+        }
+
+        // The lost servers may have made the launches that seem due.
+        let periodic = self.jobs.records().filter(|record| record.newest().schedule().is_some());
+        for record in periodic.cloned().collect::<Vec<_>>() {
+            self.put_job(at, JobRecord { last_launch: time, ..JobRecord::clone(&record) });
+        }
+    }
+}
