@@ -50,6 +50,9 @@ pub enum Command {
         /// `inherit` removes the setting
         #[arg(value_parser = ["on", "off", "inherit"])]
         state: String,
+        /// What becomes of the connections that are denied now, in all scopes [default: as last set, at first `suspend`]
+        #[arg(long, value_parser = ["keep", "suspend"])]
+        denials: Option<String>,
     },
     /// Set what happens to open connections when intentions no longer allow them
     Revocation {
@@ -79,10 +82,18 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
             }
         }
         Command::Status { json } => endpoint.get::<Reply<MeshStatus>>(STATUS_PATH)?.print(json, status_text)?,
-        Command::Audit { scope, state } => {
-            let request = SetAudit { scope: scope.resolve(endpoint)?, audit: state };
+        Command::Audit { scope, state, denials } => {
+            let keeps_denials = denials.map(|choice| choice == "keep");
+            let request = SetAudit { scope: scope.resolve(endpoint)?, audit: state, keeps_denials };
             endpoint.put::<Changed>(&format!("{STATUS_PATH}/audit"), &request)?;
             println!("Set audit mode of {} to {}", label(&request.scope), request.audit);
+            if request.audit == "on"
+                && !endpoint.get::<MeshStatus>(STATUS_PATH).is_ok_and(|status| status.audit_keeps_denials)
+            {
+                eprintln!(
+                    "Warning: deny intentions are suspended there now; add `-denials keep` to leave them in force"
+                );
+            }
         }
         Command::Revocation { action } => {
             let closes_revoked = action == "close";
@@ -147,10 +158,11 @@ fn outcome(status: &MeshStatus, scope: &Scope) -> String {
 }
 
 fn status_text(status: MeshStatus) -> String {
+    let on = if status.audit_keeps_denials { "on (denials kept)" } else { "on" };
     let audited: Vec<String> = status
         .audit
         .iter()
-        .map(|one| format!("{} for {}", if one.audit { "on" } else { "off" }, label(&one.scope)))
+        .map(|one| format!("{} for {}", if one.audit { on } else { "off" }, label(&one.scope)))
         .collect();
     let summary = key_values(&[
         ("Rollout", if status.settled { "complete" } else { "in progress" }.to_owned()),

@@ -14,6 +14,8 @@ pub struct MeshStatus {
     pub audit: Vec<ScopeAudit>,
     /// Whether open connections end when their intention is withdrawn.
     pub closes_revoked: bool,
+    #[serde(default)]
+    pub audit_keeps_denials: bool,
     /// Nodes that the rollout waits for.
     pub waiting: Vec<NodeProblem>,
     /// Other nodes whose connections are not encrypted as they should be.
@@ -75,6 +77,9 @@ pub struct SetAudit {
     pub scope: Scope,
     /// `on`, `off` or `inherit`.
     pub audit: String,
+    /// For all scopes. Without it, the setting stays as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeps_denials: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

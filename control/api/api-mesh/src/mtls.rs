@@ -52,14 +52,30 @@ pub(crate) async fn set_mode(State(state): AppState, options: QueryOptions, body
 }
 
 pub(crate) async fn set_audit(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
-    let SetAudit { scope, audit } = read_body(&body)?;
+    let SetAudit { scope, audit, keeps_denials } = read_body(&body)?;
     let audits = match audit.as_str() {
         "on" => Some(true),
         "off" => Some(false),
         "inherit" => None,
         _ => return Err(HttpError::bad_request(format!("invalid Audit {audit:?}: expected on, off or inherit"))),
     };
-    change(&state, &options, MeshChange::SetAudit { scope: scope.to_model(), audits }).await
+    if keeps_denials == Some(false)
+        && scope.to_model() != model::MeshScope::Cluster
+        && state.snapshot().mesh().settings().audit_keeps_denials
+    {
+        return Err(HttpError::bad_request(
+            "that would suspend the denials in every audited scope; if you mean that, name no scope",
+        ));
+    }
+    // In this order, no denial is suspended in between, or by a request that is refused.
+    if keeps_denials == Some(true) {
+        change(&state, &options, MeshChange::SetAuditKeepsDenials(true)).await?;
+    }
+    let reply = change(&state, &options, MeshChange::SetAudit { scope: scope.to_model(), audits }).await?;
+    if keeps_denials == Some(false) {
+        return change(&state, &options, MeshChange::SetAuditKeepsDenials(false)).await;
+    }
+    Ok(reply)
 }
 
 pub(crate) async fn set_revocation(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
@@ -104,6 +120,7 @@ fn describe(catalog: &Catalog, rollout: &RolloutStatus) -> MeshStatus {
         modes: rollout.scopes.iter().map(mode).collect(),
         audit: settings.audit.iter().map(|(scope, audit)| ScopeAudit { scope: (&scope).into(), audit }).collect(),
         closes_revoked: settings.closes_revoked,
+        audit_keeps_denials: settings.audit_keeps_denials,
         waiting,
         problems,
         plain_connections: rollout.nodes.iter().fold(0, |sum, node| sum.saturating_add(node.plain_connections)),

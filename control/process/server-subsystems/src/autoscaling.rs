@@ -172,7 +172,9 @@ fn may_wake<'r>(catalog: &Catalog, job: &JobId, wake: &Wake, rules: impl FnOnce(
     let enforces = |service: &Service| service.name == name && (service.is_guarded() || service.connect.is_some());
     let is_enforced = job.groups.iter().flat_map(|group| group.all_services()).any(enforces);
     let policy = catalog.mesh().policy();
-    if policy.audits(&wake.service) || !(is_enforced || policy.stage(&wake.service).encrypts()) {
+    if (policy.audits(&wake.service) && !policy.audit_keeps_denials)
+        || !(is_enforced || policy.stage(&wake.service).encrypts())
+    {
         return true;
     }
     let identities = identities(catalog, &wake.caller);

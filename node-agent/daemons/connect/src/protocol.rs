@@ -112,6 +112,8 @@ pub struct Service {
     pub instances: Vec<Instance>,
     /// Connections that no intention allows are counted and let through.
     pub audit: bool,
+    /// Only those that the default allows.
+    pub audit_keeps_denials: bool,
     /// Open connections end when intentions no longer allow them.
     pub close_denied: bool,
     /// Set while the service is scaled to zero: how long a connection or request waits for an instance.

@@ -22,6 +22,7 @@ fn settings(number: u64) -> MeshSettings {
         default_mode: MtlsMode::ALL.get(number as usize % 4).copied(),
         audit: scoped(number, &[true, false]),
         closes_revoked: number.is_multiple_of(2),
+        audit_keeps_denials: number > 1000,
     }
 }
 

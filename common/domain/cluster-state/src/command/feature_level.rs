@@ -86,6 +86,7 @@ impl Command {
             Command::RecordLeftNode(_) | Command::ForgetLeftNode { .. } => features::LEFT_NODES,
             Command::SetAddressPool(_) | Command::DeleteAddressPool { .. } => features::ADDRESS_POOLS,
             Command::PurgeNode { .. } => features::FORCED_NODE_PURGE,
+            Command::ChangeMesh(crate::MeshChange::SetAuditKeepsDenials(_)) => features::AUDIT_KEEPS_DENIALS,
             Command::ChangeConfig(_) | Command::ChangeMesh(_) => features::MESH_CONFIG,
             Command::ChangeImports(_) => features::REGION_SERVICES,
             Command::ChangeAcl(change) => change.feature_level(),

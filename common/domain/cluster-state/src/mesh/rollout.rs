@@ -73,6 +73,7 @@ impl Rollout {
             index,
             audit: settings.audit.clone(),
             closes_revoked: settings.closes_revoked,
+            audit_keeps_denials: settings.audit_keeps_denials,
         }
     }
 

@@ -12,6 +12,8 @@ pub struct MeshSettings {
     pub audit: Scoped<bool>,
     /// Whether open connections end when their intention is withdrawn.
     pub closes_revoked: bool,
+    /// Audit mode changes no verdict, and counts the connections that only the default allows.
+    pub audit_keeps_denials: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +30,7 @@ pub enum MeshChange {
         audits: Option<bool>,
     },
     SetClosesRevoked(bool),
+    SetAuditKeepsDenials(bool),
     /// Stores the next step that the leader has computed. Refused unless its `index` is that of the stored rollout,
     /// from which the step must have been derived.
     Advance(Rollout),

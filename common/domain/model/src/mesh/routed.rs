@@ -37,6 +37,8 @@ pub struct MeshPolicy {
     pub audit: Scoped<bool>,
     /// Whether open connections end when their intention is withdrawn.
     pub closes_revoked: bool,
+    /// Audit mode changes no verdict, and counts the connections that only the default allows.
+    pub audit_keeps_denials: bool,
 }
 
 /// What nodes need of an `Intention`.

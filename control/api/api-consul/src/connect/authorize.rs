@@ -30,10 +30,11 @@ pub(crate) async fn authorize(State(state): AppState, options: QueryOptions, bod
     write_json(&state, &options, catalog.index(), &decide(&catalog, &client.service_key(), &target, allows_by_default))
 }
 
-/// In audit mode, intentions deny nothing.
+/// In audit mode, intentions deny nothing, unless denials are kept.
 fn decide(catalog: &Catalog, source: &str, destination: &str, allows_by_default: bool) -> Authorization {
     let verdict = by_intentions(catalog, source, destination, allows_by_default);
-    if verdict.authorized || catalog.mesh().settings().audit.of_service(destination) != Some(true) {
+    let settings = catalog.mesh().settings();
+    if verdict.authorized || settings.audit_keeps_denials || settings.audit.of_service(destination) != Some(true) {
         return verdict;
     }
     Authorization { authorized: true, reason: format!("Allowed by audit mode only. {}", verdict.reason) }
@@ -73,11 +74,16 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn audit_mode_denies_nothing_to_its_services() {
-        let audit = [(MeshScope::Service("db".to_owned()), true)].into_iter().collect();
-        let settings = Arc::new(MeshSettings { audit, ..MeshSettings::default() });
-        let mesh = MeshState { settings, ..MeshState::default() };
-        let catalog = Catalog::from_image(CatalogImage { mesh, ..CatalogImage::default() });
-        assert_eq!(["db", "api"].map(|to| decide(&catalog, "web", to, false).authorized), [true, false]);
+    fn audit_mode_denies_nothing_to_its_services_unless_denials_are_kept() {
+        for audit_keeps_denials in [false, true] {
+            let audit = [(MeshScope::Service("db".to_owned()), true)].into_iter().collect();
+            let settings = Arc::new(MeshSettings { audit, audit_keeps_denials, ..MeshSettings::default() });
+            let mesh = MeshState { settings, ..MeshState::default() };
+            let catalog = Catalog::from_image(CatalogImage { mesh, ..CatalogImage::default() });
+            assert_eq!(
+                ["db", "api"].map(|to| decide(&catalog, "web", to, false).authorized),
+                [!audit_keeps_denials, false]
+            );
+        }
     }
 }

@@ -120,7 +120,7 @@ pub static SECTIONS: &[Section] = sections! {
              `Namespace`, `Service` or both. Returns `Index` at once; the rollout follows.";
         WRITE "/v1/mesh/mtls/audit" => mtls::set_audit, Cluster(Kind::Operator, Write),
             "Sets `Audit` (`on`, `off` or `inherit`) for the cluster or a `Scope`: intentions then deny nothing, and \
-             count what they would deny. Returns `Index`.";
+             count what they would deny. `KeepsDenials` sets for all scopes that they go on denying. Returns `Index`.";
         WRITE "/v1/mesh/mtls/revocation" => mtls::set_revocation, Cluster(Kind::Operator, Write),
             "Sets `ClosesRevoked`: whether open connections end when intentions no longer allow them. Returns `Index`.";
     }

@@ -39,6 +39,7 @@ impl Mesh {
             MeshChange::SetDefaultMode(mode) => settings.default_mode = Some(*mode),
             MeshChange::SetAudit { scope, audits } => set_scoped(namespaces, &mut settings.audit, scope, *audits)?,
             MeshChange::SetClosesRevoked(closes) => settings.closes_revoked = *closes,
+            MeshChange::SetAuditKeepsDenials(keeps) => settings.audit_keeps_denials = *keeps,
             MeshChange::Advance(next) => {
                 check_cas("the mesh's rollout", Some(next.index), Some(self.state.rollout.index))?;
                 self.state.rollout = Arc::new(Rollout { index: at.index, ..next.clone() });

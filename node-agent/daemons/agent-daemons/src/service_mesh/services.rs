@@ -68,6 +68,7 @@ impl<'a> Directory<'a> {
             vips: self.routing.services.get(name).map(|service| service.vip).into_iter().collect(),
             instances,
             audit: policy.audits(name),
+            audit_keeps_denials: policy.audit_keeps_denials,
             close_denied: policy.closes_revoked,
             wake_timeout,
         }

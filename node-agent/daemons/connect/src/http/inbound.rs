@@ -133,16 +133,12 @@ pub fn verdict(tables: &Tables, source: &str, port: &Protection, request: &Reque
     let Some(permissions) = tables.http.entries.permissions(source, &port.service).filter(|_| !is_exempt) else {
         return tables.verdict(source, port);
     };
-    let audits = tables.audits(&port.service);
-    let intentions = &tables.intentions;
-    // The default decides a request that matches no permission. As for connections, audit mode also reports the
-    // requests that only the cluster's default allows.
-    let default = intentions.of(ANY, ANY).unwrap_or(!audits && intentions.allows_unmatched(port.enforce));
-    match (permissions.allows(&RequestView(request), default), audits) {
-        (true, _) => IntentionVerdict::Allow,
-        (false, true) => IntentionVerdict::WouldDeny,
-        (false, false) => IntentionVerdict::Deny,
-    }
+    // Only for a request that matches no permission does the answer depend on the default.
+    let intention = match permissions.allows(&RequestView(request), false) {
+        false if permissions.allows(&RequestView(request), true) => tables.intentions.of(ANY, ANY),
+        is_allowed => Some(is_allowed),
+    };
+    tables.verdict_by(intention, port)
 }
 
 /// A server outside knows itself by its own name, and not by the service's.

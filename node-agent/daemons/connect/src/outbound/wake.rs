@@ -16,7 +16,7 @@ use tokio::time::timeout;
 fn wake_timeout(tables: &Tables, Waiter { service, caller }: &Waiter) -> Option<Duration> {
     let limit = tables.services.get(service)?.service.wake_timeout?;
     let is_denied = tables.intentions.of(caller, service) == Some(false)
-        && !tables.audits(service)
+        && !tables.suspends_denials(service)
         && !tables.has_path_intention(caller, service);
     (!is_denied).then_some(limit)
 }

@@ -55,10 +55,19 @@ impl Tables {
         if port.service.is_empty() || (port.admits_infrastructure && model::is_infrastructure(source)) {
             return IntentionVerdict::Allow;
         }
-        match self.intentions.of(source, &port.service) {
-            Some(true) => IntentionVerdict::Allow,
-            _ if self.audits(&port.service) => IntentionVerdict::WouldDeny,
-            None if self.intentions.allows_unmatched(port.enforce) => IntentionVerdict::Allow,
+        self.verdict_by(self.intentions.of(source, &port.service), port)
+    }
+
+    /// `intention` is `None` if only the default applies.
+    pub fn verdict_by(&self, intention: Option<bool>, port: &Protection) -> IntentionVerdict {
+        if intention == Some(true) {
+            return IntentionVerdict::Allow;
+        }
+        let is_allowed = intention.is_none() && self.intentions.allows_unmatched(port.enforce);
+        let audited = self.services.get(&port.service).filter(|entry| entry.service.audit);
+        match audited {
+            Some(entry) if is_allowed || !entry.service.audit_keeps_denials => IntentionVerdict::WouldDeny,
+            _ if is_allowed => IntentionVerdict::Allow,
             _ => IntentionVerdict::Deny,
         }
     }
@@ -94,8 +103,8 @@ impl Tables {
             && self.gateways.remote_endpoint(instance).is_none()
     }
 
-    pub fn audits(&self, service: &str) -> bool {
-        self.services.get(service).is_some_and(|entry| entry.service.audit)
+    pub fn suspends_denials(&self, service: &str) -> bool {
+        self.services.get(service).is_some_and(|entry| entry.service.audit && !entry.service.audit_keeps_denials)
     }
 }
 

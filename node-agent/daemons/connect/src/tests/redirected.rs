@@ -213,6 +213,20 @@ async fn audit_mode_counts_what_no_intention_allows_and_lets_it_through() {
 
 #[tokio::test]
 #[ignore = "needs root, ip"]
+async fn audit_mode_can_keep_denials() {
+    let mut cluster = Cluster::running().await;
+    db_on(&mut cluster.server).audit = true;
+    db_on(&mut cluster.server).audit_keeps_denials = true;
+    cluster.sync().await;
+    cluster.call().await.expect("the default allows it");
+    assert_eq!(cluster.server.refusals().await, [refusal("web", "db", MeshRefusal::WouldDeny)]);
+    cluster.server.allow("web", "db", false);
+    cluster.sync().await;
+    assert!(cluster.call().await.is_err());
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip"]
 async fn a_withdrawn_intention_ends_open_connections_only_if_that_is_asked_for() {
     let (mut cluster, db) = Cluster::new().await;
     let cache = listen_at(6379).await;

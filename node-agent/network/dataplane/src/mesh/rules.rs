@@ -88,15 +88,14 @@ fn verdict<'a>(
         let is_audited = mesh.policy.audits(service);
         // Only some of a service's claims know that it asks for the default.
         let is_enforced = services.iter().any(|other| other.name == service && other.is_enforced);
-        let is_allowed = match mesh.intention(source, service) {
-            Some(intention) => intention.allow,
-            None if is_audited => false,
-            None => !is_enforced || input.rules.as_ref().is_some_and(|rules| rules.allow(source, service)),
-        };
-        match (is_allowed, is_audited) {
-            (true, _) => IntentionVerdict::Allow,
-            (false, true) => IntentionVerdict::Audit,
-            (false, false) => IntentionVerdict::Deny,
+        let intention = mesh.intention(source, service).map(|intention| intention.allow);
+        let is_allowed = intention
+            .unwrap_or_else(|| !is_enforced || input.rules.as_ref().is_some_and(|rules| rules.allow(source, service)));
+        match intention {
+            Some(true) => IntentionVerdict::Allow,
+            _ if is_audited && (is_allowed || !mesh.policy.audit_keeps_denials) => IntentionVerdict::Audit,
+            _ if is_allowed => IntentionVerdict::Allow,
+            _ => IntentionVerdict::Deny,
         }
     };
     let pairs = sources.into_iter().flat_map(|source| services.iter().map(move |service| (source, &service.name)));

@@ -78,6 +78,7 @@ impl ToPb<pb::MeshSettings> for MeshSettings {
             default_mode: self.default_mode.map(|mode| mode.to_pb().into()),
             audit: to_audit(&self.audit),
             closes_revoked: self.closes_revoked,
+            audit_keeps_denials: self.audit_keeps_denials,
         }
     }
 }
@@ -89,6 +90,7 @@ impl ToModel<MeshSettings> for pb::MeshSettings {
             default_mode: self.default_mode.map(|number| mode(number, "default_mode")).transpose()?,
             audit: scoped(self.audit, "audit")?,
             closes_revoked: self.closes_revoked,
+            audit_keeps_denials: self.audit_keeps_denials,
         })
     }
 }
@@ -127,6 +129,7 @@ impl ToPb<pb::MeshChange> for MeshChange {
                 Change::SetAudit(pb::ScopedAudit { scope: Some(scope.to_pb()), audits: *audits })
             }
             MeshChange::SetClosesRevoked(closes) => Change::SetClosesRevoked(*closes),
+            MeshChange::SetAuditKeepsDenials(keeps) => Change::SetAuditKeepsDenials(*keeps),
             MeshChange::Advance(rollout) => Change::Advance(rollout.to_pb()),
         };
         pb::MeshChange { change: Some(change) }
@@ -146,6 +149,7 @@ impl ToModel<MeshChange> for pb::MeshChange {
                 MeshChange::SetAudit { scope: required(set.scope, "set_audit.scope")?, audits: set.audits }
             }
             Change::SetClosesRevoked(closes) => MeshChange::SetClosesRevoked(closes),
+            Change::SetAuditKeepsDenials(keeps) => MeshChange::SetAuditKeepsDenials(keeps),
             Change::Advance(rollout) => MeshChange::Advance(required(Some(rollout), "advance")?),
         })
     }
@@ -197,6 +201,7 @@ impl ToPb<pb::MeshPolicy> for MeshPolicy {
             rollout: Some(rollout.to_pb()),
             audit: to_audit(&self.audit),
             closes_revoked: self.closes_revoked,
+            audit_keeps_denials: self.audit_keeps_denials,
         }
     }
 }
@@ -205,7 +210,14 @@ impl ToModel<MeshPolicy> for pb::MeshPolicy {
     fn to_model(self) -> Result<MeshPolicy> {
         let Rollout { stages, plain_nodes, index } = required(self.rollout, "rollout")?;
         let audit = scoped(self.audit, "audit")?;
-        Ok(MeshPolicy { stages, plain_nodes, index, audit, closes_revoked: self.closes_revoked })
+        Ok(MeshPolicy {
+            stages,
+            plain_nodes,
+            index,
+            audit,
+            closes_revoked: self.closes_revoked,
+            audit_keeps_denials: self.audit_keeps_denials,
+        })
     }
 }
 

@@ -178,7 +178,7 @@ impl<'a> Connection<'a> {
         let first = decisions.next().unwrap_or_else(|| self.decision_for(ANY, has_default));
         match if first.0 { first } else { decisions.find(|(allowed, _)| *allowed).unwrap_or(first) } {
             (true, reason) => (true, format!("allowed {reason}")),
-            (false, reason) if policy.audits(self.service) => {
+            (false, reason) if policy.audits(self.service) && !policy.audit_keeps_denials => {
                 (true, format!("audit mode lets through what is denied {reason}"))
             }
             (false, reason) => (false, format!("denied {reason}")),
