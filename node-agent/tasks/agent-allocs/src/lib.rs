@@ -173,7 +173,8 @@ impl Allocs {
             let (published, reports) = watch::channel(AllocReports::default());
             let inbox = Inbox { pushes, alloc_requests, node_requests, contact };
             let log_shipper = context.log_shipper.clone();
-            let manager = Manager::start(context, store, inbox, published).await?;
+            let context = Arc::new(context);
+            let manager = Manager::start(Arc::clone(&context), store, inbox, published).await?;
             let mut work = JoinSet::new();
             let pulse = Pulse::new("the allocation manager");
             work.spawn(manager.run(pulse.clone()).in_current_span());

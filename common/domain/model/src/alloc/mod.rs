@@ -355,6 +355,18 @@ impl Allocation {
         service.checks.iter().map(reported).max().unwrap_or(Health::Passing)
     }
 
+    /// What its node has reported last.
+    pub fn last_report(&self) -> AllocUpdate {
+        AllocUpdate {
+            alloc_id: self.id,
+            client: self.client,
+            client_description: self.client_description.clone(),
+            task_states: self.task_states.clone(),
+            address: self.address,
+            checks: self.checks.clone(),
+        }
+    }
+
     /// The allocation's health in the deployment `id`. The outer `None`: it is not part of that deployment.
     pub fn health_in(&self, id: DeploymentId) -> Option<Option<bool>> {
         self.deployment.as_ref().filter(|deployment| deployment.id == id).map(|deployment| deployment.healthy)

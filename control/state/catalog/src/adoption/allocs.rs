@@ -5,7 +5,7 @@ use crate::jobs::versions::{first_registration, with_version};
 use crate::snapshot::restored_allocs::{ENDED_SINCE, is_same_version};
 use crate::{ApplyContext, Catalog};
 use cluster_state::{JobRecord, Namespace, Predecessor, RecoveryHold, Refusal};
-use model::{AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, Job, JobId, NodeId};
+use model::{AllocId, Allocation, ClientStatus, DesiredStatus, Job, JobId, NodeId};
 use std::sync::Arc;
 
 /// Why an allocation is not taken over. Its node stops it, or returns it to the snapshot's version.
@@ -73,15 +73,7 @@ impl Catalog {
         self.put_alloc(at, adopted);
 
         // Its state passes the same checks as any report.
-        let report = AllocUpdate {
-            alloc_id: alloc.id,
-            client: alloc.client,
-            client_description: alloc.client_description.clone(),
-            task_states: alloc.task_states.clone(),
-            address: alloc.address,
-            checks: alloc.checks.clone(),
-        };
-        self.update_allocs(at, node_id, node.epoch, &[report])?;
+        self.update_allocs(at, node_id, node.epoch, &[alloc.last_report()])?;
         self.hold_job(at, alloc.job_id(), RecoveryHold::AwaitsNodes);
         Ok(())
     }

@@ -239,7 +239,7 @@ struct LocalNode {
 impl LocalNode {
     fn open(config: &AgentConfig, crashes: daemon::CrashReporter, repairs: Repairs) -> Result<Self, AgentError> {
         let data_dir = DataDir::open(&config.data_dir)?;
-        let store = Store::open(&data_dir.state_file())?;
+        let store = Store::open_or_rebuild(&data_dir)?;
         let random = random_bits().map_err(AgentError::Random)?;
         let id = store.node_id_or(config.node_id.unwrap_or(NodeId::from_random(random)))?;
         if let Some(configured) = config.node_id.filter(|configured| *configured != id) {

@@ -34,7 +34,7 @@ pub async fn remove_all(context: &AllocContext, owners: &Owners) -> Vec<String> 
 }
 
 /// Kills tasks that belong to no live allocation.
-async fn kill_orphans(allocs: &Path, owners: &Owners) -> Vec<String> {
+pub async fn kill_orphans(allocs: &Path, owners: &Owners) -> Vec<String> {
     let mut lines = Vec::new();
     for control in orphans(allocs, owners) {
         match kill_task(&control).await {

@@ -34,6 +34,13 @@ impl Manager {
     /// Brings the table in line with the complete list of allocations that the servers want on this node.
     pub(super) async fn reconcile_with(&mut self, desired: Vec<Allocation>) {
         self.busy_at = Some(Instant::now());
+        if self.lacks_allocs
+            && let Err(error) = self.rebuild_from(&desired).await
+        {
+            tracing::error!(error = one_line(&error), "failed to rebuild the state file; will retry");
+            self.unstored_push = Some(desired);
+            return;
+        }
         let existing = self.entries.iter().map(|(id, entry)| (*id, entry.as_existing())).collect();
         let actions = reconcile::decide(&existing, &desired);
 

@@ -32,6 +32,7 @@ const BYTES_PER_MB: u64 = 1 << 20;
 impl Manager {
     pub(super) async fn on_housekeeping(&mut self, job: HousekeepingJob) {
         match job {
+            HousekeepingJob::RemoveLeaks if self.lacks_allocs => {}
             HousekeepingJob::RemoveLeaks => self.remove_leaks().await,
             HousekeepingJob::CollectGarbage => self.collect_garbage(),
             HousekeepingJob::ScanDisks(results) => self.scan_disks(results),
@@ -86,6 +87,17 @@ impl Manager {
             }
         };
         self.leak_search = Some(self.work.spawn(search.in_current_span()));
+    }
+
+    /// Ends the tasks that neither the state file nor the servers know. Their successors may need the same volume or port.
+    pub(super) async fn kill_unknown_tasks(&self, desired: &[Allocation]) {
+        self.update_owners();
+        for alloc in desired {
+            self.owners.add(alloc);
+        }
+        for line in leaks::kill_orphans(&self.context.data_dir.allocs(), &self.owners).await {
+            tracing::warn!(result = line, "found a task that the servers have given up");
+        }
     }
 
     /// Tells the cleanup which allocations are live, and whose directories are still needed.
@@ -146,7 +158,7 @@ impl Manager {
     /// Removes the oldest directories of ended allocations, except those that are about to be taken over. Does nothing
     /// while a removal is in progress.
     pub(super) fn collect_garbage(&mut self) {
-        if !is_running(self.gc_run.as_ref()) {
+        if !self.lacks_allocs && !is_running(self.gc_run.as_ref()) {
             self.gc_run = Some(self.spawn_gc(self.context.gc, None));
         }
     }

@@ -70,6 +70,8 @@ pub struct Manager {
     published: watch::Sender<AllocReports>,
     entries: BTreeMap<AllocId, Entry>,
     host_shutting_down: bool,
+    /// See [`Store::lacks_allocs`]. Nothing counts as leaked or as garbage meanwhile.
+    lacks_allocs: bool,
 
     // What the servers want.
     /// The generation of the latest push.
@@ -102,21 +104,23 @@ pub struct Manager {
 impl Manager {
     /// Creates the manager, and continues the allocations of an earlier run of the agent.
     pub async fn start(
-        context: AllocContext,
+        context: Arc<AllocContext>,
         store: Store,
         inbox: Inbox,
         published: watch::Sender<AllocReports>,
     ) -> Result<Self, StoreError> {
         let stored = with_store(&store, Store::allocs).await?;
+        let lacks_allocs = with_store(&store, Store::lacks_allocs).await?;
         let last_contact = LastContact::load(context.data_dir.contact_file());
         let (reports_tx, reports_rx) = mpsc::channel(256);
         let mut manager = Self {
-            context: Arc::new(context),
+            context,
             store,
             inbox,
             published,
             entries: BTreeMap::new(),
             host_shutting_down: false,
+            lacks_allocs,
             generation: Generation(0),
             unstored_push: None,
             last_contact,

@@ -5,7 +5,7 @@ use super::{Manager, with_store};
 use crate::log_shipping;
 use crate::runner::{self, RestoreGuard, RunnerCommand, catch_panic};
 use crate::state_machine::AllocStateMachine;
-use agent_core::node::store::{Store, StoredAlloc};
+use agent_core::node::store::{LocalState, Store, StoreError, StoredAlloc};
 use agent_core::util::clock::now;
 use model::{AllocId, Allocation};
 use std::collections::BTreeMap;
@@ -33,7 +33,11 @@ impl Manager {
         let live: Vec<&Allocation> =
             stored.values().filter(|stored| !stored.has_ended()).map(|stored| &stored.alloc).collect();
         self.context.service_mesh.adopt(&live);
-        self.context.data_dir.restrict_unknown_allocs(|id| stored.contains_key(&id));
+        if !self.lacks_allocs {
+            self.context
+                .data_dir
+                .restrict_unknown_allocs(|id| stored.contains_key(&id) || self.entries.contains_key(&id));
+        }
 
         // After a reboot, the channel closes when every runner has stored which of its tasks were lost.
         let (restore_guard, all_restored) = mpsc::channel(1);
@@ -47,11 +51,34 @@ impl Manager {
             self.entries.insert(id, entry);
         }
         drop(restore_guard);
-        self.context.log_shipper.finish_forgotten();
+        if !self.lacks_allocs {
+            self.context.log_shipper.finish_forgotten();
+        }
         self.store_boot_id_after(all_restored);
 
         self.on_table_changed().await;
         self.collect_garbage();
+    }
+
+    /// Continues the allocations of a lost state file from what the node has last reported to the servers.
+    pub(super) async fn rebuild_from(&mut self, desired: &[Allocation]) -> Result<(), StoreError> {
+        self.kill_unknown_tasks(desired).await;
+        let mut lost = desired.to_vec();
+        lost.retain(|alloc| !self.entries.contains_key(&alloc.id) && !alloc.task_states.is_empty());
+        let mut stored = with_store(&self.store, move |store| {
+            let state = |alloc: &Allocation| LocalState { running_since: alloc.created_at, ..LocalState::default() };
+            let reports: Vec<_> = lost.iter().map(|alloc| (Arc::new(alloc.last_report()), state(alloc))).collect();
+            store.save_reports(&reports)?;
+            store.save_allocs(&lost)?;
+            store.set_lacks_allocs(false)?;
+            store.allocs()
+        })
+        .await?;
+        stored.retain(|id, _| !self.entries.contains_key(id));
+        tracing::warn!(allocations = stored.len(), "rebuilt the state file from the servers");
+        self.lacks_allocs = false;
+        self.restore(stored).await;
+        Ok(())
     }
 
     fn restore_live(&mut self, stored: StoredAlloc, guard: Option<RestoreGuard>) -> Entry {

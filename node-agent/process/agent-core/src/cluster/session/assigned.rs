@@ -2,7 +2,6 @@
 
 use super::SessionError;
 use model::{AllocId, Allocation, ByName, Generation};
-use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// Full states replace it, deltas are applied to it.
@@ -10,12 +9,19 @@ use std::collections::BTreeMap;
 pub struct AssignedAllocs {
     generation: Generation,
     allocs: BTreeMap<AllocId, Allocation>,
+    /// The node has lost its own reports, and needs the servers' copies.
+    keeps_echo: bool,
 }
 
 impl AssignedAllocs {
+    pub fn new(keeps_echo: bool) -> Self {
+        Self { keeps_echo, ..Self::default() }
+    }
+
     pub fn replace(&mut self, generation: Generation, allocs: Vec<Allocation>) {
         self.generation = generation;
-        self.allocs = allocs.into_iter().map(|alloc| (alloc.id, without_echo(alloc))).collect_map();
+        self.allocs.clear();
+        self.insert(allocs);
     }
 
     /// Applies a delta. If it is based on another generation, the session ends, and the next one
@@ -31,9 +37,15 @@ impl AssignedAllocs {
             return Err(SessionError::AllocDeltaBase { base, current: self.generation });
         }
         gone.iter().for_each(|id| drop(self.allocs.remove(id)));
-        self.allocs.extend(allocs.into_iter().map(|alloc| (alloc.id, without_echo(alloc))));
+        self.insert(allocs);
         self.generation = generation;
         Ok(())
+    }
+
+    fn insert(&mut self, allocs: Vec<Allocation>) {
+        for alloc in allocs {
+            self.allocs.insert(alloc.id, if self.keeps_echo { alloc } else { without_echo(alloc) });
+        }
     }
 
     pub fn to_vec(&self) -> Vec<Allocation> {

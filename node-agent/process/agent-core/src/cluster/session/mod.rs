@@ -404,7 +404,9 @@ impl Session {
         let heartbeat = heartbeat.max(HEARTBEAT_MIN);
         let mut heartbeats = interval_at(Instant::now() + heartbeat, heartbeat);
         let mut may_report = Instant::now();
-        let mut assigned = AssignedAllocs::default();
+        let store = self.store.clone();
+        let lacks_allocs = tokio::task::spawn_blocking(move || store.lacks_allocs()).await;
+        let mut assigned = AssignedAllocs::new(!matches!(lacks_allocs, Ok(Ok(false))));
         // Waiting for the allocation manager would stop the heartbeats, and hide the end of the session.
         let mut undelivered: Option<Assignment> = None;
         let assignments = self.assignments.clone();

@@ -9,6 +9,7 @@
 //! because redb refuses all calls after an I/O error.
 
 mod portable;
+mod rebuild;
 mod records;
 #[cfg(test)]
 pub mod tests;
@@ -60,11 +61,7 @@ type Row = (Vec<u8>, Vec<u8>);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error(
-        "state file {path} is corrupt ({problem}); to rejoin, run `meshctl agent purge` with the same configuration, \
-         which stops and removes all tasks, then move the data directory away, and start with a fresh token; keep that \
-         directory, because it holds the volumes that `purge` lists"
-    )]
+    #[error("state file {path} is corrupt ({problem}); the agent's next start rebuilds it from the servers")]
     Damaged { path: PathBuf, problem: String },
     #[error("state file {path} is in use by another agent; stop that agent or choose another data_dir")]
     InUse { path: PathBuf },
