@@ -58,6 +58,11 @@ pub enum JoinError {
     Busy,
     #[error("node {0} is a live member; stop its agent first, or join with an empty data directory")]
     NodeIdTaken(NodeId),
+    #[error(
+        "this node runs tasks of another cluster, and joining would stop them all; if that cluster is lost, restore its \
+         snapshot here first with `meshctl server restore`; to give up the tasks, run `meshctl agent purge` on the node"
+    )]
+    WouldStopTasks,
     #[error("{}", revocation::REVOKED)]
     Revoked,
     #[error(
@@ -124,6 +129,13 @@ impl JoinGate {
         }
         let is_known = proves_former_identity(&self.replica.snapshot(), &request, node_id);
         check_absent(&self.replica.snapshot(), node_id, is_known)?;
+        if request.has_tasks && !is_known && !node_id.is_some_and(|id| may_keep_tasks(&self.replica.snapshot(), id)) {
+            tracing::warn!(
+                name = request.name,
+                "refused a node that runs tasks of another cluster; restore that cluster's snapshot first"
+            );
+            return Err(JoinError::WouldStopTasks);
+        }
         if role == Role::Server {
             self.replace_dead_server(&request.name).await;
         }
@@ -297,11 +309,17 @@ fn check_absent(catalog: &Catalog, node_id: Option<NodeId>, is_known: bool) -> R
         NodeStatus::Suspect | NodeStatus::Disconnected => !is_known,
         NodeStatus::Ready | NodeStatus::Initializing => true,
     };
-    let has_joined = |id: &NodeId| !catalog.nodes().is_awaiting_rejoin(*id);
+    let has_joined =
+        |id: &NodeId| catalog.cluster().is_recovering_own_log() || !catalog.nodes().is_awaiting_rejoin(*id);
     match node_id.filter(|id| has_joined(id) && catalog.nodes().get(*id).is_some_and(|node| is_live(node.status))) {
         Some(id) => Err(JoinError::NodeIdTaken(id)),
         None => Ok(()),
     }
+}
+
+/// Whether this cluster knows the node, or would take over its allocations.
+fn may_keep_tasks(catalog: &Catalog, id: NodeId) -> bool {
+    catalog.nodes().get(id).is_some() || catalog.wants_records_of(id)
 }
 
 fn has_expired(token: &JoinToken, now: Timestamp) -> bool {
@@ -347,6 +365,7 @@ impl From<JoinError> for Status {
             | JoinError::TokenRole { .. }
             | JoinError::RegionToken
             | JoinError::RejoinDenied
+            | JoinError::WouldStopTasks
             | JoinError::Revoked => Status::permission_denied(text),
             JoinError::NodeIdTaken(_) => Status::already_exists(text),
             JoinError::Propose(ProposeError::Refused(_)) => Status::permission_denied(text),

@@ -93,6 +93,7 @@ async fn request_from(
         node_id: None,
         feature_level: FEATURE_LEVEL,
         former_certificate_pem: None,
+        has_tasks: false,
     };
     let reply = call(address, &ca, request).await?;
     admission(config, reply, key, digest, rpc_advertise).map_err(AttemptError::Refused)

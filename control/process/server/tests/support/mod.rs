@@ -168,6 +168,7 @@ pub async fn enrol_again(
         node_id: id.map(|id| id.to_string()),
         feature_level: FEATURE_LEVEL,
         former_certificate_pem: former.map(|former| pki::certificate_pem(&former.leaf)),
+        has_tasks: false,
     };
     let reply = pb::join_client::JoinClient::new(channel).join(request).await?.into_inner();
     Ok(Credentials::from_pem(&reply.ca_pem, &reply.certificate_pem, &key.key_pem).unwrap())

@@ -31,17 +31,25 @@ pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a start may spend on finding out whether the servers belong to a new cluster.
 const REPLACEMENT_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Joins the cluster with the configured token or secret. Returns the accepting server and the new certificate. `former` are the
-/// node's previous credentials, if it had any.
+/// What a node has from an earlier membership.
+#[derive(Clone, Copy)]
+pub(super) struct Former<'a> {
+    pub credentials: &'a Credentials,
+    pub has_tasks: bool,
+}
+
+/// Joins the cluster with the configured token or secret. Returns the accepting server and the new certificate.
 pub(super) async fn join(
     config: &JoinConfig,
     id: NodeId,
-    former: Option<&Credentials>,
+    former: Option<Former<'_>>,
 ) -> Result<(SocketAddr, CertificateFiles), EnrollError> {
     let token = configured_token(config)?;
     // The same for all attempts: one may have consumed the token and lost its reply. The token is then valid only for
     // this key.
-    let own = former.map_or_else(KeyAndRequest::generate, KeyAndRequest::for_existing_key)?;
+    let own = former
+        .map(|former| former.credentials)
+        .map_or_else(KeyAndRequest::generate, KeyAndRequest::for_existing_key)?;
     let deadline = Instant::now() + JOIN_DEADLINE;
     let mut attempt = 0;
     let mut discovery = ServerDiscovery::new(config.servers.clone());
@@ -96,7 +104,7 @@ async fn join_at(
     own: &KeyAndRequest,
     config: &JoinConfig,
     id: NodeId,
-    former: Option<&Credentials>,
+    former: Option<Former<'_>>,
 ) -> Result<CertificateFiles, JoinFailure> {
     let token = match token {
         Some(token) => token,
@@ -116,7 +124,7 @@ pub(super) fn join_request(
     csr_pem: String,
     name: &str,
     id: NodeId,
-    former: Option<&Credentials>,
+    former: Option<Former<'_>>,
 ) -> tonic::Request<pb::JoinRequest> {
     let mut request = tonic::Request::new(pb::JoinRequest {
         token,
@@ -126,7 +134,8 @@ pub(super) fn join_request(
         rpc_address: None,
         node_id: Some(id.to_string()),
         feature_level: FEATURE_LEVEL,
-        former_certificate_pem: former.map(|former| pki::certificate_pem(&former.leaf)),
+        former_certificate_pem: former.map(|former| pki::certificate_pem(&former.credentials.leaf)),
+        has_tasks: former.is_some_and(|former| former.has_tasks),
     });
     request.set_timeout(JOIN_TIMEOUT);
     request

@@ -19,7 +19,7 @@ use crate::node::data_dir::DataDir;
 use crate::util::grpc::RpcError;
 use crate::util::random::Jitter;
 use futures::future::BoxFuture;
-use join::{DISCOVERY_TIMEOUT, JOIN_DEADLINE, is_cluster_replaced, join, join_request};
+use join::{DISCOVERY_TIMEOUT, Former, JOIN_DEADLINE, is_cluster_replaced, join, join_request};
 use model::{NodeId, Role};
 use pki::{
     Credentials, CredentialsError, FirstContactError, KeyAndRequest, LiveCredentials, PeerError, ReplaceError,
@@ -163,7 +163,7 @@ pub fn enroll<'a>(
             return Ok(credentials);
         }
         tracing::warn!("the servers do not accept this node's certificate; rejoining under the same node id");
-        match join(config, id, Some(&own)).await {
+        match join(config, id, Some(Former { credentials: &own, has_tasks: data.has_tasks() })).await {
             Ok((_, files)) => data.write_certificate(&files)?,
             // Configurations often still have a token that was used long ago.
             Err(error) if has_expired(&own)? => {
@@ -189,6 +189,10 @@ impl NodeCredentials {
         let rotation = Arc::default();
         let pending_trust = Arc::default();
         Ok(Self { id, name, live, data_dir: data.clone(), rotation, pending_trust, untried_token: None })
+    }
+
+    fn former<'a>(&self, credentials: &'a Credentials) -> Former<'a> {
+        Former { credentials, has_tasks: self.data_dir.has_tasks() }
     }
 
     /// Asks each configured server once to renew the expired certificate. [`NodeCredentials::keep_valid`] keeps
@@ -318,7 +322,7 @@ impl NodeCredentials {
         }
         if has_expired
             && let Some(config) = &self.untried_token
-            && let Ok((server, files)) = join(config, self.id, Some(&before)).await
+            && let Ok((server, files)) = join(config, self.id, Some(self.former(&before))).await
         {
             self.install(files.certificate, files.key).await?;
             return Ok(server);
@@ -344,7 +348,7 @@ impl NodeCredentials {
     ) -> Result<String, CallError> {
         let tls = own.anonymous_config().map_err(EnrollError::from)?;
         let channel = pki::channel(server, SERVER_NAME, tls).map_err(EnrollError::from)?;
-        let request = join_request(String::new(), request_pem.to_owned(), &self.name, self.id, Some(own));
+        let request = join_request(String::new(), request_pem.to_owned(), &self.name, self.id, Some(self.former(own)));
         let call = pb::join_client::JoinClient::new(channel).join(request).await;
         Ok(call.map_err(RpcError)?.into_inner().certificate_pem)
     }

@@ -193,6 +193,10 @@ impl DataDir {
         self.alloc(id).join("alloc/logs")
     }
 
+    pub fn has_tasks(&self) -> bool {
+        fs::read_dir(self.allocs()).into_iter().flatten().flatten().any(|alloc| has_tasks(&alloc.path()))
+    }
+
     pub fn has_certificate(&self) -> bool {
         self.root.join("certificate.pem").exists()
     }
