@@ -5,6 +5,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{Reply, key_values, map_table, or_empty, or_placeholder, print_json, table};
+use cli_base::program::Program;
 use cli_base::{lookup, spec_file};
 use cluster_state::{AllowDenyList, Namespace};
 use document::{Reader, Section};
@@ -75,6 +76,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
                 input
             };
             println!("Successfully applied namespace \"{name}\"!");
+            warn_of_open_keys(endpoint, &name);
         }
         Command::Delete { name } => {
             endpoint.delete::<IgnoredAny>(&path_of(&name))?;
@@ -99,6 +101,22 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Nomad has no key/value store, and its scripts expect no such line.
+fn warn_of_open_keys(endpoint: &Endpoint, name: &str) {
+    if Program::current() != Program::Meshctl {
+        return;
+    }
+    // The namespace is stored, whether or not the token may read it.
+    let Ok(namespace) = endpoint.get::<nomad_api::Namespace>(&path_of(name)) else { return };
+    let keys = namespace.keys.unwrap_or_default();
+    if keys.allowed.iter().chain(&keys.denied).all(Vec::is_empty) {
+        eprintln!(
+            "Warning: whoever may submit a job here can read the whole key/value store; limit that with \
+             `keys {{ allowed = [\"{name}/*\"] }}` in the namespace's file"
+        );
+    }
 }
 
 fn path_of(name: &str) -> String {

@@ -102,6 +102,14 @@ impl Source {
 impl Configuration {
     pub fn log_warnings(&self) {
         self.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let mut register_dirs =
+            self.settings.client.iter().flat_map(|client| &client.tasks.dynamic_volumes.register_dirs);
+        if self.settings.acl.nomad == Some(false) && register_dirs.any(|dir| dir.parent().is_none()) {
+            tracing::warn!(
+                "every caller of the API can mount any directory of this node into a task; enable ACLs, or set \
+                 `client.host_volume_register_dirs = []`"
+            );
+        }
     }
 }
 

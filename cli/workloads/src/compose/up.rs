@@ -52,7 +52,9 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     if !options.dry_run {
         let built = if options.no_build { Vec::new() } else { build(&plan.with_dependencies(&options.services))? };
         if !has_namespace {
-            let namespace = json!({ "Name": dns_label(&project.name), "Description": "Compose project" });
+            let name = dns_label(&project.name);
+            let keys = json!({ "Allowed": [format!("{name}/*")] });
+            let namespace = json!({ "Name": name, "Description": "Compose project", "Keys": keys });
             let created = deployed.endpoint.put::<IgnoredAny>(&namespace_url, &namespace);
             created
                 .context("failed to create the project's namespace; an operator can, with `meshctl namespace apply`")?;

@@ -237,9 +237,14 @@ impl MeshMembership for ServiceMesh {
 
     fn announce_task<'a>(&'a self, id: AllocId, spec: &'a TaskSpec) -> BoxFuture<'a, Option<PathBuf>> {
         Box::pin(async move {
-            // A container's cgroup is its engine's.
-            let is_container = matches!(spec.isolation, Isolation::Container(_));
-            if is_container || !self.status.borrow().is_redirecting || !self.members.borrow().is_in_host_network(id) {
+            if !self.status.borrow().is_redirecting || !self.members.borrow().is_in_host_network(id) {
+                return None;
+            }
+            // An engine creates the cgroup and the network only as it starts the process.
+            if matches!(spec.isolation, Isolation::Container(_)) {
+                tracing::warn!(
+                    "intentions apply to this container only a moment after its start; use network mode `bridge`"
+                );
                 return None;
             }
             if let Some(netns) = spec.published_ports().and(spec.netns.clone()) {
@@ -258,7 +263,9 @@ impl MeshMembership for ServiceMesh {
             self.on_task_started(id, spec.task.clone(), TaskCaller::Cgroup(Some(cgroup)));
             let mut status = self.status.subscribe();
             let is_known = |status: &MeshStatus| !status.is_redirecting || status.callers.contains(&cgroup);
-            drop(timeout(JOIN_TIMEOUT, status.wait_for(is_known)).await);
+            if timeout(JOIN_TIMEOUT, status.wait_for(is_known)).await.is_err() {
+                tracing::warn!("timed out adding the task to the service mesh; until then it counts as the node");
+            }
             Some(dir)
         })
     }
