@@ -24,6 +24,7 @@ pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
+pub mod allocation;
 pub mod chunks;
 mod codec;
 pub mod command;

@@ -56,7 +56,9 @@ pub use mesh::{ConfigChange, MeshState};
 pub use namespace::{AllowDenyList, Namespace, NamespaceChange, RouteHolder};
 pub use outcome::{Applied, Refusal};
 pub use scheduling::deployment::{Deployment, DeploymentGroup, DeploymentUpdate};
-pub use scheduling::eval::{EvalStatus, EvalTrigger, Evaluation, PlacementFailure, Plan, PlannedStop};
+pub use scheduling::eval::{
+    EvalStatus, EvalTrigger, Evaluation, PlacementFailure, Plan, PlannedPreparation, PlannedStop,
+};
 pub use scheduling::settings::{Algorithm, NodePool, PoolChange, Preemption, Rebalance, SchedulerSettings};
 pub use store::user_event::UserEvent;
 pub use store::{KvChange, KvEntry, TxnOp, TxnResult, Variable, VariableChange};

@@ -77,6 +77,8 @@ pub enum CauseKind {
     Promotion,
     /// A restart or a move waits until more allocations are available.
     Gate,
+    /// A node fetches what a replacement needs, or has failed to.
+    Preparation,
     /// A route tag has no effect, because the namespace cannot have its host or port.
     Route,
     /// The group's egress policy has denied a connection.
@@ -200,6 +202,7 @@ impl CauseKind {
             Self::Traffic => "traffic",
             Self::Promotion => "promotion",
             Self::Gate => "gate",
+            Self::Preparation => "preparation",
             Self::Route => "route",
             Self::Egress => "egress",
         }

@@ -3,6 +3,7 @@
 use crate::alloc::diagnose;
 use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::placement::placement_causes;
+use crate::preparation;
 use crate::slots::survey;
 use catalog::Catalog;
 use cluster_state::{Deployment, DeploymentGroup};
@@ -12,7 +13,8 @@ use model::{Allocation, DeploymentStatus, Job, Timestamp};
 pub fn deployment_causes(catalog: &Catalog, deployment: &Deployment, now: Timestamp) -> Causes {
     match catalog.jobs().get(&deployment.job_id) {
         Some(job) if deployment.is_active() => {
-            let of_allocs = survey(catalog, job, members(catalog, deployment), now).causes;
+            let mut of_allocs = survey(catalog, job, members(catalog, deployment), now).causes;
+            of_allocs.extend(preparation::of_version(catalog, &job.id, deployment.job_version));
             of_allocs.into_iter().chain(placement_causes(catalog, job)).chain(pause(job, deployment)).collect()
         }
         _ if deployment.status == DeploymentStatus::Failed => failure(catalog, deployment, now).into_iter().collect(),
@@ -64,6 +66,7 @@ pub(crate) fn pause(job: &Job, deployment: &Deployment) -> Option<Cause> {
 /// The outcome of a failed deployment, and what was wrong with its allocations, also those that it has stopped since.
 pub(crate) fn failure(catalog: &Catalog, deployment: &Deployment, now: Timestamp) -> Vec<Cause> {
     let mut causes = vec![outcome(deployment)];
+    causes.extend(preparation::of_version(catalog, &deployment.job_id, deployment.job_version));
     for alloc in members(catalog, deployment) {
         let diagnosis = diagnose(catalog, alloc, now);
         if !diagnosis.works {

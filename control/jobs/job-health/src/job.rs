@@ -4,6 +4,7 @@ use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::deployment;
 use crate::gate::gate_causes;
 use crate::placement::{blocked_eval, placement_causes};
+use crate::preparation::preparation_causes;
 use crate::requests::{RecentRequests, request_causes};
 use crate::slots::{Survey, survey};
 use catalog::Catalog;
@@ -51,6 +52,7 @@ pub fn job_health(catalog: &Catalog, job: &Job, recent: &RecentRequests, now: Ti
     let mut survey = survey(catalog, job, catalog.allocs().of_job(&job.id).map(AsRef::as_ref), now);
     let desired = desired(catalog, job, &survey);
     survey.causes.extend(placement_causes(catalog, job));
+    survey.causes.extend(preparation_causes(catalog, job));
     survey.causes.extend(gate_causes(catalog, job, now));
     survey.causes.extend(request_causes(catalog, job, recent));
     survey.causes.extend(recovery_cause(catalog, job, &survey, desired));

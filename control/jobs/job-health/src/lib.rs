@@ -18,6 +18,7 @@ mod findings;
 mod gate;
 mod job;
 mod placement;
+mod preparation;
 mod requests;
 mod slots;
 mod task;

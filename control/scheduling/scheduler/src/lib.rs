@@ -66,6 +66,8 @@ pub struct ClusterView<'a> {
     pub clock_jump: ClockJump,
     /// Whether a drain stops allocations that cannot be placed elsewhere before its deadline, as in Nomad.
     pub drains_without_capacity: bool,
+    /// Plan as if the nodes had prepared every replacement, to show what will happen then.
+    pub is_dry_run: bool,
     pub regional: RegionalView,
     /// While it is set, the job's allocations stay as they are.
     pub recovery_hold: Option<RecoveryHold>,
@@ -95,6 +97,7 @@ impl<'a> ClusterView<'a> {
             quota: None,
             clock_jump: ClockJump::default(),
             drains_without_capacity: false,
+            is_dry_run: false,
             regional: RegionalView::default(),
             recovery_hold: None,
             feature_level: cluster_state::FEATURE_LEVEL,
@@ -157,6 +160,7 @@ fn empty_plan(view: &ClusterView<'_>, eval: &Evaluation) -> Plan {
         placements: Vec::new(),
         in_place: Vec::new(),
         restarts: Vec::new(),
+        preparations: Vec::new(),
         failures: Default::default(),
         queued: Default::default(),
         deployment: None,

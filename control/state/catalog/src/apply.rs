@@ -180,6 +180,10 @@ impl Catalog {
                 self.upsert_evals(at, evals);
                 return Ok(with_dropped(dropped));
             }
+            Command::SetPreparation { alloc_id, target, state, error, evals } => {
+                self.set_preparation(at, *alloc_id, target, *state, error);
+                self.upsert_evals(at, evals);
+            }
             Command::StopAllocs { alloc_ids, evals } => {
                 for id in alloc_ids {
                     self.stop_for_user(at, *id);

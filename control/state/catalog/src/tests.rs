@@ -1179,6 +1179,7 @@ fn plan_of(eval: &Evaluation, placements: Vec<Allocation>, stops: Vec<PlannedSto
         stops,
         placements,
         in_place: Vec::new(),
+        preparations: Vec::new(),
         restarts: Vec::new(),
         failures: BTreeMap::new(),
         queued: BTreeMap::new(),

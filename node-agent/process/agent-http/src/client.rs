@@ -111,6 +111,13 @@ pub(super) async fn control_volumes(State(agent): Shared, Path(plugin): Path<Str
     json(&response.map_err(|error| HttpError::internal(one_line(&error)))?)
 }
 
+/// The job may be larger than the usual limit of a body.
+pub(super) async fn prepare(State(agent): Shared, body: Body) -> HttpResult {
+    let body = axum::body::to_bytes(body, 64 << 20).await.map_err(|error| HttpError::bad_request(one_line(&error)))?;
+    let draft = wire::allocation::decode(&body).ok_or_else(|| HttpError::bad_request("invalid allocation"))?;
+    json(&agent.allocs.prepare(&draft).await)
+}
+
 pub(super) async fn metadata(State(agent): Shared) -> HttpResult {
     json(&meta_json(&agent.description.meta(), agent.config().compatibility_mode))
 }

@@ -131,6 +131,7 @@ pub(super) fn nomad_client() -> Vec<Route> {
 
 pub(super) fn tunnel_only() -> Vec<Route> {
     vec![
+        route(POST, model::alloc::preparation::PATH, client::prepare, "Fetches what an allocation will need."),
         route(POST, "/v1/client/csi/{plugin}", client::control_volumes, "Calls a CSI controller plugin."),
         route(POST, "/v1/client/host-volume/{id}/put", host_volumes::put, "Creates or registers a host volume."),
         route(POST, "/v1/client/host-volume/{id}/delete", host_volumes::delete, "Deletes a host volume."),

@@ -17,6 +17,7 @@ pub mod host_volumes;
 mod log_shipping;
 mod manager;
 mod port_claims;
+mod preparation;
 mod runner;
 mod state_machine;
 pub mod task_files;
@@ -104,6 +105,13 @@ impl AllocContext {
         self.drain_grace + model::routing::limits::propagation_delay(nodes)
     }
 
+    async fn image_origin(&self, id: AllocId, spec: &drivers::TaskSpec) -> images::Origin {
+        match (spec.image_name(), &self.sources.cluster) {
+            (Some(name), Some(servers)) => servers.image_origin(id, name).await,
+            _ => images::Origin::Registry,
+        }
+    }
+
     pub fn driver(&self, name: &str) -> Option<&dyn Driver> {
         self.drivers.iter().find(|driver| driver.name() == name).map(|driver| &**driver)
     }
@@ -115,6 +123,7 @@ pub type EventMessage = (&'static str, String);
 /// Handle to the node's allocations: delivers assignments and requests, and reads the reports.
 #[derive(Clone)]
 pub struct Allocs {
+    context: Arc<AllocContext>,
     pushes: mpsc::Sender<Assignment>,
     alloc_requests: mpsc::Sender<(AllocId, AllocRequest)>,
     node_requests: mpsc::Sender<NodeRequest>,
@@ -179,6 +188,7 @@ impl Allocs {
             let pulse = Pulse::new("the allocation manager");
             work.spawn(manager.run(pulse.clone()).in_current_span());
             Ok(Self {
+                context,
                 pushes: pushes_tx,
                 alloc_requests: alloc_requests_tx,
                 node_requests: node_requests_tx,
@@ -195,6 +205,11 @@ impl Allocs {
     /// ignored.
     pub async fn push(&self, generation: Generation, allocs: Vec<Allocation>) {
         let _ = self.pushes.send(Assignment { generation, allocs }).await;
+    }
+
+    /// Fetches what the replacement of an allocation will need. The error says why it could not start here.
+    pub async fn prepare(&self, draft: &Allocation) -> Result<(), String> {
+        preparation::prepare(&self.context, draft).await
     }
 
     /// The channel behind [`Allocs::push`], for the session.

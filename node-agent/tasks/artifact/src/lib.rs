@@ -31,6 +31,8 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 const CHECKSUM_FILE_BYTES_MAX: u64 = 16 << 20;
+/// The name of a prefetched tree once it is complete.
+const READY: &str = "ready";
 
 /// The node's limits for artifacts.
 #[derive(Clone, Debug)]
@@ -140,6 +142,8 @@ pub struct Request<'a> {
     pub task_dir: &'a Path,
     /// Temporary directory for this artifact alone, on the same file system. Emptied before and after use.
     pub staging: &'a Path,
+    /// Where [`prefetch`] may have left the artifact, on the same file system. It is removed.
+    pub prefetched: Option<&'a Path>,
     /// Top-level names in `task_dir` that are mount points in the task, or that the node uses itself.
     pub reserved_names: &'a [OsString],
     /// User and group to own the fetched files.
@@ -157,45 +161,92 @@ pub struct Placed {
 /// Fetches an artifact. Dropping the future aborts it; leftovers are removed by the next attempt.
 pub async fn fetch(request: Request<'_>) -> Result<Placed, ArtifactError> {
     let plan = Plan::of(request.artifact)?;
-    let limit = match &plan.getter {
-        Getter::Http(_) | Getter::File(_) => request.policy.time_max,
-        Getter::Git(_) => request.policy.git_time_max,
-        Getter::Bucket(location) if location.api == artifact_source::bucket::Api::Gcs => request.policy.gcs_time_max,
-        Getter::Bucket(_) => request.policy.s3_time_max,
+    let ready = request.prefetched.map(|dir| dir.join(READY)).filter(|tree| tree.is_dir());
+    let tree = match ready {
+        Some(tree) => Ok(tree),
+        None => stage(&request, &plan).await,
     };
-    let fetched = tokio::time::timeout(limit, staged(&request, &plan)).await;
-    let cleaned = clear(request.staging);
-    let placed = fetched.map_err(|_| ArtifactError::Timeout(limit))??;
-    cleaned?;
-    Ok(placed)
-}
-
-async fn staged(request: &Request<'_>, plan: &Plan) -> Result<Placed, ArtifactError> {
-    clear(request.staging)?;
-    std::fs::create_dir_all(request.staging).map_err(ArtifactError::io("create", request.staging))?;
-    let [download, tree, ssh_key] = ["download", "tree", "ssh-key"].map(|name| request.staging.join(name));
-    let staging = Staging { download, tree, ssh_key };
-    let checksum = expected_checksum(request, plan, &staging).await?;
-    let fetched = get(&plan.getter, plan, request, &staging).await?;
-    let plan = plan.clone();
-    let policy = request.policy.clone();
     let target = Target {
         task_dir: request.task_dir.to_owned(),
         destination: request.artifact.destination.clone(),
         reserved_names: request.reserved_names.to_vec(),
         owner: request.owner,
     };
+    let placed = on_thread(move |cancel| {
+        // What is moved only in part must not be taken for complete by the next attempt.
+        let tree = tree?;
+        let taken = tree.with_file_name("taken");
+        std::fs::rename(&tree, &taken).map_err(ArtifactError::io("move", &tree))?;
+        place(&plan, &taken, &target, cancel)
+    })
+    .await;
+    let cleaned = request.prefetched.into_iter().chain([request.staging]).try_for_each(clear);
+    placed.and_then(|placed| cleaned.map(|()| placed))
+}
+
+/// The directory in `dir` whose entries a prefetched artifact will put at its destination. `None` if it becomes one file.
+pub fn prefetched_tree(artifact: &model::Artifact, dir: &Path) -> Option<PathBuf> {
+    let plan = Plan::of(artifact).ok().filter(|plan| !plan.is_one_file)?;
+    match &plan.subdirectory {
+        None => Some(dir.join(READY)),
+        Some(pattern) => subdirectory::select(&dir.join(READY), pattern).ok(),
+    }
+}
+
+/// Downloads, verifies and unpacks an artifact in `dir`, for a later [`fetch`].
+pub async fn prefetch(artifact: &model::Artifact, policy: &Policy, dir: &Path) -> Result<(), ArtifactError> {
+    let plan = Plan::of(artifact)?;
+    let request =
+        Request { artifact, task_dir: dir, staging: dir, prefetched: None, reserved_names: &[], owner: None, policy };
+    let outcome = stage(&request, &plan).await.and_then(|tree| {
+        plan.subdirectory.as_ref().map(|pattern| subdirectory::select(&tree, pattern)).transpose()?;
+        std::fs::rename(&tree, dir.join(READY)).map_err(ArtifactError::io("move", &tree))
+    });
+    if outcome.is_err() {
+        clear(dir)?;
+    }
+    outcome
+}
+
+/// Returns the directory with the artifact's files.
+async fn stage(request: &Request<'_>, plan: &Plan) -> Result<PathBuf, ArtifactError> {
+    let limit = match &plan.getter {
+        Getter::Http(_) | Getter::File(_) => request.policy.time_max,
+        Getter::Git(_) => request.policy.git_time_max,
+        Getter::Bucket(location) if location.api == artifact_source::bucket::Api::Gcs => request.policy.gcs_time_max,
+        Getter::Bucket(_) => request.policy.s3_time_max,
+    };
+    tokio::time::timeout(limit, download_and_unpack(request, plan)).await.map_err(|_| ArtifactError::Timeout(limit))?
+}
+
+async fn download_and_unpack(request: &Request<'_>, plan: &Plan) -> Result<PathBuf, ArtifactError> {
+    clear(request.staging)?;
+    std::fs::create_dir_all(request.staging).map_err(ArtifactError::io("create", request.staging))?;
+    let [download, tree, ssh_key] = ["download", "tree", "ssh-key"].map(|name| request.staging.join(name));
+    let staging = Staging { download, tree, ssh_key };
+    let checksum = expected_checksum(request, plan, &staging).await?;
+    let fetched = get(&plan.getter, plan, request, &staging).await?;
+
+    let plan = plan.clone();
+    let policy = request.policy.clone();
+    on_thread(move |cancel| {
+        if fetched == Fetched::File {
+            checksum.iter().try_for_each(|expected| checksum::verify(&staging.download, expected, cancel))?;
+            archive::unpack(&plan, &staging, &policy, cancel)?;
+        }
+        archive::check_tree(&staging.tree, &policy)?;
+        Ok(staging.tree)
+    })
+    .await
+}
+
+/// Runs work that only reads and writes files. Dropping the future cancels it.
+async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce(&CancelToken) -> Result<T, ArtifactError> + Send + 'static,
+) -> Result<T, ArtifactError> {
     let running = CancelOnDrop::default();
     let cancel = running.token();
-    // On one thread, because it only reads and writes files.
-    let finish = move || {
-        if fetched == Fetched::File {
-            checksum.iter().try_for_each(|expected| checksum::verify(&staging.download, expected, &cancel))?;
-            archive::unpack(&plan, &staging, &policy, &cancel)?;
-        }
-        place(&plan, &staging.tree, &policy, &target, &cancel)
-    };
-    let finished = tokio::task::spawn_blocking(finish).await;
+    let finished = tokio::task::spawn_blocking(move || work(&cancel)).await;
     finished.unwrap_or_else(|error| Err(ArtifactError::Archive(error.to_string())))
 }
 
@@ -253,15 +304,8 @@ struct Target {
     owner: Option<(u32, u32)>,
 }
 
-/// Checks the staging tree and moves the wanted part of it into the task's directory.
-fn place(
-    plan: &Plan,
-    tree: &Path,
-    policy: &Policy,
-    target: &Target,
-    cancel: &CancelToken,
-) -> Result<Placed, ArtifactError> {
-    archive::check_tree(tree, policy)?;
+/// Moves the wanted part of the staging tree into the task's directory.
+fn place(plan: &Plan, tree: &Path, target: &Target, cancel: &CancelToken) -> Result<Placed, ArtifactError> {
     let chosen = match &plan.subdirectory {
         None => tree.to_owned(),
         Some(pattern) => subdirectory::select(tree, pattern)?,

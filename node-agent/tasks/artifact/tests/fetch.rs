@@ -97,7 +97,8 @@ impl Bench {
         let task_dir = &task_dir;
         let staging = &staging;
         let policy = &self.policy;
-        let request = Request { artifact, task_dir, staging, reserved_names: &[], owner: None, policy };
+        let request =
+            Request { artifact, task_dir, staging, prefetched: None, reserved_names: &[], owner: None, policy };
         let placed = fetch(request).await;
         assert!(!staging.exists(), "staging is left behind");
         placed

@@ -7,6 +7,7 @@ use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, Ta
 use cluster_state::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
 use cluster_state::*;
 use ipnet::IpNet;
+use model::alloc::preparation::{Preparation, PreparationState, Replacement};
 use model::*;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -324,6 +325,14 @@ fn alloc() -> impl Strategy<Value = Allocation> {
     (ids, update(), valid_job(), vec(port, 0..2), desired, any::<(u32, u32, u64, u64, u64, u64)>(), text()).prop_map(
         |((eval, node, previous), update, job, ports, desired, numbers, description)| Allocation {
             id: update.alloc_id,
+            preparation: numbers.0.is_multiple_of(2).then(|| {
+                Box::new(Preparation {
+                    target: replacement(),
+                    state: PreparationState::Failed,
+                    error: "no image".to_owned(),
+                    changed_at: Timestamp(7),
+                })
+            }),
             restart_permit: numbers.0.is_multiple_of(3).then_some(numbers.1),
             has_unconfirmed_update: numbers.1.is_multiple_of(3),
             eval_id: EvalId(eval),
@@ -497,6 +506,10 @@ fn plan() -> impl Strategy<Value = Plan> {
             preemption_evals: Vec::new(),
             stops,
             placements,
+            preparations: in_place
+                .iter()
+                .map(|id| cluster_state::PlannedPreparation { alloc_id: AllocId(*id), target: replacement() })
+                .collect(),
             restarts: in_place.iter().copied().rev().map(AllocId).collect(),
             in_place: in_place.into_iter().map(AllocId).collect(),
             queued: failures.keys().map(|group| (group.clone(), 7)).collect(),
@@ -1910,6 +1923,7 @@ pub(super) fn fixed_alloc(slot: u32, job: Arc<Job>) -> Allocation {
     Allocation {
         id: AllocId(id(100 + u128::from(slot))),
         restart_permit: None,
+        preparation: None,
         has_unconfirmed_update: false,
         eval_id: EvalId(id(2)),
         node_id: NodeId(id(3)),
@@ -2108,6 +2122,7 @@ pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
         stops: vec![stop],
         placements: vec![alloc, fixed_alloc(1, job.clone())],
         in_place: vec![AllocId(id(8))],
+        preparations: Vec::new(),
         restarts: Vec::new(),
         failures: fixed_eval().failures,
         queued: fixed_eval().queued,
@@ -2542,6 +2557,15 @@ fn sticky_claim(number: u128) -> cluster_state::StickyClaim {
     }
 }
 
+fn replacement() -> Replacement {
+    Replacement {
+        node_id: model::NodeId::from_random(2),
+        job_version: 3,
+        group: "api".to_owned(),
+        is_rebalancing: true,
+    }
+}
+
 fn volume_data_command(number: u128, evals: Vec<Evaluation>) -> Command {
     use cluster_state::MoveStep;
     let generation = number as u64;
@@ -2555,6 +2579,15 @@ fn volume_data_command(number: u128, evals: Vec<Evaluation>) -> Command {
         5 => MoveStep::Complete { generation, path: "/srv/new".to_owned() },
         6 => MoveStep::ForgetCopy { generation },
         7 => return Command::ReleaseStickyClaim { id: id(number), evals },
+        8 => {
+            return Command::SetPreparation {
+                alloc_id: AllocId(id(number)),
+                target: replacement(),
+                state: PreparationState::Failed,
+                error: "no image".to_owned(),
+                evals,
+            };
+        }
         _ => return Command::RecordBackupProblem { node_id: to, message: "overdue".to_owned() },
     };
     Command::MoveVolume { id: model::HostVolumeId::from_random(number), step, evals }

@@ -46,6 +46,10 @@ impl Command {
             | Command::SetFeatureLevel { .. } => features::INITIAL,
             Command::ChangeLink(change) => change.feature_level(),
             Command::ScaleJob { enforce_index: Some(_), .. } => features::CONDITIONAL_SCALING,
+            Command::SetPreparation { .. } => features::PREPARATIONS,
+            Command::PlaceJob { plan, .. } | Command::ApplyPlan { plan, .. } if !plan.preparations.is_empty() => {
+                features::PREPARATIONS
+            }
             Command::RegisterJob { job, .. }
             | Command::PlaceJob { job, .. }
             | Command::DispatchJob { child: job, .. }

@@ -35,6 +35,7 @@ use crate::store::{KvChange, TxnOp, VariableChange};
 use crate::volume::csi::VolumeChange;
 use crate::volume::host::HostVolumeChange;
 use ipnet::IpNet;
+use model::alloc::preparation::{PreparationState, Replacement};
 use model::{
     Actor, AllocId, AllocUpdate, Drain, Eligibility, Epoch, EvalId, Index, Job, JobId, Node, NodeCheck, NodeId,
     NodeService, NodeStatus, NodeStatusChange, RegistrationChanges, Role, ServerId, Timestamp,
@@ -125,6 +126,14 @@ pub enum Command {
         evals: Vec<Evaluation>,
     },
     UpsertEvals(Vec<Evaluation>),
+    /// Asks a node to prepare an allocation's replacement, or records the result.
+    SetPreparation {
+        alloc_id: AllocId,
+        target: Replacement,
+        state: PreparationState,
+        error: String,
+        evals: Vec<Evaluation>,
+    },
     /// Stops these allocations on a user's request; the evaluations replace them.
     StopAllocs {
         alloc_ids: Vec<AllocId>,

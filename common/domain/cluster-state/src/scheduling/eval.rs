@@ -2,6 +2,7 @@
 
 use crate::cluster::quota::OverQuota;
 use crate::scheduling::deployment::Deployment;
+use model::alloc::preparation::Replacement;
 use model::{AllocId, Allocation, ClientStatus, EvalId, Index, JobId, NodeCounts, NodeId, Timestamp};
 use std::collections::BTreeMap;
 
@@ -98,12 +99,20 @@ pub struct Plan {
     pub in_place: Vec<AllocId>,
     /// Allocations that may perform the restart that they have asked for.
     pub restarts: Vec<AllocId>,
+    /// Allocations that keep running until a node has prepared their replacement.
+    pub preparations: Vec<PlannedPreparation>,
     pub failures: BTreeMap<String, PlacementFailure>,
     pub queued: BTreeMap<String, u32>,
     /// The deployment that this plan starts for the job's newest version.
     pub deployment: Option<Deployment>,
     /// When to evaluate the job again, if something is delayed (such as a reschedule).
     pub follow_up_at: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedPreparation {
+    pub alloc_id: AllocId,
+    pub target: Replacement,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,7 +153,7 @@ impl Plan {
     /// Whether applying the plan would change nothing but the evaluation.
     pub fn is_noop(&self) -> bool {
         let changes = self.stops.len() + self.placements.len() + self.in_place.len() + self.restarts.len();
-        changes == 0 && self.deployment.is_none()
+        changes == 0 && self.preparations.is_empty() && self.deployment.is_none()
     }
 }
 

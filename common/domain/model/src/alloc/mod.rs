@@ -3,6 +3,7 @@
 
 pub mod environment;
 pub mod findings;
+pub mod preparation;
 pub mod reload;
 pub mod resources;
 pub mod restart;
@@ -62,6 +63,8 @@ pub struct Allocation {
     pub restart_permit: Option<u32>,
     /// An update in place may affect what the allocation serves, and its node has not reported it yet; see [`reload`].
     pub has_unconfirmed_update: bool,
+    /// How far a node has prepared this allocation's replacement.
+    pub preparation: Option<Box<preparation::Preparation>>,
     pub client: ClientStatus,
     pub client_description: String,
     pub task_states: ByName<TaskState>,
@@ -252,6 +255,7 @@ impl Allocation {
             no_shutdown_delay: false,
             restart_permit: None,
             has_unconfirmed_update: false,
+            preparation: None,
             client: ClientStatus::Pending,
             client_description: String::new(),
             task_states: ByName::default(),

@@ -116,6 +116,9 @@ impl Draft<'_> {
         };
         if let Some(parallelism) = config["parallelism"].number::<u16>()? {
             update.raw("max_parallel", if parallelism == 0 { 1000 } else { parallelism });
+        } else if !starts_first && !self.has_data {
+            // Only with a stated limit or a volume is the new image pulled before the old instance stops.
+            update.raw("max_parallel", 1);
         }
         let observed = config["monitor"].duration()?.max(config["delay"].duration()?).unwrap_or_default();
         let start_period = self.service["healthcheck"]["start_period"].duration()?.unwrap_or_default();

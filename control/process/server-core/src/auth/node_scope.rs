@@ -21,6 +21,15 @@ pub fn live_alloc<'a>(catalog: &'a Catalog, node_id: NodeId, id: &[u8]) -> Resul
     alloc_of(catalog, node_id, id).map(Arc::as_ref)
 }
 
+/// Like [`live_alloc`], but also while the node prepares the allocation's replacement.
+pub fn live_or_replaced_alloc<'a>(catalog: &'a Catalog, node_id: NodeId, id: &[u8]) -> Result<&'a Allocation, Status> {
+    let alloc = uuid::Uuid::from_slice(id).ok().and_then(|id| catalog.allocs().get(AllocId(id)));
+    match alloc.filter(|alloc| alloc.pending_replacement().is_some_and(|target| target.node_id == node_id)) {
+        Some(alloc) if !is_revoked(catalog, node_id) => Ok(alloc),
+        _ => live_alloc(catalog, node_id, id),
+    }
+}
+
 /// The job name that determines which variables are the job's own, and that identities carry. Children of a
 /// periodic or parameterized job use their parent's.
 pub fn job_of(job: &Job) -> &str {

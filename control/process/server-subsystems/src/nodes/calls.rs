@@ -27,7 +27,7 @@ impl Tunnels {
         serde_json::from_slice(&response).map_err(|error| failed(node, &error))
     }
 
-    async fn exchange(&self, node: NodeId, path: &str, body: Vec<u8>) -> Result<Vec<u8>, HttpError> {
+    pub(super) async fn exchange(&self, node: NodeId, path: &str, body: Vec<u8>) -> Result<Vec<u8>, HttpError> {
         let request = Request::post(path).header(header::HOST, "agent").body(Body::from(body));
         let request = request.map_err(|error| failed(node, &error))?;
         let response = http_util::forward(self.open_tunnel(node).await?, request).await?;

@@ -4,6 +4,7 @@
 pub mod adoption;
 mod calls;
 pub mod coordinates;
+pub mod preparations;
 pub mod routing;
 pub mod routing_lag;
 pub mod sessions;

@@ -21,13 +21,14 @@ pub(super) fn split(plan: Plan, changes_max: usize) -> Vec<Plan> {
 }
 
 pub(super) fn size(plan: &Plan) -> usize {
-    plan.stops.len() + plan.in_place.len() + plan.restarts.len() + plan.placements.len()
+    plan.stops.len() + plan.in_place.len() + plan.restarts.len() + plan.preparations.len() + plan.placements.len()
 }
 
 fn take(rest: &mut Plan, mut capacity: usize) -> Plan {
     let stops = front(&mut rest.stops, &mut capacity);
     let in_place = front(&mut rest.in_place, &mut capacity);
     let restarts = front(&mut rest.restarts, &mut capacity);
+    let preparations = front(&mut rest.preparations, &mut capacity);
     let placements = front(&mut rest.placements, &mut capacity);
     Plan {
         is_partial: true,
@@ -35,6 +36,7 @@ fn take(rest: &mut Plan, mut capacity: usize) -> Plan {
         stops,
         in_place,
         restarts,
+        preparations,
         placements,
         // The deployment goes into the first chunk, because placements and in-place updates refer to it.
         deployment: rest.deployment.take(),
@@ -89,6 +91,7 @@ mod tests {
             preemption_evals: Vec::new(),
             stops: (0..stops).map(|n| PlannedStop { alloc_id: id(n), reason: String::new(), client: None }).collect(),
             placements: Vec::new(),
+            preparations: Vec::new(),
             in_place: (0..in_place).map(|n| id(1000 + n)).collect(),
             restarts: Vec::new(),
             failures: Default::default(),

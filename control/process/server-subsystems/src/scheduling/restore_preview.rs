@@ -51,7 +51,7 @@ pub fn preview_restore(
     let mut preview = RestorePreview::default();
     let runnable = |job: &&Arc<Job>| !job.is_template();
     for job in restored.jobs().iter().filter(runnable) {
-        let plan = view.plan(&evals::for_job(job, EvalTrigger::JobRegister), time, seed);
+        let plan = view.preview(&evals::for_job(job, EvalTrigger::JobRegister), time, seed);
         for stop in &plan.stops {
             running.remove(&stop.alloc_id);
         }

@@ -108,6 +108,13 @@ impl View {
         self.plan_in(&self.catalog, eval, time, seed)
     }
 
+    /// What will happen once the nodes have prepared all replacements.
+    pub(super) fn preview(&self, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
+        with_view(&self.state, &self.catalog, eval, time, |view, job| {
+            scheduler::plan(&ClusterView { is_dry_run: true, ..view }, eval, job, time.now, seed)
+        })
+    }
+
     /// Plans from `catalog`, which must have the same nodes and allocations as the view's own.
     pub(super) fn plan_in(&self, catalog: &Catalog, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
         let plan = with_view(&self.state, catalog, eval, time, |view, job| {
@@ -195,7 +202,9 @@ pub fn explain(
     time: ClockReading,
     seed: u64,
 ) -> (Plan, BTreeMap<String, GroupChanges>) {
-    with_view(&state_of(catalog), catalog, eval, time, |view, job| scheduler::explain(&view, eval, job, time.now, seed))
+    with_view(&state_of(catalog), catalog, eval, time, |view, job| {
+        scheduler::explain(&ClusterView { is_dry_run: true, ..view }, eval, job, time.now, seed)
+    })
 }
 
 pub fn state_of(catalog: &Catalog) -> ClusterState {

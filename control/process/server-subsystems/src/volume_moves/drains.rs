@@ -4,7 +4,8 @@ use super::targets::{choose_target, has_batch_users, is_tied};
 use catalog::Catalog;
 use cluster_state::{DynamicVolume, HostVolumeState, MoveFailure};
 use model::node::dynamic_volume::MKDIR_PLUGIN;
-use model::{DesiredStatus, Node, Timestamp};
+use model::{Allocation, DesiredStatus, Node, Timestamp};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The pause after a failed move.
@@ -57,8 +58,23 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
     let drain = node.drain?;
     let mut staying =
         catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
-    let alloc =
-        staying.find(|alloc| drain.moves(alloc) && !alloc.job.kind.is_system() && is_tied(catalog, alloc, name))?;
+    let uses_it = |alloc: &&Arc<Allocation>| {
+        let writes = |request: &model::VolumeRequest| request.writes() && request.source_of(alloc.slot) == name;
+        is_tied(catalog, alloc, name) || alloc.task_group().is_some_and(|group| group.host_volumes().any(writes))
+    };
+    let alloc = staying.find(|alloc| drain.moves(alloc) && !alloc.job.kind.is_system() && uses_it(alloc))?;
+    if !is_tied(catalog, alloc, name) {
+        let id = alloc.id.short();
+        let when = if alloc.has_data_on(node) {
+            format!("at the deadline, or after `meshctl alloc stop {id}`")
+        } else {
+            "now".to_owned()
+        };
+        return Some(format!(
+            "Volume {name:?} stays here, and allocation {id} starts on another node's volume of that name {when}; \
+             `sticky = true` in its `volume` block would keep it with its data"
+        ));
+    }
     let remedy = match volume {
         Some(volume) if volume.spec.plugin == MKDIR_PLUGIN => {
             format!("to move both, run `meshctl volume move {}`", volume.id.short())

@@ -34,6 +34,7 @@ use server_core::raft::{Replica, only_in_term};
 use server_core::snapshot::SnapshotSaver;
 use server_subsystems::autoscaling::Autoscaling;
 use server_subsystems::certificates::CertificateManager;
+use server_subsystems::nodes::preparations;
 use server_subsystems::nodes::sessions::Sessions;
 use server_subsystems::nodes::tunnels::Tunnels;
 use server_subsystems::nodes::volumes::VolumeManager;
@@ -130,6 +131,7 @@ impl Duties {
         duties.spawn("canary analysis", |leader| canary_analysis::run(leader.replica.clone(), leader.traffic.clone()));
         duties.spawn("autoscaling", |leader| leader.autoscaling.clone().run(leader.callers.clone()));
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
+        duties.spawn("preparations", |leader| preparations::run(leader.replica.clone(), leader.tunnels.clone()));
         duties.spawn("volume moves", |leader| VolumeMoves::new(leader.replica.clone(), leader.tunnels.clone()).run());
         duties.spawn("pushed images", |leader| leader.pushed_images.clone().maintain());
         // These proposals must not reach the next leader, to which the agents may have told something newer.

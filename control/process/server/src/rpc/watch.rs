@@ -7,7 +7,7 @@ use cluster_state::{KvEntry, Namespace, Table, Variable};
 use model::{AllocId, Allocation, Index, NodeId};
 use pki::SealKey;
 use server_core::auth::acl::{Callers, Rules};
-use server_core::auth::node_scope::{job_of, live_alloc, may_read};
+use server_core::auth::node_scope::{job_of, live_alloc, live_or_replaced_alloc, may_read};
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::auth::{connect, variables};
 use server_core::raft::{Replica, api_index};
@@ -69,7 +69,7 @@ fn check(catalog: &Catalog, node_id: NodeId, what: &What) -> Result<(), Status> 
         return Err(Status::permission_denied(REVOKED));
     }
     let (What::Variable(query) | What::Variables(query)) = what else { return Ok(()) };
-    let job = job_of(&live_alloc(catalog, node_id, &query.alloc_id)?.job);
+    let job = job_of(&live_or_replaced_alloc(catalog, node_id, &query.alloc_id)?.job);
     if matches!(what, What::Variables(_)) || may_read(&query.path, job) {
         Ok(())
     } else {

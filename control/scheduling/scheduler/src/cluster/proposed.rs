@@ -185,6 +185,11 @@ impl<'a> ProposedState<'a> {
         if let Some(quota) = &mut self.quota {
             quota.used = quota.used.plus(QuotaUsage::of(alloc));
         }
+        self.count_on_node(alloc);
+    }
+
+    /// The same, except for the quota.
+    pub(crate) fn count_on_node(&mut self, alloc: &Allocation) {
         self.count(alloc.node_id, &alloc.group, 1);
     }
 

@@ -44,7 +44,9 @@ pub fn watch_deployment<'a>(
     let on_each_node = system.map(|job| on_each_node(job, deployment, &all, node));
     let after = Projection { deployment, members: &members, on_each_node, update: &update };
     let given_up = || versions.first().is_some_and(|job| has_failed_permanently(job, deployment, &all, now));
-    if let Some(reason) = after.failure(now).or_else(|| given_up().then_some(UNHEALTHY)) {
+    let is_unprepared = running.iter().any(|alloc| alloc.failed_update_to(deployment.job_version).is_some());
+    let failure = if is_unprepared { Some(UNPREPARED) } else { after.failure(now) };
+    if let Some(reason) = failure.or_else(|| given_up().then_some(UNHEALTHY)) {
         update.status = Some(DeploymentStatus::Failed);
         update.status_description = reason.to_owned();
         roll_back(deployment, versions, &mut update);
@@ -63,6 +65,7 @@ pub fn watch_deployment<'a>(
 }
 
 pub const UNHEALTHY: &str = "Failed due to unhealthy allocations";
+const UNPREPARED: &str = "Failed due to a replacement that cannot start";
 const ROLLING_BACK: &str = " - rolling back to job version";
 
 /// Whether an allocation of the new version has failed and its slot will not be filled again.

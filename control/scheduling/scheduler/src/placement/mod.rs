@@ -148,14 +148,15 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// The node that has the sticky disk of an allocation about to end, if its end frees capacity
+    /// The node that has the sticky disk or the volume of an allocation about to end, if its end frees capacity
     /// there. On any other node, its successor would start without the data.
     pub(crate) fn sticky_node_after(
         &mut self,
         proposed: &mut ProposedState<'_>,
         leaving: &Allocation,
     ) -> Option<NodeId> {
-        if !self.group.disk_sticky {
+        let has_data = proposed.node(leaving.node_id).is_some_and(|node| leaving.has_data_on(node));
+        if !self.group.disk_sticky && !has_data {
             return None;
         }
         self.select_slot(leaving.slot);
@@ -205,6 +206,12 @@ impl<'a> PlacementRequest<'a> {
             Some(_) => self.placement_on(proposed, node, random).ok_or_else(Box::default),
             None => Err(Box::new(self.failure_on(proposed, candidate.into_iter()))),
         }
+    }
+
+    /// Whether the group may be placed on the node now, by all rules.
+    pub(crate) fn accepts(&self, proposed: &ProposedState<'_>, node: NodeId) -> bool {
+        let properties = self.property_sets(proposed);
+        proposed.proposed_node(node).is_some_and(|candidate| self.rejection(&candidate, Some(&properties)).is_none())
     }
 
     /// Whether the node of `leaving` would have capacity if that allocation were gone.

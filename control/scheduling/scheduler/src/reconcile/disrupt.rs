@@ -14,6 +14,12 @@ pub(super) struct Permit<'p> {
     alloc: &'p Allocation,
 }
 
+impl<'p> Permit<'p> {
+    pub(super) fn alloc(&self) -> &'p Allocation {
+        self.alloc
+    }
+}
+
 impl Reconciler<'_, '_> {
     /// Whether the allocation may be taken out of service now. If not, an evaluation follows when that may change.
     pub(super) fn ask_gate<'p>(&mut self, alloc: &'p Allocation, disruption: Disruption) -> Option<Permit<'p>> {

@@ -50,7 +50,7 @@ impl<'a> Reconciler<'_, 'a> {
             .flat_map(|(slot, holders)| holders.holders().map(move |alloc| (slot, alloc)))
             .filter(|(_, alloc)| self.should_migrate(alloc))
             .collect();
-        let (due, gradual): (Vec<_>, Vec<_>) =
+        let (due, mut gradual): (Vec<_>, Vec<_>) =
             leaving.into_iter().partition(|(_, alloc)| self.is_past_drain_deadline(alloc));
 
         // No limit applies to the allocations whose deadline has come.
@@ -69,6 +69,8 @@ impl<'a> Reconciler<'_, 'a> {
             plan.slots.slots[slot as usize].busy = true;
         }
 
+        // Elsewhere, an allocation without a claim would start on another volume of the same name.
+        gradual.retain(|(_, alloc)| !self.would_leave_its_data(alloc));
         if self.job.kind != JobKind::Batch {
             self.migrate_gradually(plan, gradual);
         }
@@ -154,20 +156,23 @@ impl<'a> Reconciler<'_, 'a> {
         let reschedules = alloc.reschedules;
         let empty = EmptySlot { slot: alloc.slot, last: Some(alloc), reschedules, avoid, pinned_node: None };
 
-        // Release the slot for the attempt, so that the allocation does not count against its successor in the quota,
-        // in spreads and in `distinct_hosts`.
-        self.proposed.release_slot(alloc);
+        let attempt = self.begin_replacement(alloc);
         let job = self.job_to_refill(alloc.slot, Some(alloc), update);
         let request = self.request_of(plan.request, &job);
         let leaves_anyway = self.is_past_drain_deadline(alloc) || (self.drains_without_capacity && is_draining);
         let is_placed = self.place_successor(request, group, &empty, &job, self.membership(update, false));
         if is_placed || leaves_anyway {
-            self.stop_for_successor(permit, if is_draining { DRAINED } else { MOVED });
+            let reason = if is_draining { DRAINED } else { MOVED };
             self.changes(&group.name).migrate += 1;
-            plan.slots.slots[alloc.slot as usize].busy = true;
+            plan.slots.slots[alloc.slot as usize].busy = self.finish_replacement(attempt, permit, &job, reason);
         } else {
             self.proposed.hold_slot(alloc);
         }
+    }
+
+    fn would_leave_its_data(&self, alloc: &Allocation) -> bool {
+        let is_sticky = alloc.task_group().is_some_and(|group| group.volumes.iter().any(|volume| volume.sticky));
+        !is_sticky && self.proposed.node(alloc.node_id).is_some_and(|node| alloc.has_data_on(node))
     }
 
     pub(super) fn drain_of(&self, alloc: &Allocation) -> Option<Drain> {

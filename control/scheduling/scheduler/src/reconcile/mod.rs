@@ -15,6 +15,7 @@ pub(crate) mod job_diff;
 mod migrate;
 mod outdated;
 mod preempt;
+mod prepare;
 pub(crate) mod regional;
 mod restarts;
 mod sleeping;
@@ -26,7 +27,7 @@ use crate::cluster::proposed::ProposedState;
 use crate::deployment::max_parallel::SlotCounts;
 use crate::deployment::stage::{GroupUpdate, Scope, Stage, deployment_of};
 use crate::feasibility::Feasibility;
-use crate::gate::{Gate, heir_of};
+use crate::gate::{Disruption, Gate, heir_of};
 use crate::placement::preemption::Victims;
 use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
@@ -94,6 +95,9 @@ struct Reconciler<'p, 'a> {
     clock_jump: ClockJump,
     drains_without_capacity: bool,
     feature_level: u32,
+    /// Whether replacements wait for their nodes; see [`prepare`].
+    prepares: bool,
+    last_placed_on: Option<NodeId>,
     sticky_claims: Option<&'a [&'a StickyClaim]>,
     seed: u64,
     /// What the ids assigned by this plan have in common; see [`AllocId`].
@@ -200,6 +204,8 @@ pub(crate) fn reconcile<'a>(
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
         feature_level: view.feature_level,
+        prepares: view.feature_level >= features::PREPARATIONS && !view.is_dry_run,
+        last_placed_on: None,
         sticky_claims: view.sticky_claims.as_deref(),
         seed,
         plan_bits,
@@ -238,8 +244,11 @@ impl<'a> Reconciler<'_, 'a> {
 
     fn stop_removed_groups(&mut self, running: &[&Allocation]) {
         for alloc in running {
-            if self.job.group(&alloc.group).is_none() {
-                self.stop_when_possible(alloc, "its group is no longer part of the job");
+            if self.job.group(&alloc.group).is_none()
+                && let Some(permit) = self.ask_gate(alloc, Disruption::Update)
+                && self.is_heir_prepared(alloc)
+            {
+                self.stop(permit, "its group is no longer part of the job");
             }
         }
     }
@@ -268,7 +277,8 @@ impl<'a> Reconciler<'_, 'a> {
     /// regions wait for that of a multiregion job in any case.
     fn start_deployment(&mut self, deployment: Option<Deployment>) {
         let is_new = deployment.as_ref().is_some_and(|deployment| deployment.id == self.deployment_id());
-        let does_something = !self.plan.placements.is_empty() || !self.plan.in_place.is_empty();
+        let does_something =
+            !self.plan.placements.is_empty() || !self.plan.in_place.is_empty() || !self.plan.preparations.is_empty();
         if is_new && (does_something || !self.plan.failures.is_empty() || self.regional.rollout.is_some()) {
             self.plan.deployment = deployment;
         }
@@ -604,6 +614,7 @@ impl<'a> Reconciler<'_, 'a> {
         let last =
             empty.last.filter(|last| self.feature_level >= features::UPDATES_AT_ZERO && claimed.admits(last.node_id));
         request.select_slot(empty.slot);
+        let empty = &self.follow_preparation(request, empty, job);
         let returning = last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
         let found = match (returning, claimed) {
             (Some(placement), _) => Ok(placement),
@@ -668,6 +679,7 @@ impl<'a> Reconciler<'_, 'a> {
         }
 
         self.proposed.add(&alloc);
+        self.last_placed_on = Some(alloc.node_id);
         self.plan.placements.push(alloc);
         true
     }

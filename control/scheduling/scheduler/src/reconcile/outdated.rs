@@ -138,13 +138,12 @@ impl<'a> Reconciler<'_, 'a> {
         };
 
         // Release the slot for the attempt, and take it back if the old allocation has to stay.
-        self.proposed.release_slot(old);
+        let attempt = self.begin_replacement(old);
         let empty = EmptySlot { pinned_node: self.sticky_node_after(plan.request, Some(old)), ..empty };
         let is_placed = self.place_successor(plan.request, plan.group, &empty, &job, membership);
         // If there is no capacity for both at once, stop the old one first; the slot is filled after its end.
         if is_placed || self.would_fit_without(plan.request, plan.group, old) {
-            self.stop_for_successor(permit, REPLACED);
-            return true;
+            return self.finish_replacement(attempt, permit, &job, REPLACED);
         }
         self.proposed.hold_slot(old);
         false

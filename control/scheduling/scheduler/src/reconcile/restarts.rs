@@ -15,6 +15,12 @@ impl<'a> Reconciler<'_, 'a> {
         for number in 0..plan.slots.slots.len() {
             let slot = plan.slots.slots[number];
             for alloc in slot.holders().filter(|alloc| alloc.awaits_restart_permit()) {
+                // Its slot would get another version, so the update replaces it once that is prepared.
+                let is_outdated =
+                    || self.job_to_refill(alloc.slot, Some(alloc), plan.update).version != alloc.job.version;
+                if self.prepares && kind_of(alloc) == Some(RestartKind::Reschedule) && is_outdated() {
+                    continue;
+                }
                 let needs_successor = match kind_of(alloc) {
                     Some(RestartKind::Reschedule) => true,
                     Some(RestartKind::Task | RestartKind::Allocation) => plan.slots.slots.len() == 1,
@@ -44,8 +50,10 @@ impl<'a> Reconciler<'_, 'a> {
                 None => is_closed = true,
                 // The next plan finds the slot empty, and fills it.
                 Some(permit) if kind_of(alloc) == Some(RestartKind::Reschedule) => {
-                    self.stop(permit, RESTARTED);
-                    self.follow_up_at(self.now);
+                    if self.is_reschedule_prepared(alloc) {
+                        self.stop(permit, RESTARTED);
+                        self.follow_up_at(self.now);
+                    }
                 }
                 Some(permit) => self.restart(permit),
             }

@@ -24,6 +24,7 @@ pub(crate) struct Slot<'a> {
 }
 
 /// A slot without an allocation, with the history of its last one.
+#[derive(Clone, Copy)]
 pub(crate) struct EmptySlot<'a> {
     pub(crate) slot: u32,
     pub(crate) last: Option<&'a Allocation>,

@@ -320,13 +320,13 @@ impl<'a> Reconciler<'_, 'a> {
             }
 
             // The old allocation is stopped if its successor fits beside it, or will fit once it has ended.
-            self.proposed.release_slot(old);
+            let attempt = self.begin_replacement(old);
             let empty = EmptySlot { slot: SLOT, last: Some(old), reschedules: 0, avoid: None, pinned_node: None };
             let job = self.job.clone();
             let membership = self.membership(update, canary);
             let placed = self.place_on(request, group, &empty, old.node_id, (&job, membership));
             if placed || self.would_fit_without(request, group, old) {
-                self.stop_for_successor(permit, REPLACED);
+                self.finish_replacement(attempt, permit, &job, REPLACED);
             } else {
                 self.proposed.hold_slot(old);
             }

@@ -66,6 +66,11 @@ impl Catalog {
     pub(crate) fn insert_alloc(&mut self, alloc: Arc<Allocation>) {
         let id = alloc.id;
         let before = self.allocs.by_id.insert(id, alloc.clone());
+        if alloc.pending_replacement().is_some() {
+            self.allocs.preparing.insert(id);
+        } else if self.allocs.preparing.contains(&id) {
+            self.allocs.preparing.remove(&id);
+        }
         if alloc.awaits_restart_permit() {
             self.allocs.awaiting_restart.insert(id);
         } else if self.allocs.awaiting_restart.contains(&id) {
@@ -128,6 +133,7 @@ impl Catalog {
         // Take back everything that the allocation has counted towards.
         remove_member(&mut self.allocs.by_job, alloc.job_id(), id);
         self.allocs.awaiting_restart.remove(&id);
+        self.allocs.preparing.remove(&id);
         self.release_resources(&alloc);
         self.namespaces.update_usage(
             alloc.job_id().namespace(),

@@ -3,6 +3,7 @@
 mod disks;
 mod lifecycle;
 mod plans;
+mod preparations;
 mod slots;
 mod updates;
 
@@ -25,6 +26,7 @@ pub struct Allocs {
     guarded: OrdSet<AllocId>,
     /// The allocations whose restart waits for a permit.
     awaiting_restart: OrdSet<AllocId>,
+    preparing: OrdSet<AllocId>,
 }
 
 /// The allocations of one node.

@@ -8,6 +8,7 @@ use crate::{ApplyContext, Catalog};
 use cluster_state::scheduling::capacity;
 use cluster_state::scheduling::claims::{self, VolumeClaimant};
 use cluster_state::{ClaimedNode, Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
+use model::alloc::preparation::PreparationState;
 use model::alloc::resources;
 use model::alloc::restart::restart_count;
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, EvalId, Index, Job, JobId, Node, TaskGroup};
@@ -107,6 +108,9 @@ impl Catalog {
         }
         for id in &plan.restarts {
             self.permit_restart(at, &plan.job_id, *id);
+        }
+        for planned in &plan.preparations {
+            self.set_preparation(at, planned.alloc_id, &planned.target, PreparationState::Pending, "");
         }
         dropped.extend(self.place_all(at, plan));
         self.update_deployment_counts(at, &plan.job_id);
@@ -326,6 +330,7 @@ fn affected_allocs(plan: &Plan) -> Vec<AllocId> {
     let stops = plan.stops.iter().map(|stop| stop.alloc_id);
     stops
         .chain(plan.in_place.iter().chain(&plan.restarts).copied())
+        .chain(plan.preparations.iter().map(|planned| planned.alloc_id))
         .chain(plan.placements.iter().map(|alloc| alloc.id))
         .collect()
 }

@@ -137,6 +137,6 @@ fn declared_checks(group: Option<&TaskGroup>, reported: &ByName<CheckState>) -> 
     .collect()
 }
 
-fn truncated(text: &str) -> String {
+pub(super) fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
 }

@@ -59,13 +59,14 @@ impl Catalog {
         let version = stored.newest().version;
         let is_new = self.jobs.get(&requested.id).is_none_or(|existing| existing.version != version);
 
+        // An unchanged job gets a version and a deployment too, if it has changed in another region, or if what it
+        // lacked at the last attempt may exist by now.
+        if !is_new && (new_rollout.is_some() || !stays_stopped && self.has_failed_to_prepare(&requested.id, version)) {
+            let restarts = stored.newest().restarts;
+            let next_version = Job { version: version + 1, restarts, stable: false, ..requested.clone() };
+            stored = with_version(stored, next_version, at.index, self.rules());
+        }
         if let Some(rollout) = new_rollout {
-            // The job has changed in some region, so it gets a version and a deployment in all of them.
-            if !is_new {
-                let restarts = stored.newest().restarts;
-                let next_version = Job { version: version + 1, restarts, stable: false, ..requested.clone() };
-                stored = with_version(stored, next_version, at.index, self.rules());
-            }
             multiregion::begin_rollout(&mut stored, rollout);
         } else if is_new {
             multiregion::abandon_rollout(&mut stored);

@@ -36,6 +36,7 @@ pub fn of_agent(config: &AgentConfig) -> impl Iterator<Item = (String, String)> 
         // Agents without this attribute would start tasks with unresolved secret references.
         ("meshctl.secrets", "true".to_owned()),
         ("meshctl.pre_stop", "true".to_owned()),
+        (model::alloc::preparation::PREPARES_ATTRIBUTE, "true".to_owned()),
         (model::alloc::reload::RELOADS_ATTRIBUTE, "true".to_owned()),
         ("meshctl.proxy_features", has_data_path.to_string()),
     ];

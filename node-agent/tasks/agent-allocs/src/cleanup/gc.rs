@@ -83,7 +83,9 @@ fn candidates(root: &Path, owners: &Owners) -> io::Result<(Vec<PathBuf>, Vec<Pat
     for entry in fs::read_dir(root)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with(DELETING_PREFIX) {
+        if name == task_files::PREFETCH_DIR {
+            task_files::remove_unclaimed(root);
+        } else if name.starts_with(DELETING_PREFIX) {
             leftovers.push(entry.path());
         } else if let Some(Ok(meta)) = owners.unless_needed(&entry.path(), || entry.metadata()) {
             ended.push((meta.modified()?, entry.path()));

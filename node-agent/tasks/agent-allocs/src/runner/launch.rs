@@ -134,10 +134,7 @@ impl TaskLaunch {
 
     /// Lets the driver fetch what it needs, which for a container is its image.
     async fn fetch_image(&self, spec: &TaskSpec) -> Result<Fetched, LaunchFailure> {
-        let origin = match (spec.image_name(), &self.context.sources.cluster) {
-            (Some(name), Some(servers)) => servers.image_origin(self.alloc.id, name).await,
-            _ => images::Origin::Registry,
-        };
+        let origin = self.context.image_origin(self.alloc.id, spec).await;
         let progress = Arc::default();
         let fetched = tokio::select! {
             fetched = self.driver()?.fetch_from(spec, origin, Arc::clone(&progress)) => fetched,

@@ -33,6 +33,7 @@ mod teardown;
 mod watch;
 
 pub use background::catch_panic;
+pub use launch::task_inputs;
 pub use launch_limiter::LaunchLimiter;
 pub use reports::Report;
 pub use requests::{ActionResult, AllocAction, AllocRequest};

@@ -15,6 +15,7 @@
 
 mod checksums;
 mod layout;
+mod prefetch;
 mod running_task;
 mod secret_blocks;
 mod template_data;
@@ -25,6 +26,7 @@ mod tokens;
 mod vault_secrets;
 
 pub use layout::{unmount_secrets, unmount_secrets_of_ended};
+pub use prefetch::{PREFETCH_DIR, prefetch, remove_unclaimed};
 pub use running_task::WatchEvent;
 pub use template_data::Sources;
 
@@ -32,7 +34,7 @@ use super::EventMessage;
 use artifact::Request;
 use drivers::TaskHandle;
 use layout::{ConfinedPath, TaskLayout};
-use model::{Allocation, Node, Task};
+use model::{Allocation, Artifact, LifecycleHook, Node, Task};
 use running_task::RunningTask;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -73,6 +75,16 @@ fn retryable(reason: impl Into<String>) -> PrepareFailure {
 }
 
 impl TaskInputs {
+    /// Whether other tasks of the group start before this one.
+    pub(crate) fn follows_other_tasks(&self) -> bool {
+        let is_prestart =
+            |task: &Task| task.lifecycle.is_some_and(|lifecycle| lifecycle.hook == LifecycleHook::Prestart);
+        match self.task.lifecycle {
+            Some(_) => !is_prestart(&self.task),
+            None => self.alloc.task_group().is_some_and(|group| group.tasks.iter().any(is_prestart)),
+        }
+    }
+
     fn layout(&self) -> TaskLayout {
         TaskLayout::new(self)
     }
@@ -132,13 +144,8 @@ async fn fetch_artifacts<T: Future<Output = ()>>(
     }
     emit(("Downloading Artifacts", "Client is downloading artifacts".to_owned())).await;
     for spec in missing {
-        let mut resolved = spec.clone();
-        resolved.source = layout.interpolate(&spec.source);
-        resolved
-            .options
-            .values_mut()
-            .chain(resolved.headers.values_mut())
-            .for_each(|text| *text = layout.interpolate(text));
+        let mut resolved = resolve_artifact(layout, spec);
+        let prefetched = prefetch::directory(inputs, &resolved);
         let fetched = match layout.resolve(&layout.interpolate(&spec.destination)) {
             Err(error) => Err(fatal(error.to_string())),
             Ok(ConfinedPath { root, path }) => {
@@ -151,6 +158,7 @@ async fn fetch_artifacts<T: Future<Output = ()>>(
                     artifact: &resolved,
                     task_dir: &root,
                     staging: &staging,
+                    prefetched: prefetched.as_deref(),
                     reserved_names: &covered,
                     owner,
                     policy,
@@ -160,14 +168,26 @@ async fn fetch_artifacts<T: Future<Output = ()>>(
             }
         };
         if let Err(failure) = fetched {
-            let reason = format!("artifact `{}`: {}", artifact::redacted(&spec.source), failure.reason);
-            emit(("Failed Artifact Download", reason.clone())).await;
-            return Err(PrepareFailure { reason, ..failure });
+            let failure = artifact_failure(spec, failure);
+            emit(("Failed Artifact Download", failure.reason.clone())).await;
+            return Err(failure);
         }
     }
     layout
         .record_fetched(&inputs.task.artifacts)
         .map_err(|error| retryable(format!("failed to record fetched artifacts: {}", one_line(&error))))
+}
+
+fn resolve_artifact(layout: &TaskLayout, spec: &Artifact) -> Artifact {
+    let mut resolved = spec.clone();
+    for text in resolved.options.values_mut().chain(resolved.headers.values_mut()).chain([&mut resolved.source]) {
+        *text = layout.interpolate(text);
+    }
+    resolved
+}
+
+fn artifact_failure(spec: &Artifact, failure: PrepareFailure) -> PrepareFailure {
+    PrepareFailure { reason: format!("artifact `{}`: {}", artifact::redacted(&spec.source), failure.reason), ..failure }
 }
 
 /// Keeps the task's tokens and templates up to date while it runs, and asks for the restart or reload that a change

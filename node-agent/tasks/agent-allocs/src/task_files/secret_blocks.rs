@@ -36,6 +36,22 @@ pub async fn read<T: Future<Output = ()>>(
     Ok(values)
 }
 
+/// Reads the secrets that are variables, in one attempt.
+pub async fn read_variables(inputs: &TaskInputs, sources: &Sources) -> Result<Fields, PrepareFailure> {
+    let mut values = Fields::new();
+    for secret in inputs.task.secrets.iter().filter(|secret| secret.provider == SecretProvider::Variables) {
+        match read_variable(secret, inputs, sources).await {
+            Ok(found) => {
+                values.extend(found.into_iter().map(|(key, value)| (format!("secret.{}.{key}", secret.name), value)))
+            }
+            Err(FetchError::Transient(reason) | FetchError::Permanent(PrepareFailure { reason, .. })) => {
+                return Err(retryable(format!("secret {} ({}): {reason}", secret.name, secret.path)));
+            }
+        }
+    }
+    Ok(values)
+}
+
 async fn read_one(
     secret: &TaskSecret,
     inputs: &TaskInputs,

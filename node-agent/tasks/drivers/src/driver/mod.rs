@@ -102,6 +102,11 @@ pub struct Fetched {
 }
 
 impl Fetched {
+    /// Fails if the image certainly lacks the task's user or group.
+    pub fn check_user(&self, spec: &TaskSpec) -> Result<(), String> {
+        self.image.as_ref().map_or(Ok(()), |lease| builtin::check_user(spec, lease))
+    }
+
     /// Completes a task's description with what was fetched.
     pub fn apply_to(&self, spec: &mut TaskSpec) -> Result<(), SpecError> {
         if let Isolation::Container(task) = &mut spec.isolation {

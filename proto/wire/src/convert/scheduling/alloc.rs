@@ -9,6 +9,7 @@ use crate::convert::{
     optional, shared_list, to_uuid, uuid,
 };
 use crate::pb;
+use model::alloc::preparation::{Preparation, PreparationState, Replacement};
 use model::alloc::reload::Reload;
 use model::{
     AllocUpdate, AllocatedPort, Allocation, ByName, CheckState, ClientStatus, DesiredStatus, Findings, Index, Job,
@@ -146,6 +147,7 @@ fn to_allocation(alloc: &Allocation, job: u32) -> pb::Allocation {
         no_shutdown_delay: alloc.no_shutdown_delay,
         restart_permit: alloc.restart_permit,
         has_unconfirmed_update: alloc.has_unconfirmed_update,
+        preparation: alloc.preparation.as_deref().map(ToPb::to_pb),
         desired: alloc.desired.to_pb().into(),
         desired_description: alloc.desired_description.clone(),
         client: alloc.client.to_pb().into(),
@@ -184,6 +186,7 @@ fn from_allocation(alloc: pb::Allocation, read: &ReadTables) -> Result<Allocatio
         no_shutdown_delay: alloc.no_shutdown_delay,
         restart_permit: alloc.restart_permit,
         has_unconfirmed_update: alloc.has_unconfirmed_update,
+        preparation: optional(alloc.preparation, "preparation")?.map(Box::new),
         desired: enumeration::<pb::DesiredStatus, _>(alloc.desired, "desired")?,
         desired_description: alloc.desired_description,
         client: enumeration::<pb::ClientStatus, _>(alloc.client, "client")?,
@@ -266,6 +269,12 @@ impl ToModel<PendingRestart> for pb::PendingRestart {
     }
 }
 
+message! { Preparation = pb::Preparation { target, state, error, changed_at } }
+
+message! { Replacement = pb::Replacement { node_id, job_version, group, is_rebalancing } }
+
+message! { cluster_state::PlannedPreparation = pb::PlannedPreparation { alloc_id, target } }
+
 message! { Reload = pb::Reload { count, job_version, verified_at } }
 
 message! { TaskEvent = pb::TaskEvent { at, kind, message, exit } }
@@ -277,3 +286,4 @@ message! { CheckState = pb::CheckState { health, output, changed_at } }
 enum_pairs!(DesiredStatus, pb::DesiredStatus, Run, Stop);
 enum_pairs!(ClientStatus, pb::ClientStatus, Pending, Running, Complete, Failed, Lost);
 enum_pairs!(TaskPhase, pb::TaskPhase, Pending, Running, Dead);
+enum_pairs!(PreparationState, pb::PreparationState, Pending, Ready, Failed, Abandoned);

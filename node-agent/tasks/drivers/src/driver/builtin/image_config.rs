@@ -5,6 +5,7 @@ use crate::task::image::{FetchedImage, ImageMount, ImageRoot, MountSource};
 use crate::task::spec::{Isolation, SpecError, TaskSpec, is_real_time, named_signal};
 use images::{Lease, RunConfig};
 use std::collections::BTreeSet;
+use std::path::Path;
 
 pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Result<(), SpecError> {
     let Isolation::Exec(root) = &mut spec.isolation else { return Ok(()) };
@@ -56,6 +57,32 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     // The supervisor has no use for credentials.
     image.pull.auth = None;
     spec.check()
+}
+
+pub(in crate::driver) fn check_user(spec: &TaskSpec, lease: &Lease) -> Result<(), String> {
+    let Some((user, image)) = spec.user.as_ref().zip(spec.image()) else { return Ok(()) };
+    let read = |name: &str| {
+        let is_covered = image.mounts.iter().any(|mount| Path::new("/etc").join(name).starts_with(&mount.target));
+        read_in_etc(lease, name).filter(|_| !is_covered)
+    };
+    let Some((passwd, groups)) = read("passwd").zip(read("group")) else { return Ok(()) };
+    crate::users::find_in_image(user, &passwd, &groups).map(drop)
+}
+
+/// The highest layer's file. `None` if only the mounted image can tell, as with a link.
+fn read_in_etc(lease: &Lease, name: &str) -> Option<String> {
+    const BYTES_MAX: u64 = 1 << 20;
+    for etc in lease.layers.iter().rev().map(|layer| layer.join("etc")) {
+        if etc.is_symlink() {
+            return None;
+        }
+        if let Ok(found) = etc.join(name).symlink_metadata() {
+            return (found.is_file() && found.len() <= BYTES_MAX)
+                .then(|| std::fs::read_to_string(etc.join(name)))?
+                .ok();
+        }
+    }
+    None
 }
 
 /// A warning if the image expects to keep data at paths where the task mounts nothing.

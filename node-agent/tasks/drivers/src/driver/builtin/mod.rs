@@ -7,7 +7,7 @@ mod image_config;
 mod logging;
 mod translate;
 
-pub(super) use image_config::apply_image;
+pub(super) use image_config::{apply_image, check_user};
 
 use crate::driver::docker::config::ConfigReader;
 use crate::driver::docker::{Docker, DockerOptions, container_env};
