@@ -529,6 +529,7 @@ impl FailureDetector {
 // Stored in the catalog, and compared by servers of other releases: never reword.
 const AGENT_CONNECTED: &str = "its agent speaks";
 const AGENT_SILENT: &str = "its agent is silent";
+const NO_PROBER: &str = "no peer can tell whether it answers";
 const HELD: &str = "; replacement is held for ";
 
 /// Why a node is suspect: its agent, and what the probes said at that moment.
@@ -539,6 +540,11 @@ fn no_session(probes: ProbeSummary) -> String {
 /// Whether the reason says that replacement of the node's allocations is held.
 pub fn is_held(reason: &str) -> bool {
     reason.contains(HELD)
+}
+
+/// Whether the reason says that only the agent's silence speaks against the node.
+pub fn is_unconfirmed(reason: &str) -> bool {
+    reason.contains(NO_PROBER)
 }
 
 fn is_awaited(node: &NodeObservation) -> bool {
@@ -595,7 +601,7 @@ impl ProbeSummary {
 impl std::fmt::Display for ProbeSummary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (self.reporting, self.never_answered) {
-            (0, 0) => f.write_str("no peer can tell whether it answers"),
+            (0, 0) => f.write_str(NO_PROBER),
             (0, never_answered) => write!(f, "none of {never_answered} peers that began to probe it has had an answer"),
             (reporting, _) if self.is_unreachable() => {
                 write!(f, "{} of {reporting} peers that probe it get no answer", self.unanswered)

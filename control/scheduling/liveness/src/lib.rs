@@ -17,7 +17,9 @@ mod pressure;
 mod prober;
 mod ring;
 
-pub use detector::{AgentLink, Config, FailureDetector, LinkState, MassFailure, NodeObservation, is_held};
+pub use detector::{
+    AgentLink, Config, FailureDetector, LinkState, MassFailure, NodeObservation, is_held, is_unconfirmed,
+};
 pub use paths::{PACKET_BYTES_MIN, PathFault, PathSurvey};
 pub use pressure::pressure_changes;
 pub use prober::{Probe, Prober, Report};

@@ -101,6 +101,7 @@ impl Catalog {
 
             // Nodes.
             Command::RegisterNode(node) => self.register_node(at, node)?,
+            Command::ReturnNode { node, running } => self.return_node(at, node, running)?,
             Command::SetNodeStatus { node_id, epoch, status, evals } => {
                 self.set_node_status(at, *node_id, *epoch, *status, "")?;
                 self.upsert_evals(at, evals);

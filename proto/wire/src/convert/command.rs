@@ -40,6 +40,7 @@ oneof! {
         RestartJob { job_id, eval },
         Adopt { adoption, evals },
         PurgeNode { node_id, evals },
+        ReturnNode { node, running },
         SetPreparation { alloc_id, target, state, error, evals },
         StopAllocs { alloc_ids, evals },
         SetNodeEligibility { node_id, eligibility, evals },

@@ -720,6 +720,7 @@ fn command() -> impl Strategy<Value = Command> {
                 _ => Command::RestartJob { job_id, eval },
             }
         }),
+        node().prop_map(|node| Command::ReturnNode { running: vec![AllocId(node.id.0)], node: Box::new(node) }),
         (word(), scaling_event(), eval()).prop_map(|(id, event, eval)| Command::ScaleJob {
             enforce_index: event.count.map(|count| Index(count.into())),
             job_id: JobId::in_default(id),

@@ -46,6 +46,7 @@ impl Command {
             | Command::SetFeatureLevel { .. } => features::INITIAL,
             Command::ChangeLink(change) => change.feature_level(),
             Command::ScaleJob { enforce_index: Some(_), .. } => features::CONDITIONAL_SCALING,
+            Command::ReturnNode { .. } => features::RETURNING_ALLOCS,
             Command::SetPreparation { .. } => features::PREPARATIONS,
             Command::PlaceJob { plan, .. } | Command::ApplyPlan { plan, .. } if !plan.preparations.is_empty() => {
                 features::PREPARATIONS

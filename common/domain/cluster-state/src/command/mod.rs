@@ -79,6 +79,11 @@ pub enum Command {
     /// A node's session has started: adds or updates the node, with a new epoch. Refused if another live node has
     /// the name, or if the epoch is not newer.
     RegisterNode(Box<Node>),
+    /// Registers a node that is down, and takes back those of its lost allocations that run and were not replaced.
+    ReturnNode {
+        node: Box<Node>,
+        running: Vec<AllocId>,
+    },
     SetNodeStatus {
         node_id: NodeId,
         epoch: Epoch,

@@ -6,6 +6,7 @@ mod drain;
 mod index;
 mod left;
 mod lifecycle;
+mod returning;
 
 use crate::ApplyContext;
 use cluster_state::{CatalogImage, Refusal, features};

@@ -73,7 +73,7 @@ pub(super) async fn accept(
     match epoch_to_keep(context, term, &hello, &node).await? {
         Some(epoch) => hello.node.epoch = epoch,
         None => {
-            let registered = context.replica.propose(Command::RegisterNode(Box::new(node))).await;
+            let registered = context.replica.propose(registration(&catalog, node, &hello)).await;
             registered.map_err(|error| proposal_failed(context, error))?;
         }
     }
@@ -92,6 +92,20 @@ pub(super) async fn accept(
         evaluate_jobs(context, node_id, Timestamp::NEVER).await?;
     }
     Ok(hello)
+}
+
+/// The tasks of a node that nobody could probe have probably served all the time, so they are not started anew.
+fn registration(catalog: &Catalog, node: Node, hello: &Hello) -> Command {
+    let was_given_up = catalog.nodes().get(node.id).is_some_and(|known| !known.status.is_reachable())
+        && liveness::is_unconfirmed(catalog.nodes().status_reason(node.id));
+    if !was_given_up || catalog.feature_level() < features::RETURNING_ALLOCS {
+        return Command::RegisterNode(Box::new(node));
+    }
+    // Batch work that has ended meanwhile is taken back too, so that the report which follows records its result.
+    let is_batch = |id| catalog.allocs().get(id).is_some_and(|alloc| alloc.job.kind.is_batch());
+    let running =
+        hello.allocs.iter().filter(|update| update.client == model::ClientStatus::Running || is_batch(update.alloc_id));
+    Command::ReturnNode { node: Box::new(node), running: running.map(|update| update.alloc_id).collect() }
 }
 
 /// The epoch of the node's registration, if the session can continue it.
