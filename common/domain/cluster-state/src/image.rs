@@ -92,6 +92,8 @@ pub struct CatalogImage {
     pub revoked_regions: Vec<String>,
     /// The hosts and ports that are held, with each of their holders.
     pub route_claims: Vec<(String, crate::RouteHolder)>,
+    /// The service that has each kernel port, by its claim.
+    pub port_owners: std::collections::BTreeMap<String, String>,
     pub queries: Vec<Arc<PreparedQuery>>,
     /// Oldest first.
     pub user_events: Vec<Arc<UserEvent>>,

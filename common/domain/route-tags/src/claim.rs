@@ -34,7 +34,7 @@ impl Claim {
         }
         let target = expand_datacenter(parsed.target, datacenter);
         if let Some(port) = target.strip_prefix(':').filter(|_| parsed.proto() == Some("tcp")) {
-            return Some(Self(format!(":{}/tcp", port.parse::<u16>().ok()?)));
+            return port.parse().ok().map(Self::of_tcp_port);
         }
         let host = match target.split_once('/') {
             Some((host, _)) => host.to_lowercase(),
@@ -42,6 +42,21 @@ impl Claim {
             None => target.to_lowercase(),
         };
         Some(Self(split_port(&host).0.to_owned()))
+    }
+
+    /// `None` unless the kernel serves the tag.
+    pub fn of_kernel_port(tag: &str) -> Option<Self> {
+        if Tag::parse(tag)?.is_for_ingress() { None } else { Self::of(tag, "") }
+    }
+
+    /// A TCP port on all addresses.
+    pub fn of_tcp_port(port: u16) -> Self {
+        Self(format!(":{port}/tcp"))
+    }
+
+    /// The one address that a port is limited to.
+    pub fn address(&self) -> Option<std::net::IpAddr> {
+        self.0.split_once('@')?.1.parse().ok()
     }
 
     /// `None` for a port.

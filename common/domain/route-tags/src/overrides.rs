@@ -313,7 +313,7 @@ fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command
     match Route::parse(&tag) {
         Some(Ok(Route { rules: Ok(_), .. })) => Ok(Command::Add {
             service: service.to_owned(),
-            entry: Entry { tag, instance, labels: clauses.tags.clone() },
+            entry: Entry { tag, instance, labels: clauses.tags.clone(), is_starting: false },
         }),
         _ => Err(CommandError::Options),
     }

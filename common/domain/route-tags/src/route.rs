@@ -170,7 +170,9 @@ pub enum TagProblem {
     Flag(Excerpt),
     #[error("this host belongs to namespace `{0}`; other namespaces cannot add routes to it")]
     HostOwned(Excerpt),
-    #[error("its host or port belongs to another namespace, or is not allowed in this one; see `meshctl job status`")]
+    #[error(
+        "its host or port belongs to another namespace or service, or is not allowed here; see `meshctl job status`"
+    )]
     Refused,
     #[error("invalid target `{0}`: TLS passthrough is routed by host only; write `urlprefix-example.com/ proto=tcp`")]
     PassthroughPath(Excerpt),

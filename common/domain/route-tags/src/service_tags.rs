@@ -7,7 +7,7 @@ use crate::overrides::Overrides;
 use crate::route::{Route, TagProblem};
 use crate::tag::{Excerpt, Tag};
 use ipnet::IpNet;
-use model::{Balancing, NodeId, RoutedService};
+use model::{NodeId, RoutedService};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,9 @@ pub struct ServiceTags {
     /// The instances with `mesh.node = "prefer"`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub preferred: BTreeMap<SocketAddr, PreferredBy>,
+    /// The tags of which no instance has served yet. They take no request from another route.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub starting: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,6 +52,7 @@ pub(crate) struct Entry {
     pub instance: Option<Instance>,
     /// All tags of the instance.
     pub labels: Vec<String>,
+    pub is_starting: bool,
 }
 
 impl ServiceTags {
@@ -66,20 +70,25 @@ impl ServiceTags {
         let standby = service.and_then(RoutedService::standby);
         if let Some(standby) = standby {
             let declared = standby.tags.iter().filter(|tag| is_relevant(tag));
-            let entry =
-                |tag: &String| Entry { tag: tag.trim().to_owned(), instance: None, labels: standby.tags.clone() };
+            let entry = |tag: &String| Entry {
+                tag: tag.trim().to_owned(),
+                instance: None,
+                labels: standby.tags.clone(),
+                is_starting: false,
+            };
             entries.extend(declared.map(entry));
         }
         let overrides = overrides.apply(name, &mut entries);
+        let mut starting: BTreeSet<String> =
+            entries.iter().filter(|entry| entry.is_starting).map(|entry| entry.tag.clone()).collect();
+        for entry in entries.iter().filter(|entry| !entry.is_starting) {
+            starting.remove(&entry.tag);
+        }
         let mut tags: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
         for Entry { tag, instance, .. } in entries {
             tags.entry(tag).or_default().extend(instance);
         }
-        let balancing = service.into_iter().flat_map(|service| &service.instances).map(|one| one.balancing.clone());
-        let allow = match standby {
-            Some(standby) => standby.allow.clone(),
-            None => balancing.reduce(Balancing::merge).unwrap_or_default().allow,
-        };
+        let allow = service.map(RoutedService::balancing).unwrap_or_default().allow;
         let wake_timeout = standby.map(|standby| standby.wake_timeout);
         let is_sticky = tags.keys().any(|tag| tag.contains("sticky="));
         let salted = service.into_iter().filter(|_| is_sticky).flat_map(|service| &service.instances);
@@ -93,6 +102,7 @@ impl ServiceTags {
             overrides,
             wake_timeout,
             preferred: BTreeMap::new(),
+            starting,
         })
     }
 
@@ -165,6 +175,7 @@ fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl It
         tag,
         instance: is_routable.then_some(Instance { address, weight: instance.weight }),
         labels: instance.tags.clone(),
+        is_starting: instance.balancing.is_starting,
     })
 }
 

@@ -58,6 +58,8 @@ pub(crate) struct LevelRules {
     pub stores_full_volumes: bool,
     /// From [`features::INDEPENDENT_SIDECARS`] on, a poststart sidecar that is down drains no instance.
     pub has_independent_sidecars: bool,
+    /// See [`features::STARTING_INSTANCES`].
+    pub marks_starting_instances: bool,
 }
 
 impl LevelRules {
@@ -85,6 +87,7 @@ impl LevelRules {
             stores_stalls: feature_level >= features::STALLED_TASKS,
             stores_full_volumes: feature_level >= features::VOLUME_DATA,
             has_independent_sidecars: feature_level >= features::INDEPENDENT_SIDECARS,
+            marks_starting_instances: feature_level >= features::STARTING_INSTANCES,
         }
     }
 }

@@ -204,7 +204,7 @@ impl AnswerBuilder<'_> {
     /// callers of a crashed service are refused there and counted, and cache no negative answer.
     fn fill_vip(&mut self, name: &str, seed: u64) -> Existence {
         let Some(service) = self.zone.service(name) else { return Existence::Unknown };
-        let has_port = service.instances.iter().any(|instance| instance.vip_port.is_some())
+        let has_port = service.deciding_instances().any(|instance| instance.vip_port.is_some())
             || service.instances.is_empty()
                 && (!service.ports.is_empty() || self.zone.redirected.contains(&service.name));
         if !self.zone.has_vips || !has_port {

@@ -325,6 +325,7 @@ fn alloc() -> impl Strategy<Value = Allocation> {
     (ids, update(), valid_job(), vec(port, 0..2), desired, any::<(u32, u32, u64, u64, u64, u64)>(), text()).prop_map(
         |((eval, node, previous), update, job, ports, desired, numbers, description)| Allocation {
             id: update.alloc_id,
+            has_served: numbers.0.is_multiple_of(3),
             preparation: numbers.0.is_multiple_of(2).then(|| {
                 Box::new(Preparation {
                     target: replacement(),
@@ -1505,6 +1506,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             imports: super::federation::state(numbers.2),
             links: (0..numbers.2 % 3).map(link).collect(),
             audit_checkpoints: (0..numbers.2 % 3).map(audit_checkpoint).collect(),
+            port_owners: [(":80/tcp".to_owned(), "shop".to_owned())].into(),
             route_claims: (0..numbers.0 % 3)
                 .map(|number| {
                     let holder = cluster_state::RouteHolder {
@@ -1681,6 +1683,7 @@ fn instance() -> impl Strategy<Value = Instance> {
                 affinity: Duration::from_millis(u64::from(numbers.3)),
                 allow: ["10.0.0.0/8", "192.0.2.7/32"].iter().filter_map(|range| range.parse().ok()).collect(),
                 per_packet: numbers.4,
+                is_starting: !numbers.4,
                 connect: if numbers.4 { model::ConnectMode::Native } else { model::ConnectMode::Transparent },
                 protocol: numbers.4.then_some(model::ProxyProtocol::Grpc),
             },
@@ -1925,6 +1928,7 @@ pub(super) fn fixed_alloc(slot: u32, job: Arc<Job>) -> Allocation {
         id: AllocId(id(100 + u128::from(slot))),
         restart_permit: None,
         preparation: None,
+        has_served: false,
         has_unconfirmed_update: false,
         eval_id: EvalId(id(2)),
         node_id: NodeId(id(3)),
@@ -2212,6 +2216,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         imports: Default::default(),
         links: Vec::new(),
         revoked_regions: Vec::new(),
+        port_owners: BTreeMap::new(),
         route_claims: Vec::new(),
         queries: Vec::new(),
         user_events: Vec::new(),

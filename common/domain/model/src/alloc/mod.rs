@@ -65,6 +65,8 @@ pub struct Allocation {
     pub has_unconfirmed_update: bool,
     /// How far a node has prepared this allocation's replacement.
     pub preparation: Option<Box<preparation::Preparation>>,
+    /// Whether [`Self::serves`] has held since its last update that could break it.
+    pub has_served: bool,
     pub client: ClientStatus,
     pub client_description: String,
     pub task_states: ByName<TaskState>,
@@ -256,6 +258,7 @@ impl Allocation {
             restart_permit: None,
             has_unconfirmed_update: false,
             preparation: None,
+            has_served: false,
             client: ClientStatus::Pending,
             client_description: String::new(),
             task_states: ByName::default(),

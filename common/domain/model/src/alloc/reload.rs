@@ -44,6 +44,14 @@ impl Allocation {
         self.has_unconfirmed_update || self.reloads().any(|reload| !reload.is_verified())
     }
 
+    /// Whether it runs, and has no critical check by results that are newer than its last reload.
+    pub fn serves(&self) -> bool {
+        let mut services = self.task_group().into_iter().flat_map(|group| group.all_services());
+        self.client == crate::ClientStatus::Running
+            && !self.is_reloading()
+            && services.all(|service| self.service_health(service) != crate::Health::Critical)
+    }
+
     pub fn reloads(&self) -> impl Iterator<Item = &Reload> {
         self.task_states.values().filter_map(|state| state.reload.as_deref())
     }

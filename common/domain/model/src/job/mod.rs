@@ -294,6 +294,14 @@ pub struct PortRequest {
 }
 
 impl Job {
+    /// The static ports at the nodes' own addresses that are forwarded to the allocations, so that no socket holds them.
+    pub fn mapped_static_ports(&self) -> impl Iterator<Item = u16> {
+        self.groups.iter().flat_map(|group| &group.network).flat_map(|network| {
+            let mapped = network.ports.iter().filter(|port| network.mode.has_address() || port.to.is_some());
+            mapped.filter(|port| port.host_network.is_none()).filter_map(|port| port.static_port)
+        })
+    }
+
     /// A service job with default values and no groups; the id is also its name.
     pub fn named(id: &str) -> Self {
         Self {

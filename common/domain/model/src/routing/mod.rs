@@ -140,6 +140,25 @@ impl RoutedService {
         services.into_iter().map(|service| (service.name.clone(), Arc::new(service))).collect()
     }
 
+    /// The instances from which settings for the whole service may come. One that does not serve yet counts only while
+    /// there is no other, so that a service's restrictions hold from its first moment.
+    pub fn deciding_instances(&self) -> impl Iterator<Item = &Arc<Instance>> + Clone {
+        // Nothing records whether a registered instance has ever served.
+        let is_proven = |one: &Instance| !one.balancing.is_starting && (!one.is_registered() || one.is_active());
+        let has_proven = self.instances.iter().any(|one| is_proven(one));
+        self.instances.iter().filter(move |one| !has_proven || is_proven(one))
+    }
+
+    /// The settings of the whole service.
+    pub fn balancing(&self) -> crate::Balancing {
+        let requested = self.deciding_instances().map(|instance| instance.balancing.clone());
+        let mut merged = requested.reduce(crate::Balancing::merge).unwrap_or_default();
+        if let Some(standby) = self.standby() {
+            merged.allow.clone_from(&standby.allow);
+        }
+        merged
+    }
+
     fn delta_from(&self, older: &[Arc<Instance>]) -> ServiceDelta {
         let is_new = |of_alloc: &&[Arc<Instance>]| instances_of(older, of_alloc[0].alloc_id) != *of_alloc;
         let removed = by_alloc(older).map(|of_alloc| of_alloc[0].alloc_id);

@@ -44,6 +44,8 @@ pub struct Balancing {
     pub connect: ConnectMode,
     /// What the service's `proxy { config }` declares.
     pub protocol: Option<ProxyProtocol>,
+    /// The instance has not passed its checks yet; see [`crate::RoutedService::deciding_instances`].
+    pub is_starting: bool,
 }
 
 /// The address families that a service's instances listen on.
@@ -209,6 +211,7 @@ impl Balancing {
             per_packet: self.per_packet || other.per_packet,
             connect: self.connect,
             protocol: self.protocol.or(other.protocol),
+            is_starting: self.is_starting && other.is_starting,
         }
     }
 }

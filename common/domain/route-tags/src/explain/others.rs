@@ -83,6 +83,7 @@ impl Lookup<'_> {
             _ if self.table.follows_dsthost(self.request) && !self.has_winner(candidate) => {
                 "the metadata `dsthost` takes precedence"
             }
+            _ if route.is_starting => "none of its instances has passed its checks yet",
             Some(winner) if winner.host_order < candidate.host_order => "a more specific host matches",
             Some(winner) if place(winner) < place(candidate) => "a route with the request's port takes precedence",
             _ if !has_best_path && self.table.matcher() == Matcher::Glob => "another pattern is tried first",

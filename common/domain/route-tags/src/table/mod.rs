@@ -200,7 +200,20 @@ impl Table {
         let found =
             self.find_host(name, &whole, |host| host.find((port, &path), self.matcher, request.headers, &accept));
         let found = found.or_else(|| self.any_host.find((port, &path), self.matcher, request.headers, &accept));
-        found.unwrap_or(RouteMatch::NotFound)
+        match found {
+            Some(RouteMatch::Forward(route)) if route.is_starting => {
+                self.lookup_established(request).unwrap_or(RouteMatch::Forward(route))
+            }
+            found => found.unwrap_or(RouteMatch::NotFound),
+        }
+    }
+
+    /// What a request gets if routes that have not served yet are left out.
+    #[cold]
+    fn lookup_established(&self, request: &RouteRequest<'_>) -> Option<RouteMatch<&Arc<RouteNode>>> {
+        let reachable = self.candidates(request).into_iter().filter(|candidate| candidate.obstacle.is_none());
+        let mut matches = reachable.filter_map(|candidate| candidate.node.resolve(request));
+        matches.find(|found| !matches!(found, RouteMatch::Forward(route) if route.is_starting))
     }
 
     /// The passthrough route for a TLS server name. `None` if the name has only HTTP routes, or none. As with requests,
@@ -246,6 +259,10 @@ impl Table {
         if let Some(found) = self.hosts.get(name).and_then(&accept) {
             return Some(found);
         }
+        // A fully qualified name is the same host.
+        if let Some(name) = name.strip_suffix('.').filter(|name| !name.ends_with('.')) {
+            return self.find_host(name, name, accept);
+        }
         if self.patterns.is_empty() {
             return None;
         }
@@ -267,6 +284,12 @@ impl Table {
         };
         for (tag, instances) in &tags.tags {
             let Some(Ok(route)) = Route::parse(tag) else { continue };
+            let is_starting = tags.starting.contains(tag);
+            // These would take effect without an instance.
+            if is_starting && (route.is_passthrough || route.rules.as_ref().is_ok_and(|rules| rules.redirect.is_some()))
+            {
+                continue;
+            }
             let member = members.entry(Key::of(&route, self.matcher)).or_insert_with(|| Member {
                 service: Arc::clone(service),
                 name: route.name().into(),
@@ -278,7 +301,9 @@ impl Table {
                 problem: None,
                 wake_timeout: tags.wake_timeout,
                 preferred: tags.preferred.clone(),
+                is_starting,
             });
+            member.is_starting &= is_starting;
             if let Err(problem) = &route.rules {
                 member.problem.get_or_insert_with(|| problem.clone());
             }

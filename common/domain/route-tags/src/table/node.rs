@@ -42,6 +42,8 @@ pub struct RouteNode {
     /// Whether any tag is for something else than a redirect. An invalid one counts, so that its route answers 503.
     forwards: bool,
     is_grpc: bool,
+    /// Whether no instance of any of its tags has served yet.
+    pub(crate) is_starting: bool,
     /// Upper bound of each target's range of numbers; empty if there is no target for requests.
     bounds: Vec<u32>,
     redirects: Vec<(Arc<str>, Arc<Rules>)>,
@@ -97,6 +99,8 @@ pub(super) struct Member {
     /// See [`crate::ServiceTags::wake_timeout`].
     pub wake_timeout: Option<Duration>,
     pub preferred: BTreeMap<SocketAddr, PreferredBy>,
+    /// Whether all tags are in [`crate::ServiceTags::starting`].
+    pub is_starting: bool,
 }
 
 /// A tag with its service.
@@ -128,6 +132,7 @@ impl RouteNode {
             problem: None,
             wake_timeout: None,
             preferred: BTreeMap::new(),
+            is_starting: false,
         };
         Self::of(&member, &[], &[(&member, member.tags[0].as_ref())])
     }
@@ -270,6 +275,7 @@ impl RouteNode {
             is_plain: redirects.is_empty(),
             forwards: redirects.len() < tags.len(),
             is_grpc: rules().any(|(_, rules)| rules.upstream.is_http2()),
+            is_starting: tags.iter().all(|(member, _)| member.is_starting),
             sleeping: if targets.is_empty() { tags.iter().find_map(sleeping) } else { None },
             targets,
             bounds,

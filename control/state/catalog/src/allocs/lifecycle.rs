@@ -35,6 +35,12 @@ impl Catalog {
         let has_same_checks =
             before.as_ref().is_some_and(|before| before.checks == alloc.checks && Arc::ptr_eq(&before.job, &alloc.job));
 
+        if !alloc.has_served && self.rules().marks_starting_instances {
+            // It may have served before the feature level rose.
+            let served_before = before.as_ref().is_some_and(|before| !alloc.has_unconfirmed_update && before.serves());
+            alloc.has_served = served_before || alloc.serves();
+        }
+
         self.insert_alloc(Arc::new(alloc));
         self.indexes.touch(Table::Allocs, at);
 

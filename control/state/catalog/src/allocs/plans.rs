@@ -190,8 +190,9 @@ impl Catalog {
             && self.nodes.get(alloc.node_id).is_some_and(|node| node.verifies_reloads())
             && job.gates_update_from(&alloc.job, &alloc.group);
         let has_unconfirmed_update = alloc.has_unconfirmed_update || needs_confirmation;
+        let has_served = alloc.has_served && !needs_confirmation;
 
-        let updated = Allocation { job, deployment, has_unconfirmed_update, ..Allocation::clone(&alloc) };
+        let updated = Allocation { job, deployment, has_unconfirmed_update, has_served, ..Allocation::clone(&alloc) };
         if !self.can_resize(&alloc, &updated) {
             return false;
         }

@@ -159,7 +159,7 @@ impl Catalog {
         let routed_servers = self.feature_level >= features::ROUTED_SERVERS;
         let had_route_owners = self.feature_level >= features::ROUTE_OWNERS;
         let had_sticky_claims = self.feature_level >= features::VOLUME_DATA;
-        self.feature_level = level;
+        let before = std::mem::replace(&mut self.feature_level, level);
         // The rest of this command already follows the rules of the new level.
         let at = ApplyContext { feature_level: level, ..at };
 
@@ -174,9 +174,11 @@ impl Catalog {
         self.indexes.touch(Table::Cluster, at);
 
         // Records that the old level did not keep are derived from what runs now.
+        self.adopt_port_owners(before);
         if !had_route_owners && level >= features::ROUTE_OWNERS {
             self.adopt_route_owners(at);
         }
+        self.refresh_instances_for_level(at, before);
         if !had_sticky_claims {
             self.adopt_sticky_claims(at);
         }

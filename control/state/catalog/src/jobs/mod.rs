@@ -33,6 +33,8 @@ pub struct Jobs {
     with_connect: OrdSet<JobId>,
     /// The running jobs with a group for which the autoscaler decides.
     autoscaled: OrdSet<JobId>,
+    /// The running jobs with [`Job::mapped_static_ports`].
+    pub(crate) with_mapped_ports: OrdSet<JobId>,
 }
 
 impl Jobs {
@@ -149,6 +151,11 @@ impl Jobs {
         }
         self.index_connect_job(job);
         self.index_autoscaled_job(job);
+        if !job.stopped && job.mapped_static_ports().next().is_some() {
+            self.with_mapped_ports.insert(id.clone());
+        } else if self.with_mapped_ports.contains(&id) {
+            self.with_mapped_ports.remove(&id);
+        }
         self.by_id.insert(id, stored);
     }
 
@@ -165,6 +172,7 @@ impl Jobs {
         self.periodic.remove(id);
         self.with_connect.remove(id);
         self.autoscaled.remove(id);
+        self.with_mapped_ports.remove(id);
         let parent = self.by_id.remove(id)?.newest().parent.clone()?;
         remove_member(&mut self.children, &parent, id.clone());
         Some(parent)

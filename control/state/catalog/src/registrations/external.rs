@@ -382,7 +382,9 @@ impl Catalog {
             if self.feature_level() >= features::CHECKS_KEEP_REFUSED_TAGS {
                 self.mark_refused_tags(derived.as_mut_slice());
             }
+            let ports = derived.iter().flat_map(crate::route_owners::ports_of).collect();
             self.services.replace_instances(at, &mut self.indexes, id, derived.into_iter().collect());
+            self.pass_on_ports(at, &ports);
             self.services.bump_health_index(at, id);
         }
         self.services.bump_checks_index(at);

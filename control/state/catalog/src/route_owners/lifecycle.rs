@@ -4,6 +4,7 @@
 //! with the tag is gone. So a crash of all its instances gives nothing away. A registered service holds what its
 //! instances ask for.
 
+use super::ports::declared_ports;
 use super::{declared_claims, has_dynamic_claims};
 use crate::{ApplyContext, Catalog};
 use cluster_state::RouteHolder;
@@ -12,16 +13,24 @@ use route_tags::claim::Claim;
 use std::collections::BTreeSet;
 
 impl Catalog {
-    /// Takes the free claims of new instances, before their tags are marked.
-    pub(crate) fn claim_for_instances(&mut self, instances: &[Instance]) {
+    /// Takes the free claims of new instances, before their tags are marked. Returns whether a kernel port has a new owner.
+    pub(crate) fn claim_for_instances(&mut self, instances: &[Instance]) -> bool {
         if !self.tracks_route_owners() {
-            return;
+            return false;
         }
+        let mut has_new_owner = false;
         for instance in instances {
-            for claim in claims_of(instance) {
-                self.try_claim(claim, self.holder_of(instance));
+            for tag in &instance.tags {
+                let Some(claim) = Claim::of(tag, &instance.datacenter) else { continue };
+                if !self.lacks_port_of(tag, &instance.service) {
+                    self.try_claim(claim, self.holder_of(instance));
+                } else if !instance.draining && self.rival_for_port(&claim, &instance.service).is_none() {
+                    self.try_claim(claim.clone(), self.holder_of(instance));
+                    has_new_owner |= self.take_free_port(claim, &instance.service);
+                }
             }
         }
+        has_new_owner
     }
 
     /// The holders that may have to give something up when these instances change.
@@ -42,8 +51,25 @@ impl Catalog {
         if !self.tracks_route_owners() {
             return;
         }
-        self.claim_for_job(id);
+        let before = self.route_owners.claims_of(&job_holder(id)).into_iter().collect();
+        self.claim_for_job(at, id);
         self.release_unused_claims(at, [job_holder(id)].into());
+        self.pass_on_ports(at, &before);
+
+        // A kernel port may have waited for one of the job's static ports.
+        let versions = self.jobs.versions(id);
+        if self.feature_level >= cluster_state::features::PORT_OWNERS
+            && (versions.is_empty() || versions.iter().any(|job| job.mapped_static_ports().next().is_some()))
+        {
+            self.review_refused(at);
+        }
+    }
+
+    /// Derives the instances with refused tags again, after an owner has changed.
+    pub(crate) fn review_refused(&mut self, at: ApplyContext) {
+        for id in self.route_owners.refused.clone() {
+            self.refresh_instances(at, id);
+        }
     }
 
     /// Gives up what the holders no longer use, and offers it to the instances that were refused.
@@ -57,9 +83,7 @@ impl Catalog {
         }
 
         if is_freed {
-            for id in self.route_owners.refused.clone() {
-                self.refresh_instances(at, id);
-            }
+            self.review_refused(at);
         }
     }
 
@@ -102,7 +126,7 @@ impl Catalog {
         let mut jobs: Vec<JobId> = self.jobs.iter().map(|job| job.id.clone()).collect();
         jobs.sort_by_key(|id| id.namespace() != namespace::DEFAULT);
         for id in &jobs {
-            self.claim_for_job(id);
+            self.claim_for_job(at, id);
         }
 
         // Derive the instances with routes again, so that their tags are marked by the new owners.
@@ -115,6 +139,7 @@ impl Catalog {
 
         let holders = self.route_owners.by_holder.iter().map(|(holder, _)| holder.clone()).collect();
         self.release_unused_claims(at, holders);
+        self.pass_on_ports(at, &self.route_owners.ports.keys().cloned().collect());
         // The routes of services without instances depend on the owners, too.
         if self.jobs.autoscaled().next().is_some() {
             self.indexes.touch_routed(cluster_state::Table::Services, at);
@@ -131,13 +156,25 @@ impl Catalog {
         use imbl::ordset::DiffItem;
         let changes = older.route_owners.by_claim.diff(&self.route_owners.by_claim);
         let holders = changes.map(|(DiffItem::Add((_, holder)) | DiffItem::Remove((_, holder)))| holder);
-        holders.filter(|holder| holder.is_job).map(|holder| JobId::new(&holder.namespace, &holder.name)).collect()
+        let mut jobs: Vec<JobId> =
+            holders.filter(|holder| holder.is_job).map(|holder| JobId::new(&holder.namespace, &holder.name)).collect();
+        for change in older.route_owners.ports.diff(&self.route_owners.ports) {
+            use imbl::ordmap::DiffItem::{Add, Remove, Update};
+            let (Add(claim, _) | Remove(claim, _) | Update { new: (claim, _), .. }) = change;
+            jobs.extend(self.jobs_with_claim(claim));
+        }
+        jobs
     }
 
-    fn claim_for_job(&mut self, id: &JobId) {
+    pub(super) fn claim_for_job(&mut self, at: ApplyContext, id: &JobId) {
         let claims = self.job_with_lasting_claims(id).map(declared_claims).unwrap_or_default();
         for claim in claims {
             self.try_claim(claim, job_holder(id));
+        }
+        for (claim, service) in self.job_with_lasting_claims(id).map(declared_ports).unwrap_or_default() {
+            if self.take_free_port(claim, &service) {
+                self.review_refused(at);
+            }
         }
     }
 
@@ -148,7 +185,7 @@ impl Catalog {
     }
 
     /// The job, if it holds its claims also while it has no instances.
-    fn job_with_lasting_claims(&self, id: &JobId) -> Option<&Job> {
+    pub(super) fn job_with_lasting_claims(&self, id: &JobId) -> Option<&Job> {
         self.jobs.get(id).map(AsRef::as_ref).filter(|job| !job.stopped && !job.kind.is_batch())
     }
 

@@ -4,10 +4,13 @@
 //! tag with a prefix that no node takes for a route, so the rule holds for nodes of every release.
 
 mod lifecycle;
+mod ports;
+
+pub(crate) use ports::ports_of;
 
 use crate::Catalog;
 use cluster_state::{CatalogImage, RouteHolder, features};
-use imbl::OrdSet;
+use imbl::{OrdMap, OrdSet};
 use model::{AllocId, Instance, Job, Service, TaskGroup, namespace};
 use route_tags::claim::{Claim, REFUSED_PREFIX, refused_tag};
 use route_tags::tag::Tag;
@@ -17,13 +20,15 @@ use std::collections::BTreeSet;
 pub(crate) struct RouteOwners {
     /// All holders of one claim are in the same namespace.
     by_claim: OrdSet<(Claim, RouteHolder)>,
+    /// The service that has each kernel port.
+    ports: OrdMap<Claim, String>,
     // The fields below are derived.
     by_holder: OrdSet<(RouteHolder, Claim)>,
     /// The allocations and registrations that have a refused tag.
     refused: OrdSet<AllocId>,
 }
 
-/// Why a namespace cannot have a host or port.
+/// Why a job cannot have a host or port.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RouteRefusal {
     #[error("{claim} is not allowed in namespace `{namespace}`")]
@@ -33,6 +38,10 @@ pub enum RouteRefusal {
     /// `held` is the wanted claim, or one that it overlaps.
     #[error("{held} belongs to namespace `{namespace}`")]
     Held { held: Claim, namespace: String },
+    #[error("{held} belongs to service `{service}`")]
+    PortTaken { held: Claim, service: String },
+    #[error("{held} is a static port of job `{job}`")]
+    StaticPort { held: Claim, job: String },
 }
 
 impl RouteOwners {
@@ -42,6 +51,13 @@ impl RouteOwners {
             owners.insert(Claim(claim), holder);
         }
         owners
+            .ports
+            .extend(std::mem::take(&mut image.port_owners).into_iter().map(|(claim, owner)| (Claim(claim), owner)));
+        owners
+    }
+
+    pub(crate) fn port_records(&self) -> std::collections::BTreeMap<String, String> {
+        self.ports.iter().map(|(claim, owner)| (claim.0.clone(), owner.clone())).collect()
     }
 
     pub(crate) fn records(&self) -> Vec<(String, RouteHolder)> {
@@ -105,7 +121,44 @@ impl Catalog {
                 claims.extend(refused.filter_map(|tag| Claim::of(tag, &instance.datacenter)));
             }
         }
-        claims.iter().filter_map(|claim| self.check_claim(claim, job.id.namespace()).err()).collect()
+        let of_namespace = claims.iter().filter_map(|claim| self.check_claim(claim, job.id.namespace()).err());
+        of_namespace.chain(self.port_refusals(job)).collect()
+    }
+
+    fn port_refusals(&self, job: &Job) -> Vec<RouteRefusal> {
+        let mut wanted = ports::declared_ports(job);
+        let mut services = job.groups.iter().flat_map(TaskGroup::all_services);
+        if has_dynamic_claims(job) || services.any(|service| service.name.contains('$')) {
+            for instance in self.instances_of_job(job).filter(|instance| !instance.draining) {
+                wanted.extend(ports_of(instance).map(|claim| (claim, instance.service.clone())));
+            }
+        }
+
+        let mut refusals = Vec::new();
+        for (claim, service) in wanted.iter().filter(|(claim, _)| self.check_claim(claim, job.id.namespace()).is_ok()) {
+            let rival = self.rival_for_port(claim, service);
+            if let Some((held, owner)) = rival.filter(|(held, owner)| self.keeps_port_against(job, held, owner)) {
+                refusals.push(RouteRefusal::PortTaken {
+                    held: held.clone(),
+                    service: namespace::split(owner).1.to_owned(),
+                });
+            } else if !self.has_port(claim, service)
+                && let Some(other) = self.jobs_mapping_port(claim).find(|other| other.id != job.id)
+            {
+                refusals.push(RouteRefusal::StaticPort { held: claim.clone(), job: other.id.name().to_owned() });
+            }
+        }
+
+        // Another service's kernel port hides a static port.
+        for held in job.mapped_static_ports().map(Claim::of_tcp_port) {
+            if let Some(owner) = self.route_owners.ports.get(&held)
+                && wanted.iter().all(|(claim, _)| *claim != held)
+                && self.keeps_port_against(job, &held, owner)
+            {
+                refusals.push(RouteRefusal::PortTaken { held, service: namespace::split(owner).1.to_owned() });
+            }
+        }
+        refusals
     }
 
     /// The first host in the job that its own namespace does not allow.
@@ -120,7 +173,7 @@ impl Catalog {
         Some(RouteRefusal::NotAllowed { claim, namespace: namespace.name.clone() })
     }
 
-    /// Marks the tags whose claims the instances' namespace does not hold.
+    /// Marks the tags whose claims the instances' namespace or service does not hold.
     pub(crate) fn mark_refused_tags(&self, instances: &mut [Instance]) {
         if !self.tracks_route_owners() {
             return;
@@ -129,7 +182,9 @@ impl Catalog {
             let namespace = namespace::split(&instance.service).0;
             for tag in &mut instance.tags {
                 let claim = Claim::of(tag, &instance.datacenter);
-                if claim.is_some_and(|claim| self.route_owners.owner(&claim) != Some(namespace)) {
+                if claim.is_some_and(|claim| self.route_owners.owner(&claim) != Some(namespace))
+                    || self.lacks_port_of(tag, &instance.service)
+                {
                     tag.insert_str(0, REFUSED_PREFIX);
                 }
             }

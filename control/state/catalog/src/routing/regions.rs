@@ -48,6 +48,7 @@ impl RegionRouting {
         }
         let with_policy = delta.services.iter().filter(|service| {
             routed.policies.contains_key(&service.name)
+                || self.declared.contains_key(&service.name)
                 || catalog.is_redirected(&service.name)
                 || service.instances.iter().any(|instance| RegionPolicy::is_in(&instance.meta))
         });
@@ -66,12 +67,18 @@ impl RegionRouting {
         }
     }
 
-    /// The service's policy: that of the first job that declares one, or else that of the first instance with one.
+    /// The service's policy: that of the first job that declares one, or else that of the first instance with one. A job's
+    /// newest version does not decide while only other versions of it serve.
     fn policy(&self, catalog: &Catalog, service: &str) -> Option<DeclaredPolicy> {
-        if let Some(of_job) = self.declared.get(service).and_then(|jobs| jobs.values().next()) {
-            return Some(of_job.clone());
+        let proven = || catalog.services.instances_of(service).filter(|instance| !instance.balancing.is_starting);
+        let policy_of = |instance: &model::Instance| declared(service, &instance.meta, &instance.tags);
+        if let Some((id, of_job)) = self.declared.get(service).and_then(|jobs| jobs.iter().next()) {
+            let mut own = proven().filter(|instance| instance.job_id == *id).peekable();
+            if own.peek().is_none() || own.filter_map(policy_of).any(|served| served.policy == of_job.policy) {
+                return Some(of_job.clone());
+            }
         }
-        catalog.services.instances_of(service).find_map(|instance| declared(service, &instance.meta, &instance.tags))
+        proven().find_map(policy_of)
     }
 
     /// Services whose policy a job has added, changed or removed.

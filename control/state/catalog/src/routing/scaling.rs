@@ -135,8 +135,14 @@ impl Catalog {
     }
 
     fn standby(&self, id: &JobId, service: &Service, auto: &Autoscaling) -> Standby {
-        let marked =
-            |tag: &String| if self.holds_claim_of(id, tag) { tag.clone() } else { format!("{REFUSED_PREFIX}{tag}") };
+        let key = namespace::key(id.namespace(), &service.name);
+        let marked = |tag: &String| {
+            if self.holds_claim_of(id, tag) && !self.lacks_port_of(tag, &key) {
+                tag.clone()
+            } else {
+                format!("{REFUSED_PREFIX}{tag}")
+            }
+        };
         Standby {
             tags: service.tags.iter().filter(|tag| !has_references(tag)).map(marked).collect(),
             allow: Balancing::parse(&service.meta).unwrap_or_default().allow,

@@ -2,6 +2,7 @@
 
 use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
+use cluster_state::features;
 use model::interpolation::{has_references, within_budget};
 use model::service::validation::SERVICE_BYTES_MAX;
 use model::{
@@ -27,6 +28,17 @@ impl Catalog {
         }
     }
 
+    /// Applies the rules of a feature level that has risen from `before` to the instances that exist.
+    pub(crate) fn refresh_instances_for_level(&mut self, at: ApplyContext, before: u32) {
+        if (before + 1..=self.feature_level).contains(&features::INDEPENDENT_SIDECARS) {
+            self.review_route_owners(at);
+            let inactive = self.services.instances().filter(|instance| !instance.is_active());
+            for id in inactive.map(|instance| instance.alloc_id).collect::<BTreeSet<_>>() {
+                self.refresh_instances(at, id);
+            }
+        }
+    }
+
     /// Derives the allocation's instances again.
     pub(crate) fn refresh_instances(&mut self, at: ApplyContext, id: AllocId) {
         let mut derived = self.derive_instances(id, at.index);
@@ -36,7 +48,7 @@ impl Catalog {
         }
 
         // The instances take the hosts and ports that they may. Tags for any that their namespace lacks are refused.
-        self.claim_for_instances(&derived);
+        let has_new_owner = self.claim_for_instances(&derived);
         self.mark_refused_tags(&mut derived);
         self.route_owners.index_refusals(id, &derived);
 
@@ -48,8 +60,13 @@ impl Catalog {
             holders.extend(self.holders_of(before));
             holders.extend(self.holders_of(&derived));
         }
+        let ports = before.iter().chain(&derived).flat_map(crate::route_owners::ports_of).collect();
         self.services.replace_instances(at, &mut self.indexes, id, derived);
         self.release_unused_claims(at, holders);
+        if has_new_owner {
+            self.review_refused(at);
+        }
+        self.pass_on_ports(at, &ports);
     }
 
     pub(crate) fn derive_instances(&self, id: AllocId, modified: Index) -> Vec<Instance> {
@@ -153,6 +170,8 @@ fn instance(
     if balancing.families == Families::Both {
         balancing.families = alloc.families_of_port(port).unwrap_or_default();
     }
+    balancing.is_starting =
+        rules.marks_starting_instances && !alloc.has_served && alloc.service_health(service) == Health::Critical;
 
     Some(Instance {
         service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),

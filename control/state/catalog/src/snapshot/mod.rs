@@ -79,6 +79,7 @@ impl Catalog {
             revoked_regions: regions.revoked().cloned().collect(),
             imports: regions.imports().clone(),
 
+            port_owners: self.route_owners.port_records(),
             route_claims: self.route_owners.records(),
             addresses: self.addresses().as_ref().clone(),
         }

@@ -83,9 +83,11 @@ impl Catalog {
         restored.services.reset_health_indexes(at.index);
         restored.removals = RemovalIndexes::since(at.index);
 
+        restored.adopt_port_owners(image.feature_level);
         if image.feature_level < features::ROUTE_OWNERS && at.feature_level >= features::ROUTE_OWNERS {
             restored.adopt_route_owners(at);
         }
+        restored.refresh_instances_for_level(at, image.feature_level);
 
         // Carry over the running cluster's identity. A new cluster also takes over from the snapshot's lost one.
         let of_snapshot = restored.cluster.clone();

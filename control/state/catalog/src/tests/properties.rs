@@ -67,6 +67,8 @@ fn command(log: &mut Log, dice: Dice) -> Command {
             let mut job = job(name, big % 9);
             job.groups[0].tasks[0].resources.cpu_mhz = if b == 0 { u64::MAX } else { 100 };
             job.groups[0].services[0].name = format!("service-{}", b % 7);
+            let target = [":80", ":81", "10.0.0.1:80"][usize::from(c % 3)];
+            job.groups[0].services[0].tags.push(format!("urlprefix-{target} proto=tcp"));
             let eval = some_eval(log, NAMES[usize::from(if c == 0 { 0 } else { a })], big);
             let enforce_index = None;
             match some_plan(log, name, dice) {

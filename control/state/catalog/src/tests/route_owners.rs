@@ -152,3 +152,84 @@ fn an_upgrade_keeps_the_owners_that_nodes_had_chosen() {
     run(&mut log, "site", SHOP, 3);
     assert_eq!(routed(&log), ["site@dev"]);
 }
+
+const PORT: &str = "urlprefix-:80 proto=tcp";
+
+/// Registers a job whose service has its name.
+fn register_named(log: &mut Log, name: &str, tag: &str) {
+    let mut named = site(name, tag);
+    name.clone_into(&mut named.groups[0].services[0].name);
+    log.register(named);
+}
+
+fn report_health(log: &mut Log, number: u128, health: Health) {
+    let mut update = log.update_of(alloc_id(number), ClientStatus::Running);
+    update.address = Some([10, 64, 0, 4 + number as u8].into());
+    let alloc = log.state.allocs().get(alloc_id(number)).unwrap();
+    let service = &alloc.task_group().unwrap().services[0];
+    let state = model::CheckState { health, output: String::new(), changed_at: model::Timestamp(1) };
+    update.checks = service.checks.iter().map(|check| (check.id(&service.name), state.clone())).collect();
+    log.update(1, vec![update]);
+}
+
+fn run_named(log: &mut Log, name: &str, tag: &str, number: u128, health: Health) {
+    register_named(log, name, tag);
+    let port =
+        model::AllocatedPort { label: "http".to_owned(), host_port: 20_000 + number as u16, to: 80, address: None };
+    let alloc = model::Allocation { ports: vec![port], ..placement(log, name, 0, number) };
+    assert_eq!(log.apply_plan(name, vec![alloc], Vec::new()), []);
+    report_health(log, number, health);
+}
+
+#[test]
+fn a_kernel_port_passes_only_when_its_owner_has_let_go_and_the_other_can_serve() {
+    for tag in [PORT, "urlprefix-10.0.0.1:80 proto=tcp"] {
+        let mut log = cluster();
+        run_named(&mut log, "shop", PORT, 1, Health::Critical);
+        run_named(&mut log, "admin", tag, 2, Health::Passing);
+        assert_eq!(routed(&log), ["shop"]);
+        let refusals = log.state.route_refusals(log.state.jobs().get(&job_id("admin")).unwrap());
+        assert_eq!(refusals[0].to_string(), "port 80/tcp belongs to service `shop`");
+
+        // The owner's job still asks for the port.
+        let ended = log.update_of(alloc_id(1), ClientStatus::Failed);
+        log.update(1, vec![ended]);
+        assert!(routed(&log).is_empty());
+
+        report_health(&mut log, 2, Health::Critical);
+        register_named(&mut log, "shop", SHOP);
+        assert!(routed(&log).is_empty());
+        report_health(&mut log, 2, Health::Passing);
+        assert_eq!(routed(&log), ["admin"]);
+    }
+}
+
+#[test]
+fn an_upgrade_changes_the_owner_of_no_kernel_port() {
+    for level in [features::ROUTE_OWNERS - 1, features::PORT_OWNERS - 1] {
+        let mut log = cluster();
+        log.state.feature_level = level;
+        register_named(&mut log, "absent", PORT);
+        run_named(&mut log, "shop", PORT, 1, Health::Passing);
+        run_named(&mut log, "blog", PORT, 2, Health::Passing);
+        log.raise_level();
+        run_named(&mut log, "admin", PORT, 3, Health::Passing);
+        assert_eq!(routed(&log), ["blog"]);
+    }
+}
+
+#[test]
+fn a_static_port_and_a_kernel_port_do_not_take_each_other_in_silence() {
+    let mut log = cluster();
+    let mut mapped = site("mapped", "plain");
+    mapped.groups[0].network.as_mut().unwrap().ports[0].static_port = Some(80);
+    log.register(mapped.clone());
+    run_named(&mut log, "shop", PORT, 1, Health::Passing);
+    assert!(routed(&log).is_empty());
+    let refusals = log.state.route_refusals(log.state.jobs().get(&job_id("shop")).unwrap());
+    assert_eq!(refusals[0].to_string(), "port 80/tcp is a static port of job `mapped`");
+
+    log.register(site("mapped", "plain"));
+    assert_eq!(routed(&log), ["shop"]);
+    assert_eq!(log.state.route_refusals(&mapped)[0].to_string(), "port 80/tcp belongs to service `shop`");
+}

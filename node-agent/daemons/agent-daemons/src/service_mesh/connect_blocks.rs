@@ -109,7 +109,7 @@ impl Gateways<'_> {
         };
         // Services that run in the cluster answer for themselves, also if `*` covers them.
         let is_outside = |instance: &Arc<Instance>| instance.network == InstanceNetwork::External;
-        let outside = self.routing.services.iter().filter(|(_, service)| service.instances.iter().all(is_outside));
+        let outside = self.routing.services.iter().filter(|(_, service)| service.deciding_instances().all(is_outside));
         outside.filter_map(|(key, _)| Some(target(key, entry.link(key)?))).collect()
     }
 

@@ -213,8 +213,8 @@ fn address(instance: &Instance) -> SocketAddr {
 
 /// The protocol in `proxy { config }`, if all instances agree.
 fn proxy_protocol(service: &RoutedService) -> Option<Protocol> {
-    let protocol = service.instances.first()?.balancing.protocol?;
-    let is_common = service.instances.iter().all(|instance| instance.balancing.protocol == Some(protocol));
+    let protocol = service.deciding_instances().next()?.balancing.protocol?;
+    let is_common = service.deciding_instances().all(|instance| instance.balancing.protocol == Some(protocol));
     protocol.as_str().parse().ok().filter(|_| is_common)
 }
 
@@ -225,7 +225,7 @@ fn declares_http(service: &RoutedService) -> bool {
     let declares = |instance: &Instance| {
         ConnectionPolicy::of_meta(&instance.meta).is_http || instance.tags.iter().any(is_http_tag)
     };
-    !service.instances.is_empty() && service.instances.iter().all(|instance| declares(instance))
+    !service.instances.is_empty() && service.deciding_instances().all(|instance| declares(instance))
 }
 
 #[cfg(test)]

@@ -36,6 +36,13 @@ impl Stack {
         let has_new_sleepers = self.routing.as_ref().is_some_and(|current| {
             current.services_changed(&routing).any(|(old, new)| old.and_then(waking_vip) != new.and_then(waking_vip))
         });
+        let has_new_ports = self.routing.as_ref().is_some_and(|current| {
+            current.services_changed(&routing).any(|(old, new)| !port_tags(new).is_subset(&port_tags(old)))
+        });
+        if has_new_ports {
+            // A program of the node may have opened the port since the last look.
+            self.check_ports_in_use();
+        }
         match &self.routing {
             Some(current) => {
                 self.publisher.changed.services.extend(services_changed(current, &routing));
@@ -368,4 +375,12 @@ fn services_changed(current: &RoutingSnapshot, new: &RoutingSnapshot) -> Vec<Str
     let name =
         |change: (Option<&RoutedService>, Option<&RoutedService>)| change.0.or(change.1).map(|one| one.name.clone());
     current.services_changed(new).filter_map(name).collect()
+}
+
+/// The service's tags that ask for kernel ports.
+fn port_tags(service: Option<&RoutedService>) -> BTreeSet<&String> {
+    let instances = service.into_iter().flat_map(|service| &service.instances);
+    let mut tags: BTreeSet<_> = instances.flat_map(|instance| &instance.tags).collect();
+    tags.retain(|tag| route_tags::claim::Claim::of_kernel_port(tag).is_some());
+    tags
 }

@@ -449,12 +449,8 @@ fn eligible<'p, 'a: 'p>(placed: impl Iterator<Item = &'p Placed<'a>>) -> Vec<&'p
 /// connections belong together (such as control and data connections) and must all reach the same
 /// instance.
 fn balancing(service: &RoutedService) -> Balancing {
-    let requested = service.instances.iter().map(|instance| instance.balancing.clone()).reduce(Balancing::merge);
-    let mut requested = requested.unwrap_or_default();
-    if let Some(standby) = service.standby() {
-        requested.allow.clone_from(&standby.allow);
-    }
-    if service.instances.iter().any(|instance| instance.vip_port == Some(EVERY_PORT)) {
+    let mut requested = service.balancing();
+    if service.deciding_instances().any(|instance| instance.vip_port == Some(EVERY_PORT)) {
         requested.affinity = requested.affinity.max(ALL_PORTS_AFFINITY);
     }
     requested

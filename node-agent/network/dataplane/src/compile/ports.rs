@@ -54,12 +54,14 @@ impl Allowlists {
     /// Adds the restrictions of a service. They apply whatever the health of its instances, because their
     /// host ports can always be reached.
     pub fn add(&mut self, service: &RoutedService, node: NodeId, allow: Vec<IpNet>) {
-        if allow.is_empty() {
-            return;
-        }
         for instance in service.instances.iter().filter(|one| one.node_id == node && one.port != 0) {
             let port = if instance.vip_port == Some(EVERY_PORT) { EVERY_PORT } else { instance.port };
-            self.0.insert((instance.address, port, service.name.clone()), allow.clone());
+            // The service's list may lack that of an instance that does not serve yet.
+            let own = &instance.balancing.allow;
+            let allow = if own.iter().all(|range| allow.contains(range)) { &allow } else { own };
+            if !allow.is_empty() {
+                self.0.insert((instance.address, port, service.name.clone()), allow.clone());
+            }
         }
     }
 

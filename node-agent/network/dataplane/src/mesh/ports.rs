@@ -172,7 +172,8 @@ impl Planner<'_> {
         // Find out whether connections to the virtual address have to be redirected. A terminating gateway does not
         // count for a service with instances in the cluster, which is reached directly.
         let stage = self.input.routing.mesh.policy.stage(&service.name);
-        let is_outside = service.instances.iter().all(|one| one.network == InstanceNetwork::External || one.port == 0);
+        let is_outside =
+            service.deciding_instances().all(|one| one.network == InstanceNetwork::External || one.port == 0);
         let has_gateway = is_outside && self.input.config.has_gateway(&service.name);
         // A connection that waits for an instance must be encrypted once there is one, so the mesh proxy holds it.
         let is_held = service.standby().is_some() && stage.encrypts();
@@ -180,7 +181,7 @@ impl Planner<'_> {
         // No entry may cover all ports of a node, so such an instance's other ports are known by the virtual address.
         let has_whole_node = |one: &Instance| one.network == InstanceNetwork::Host && one.vip_port == Some(EVERY_PORT);
         let is_strict = stage == MtlsStage::Strict;
-        let needs_tunnel = is_strict && service.instances.iter().any(|one| has_whole_node(one));
+        let needs_tunnel = is_strict && service.deciding_instances().any(|one| has_whole_node(one));
 
         // If so, claim all of its ports.
         let redirect = flag(needs_proxy, PORT_NEEDS_PROXY) | flag(needs_tunnel, PORT_TUNNEL);

@@ -62,6 +62,7 @@ fn is_compactable(alloc: &Allocation, eval: EvalId) -> bool {
         restart_permit,
         has_unconfirmed_update,
         preparation,
+        has_served,
         client,
         client_description,
         task_states,
@@ -78,6 +79,7 @@ fn is_compactable(alloc: &Allocation, eval: EvalId) -> bool {
         && restart_permit.is_none()
         && !has_unconfirmed_update
         && preparation.is_none()
+        && !has_served
         && (*eval_id, *desired, *client) == (eval, DesiredStatus::Run, ClientStatus::Pending)
         && (task_states.is_empty() && checks.is_empty() && address.is_none() && created_at == modified_at)
         && (*created_at_index, *modified_at_index) == (Index(0), Index(0))

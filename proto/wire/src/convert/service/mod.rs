@@ -340,6 +340,7 @@ impl ToPb<pb::Balancing> for Balancing {
             affinity_ms: millis(self.affinity),
             allow: all(&self.allow),
             packets: self.per_packet,
+            is_starting: self.is_starting,
             connect: connect::to_mode(self.connect).into(),
             protocol: self.protocol.map(|protocol| protocol.as_str().to_owned()),
         }
@@ -363,6 +364,7 @@ impl ToModel<Balancing> for pb::Balancing {
             affinity: Duration::from_millis(self.affinity_ms),
             allow: list(self.allow, "allow")?,
             per_packet: self.packets,
+            is_starting: self.is_starting,
             connect: connect::mode(self.connect),
             protocol: self.protocol.and_then(|text| text.parse().ok()),
         })
