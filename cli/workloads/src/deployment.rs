@@ -92,9 +92,9 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     match command {
         Command::List { page, json } => success(page.print(endpoint, "/v1/deployments", json, list_text)),
         Command::Status { json, id: None, .. } => success(list(endpoint, "/v1/deployments", json)),
-        // As in Nomad, the exit code does not depend on the outcome.
         Command::Status { monitor: true, id: Some(id), .. } => {
-            success(monitor(endpoint, &resolve_id(endpoint, &id)?).map(drop))
+            let has_succeeded = monitor(endpoint, &resolve_id(endpoint, &id)?)?;
+            Ok(if has_succeeded { ExitCode::SUCCESS } else { crate::job::outcome::failure() })
         }
         Command::Status { json, id: Some(id), .. } => success(status(endpoint, &id, json)),
         Command::Promote { group, detach, id } => {

@@ -1,18 +1,21 @@
 //! `meshctl node drain`: moves allocations off a node, and shows the progress until the node is empty.
 
 use super::resolve_or_local;
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{short_id, timestamp};
+use cli_base::program::Program;
 use cli_base::wording;
+use nomad_api::replies::JobHealth;
 use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest, VolumeStatus};
 use ordered::CollectMap;
 use serde::de::IgnoredAny;
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CAUSES_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Flags that exclude the settings of a drain. `requires` does not do this, as it yields to the group of the
 /// three flags.
@@ -100,6 +103,8 @@ fn request(options: &Options) -> NodeDrainRequest {
 fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
     let mut known = BTreeMap::new();
     let mut volume_waits = Vec::new();
+    let mut failure = None;
+    let mut checked_at = Instant::now();
     loop {
         print_volume_waits(endpoint, id, &mut volume_waits);
         // Read the drain before the allocations, so that these include everything that was moved before the drain
@@ -118,8 +123,32 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
             }
             return report_outcome(&node);
         }
+        if failure.is_none() && checked_at.elapsed() >= CAUSES_INTERVAL {
+            failure = failed_replacement(endpoint, &node, &allocs);
+            checked_at = Instant::now();
+            if let Some(cause) = &failure {
+                let text = format!(
+                    "{cause}; it keeps running here, and the drain tries again until its deadline or `-disable`"
+                );
+                ensure!(Program::current() == Program::Nomad, text);
+                println!("{}: {text}", timestamp());
+            }
+        }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Why one of the node's allocations cannot start elsewhere. Jobs that the token may not read are left out.
+fn failed_replacement(endpoint: &Endpoint, node: &Node, allocs: &[Allocation]) -> Option<String> {
+    let running = allocs.iter().filter(|alloc| alloc.desired_status == "run" && alloc.client_status == "running");
+    let jobs: BTreeSet<_> = running.map(|alloc| (&alloc.namespace, &alloc.job_id)).collect();
+    jobs.into_iter().find_map(|(namespace, id)| {
+        let path = format!("/v1/mesh/job/{}/health", encode(id));
+        let mut causes = endpoint.with_namespace(namespace).get::<JobHealth>(&path).ok()?.causes.into_iter();
+        let cause =
+            causes.find(|one| one.kind == "preparation" && one.severity == "error" && one.node_name == node.name)?;
+        Some(format!("failed to move job {id:?}: {}", usertext::escape::single_line(&cause.message)))
+    })
 }
 
 /// Says which volumes hold up the drain, unless that is in `shown`. Without the right to read volumes, it says nothing.

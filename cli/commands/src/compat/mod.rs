@@ -166,7 +166,7 @@ fn check_json(file: String, text: String) -> Result<FileReport> {
         return check_config(file, &text);
     }
     let (problems, warnings) = match job_file::from_json(&file, &text, None) {
-        Ok(job) => (Vec::new(), job_file::routing_warnings(&job)),
+        Ok(job) => (Vec::new(), job_file::runtime_warnings(&job)),
         Err(error) => (vec![FileProblem::at((0, 0), error.root_cause().to_string(), None)], Vec::new()),
     };
     Ok(FileReport { kind: "job", problems, warnings, file })

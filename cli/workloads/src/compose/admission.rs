@@ -26,6 +26,11 @@ struct ListedService {
     tags: Option<Vec<String>>,
 }
 
+pub(super) enum Shared {
+    Volume,
+    Port,
+}
+
 pub(super) fn check(deployed: &Deployed, plan: &Plan, selected: &[&Service]) -> Result<()> {
     let mut problems = [node_problems(deployed, plan)?, port_conflicts(deployed, plan)?].concat();
     for id in plan.services.iter().map(|service| service.job.id.name()) {
@@ -51,24 +56,22 @@ pub(super) fn check(deployed: &Deployed, plan: &Plan, selected: &[&Service]) -> 
 }
 
 /// After a service is renamed, its old job would share the port with the new one, or write to the same database files.
-pub(super) fn check_orphans(deployed: &Deployed, plan: &Plan, orphans: &[&str]) -> Result<()> {
-    for id in orphans {
-        let job: Value = deployed.endpoint.get(&job_url(id, ""))?;
-        let group = &job["TaskGroups"][0];
-        let tags: Vec<&Value> =
-            group["Services"].as_array().into_iter().flatten().map(|entry| &entry["Tags"][0]).collect();
-        for service in &plan.services {
-            let is_new = !deployed.jobs.iter().any(|job| job.id == service.job.id.name());
-            let shares_data = is_new && service.volumes.iter().any(|name| group["Volumes"].get(name).is_some());
-            let shares_port = service.ports.iter().any(|port| tags.contains(&&port.tag().into()));
-            ensure!(
-                !shares_data && !shares_port,
-                "`{id}` still has a port or volume of `{}`; add --remove-orphans",
-                service.name
-            );
+/// Returns what they share, and the new service's name.
+pub(super) fn overlap<'a>(deployed: &Deployed, plan: &'a Plan, orphan: &str) -> Result<Option<(Shared, &'a str)>> {
+    let job: Value = deployed.endpoint.get(&job_url(orphan, ""))?;
+    let group = &job["TaskGroups"][0];
+    let tags: Vec<&Value> = group["Services"].as_array().into_iter().flatten().map(|entry| &entry["Tags"][0]).collect();
+    let mut found = None;
+    for service in &plan.services {
+        let is_new = !deployed.jobs.iter().any(|job| job.id == service.job.id.name());
+        if is_new && service.volumes.iter().any(|name| group["Volumes"].get(name).is_some()) {
+            return Ok(Some((Shared::Volume, &service.name)));
+        }
+        if service.ports.iter().any(|port| tags.contains(&&port.tag().into())) {
+            found = Some((Shared::Port, service.name.as_str()));
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 fn node_problems(deployed: &Deployed, plan: &Plan) -> Result<Vec<String>> {

@@ -20,7 +20,7 @@ impl Observation {
         let wanted = || self.allocs.iter().filter(|alloc| is_wanted(alloc));
         let current = || wanted().filter(|alloc| alloc.job_version == version);
         let status = self.deployment.as_ref().map_or("successful", |deployment| &deployment.status);
-        if self.health.version != version || current().any(has_failed) {
+        if self.health.version != version || self.health.state == "Stopped" || current().any(has_failed) {
             return Progress::Failed;
         }
         if current().count() > 0 && current().all(has_succeeded) {

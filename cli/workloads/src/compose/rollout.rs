@@ -3,6 +3,7 @@
 use super::progress::{Observation, events, has_failed, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use crate::health;
+use crate::job::outcome;
 use crate::job::plan::render_diff;
 use anyhow::{Context, Result, bail};
 use cli_base::client::{is_forbidden, is_transient};
@@ -39,7 +40,8 @@ pub(super) struct Step<'a> {
     printed: BTreeSet<String>,
 }
 
-pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, timeout: Duration) -> Result<()> {
+/// The jobs in `orphans` are removed if all steps succeed.
+pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, orphans: &[&str], timeout: Duration) -> Result<()> {
     let began = Instant::now();
     loop {
         for index in 0..steps.len() {
@@ -56,11 +58,22 @@ pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, timeout: Durati
         std::thread::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 5, Duration::from_secs(1)));
     }
 
+    if steps.iter().all(|step| matches!(step.progress, Progress::Ready | Progress::Completed)) {
+        deployed.remove(orphans)?;
+    }
     let mut problems = Vec::new();
     for step in &steps {
         let name = &step.service.name;
         match step.progress {
-            Progress::Ready | Progress::Completed => deployed.prune_variables(step.id())?,
+            Progress::Ready | Progress::Completed => {
+                deployed.prune_variables(step.id())?;
+                let routes = outcome::routes(&deployed.endpoint, step.id())?;
+                for warning in routes.warnings {
+                    println!("{name}: warning: {warning}");
+                }
+                problems
+                    .extend(routes.failures.iter().map(|failure| format!("a port of `{name}` is closed: {failure}")));
+            }
             Progress::Failed => problems.push(format!("`{name}` has failed")),
             Progress::Waiting => problems.push(format!("`{name}` was left as it is")),
             Progress::Submitted | Progress::Running => problems.push(format!("`{name}` is not ready yet")),
@@ -136,6 +149,9 @@ impl<'a> Step<'a> {
 
     fn submit(&mut self, deployed: &Deployed) -> Result<()> {
         if matches!(self.action, Action::Recreate) {
+            if deployed.allocs(self.id())?.iter().any(is_live) {
+                self.print_once("warning: its type changes, so it stops before its image is pulled".to_owned());
+            }
             deployed.remove(&[self.id()])?;
         }
         // A path names its content, so one that exists needs no write.
@@ -241,10 +257,13 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     if is_dead || existing.stop || job.kind.as_ref() != Some(&existing.kind) {
         return Ok(Action::Recreate);
     }
-    Ok(plan()?
-        .diff
-        .filter(|diff| diff.kind != DiffType::None)
-        .map_or(Action::Keep, |diff| Action::Update(describe(diff))))
+    if let Some(diff) = plan()?.diff.filter(|diff| diff.kind != DiffType::None) {
+        return Ok(Action::Update(describe(diff)));
+    }
+    // The image may exist by now.
+    let version = deployed.health(id)?.version;
+    let is_unfinished = allocs.iter().any(|alloc| is_live(alloc) && is_wanted(alloc) && alloc.job_version != version);
+    Ok(if is_unfinished { Action::Update("the last update is unfinished".to_owned()) } else { Action::Keep })
 }
 
 /// The templates only name variables, so their many lines say nothing.

@@ -87,14 +87,27 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         return Ok(());
     }
 
-    admission::check_orphans(&deployed, &plan, if options.remove_orphans { &[] } else { &orphans })?;
+    // An orphan serves until the other services are ready, unless one of them needs its volume.
+    let mut removed_first = Vec::new();
+    let mut removed_last = Vec::new();
+    for id in orphans {
+        match admission::overlap(&deployed, &plan, id)? {
+            Some((_, heir)) if !options.remove_orphans => {
+                anyhow::bail!("`{id}` still has a port or volume of `{heir}`; add --remove-orphans")
+            }
+            Some((admission::Shared::Volume, heir)) => {
+                println!("{id}: warning: it stops before the image of `{heir}` is pulled, because they share a volume");
+                removed_first.push(id);
+            }
+            _ if options.remove_orphans => removed_last.push(id),
+            _ => {}
+        }
+    }
     for changes in volumes {
         changes.apply(&deployed, &mut record)?;
     }
-    if options.remove_orphans {
-        deployed.remove(&orphans)?;
-    }
-    rollout::run(&deployed, steps, Duration::from_secs(options.wait_timeout.into()))
+    deployed.remove(&removed_first)?;
+    rollout::run(&deployed, steps, &removed_last, Duration::from_secs(options.wait_timeout.into()))
 }
 
 /// Returns the names of the images.

@@ -76,7 +76,7 @@ impl JobFile {
         let (name, source) = read_file(&self.file)?;
         if self.json {
             let job = from_json(&name, &source, endpoint.namespace())?;
-            warn(&routing_warnings(&job));
+            warn(&runtime_warnings(&job));
             let stored = JobSource { text: source, format: "json".to_owned(), ..JobSource::default() };
             return Ok(model::Job { source: Some(Arc::new(stored)), ..job });
         }
@@ -85,7 +85,7 @@ impl JobFile {
         inputs.is_hcl1 = self.hcl1;
         let parsed = jobspec::parse_hcl_with(&name, &source, &inputs);
         let parsed = parsed.map_err(|error| anyhow::anyhow!("invalid job file:\n{error}"))?;
-        warn(&[parsed.warnings, routing_warnings(&parsed.job)].concat());
+        warn(&[parsed.warnings, runtime_warnings(&parsed.job)].concat());
         Ok(model::Job {
             source: Some(Arc::new(self.source(source, if parsed.is_hcl1 { "hcl1" } else { "hcl2" })?)),
             ..parsed.job
@@ -163,7 +163,7 @@ fn host_access(job_file: &Path) -> Result<HostAccess> {
 /// The problems of an invalid job file, or the warnings about a valid one.
 pub fn check(file: &Path, name: &str, text: &str, variables: &Variables) -> Result<(Vec<Problem>, Vec<String>)> {
     Ok(match jobspec::parse_hcl_with(name, text, &variables.inputs(file)?) {
-        Ok(parsed) => (Vec::new(), [parsed.warnings, routing_warnings(&parsed.job)].concat()),
+        Ok(parsed) => (Vec::new(), [parsed.warnings, runtime_warnings(&parsed.job)].concat()),
         Err(error) => (error.problems, Vec::new()),
     })
 }
@@ -174,9 +174,10 @@ fn warn(warnings: &[String]) {
     }
 }
 
-/// What will keep clients from reaching the job's services.
-pub fn routing_warnings(job: &model::Job) -> Vec<String> {
-    [invalid_route_tags(job), job_validation::waking_warnings(job)].concat()
+/// What will keep clients from reaching the job's services, or its updates from finishing.
+pub fn runtime_warnings(job: &model::Job) -> Vec<String> {
+    [invalid_route_tags(job), job_validation::waking_warnings(job), job_validation::endless_update_warnings(job)]
+        .concat()
 }
 
 /// Route tags that nodes will not serve as written. Those with variables are complete only on the nodes.

@@ -7,6 +7,7 @@ pub mod fields;
 pub mod file;
 mod history;
 pub(crate) mod logs;
+pub(crate) mod outcome;
 pub(crate) mod plan;
 mod regions;
 mod register;

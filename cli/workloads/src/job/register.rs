@@ -1,12 +1,13 @@
 //! `meshctl job run`, `validate`, `revert` and `start`: register a job version and monitor its deployment.
 
 use super::file::JobFile;
-use super::{job_path, regions, status};
+use super::{job_path, outcome, regions, status};
 use crate::{deployment, eval, health};
 use anyhow::{Result, ensure};
 use clap::Args;
 use cli_base::client::{Endpoint, is_not_found};
 use cli_base::output::print_json;
+use cli_base::program::Program;
 use cli_base::wording;
 use model::JobSource;
 use nomad_api::replies::{JobHealth, JobValidateResponse};
@@ -97,8 +98,15 @@ fn monitor_rollout(
     if detach || code == ExitCode::FAILURE {
         return Ok(code);
     }
-    let endpoint = regions::endpoint_with_rollout(endpoint, id, &reply.rollout_id, block);
-    Ok(if regions::monitor(&endpoint, id, &reply.rollout_id, block.on_failure)? { code } else { ExitCode::FAILURE })
+    let with_rollout = regions::endpoint_with_rollout(endpoint, id, &reply.rollout_id, block);
+    if !regions::monitor(&with_rollout, id, &reply.rollout_id, block.on_failure)? {
+        return Ok(ExitCode::FAILURE);
+    }
+    if code == ExitCode::SUCCESS && !reply.eval_id.is_empty() {
+        outcome::confirm_routes(endpoint, id)
+    } else {
+        Ok(code)
+    }
 }
 
 fn print_warnings(reply: &JobRegisterResponse) {
@@ -141,6 +149,8 @@ pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: b
             let JobHealth { causes, omitted_causes, .. } =
                 status::read_health(endpoint, &eval.job_id).unwrap_or_default();
             health::print_last(health::sections(endpoint, &causes, omitted_causes, &[]));
+        } else if Program::current() == Program::Meshctl {
+            return outcome::confirm_start(endpoint, &eval.job_id);
         }
         return Ok(code);
     };
@@ -150,11 +160,11 @@ pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: b
     // Allocations that had to wait, as for the port of their predecessor, may have been placed by now.
     if code != ExitCode::SUCCESS {
         let summary: JobSummary = endpoint.get(&job_path(&eval.job_id, "/summary"))?;
-        if summary.summary.values().all(|group| group.queued == 0) {
-            return Ok(ExitCode::SUCCESS);
+        if summary.summary.values().any(|group| group.queued > 0) {
+            return Ok(code);
         }
     }
-    Ok(code)
+    outcome::confirm(endpoint, &eval.job_id)
 }
 
 /// Older servers ignore fields that they do not know, and would promote the canaries without a look at their traffic.

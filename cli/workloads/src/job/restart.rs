@@ -22,6 +22,7 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a queued restart is explained, which costs the servers more than a poll.
 const POLLS_PER_EXPLANATION: u64 = 10;
+const NOTHING_RUNS: &str = "nothing was restarted, because no such allocation runs; see `meshctl job status`";
 /// Each allocation of a batch has a thread and a connection, so larger batches are worked off in parts of this size.
 const PARALLEL_MAX: usize = 64;
 
@@ -86,7 +87,17 @@ enum OnError {
 pub fn run(endpoint: &Endpoint, Options { detach, batches, id }: &Options) -> Result<ExitCode> {
     if Program::current() == Program::Meshctl && *batches == Batches::default() || *detach {
         let eval_id = create_eval(endpoint, &format!("/v1/mesh/job/{}/restart", encode(id)), &json!({}))?;
-        return register::monitor_eval_and_deployment(endpoint, &eval_id, *detach);
+        let code = register::monitor_eval_and_deployment(endpoint, &eval_id, *detach)?;
+        if !detach && code == ExitCode::SUCCESS {
+            let version = endpoint.get::<Job>(&job_path(id, ""))?.version;
+            let all: Vec<AllocationListStub> = endpoint.get(&job_path(id, "/allocations"))?;
+            let is_affected = |alloc: &AllocationListStub| {
+                Some(alloc.job_version) == version
+                    || (alloc.desired_status == "run" && alloc.client_status == "running")
+            };
+            ensure!(all.iter().any(is_affected), NOTHING_RUNS);
+        }
+        return Ok(code);
     }
     let job: Job = endpoint.get(&job_path(id, ""))?;
     batches.check(&job)?;
@@ -173,6 +184,7 @@ struct Restart<'a> {
 impl Restart<'_> {
     fn run(&self, allocs: &[&AllocationListStub]) -> Result<()> {
         if allocs.is_empty() {
+            ensure!(Program::current() == Program::Nomad, NOTHING_RUNS);
             println!("No allocations to restart");
             return Ok(());
         }
@@ -275,7 +287,10 @@ impl Restart<'_> {
                 continue;
             }
             let causes = read_health(self.endpoint, &stub.job_id).map(|health| health.causes).unwrap_or_default();
-            let Some(cause) = causes.iter().find(|cause| cause.kind == "gate" && cause.group == stub.task_group) else {
+            let Some(cause) = causes
+                .iter()
+                .find(|cause| ["gate", "preparation"].contains(&&*cause.kind) && cause.group == stub.task_group)
+            else {
                 continue;
             };
             ensure!(cause.severity != "error", "{}; it stays queued", cause.message);

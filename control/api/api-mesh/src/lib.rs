@@ -9,6 +9,7 @@ mod external_services;
 mod health;
 mod images;
 mod imports;
+mod job_routes;
 mod join_tokens;
 mod lists;
 mod login;

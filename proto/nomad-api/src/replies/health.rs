@@ -119,3 +119,13 @@ reply! {
         latency_ms: Option<f64>,
     }
 }
+
+reply! {
+    /// The ports and routes of a job that do not answer.
+    JobRoutes {
+        /// On none of the nodes that were asked.
+        failures: Vec<String>,
+        /// On some of them.
+        warnings: Vec<String>,
+    }
+}

@@ -111,7 +111,7 @@ fn permitted_namespaces(
 }
 
 /// The path with those of the parameters that have a value.
-fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'static str, Option<String>)>) -> String {
+pub(crate) fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'static str, Option<String>)>) -> String {
     let pair = |(name, value): (&str, Option<String>)| {
         Some(format!("{name}={}", utf8_percent_encode(&value?, NON_ALPHANUMERIC)))
     };

@@ -1,8 +1,8 @@
 //! The routes under `/v1/mesh/`, which neither Nomad nor Consul has.
 
 use crate::{
-    addresses, audit_log, autoscaling, cluster_routes, external_services, health, images, imports, join_tokens, lists,
-    mtls, nodes, placement, recovery, regions, traffic,
+    addresses, audit_log, autoscaling, cluster_routes, external_services, health, images, imports, job_routes,
+    join_tokens, lists, mtls, nodes, placement, recovery, regions, traffic,
 };
 use acl::Capability::{ListJobs, ReadJob, ReadLogs, RegisterJob};
 use acl::Kind;
@@ -22,6 +22,9 @@ pub static SECTIONS: &[Section] = sections! {
             "Returns a job's `State`, `Desired`, `Healthy`, `Causes`, `OmittedCauses`, and the `Analyses` of its \
              canaries. A cause has `Kind`, `Severity`, `Message`, `Hint`, `Group`, `Task`, `Count`, `AllocID`, \
              `NodeName`, `JobVersion`, `Time` and `HasLogs`. Takes `?namespace`.";
+        GET "/v1/mesh/job/{id}/routes" => job_routes::read, Namespace(ReadJob),
+            "Waits until up to 16 nodes have the job's kernel ports and HTTP routes. Returns the `Failures` of those \
+             that none of them serves, and `Warnings` for those that some do not. Takes `?namespace`.";
         GET "/v1/mesh/job/{id}/autoscaling" => autoscaling::job, Namespace(ReadJob),
             "Returns the job's `Groups` that scale themselves, each with `Name`, `Count`, `Min`, `Max`, `DryRun`, \
              `Status`, its `Decisions` (`Time`, `Message`) and the `History` of the last hour (`Time`, `Load`, \

@@ -16,7 +16,7 @@ use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use directory::Directory;
-use futures::{Stream, StreamExt, TryFutureExt};
+use futures::{Stream, StreamExt};
 use model::AllocId;
 use nomad_api::routes::{EventQuery, FlowQuery, InstanceCalls, RouteQuery, TraceQuery};
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,12 @@ pub(super) struct TraceClient {
     any_client: bool,
     /// A service, one of whose allocations replaces `src`.
     from: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ServiceQuery {
+    /// Separated by commas. A server sets it to ask only whether these are served.
+    services: Option<String>,
 }
 
 /// The namespaces that a request is limited to.
@@ -64,10 +70,15 @@ pub(super) async fn addresses(State(agent): State<ApiState>) -> Response {
 pub(super) async fn routes(
     State(agent): State<ApiState>,
     Query(query): Query<RouteQuery>,
+    Query(only): Query<ServiceQuery>,
     caller: Option<Extension<Caller>>,
     server: Option<Extension<BesideServer>>,
 ) -> Response {
-    let mut report = match agent.data_path.report().and_then(|report| agent.data_path.count_connections(report)).await {
+    let report = match agent.data_path.report().await {
+        Ok(report) if only.services.is_none() => agent.data_path.count_connections(report).await,
+        uncounted => uncounted,
+    };
+    let mut report = match report {
         Ok(report) => report,
         Err(NetError::Unsupported) if agent.config().ingress.is_some() => {
             let routing = agent.routing.borrow().clone().unwrap_or_default();
@@ -76,6 +87,9 @@ pub(super) async fn routes(
         Err(error) => return (StatusCode::INTERNAL_SERVER_ERROR, one_line(&error)).into_response(),
     };
     agent.ingress.add_to_report(&mut report).await;
+    if let Some(names) = only.services {
+        report.services.retain(|service| names.split(',').any(|name| name == service.name));
+    }
     report.notices.extend(agent.session.borrow().notice());
     agent.avoidance.add_to_report(&mut report);
     report.notices.extend(agent.service_mesh.gateway_problems());
