@@ -107,7 +107,7 @@ groups:
           summary: "The disk of volume {{ $labels.volume }} on {{ $labels.node }} is more than 90 % full."
 
       - alert: MeshctlVolumeBackupFailed
-        expr: meshctl_volume_backup_failed == 1
+        expr: meshctl_volume_backup_failed == 1 or meshctl_volume_backups_broken > 0
         labels:
           severity: warning
         annotations:

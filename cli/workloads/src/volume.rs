@@ -78,8 +78,10 @@ pub enum Command {
     Status(StatusOptions),
     /// Back up a host volume now
     Backup(BackupOptions),
-    /// List the backups of a host volume
+    /// List the backups of a host volume, or delete one
     Backups(BackupsOptions),
+    /// Read a backup back from its store, and mark it if it is broken
+    Verify(volume_data::VerifyOptions),
     /// Restore a backup into a new or an existing host volume
     Restore(RestoreOptions),
     /// Move a dynamic host volume to another node, with the allocations that use it
@@ -175,6 +177,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         }
         Command::Backup(options) => volume_data::backup(endpoint, options)?,
         Command::Backups(options) => volume_data::backups(endpoint, &options)?,
+        Command::Verify(options) => volume_data::verify(endpoint, options)?,
         Command::Restore(options) => volume_data::restore(endpoint, options)?,
         Command::Move(options) => volume_data::move_volume(endpoint, options)?,
         Command::Claim(command) => volume_data::claim(endpoint, command)?,

@@ -1,4 +1,4 @@
-//! `meshctl volume backup`, `backups`, `restore`, `move` and `claim`.
+//! `meshctl volume backup`, `backups`, `verify`, `restore`, `move` and `claim`.
 
 use crate::volume_status::{self, PATH, claim_table, consistency, describe_backup, describe_move, poll};
 use anyhow::{Context, Result, bail};
@@ -8,13 +8,13 @@ use cli_base::output::{Reply, human_bytes, short_id, table, time, timestamp};
 use cli_base::prompt;
 use nomad_api::{
     Consistency, VolumeBackup, VolumeBackupRequest, VolumeClaim, VolumeMoveRequest, VolumeMoveStatus, VolumeOperation,
-    VolumeOperationStarted, VolumeRestoreRequest,
+    VolumeOperationStarted, VolumeRestoreRequest, VolumeVerifyRequest,
 };
 use serde::de::IgnoredAny;
 use std::time::{Duration, Instant};
 
 /// The node reads the store before it answers.
-const STORE_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(300);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a node that does not answer.
 const NODE_PATIENCE: Duration = Duration::from_secs(60);
@@ -24,6 +24,9 @@ pub struct BackupOptions {
     /// The volume's node, if several have a volume of this name
     #[arg(long)]
     node: Option<String>,
+    /// End the volume's running backup, verification or restore instead
+    #[arg(long)]
+    cancel: bool,
     /// Return as soon as the backup has begun
     #[arg(long)]
     detach: bool,
@@ -33,6 +36,9 @@ pub struct BackupOptions {
 
 #[derive(Args)]
 pub struct BackupsOptions {
+    /// Delete the backup with this ID
+    #[arg(long, value_name = "ID", conflicts_with = "json")]
+    delete: Option<String>,
     /// Only the backups of the volume on the node with this name
     #[arg(long)]
     node: Option<String>,
@@ -43,6 +49,21 @@ pub struct BackupsOptions {
     #[arg(long)]
     json: bool,
     /// The host volume's name or ID; by its name, it need not exist any more
+    volume: String,
+}
+
+#[derive(Args)]
+pub struct VerifyOptions {
+    /// The volume's node, if several have a volume of this name
+    #[arg(long)]
+    node: Option<String>,
+    /// The backup's ID or a prefix of it [default: the newest]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Read all of the volume's backups
+    #[arg(long, conflicts_with = "backup")]
+    all: bool,
+    /// The host volume's name or ID
     volume: String,
 }
 
@@ -120,12 +141,22 @@ pub enum ClaimCommand {
 
 pub fn backup(endpoint: &Endpoint, options: BackupOptions) -> Result<()> {
     let request = VolumeBackupRequest { volume: options.volume, node: options.node.unwrap_or_default() };
+    if options.cancel {
+        let running: VolumeOperationStarted = endpoint.put("/v1/volumes/cancel", &request)?;
+        let kind = &running.operation.kind;
+        if !options.detach && wait_for_end(endpoint, &running)?.error.is_empty() {
+            bail!("it was too late to cancel: the {kind} is complete");
+        }
+        println!("==> Canceled the {kind} of volume {}", running.name);
+        return Ok(());
+    }
     let started: VolumeOperationStarted = endpoint.put("/v1/volumes/backups", &request)?;
     println!("==> Backing up volume {} on node {}", started.name, started.node_name);
     if options.detach {
         return Ok(());
     }
     let done = follow(endpoint, &started)?;
+    print_notice(&done);
     let backup = done.backup.context("the node has not said which backup it made")?;
     println!("==> Made backup {}", describe_backup(&backup));
     println!("    Stored {} of new data", human_bytes(backup.stored_bytes));
@@ -142,6 +173,11 @@ pub fn backups(endpoint: &Endpoint, options: &BackupsOptions) -> Result<()> {
         ("node", options.node.as_deref()),
         ("store", options.store.as_deref()),
     ];
+    if let Some(id) = &options.delete {
+        let path = with_query(&format!("/v1/volumes/backup/{}", encode(id)), query);
+        println!("==> Deleted backup {}", describe_backup(&endpoint.with_timeout(STORE_TIMEOUT).delete(&path)?));
+        return Ok(());
+    }
     let reply: Reply<Vec<VolumeBackup>> =
         endpoint.with_timeout(STORE_TIMEOUT).get(&with_query("/v1/volumes/backups", query))?;
     reply.print(options.json, |backups| {
@@ -151,6 +187,11 @@ pub fn backups(endpoint: &Endpoint, options: &BackupsOptions) -> Result<()> {
         let rows = backups.iter().map(|backup| {
             let size = human_bytes(backup.bytes);
             let added = human_bytes(backup.stored_bytes);
+            let verified = match backup.verified_at {
+                _ if !backup.problem.is_empty() => format!("BROKEN: {}", backup.problem),
+                0 => "never".to_owned(),
+                at => time(at),
+            };
             cells![
                 short_id(&backup.id),
                 time(backup.time),
@@ -158,11 +199,25 @@ pub fn backups(endpoint: &Endpoint, options: &BackupsOptions) -> Result<()> {
                 added,
                 consistency(backup),
                 backup.node_name,
-                short_id(&backup.source_id)
+                short_id(&backup.source_id),
+                verified
             ]
         });
-        table(["ID", "Time", "Size", "Stored", "Consistent", "Node", "Source"], rows)
+        table(["ID", "Time", "Size", "Stored", "Consistent", "Node", "Source", "Verified"], rows)
     })
+}
+
+pub fn verify(endpoint: &Endpoint, VerifyOptions { node, backup, all, volume }: VerifyOptions) -> Result<()> {
+    let request =
+        VolumeVerifyRequest { volume, node: node.unwrap_or_default(), backup: backup.unwrap_or_default(), all };
+    let started: VolumeOperationStarted = endpoint.with_timeout(STORE_TIMEOUT).put("/v1/volumes/verify", &request)?;
+    match &started.operation.backup {
+        Some(backup) => println!("==> Reading backup {}", describe_backup(backup)),
+        None => println!("==> Reading all backups of volume {}", started.name),
+    }
+    follow(endpoint, &started)?;
+    println!("==> All data is intact");
+    Ok(())
 }
 
 pub fn restore(endpoint: &Endpoint, options: RestoreOptions) -> Result<()> {
@@ -180,11 +235,17 @@ pub fn restore(endpoint: &Endpoint, options: RestoreOptions) -> Result<()> {
         println!("==> Restoring backup {}", describe_backup(backup));
         warn_if_inconsistent(backup);
     }
+    print_notice(&started.operation);
     if options.detach {
         return Ok(());
     }
     follow(endpoint, &started)?;
     println!("==> Restored volume {} on node {}", started.name, started.node_name);
+    let condition =
+        volume_status::fetch(endpoint, Some(&started.name), Some(&started.node_id)).pop().and_then(|one| one.condition);
+    if let Some(kept) = condition.unwrap_or_default().replaced.last().filter(|_| options.force) {
+        println!("    The replaced data stays in {} until {}", kept.host_path, time(kept.remove_at));
+    }
 
     let query = [("volume_name", Some(started.name.as_str()))];
     let claims: Vec<VolumeClaim> = endpoint.get(&with_query("/v1/volumes/claims", query))?;
@@ -265,6 +326,20 @@ pub fn claim(endpoint: &Endpoint, command: ClaimCommand) -> Result<()> {
 
 /// Waits for the end of a backup or restore, and fails if that has.
 fn follow(endpoint: &Endpoint, started: &VolumeOperationStarted) -> Result<VolumeOperation> {
+    let done = wait_for_end(endpoint, started)?;
+    if !done.error.is_empty() {
+        bail!("the {} failed: {}", done.kind, done.error);
+    }
+    Ok(done)
+}
+
+fn print_notice(operation: &VolumeOperation) {
+    if !operation.notice.is_empty() {
+        eprintln!("Warning: {}", operation.notice);
+    }
+}
+
+fn wait_for_end(endpoint: &Endpoint, started: &VolumeOperationStarted) -> Result<VolumeOperation> {
     let VolumeOperationStarted { name, node_id, node_name, operation } = started;
     let kind = &operation.kind;
     let mut shown_at = Instant::now();
@@ -286,9 +361,6 @@ fn follow(endpoint: &Endpoint, started: &VolumeOperationStarted) -> Result<Volum
             let now = now.with_context(|| {
                 format!("the {kind} was interrupted by a restart of the agent on {node_name}; repeat it")
             })?;
-            if !now.error.is_empty() {
-                bail!("the {kind} failed: {}", now.error);
-            }
             if !now.is_done && shown_at.elapsed() > PROGRESS_INTERVAL {
                 println!("    {}: at {}", timestamp(), human_bytes(now.bytes));
                 shown_at = Instant::now();
@@ -298,7 +370,7 @@ fn follow(endpoint: &Endpoint, started: &VolumeOperationStarted) -> Result<Volum
     )
 }
 
-fn warn_if_inconsistent(backup: &VolumeBackup) {
+pub(crate) fn warn_if_inconsistent(backup: &VolumeBackup) {
     if backup.consistency == Consistency::None {
         eprintln!(
             "Warning: tasks were writing while this backup was made, so a database may not open it. Set `pause = true`, or \

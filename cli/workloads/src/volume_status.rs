@@ -120,6 +120,7 @@ pub fn describe_move(volume: &VolumeStatus) -> Option<String> {
     let current = volume.current_move.as_ref()?;
     let sent = volume.condition.as_ref().map_or(0, |condition| condition.moved_bytes);
     let step = match current.stage.as_str() {
+        "recovering" => "downloading its backup".to_owned(),
         _ if !current.cancel_reason.is_empty() => {
             format!("canceling ({}); waiting for {} to confirm", current.cancel_reason, volume.node_name)
         }
@@ -140,8 +141,9 @@ pub fn consistency(backup: &VolumeBackup) -> &'static str {
 }
 
 pub fn describe_backup(backup: &VolumeBackup) -> String {
+    let problem = if backup.problem.is_empty() { String::new() } else { format!(", BROKEN: {}", backup.problem) };
     format!(
-        "{} of {}, {}, consistent: {}",
+        "{} of {}, {}, consistent: {}{problem}",
         short_id(&backup.id),
         time(backup.time),
         human_bytes(backup.bytes),
@@ -169,6 +171,9 @@ fn backup_fields(state: &VolumeBackupState) -> Vec<(&'static str, String)> {
     if !state.failure.is_empty() {
         lines.push(("Backup Failed", format!("at {}: {}", time(state.failed_at), state.failure)));
     }
+    if state.broken > 0 {
+        lines.push(("Broken Backups", format!("{}; see `meshctl volume backups`", state.broken)));
+    }
     if state.next_at != 0 {
         let overdue = if state.is_overdue { ", OVERDUE" } else { "" };
         lines.push(("Next Backup", format!("{} ({}){overdue}", time(state.next_at), state.schedule)));
@@ -178,6 +183,9 @@ fn backup_fields(state: &VolumeBackupState) -> Vec<(&'static str, String)> {
 
 fn activity(condition: &VolumeCondition) -> Vec<(&'static str, String)> {
     let mut lines = vec![("Held", condition.hold.clone())];
+    for kept in &condition.replaced {
+        lines.push(("Replaced Data", format!("{}, kept until {}", kept.host_path, time(kept.remove_at))));
+    }
     match condition.operations.last() {
         Some(last) if !last.is_done => {
             lines.push(("Running", format!("{}, at {}", last.kind, human_bytes(last.bytes))))

@@ -12,15 +12,43 @@ pub enum VolumeCall {
     Conditions,
     /// Answered with a [`VolumeOperation`].
     Backup(VolumeRef),
+    /// Answered like a backup. Without an ID, it reads all of the volume's backups in the store.
+    Verify {
+        volume: VolumeRef,
+        store: String,
+        backup: Option<String>,
+    },
+    /// Answered with the [`VolumeOperation`] that will end.
+    Cancel(VolumeRef),
+    DeleteBackup {
+        backup: VolumeBackup,
+        is_volume_gone: bool,
+    },
     /// Answered with a [`ListedBackup`] for each backup of a volume of this name, the oldest first. The namespace is empty
     /// for static volumes.
-    ListBackups { store: String, namespace: String, name: String },
+    ListBackups {
+        store: String,
+        namespace: String,
+        name: String,
+    },
     /// Answered with [`RestoreStarted`], like the next.
-    Restore { volume: VolumeRef, backup: VolumeBackup, overwrite: bool },
+    Restore {
+        volume: VolumeRef,
+        backup: VolumeBackup,
+        overwrite: bool,
+    },
     /// Creates a volume, which no allocation can use until the backup is restored.
-    RestoreNew { id: String, volume: Box<NodeVolume>, backup: VolumeBackup },
+    RestoreNew {
+        id: String,
+        volume: Box<NodeVolume>,
+        backup: VolumeBackup,
+    },
     /// Answered with a [`MoveReport`]. `generation` is that of the copy which the call is about.
-    Move { id: String, generation: u64, call: MoveCall },
+    Move {
+        id: String,
+        generation: u64,
+        call: MoveCall,
+    },
 }
 
 api_struct! {
@@ -42,7 +70,7 @@ api_struct! {
 api_struct! {
     RestoreStarted {
         operation: VolumeOperation,
-        /// The allocations that the caller has to stop.
+        /// The allocations that the caller has to stop now. Only agents of 0.4.0 name them here.
         users: Vec<String>,
         created: Option<NodeVolume>,
     }

@@ -23,6 +23,7 @@ api_struct! {
         after: Vec<String>,
         task: String,
         command_timeout: u64,
+        verify_percent: u32,
     }
 }
 
@@ -74,6 +75,8 @@ api_struct! {
         hold: String,
         /// How much a move has sent so far.
         moved_bytes: u64,
+        /// What restores have replaced.
+        replaced: Vec<VolumeOldCopy>,
     }
 }
 
@@ -88,6 +91,8 @@ api_struct! {
         /// Why the latest backup has failed, if it has.
         failure: String,
         failed_at: u64,
+        /// How many backups were broken at the latest backup or verification.
+        broken: u64,
     }
 }
 
@@ -95,7 +100,7 @@ api_struct! {
     VolumeOperation {
         #[serde(rename = "ID")]
         id: String,
-        /// `backup` or `restore`.
+        /// `backup`, `restore` or `verification`.
         kind: String,
         bytes: u64,
         is_done: bool,
@@ -103,6 +108,10 @@ api_struct! {
         /// The backup that was made, or that is restored.
         backup: Option<VolumeBackup>,
         paused_for: u64,
+        /// What the user should know, as a sentence.
+        notice: String,
+        /// The allocations whose end a restore waits for.
+        awaited_allocs: Vec<String>,
     }
 }
 
@@ -123,6 +132,12 @@ api_struct! {
         store: String,
         /// The restic repository, below the store.
         repository: String,
+        /// The room that a restore needs.
+        disk_bytes: u64,
+        /// Since when all of its data has been read back, or 0.
+        verified_at: u64,
+        /// Why it is broken. Empty for a good backup.
+        problem: String,
     }
 }
 
@@ -144,7 +159,7 @@ api_struct! {
         #[serde(rename = "ToNodeID")]
         to_node_id: String,
         to_node_name: String,
-        /// `copying`, `stopping` or `activating`.
+        /// `copying`, `recovering`, `stopping` or `activating`.
         stage: String,
         cancel_reason: String,
     }
@@ -185,6 +200,11 @@ api_struct! {
 api_struct! {
     /// `Volume` is a name or an ID. `Node` chooses among the volumes of one name.
     VolumeBackupRequest { volume: String, node: String }
+}
+
+api_struct! {
+    /// `Backup` is an ID or a prefix of it; by default the newest.
+    VolumeVerifyRequest { volume: String, node: String, backup: String, all: bool }
 }
 
 api_struct! {
@@ -254,6 +274,7 @@ impl VolumeBackupPolicy {
             after: self.after.clone(),
             task: self.task.clone(),
             command_timeout: duration(self.command_timeout, default.command_timeout),
+            verify_percent: self.verify_percent,
         }
     }
 
@@ -280,6 +301,7 @@ impl From<&BackupPolicy> for VolumeBackupPolicy {
             after: policy.after.clone(),
             task: policy.task.clone(),
             command_timeout: nanos(policy.command_timeout),
+            verify_percent: policy.verify_percent,
         }
     }
 }

@@ -22,6 +22,11 @@ const OOM_SCORE_ADJ: i32 = -500;
 
 /// Moves the calling process out of the agent's cgroups, into the daemon's.
 pub fn join_daemon(node: &str, command: &str) -> Result<(), CgroupError> {
+    protect(&join_own(node, command)?)
+}
+
+/// The same for a process that gets no protection from tasks.
+pub fn join_own(node: &str, command: &str) -> Result<Cgroup, CgroupError> {
     let hierarchies = Hierarchies::detect()?;
     let path = daemon_path(node, command);
     hierarchies.delegate(&path)?;
@@ -29,15 +34,23 @@ pub fn join_daemon(node: &str, command: &str) -> Result<(), CgroupError> {
     cgroup.dirs().into_iter().try_for_each(create_dir)?;
     cgroup.v1.get("cpuset").map_or(Ok(()), |dir| limit_cpus_v1(dir, None))?;
     cgroup.enter()?;
-    protect(&cgroup)
+    Ok(cgroup)
+}
+
+impl Cgroup {
+    /// All tasks together have 100.
+    pub fn set_cpu_weight(&self, weight: u64) -> Result<(), CgroupError> {
+        set(self.v1.get("cpu"), "cpu.shares", weight * DEFAULT_SHARES_V1 / DEFAULT_WEIGHT_V2)?;
+        set(self.v2.as_ref(), "cpu.weight", weight)
+    }
+}
+
+fn set(dir: Option<&PathBuf>, file: &str, value: u64) -> Result<(), CgroupError> {
+    dir.map_or(Ok(()), |dir| write_if_present(&dir.join(file), &value.to_string()))
 }
 
 fn protect(cgroup: &Cgroup) -> Result<(), CgroupError> {
-    let set = |dir: Option<&PathBuf>, file: &str, value: u64| {
-        dir.map_or(Ok(()), |dir| write_if_present(&dir.join(file), &value.to_string()))
-    };
-    set(cgroup.v1.get("cpu"), "cpu.shares", CPU_WEIGHT_FACTOR * DEFAULT_SHARES_V1)?;
-    set(cgroup.v2.as_ref(), "cpu.weight", CPU_WEIGHT_FACTOR * DEFAULT_WEIGHT_V2)?;
+    cgroup.set_cpu_weight(CPU_WEIGHT_FACTOR * DEFAULT_WEIGHT_V2)?;
     // Version 1 cannot reserve memory, only keep it from being swapped out.
     set(cgroup.v1.get("memory"), "memory.swappiness", 0)?;
     set(cgroup.v2.as_ref(), "memory.min", PROTECTED_BYTES)

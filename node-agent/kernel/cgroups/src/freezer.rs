@@ -39,6 +39,12 @@ impl Cgroup {
         Ok(())
     }
 
+    pub fn is_frozen(&self) -> bool {
+        self.freezer().is_some_and(|(dir, freezer)| {
+            fs::read_to_string(dir.join(freezer.control)).is_ok_and(|state| state.trim() == freezer.frozen)
+        })
+    }
+
     /// Succeeds if the cgroup is not frozen, or gone.
     pub fn thaw(&self) -> Result<(), CgroupError> {
         match self.freezer() {

@@ -248,6 +248,7 @@ impl Allocs {
 
     /// Handle of the named task, or of the only running one.
     pub async fn task(&self, alloc_id: AllocId, task: Option<String>) -> Result<drivers::TaskHandle, HttpError> {
+        self.context.volume_holds.pauses().until_resumed(alloc_id).await;
         self.request(alloc_id, |reply| AllocRequest::Handle { task, reply }).await?
     }
 

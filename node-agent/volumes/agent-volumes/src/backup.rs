@@ -2,8 +2,8 @@
 
 use crate::local::LocalVolume;
 use crate::operations::Operation;
-use crate::stores::{Worker, backup_of, folder_of, tag_of};
-use crate::writers::Undo;
+use crate::stores::{Worker, backup_of, tag_of};
+use crate::writers::{Undo, Writers};
 use crate::{Result, VolumeData, VolumeError};
 use model::BackupPolicy;
 use nomad_api::{Consistency, VolumeOperation};
@@ -15,8 +15,10 @@ use usertext::one_line;
 use volume_backup::Retention;
 use volume_backup::worker::{Reply, Request};
 
-/// How often the last pass is made if writers keep starting during it.
+/// How often the last pass is made if writers keep starting, or have to run, during it.
 const LAST_PASSES_MAX: usize = 3;
+/// The worker may not have frozen the writers yet when they have to be thawed.
+const THAW_INTERVAL: Duration = Duration::from_millis(10);
 
 struct Run<'a> {
     data: &'a VolumeData,
@@ -50,40 +52,64 @@ impl VolumeData {
     }
 
     async fn back_up(&self, volume: &LocalVolume, policy: &BackupPolicy, operation: &Operation) -> Result<()> {
-        let node = self.description.node();
-        let source = volume.id.map_or_else(|| node.id.to_string(), |id| id.to_string());
-        let repository = format!("{}/{source}", folder_of(&volume.namespace, &volume.name)?);
+        let state = self.node_state.clone();
+        if crate::blocking(move || Ok(state.lacks_allocs().unwrap_or_default())).await? {
+            let reason = "the node is rebuilding its state, and needs a server to know the volume's writers";
+            return Err(VolumeError::Failed(reason.to_owned()));
+        }
+        let repository = self.repository_of(volume)?;
         if self.schedule.state_of(volume).last.is_some_and(|last| last.store == policy.store) {
             self.check_is_mounted(&policy.store, &repository).await?;
         }
         let mut worker = self.open_store(&policy.store, Some(operation.clone())).await?;
-        worker.request(&Request::BeginBackup { repository, root: volume.path.clone() }).await?;
+        let generation = volume.record.as_ref().map_or(0, |record| record.generation);
+        let begin = Request::BeginBackup { repository, root: volume.path.clone(), generation };
+        operation.unless_canceled(worker.request(&begin)).await?;
 
         // Whatever happens to the copy, the writers are put back as they were.
         let undo = Undo { after: policy.after.clone(), timeout: policy.command_timeout, ..Undo::default() };
         let mut run = Run { data: self, volume, policy, operation, worker, undo };
         // The record also tells the next agent that this backup has not ended.
         run.save_undo();
-        let copied = run.copy().await;
+        let copied = operation.unless_canceled(run.copy()).await;
         let undone = self.undo(&volume.key(), &run.undo).await;
         let consistency = copied?;
         undone?;
-
-        let description =
-            volume.record.as_ref().and_then(|record| serde_json::to_string(record).ok()).unwrap_or_default();
-        let commit = Request::Commit { host: node.name.clone(), tag: tag_of(consistency), description };
-        let backup = run.worker.snapshots(&commit).await?.pop().map(|snapshot| backup_of(snapshot, &policy.store));
-        tracing::info!(volume = volume.name, consistency = consistency.as_str(), "backed up a host volume");
-        operation.update(|state| state.backup = backup);
-
-        let removed = run.worker.request(&Request::RemoveOld(retention_of(policy))).await;
-        removed.map(drop).map_err(|error| {
-            VolumeError::Failed(format!("the backup was made, but old ones were not removed: {error}"))
-        })
+        operation.unless_canceled(run.finish(consistency)).await
     }
 }
 
 impl Run<'_> {
+    async fn finish(&mut self, consistency: Consistency) -> Result<()> {
+        let Self { data, volume, policy, operation, .. } = *self;
+        let description =
+            volume.record.as_ref().and_then(|record| serde_json::to_string(record).ok()).unwrap_or_default();
+        let commit =
+            Request::Commit { host: data.description.node().name.clone(), tag: tag_of(consistency), description };
+        let made = self.worker.snapshots(&commit).await?.pop().unwrap_or_default();
+        tracing::info!(volume = volume.name, consistency = consistency.as_str(), "backed up a host volume");
+        operation.update(|state| state.backup = Some(backup_of(made.clone(), &policy.store)));
+
+        let but =
+            |what: &'static str| move |error| VolumeError::Failed(format!("the backup was made, but {what}: {error}"));
+        if policy.verify_percent > 0 {
+            self.worker
+                .request(&Request::VerifyShare { percent: policy.verify_percent })
+                .await
+                .map_err(but("not verified"))?;
+        }
+        let kept = self.worker.snapshots(&Request::RemoveOld(retention_of(policy))).await;
+        let kept = kept.map_err(but("old ones were not removed"))?;
+        data.record_health(volume, &kept);
+        if kept.iter().any(|one| one.id == made.id && !one.problem.is_empty()) {
+            operation.update(|state| state.backup = None);
+            return Err(VolumeError::Failed(
+                "the store has damaged a part of its data; the next backup stores that again".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
     async fn copy(&mut self) -> Result<Consistency> {
         let Self { data, volume, policy, .. } = *self;
         let at_start = data.writers(&volume.name).await;
@@ -94,7 +120,10 @@ impl Run<'_> {
                 data.run_command("before", &policy.before, &task, policy.command_timeout).await?;
             }
         }
-        self.worker.request(&Request::Pass { paused: Vec::new(), limit: Duration::ZERO }).await?;
+        if policy.pause && at_start.any_runs() {
+            return self.last_pass().await;
+        }
+        self.worker.request(&Request::Pass).await?;
 
         let is_undisturbed = !data.has_writer_started_since(&volume.name, &at_start).await;
         if is_undisturbed && !at_start.any_runs() {
@@ -111,22 +140,58 @@ impl Run<'_> {
     }
 
     async fn last_pass(&mut self) -> Result<Consistency> {
-        let Self { data, volume, policy, operation, .. } = *self;
+        let Self { data, volume, operation, .. } = *self;
+        let prepare = Request::PreparePause { spare: data.data_dir.clone() };
+        if let Reply::NoSpool(error) = self.worker.request(&prepare).await? {
+            tracing::warn!(volume = volume.name, error, "the pause of a backup will wait for the store");
+            operation.update(|state| state.notice = format!("The pause has waited for the store: {error}"));
+        }
         for _ in 0..LAST_PASSES_MAX {
-            let writers = data.writers(&volume.name).await;
-            let paused = data.cgroups_of(&writers).await?;
-            self.undo.frozen.clone_from(&paused);
-            self.save_undo();
-            if let Reply::Passed { paused_for } =
-                self.worker.request(&Request::Pass { paused, limit: policy.pause_timeout }).await?
+            if let Some(writers) = self.pause().await?
+                && !data.has_writer_started_since(&volume.name, &writers).await
             {
-                operation.update(|state| state.paused_for += paused_for.as_nanos() as u64);
-            }
-            if !data.has_writer_started_since(&volume.name, &writers).await {
                 return Ok(if writers.any_runs() { Consistency::Paused } else { Consistency::Unused });
             }
         }
         Err(writer_started())
+    }
+
+    /// Returns the writers, unless one of them has had to run meanwhile.
+    async fn pause(&mut self) -> Result<Option<Writers>> {
+        let Self { data, volume, policy, operation, .. } = *self;
+        // Writers that are stopping finish that first.
+        drop(data.holds.pauses().pause(data.writers(&volume.name).await.allocs()).await);
+        tokio::time::sleep(crate::writers::REPORT_DELAY).await;
+        let writers = data.writers(&volume.name).await;
+        let cgroups = data.cgroups_of(&writers).await?;
+        let paused = data.holds.pauses().pause(writers.allocs()).await;
+        self.undo.frozen.clone_from(&cgroups);
+        self.save_undo();
+
+        let request = Request::Pause { writers: cgroups.clone(), limit: policy.pause_timeout };
+        let mut reply = Box::pin(self.worker.request(&request));
+        let undisturbed = tokio::select! {
+            reply = &mut reply => Some(reply?),
+            () = paused.interrupted() => None,
+        };
+        if let Some(Reply::Resumed { paused_for }) = undisturbed {
+            operation.update(|state| state.paused_for += paused_for.as_nanos() as u64);
+            // Another volume's backup may freeze them next.
+            self.undo.frozen.clear();
+            return Ok(Some(writers));
+        }
+
+        tracing::info!(volume = volume.name, "ending the pause of a backup, because a writer has to run");
+        drop(paused);
+        loop {
+            for cgroup in &cgroups {
+                // The end of the backup tries again, and reports a failure.
+                let _ = cgroup.thaw();
+            }
+            if tokio::time::timeout(THAW_INTERVAL, &mut reply).await.is_ok() {
+                return Ok(None);
+            }
+        }
     }
 
     /// A full disk is when a backup is needed most, so it goes on without the record.
@@ -142,7 +207,9 @@ impl Run<'_> {
 }
 
 fn writer_started() -> VolumeError {
-    VolumeError::Failed("a task that writes to the volume has started during the backup; try again".to_owned())
+    VolumeError::Failed(
+        "a task that writes to the volume was started, stopped or signaled during the backup; try again".to_owned(),
+    )
 }
 
 fn retention_of(policy: &BackupPolicy) -> Retention {

@@ -7,6 +7,7 @@
 //! <data_dir>/host_volume_state/backups/KEY.json     the schedule's progress and the latest result
 //!                              writers/KEY.json     tasks that a backup has paused or prepared
 //!                              restores/KEY.json    how far a restore has got
+//!                              replaced/DIR.json    until when the data that it has replaced is kept
 //! ```
 //!
 //! KEY is the ID of a dynamic volume, or `static-` and the name of another.
@@ -17,9 +18,11 @@ mod metric_families;
 mod moves;
 mod operations;
 mod records;
+mod replaced;
 mod restore;
 mod schedule;
 mod stores;
+mod upkeep;
 mod usage;
 mod writers;
 
@@ -31,12 +34,15 @@ use agent_allocs::host_volumes::{HostVolumeError, HostVolumes, VolumeHolds};
 use agent_core::config::AgentConfig;
 use agent_core::node::description::NodeDescription;
 use agent_core::node::repairs::Repairs;
+use agent_core::node::store::Store;
 use futures::future::BoxFuture;
 use model::HostVolumeId;
 use nomad_api::VolumeCondition;
 use nomad_api::volume_calls::VolumeCall;
+use parking_lot::Mutex;
 use records::Records;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -67,6 +73,7 @@ pub struct Sources {
     pub allocs: Allocs,
     pub description: Arc<NodeDescription>,
     pub events: Repairs,
+    pub node_state: Store,
 }
 
 pub struct VolumeData {
@@ -75,9 +82,12 @@ pub struct VolumeData {
     allocs: Allocs,
     description: Arc<NodeDescription>,
     events: Repairs,
+    node_state: Store,
     records: Records,
     /// The binary that has the backup worker.
     program: PathBuf,
+    data_dir: PathBuf,
+    replaced: Mutex<BTreeMap<String, replaced::Replaced>>,
     allows_commands: bool,
     operations: operations::Operations,
     usage: usage::Usage,
@@ -92,16 +102,19 @@ impl VolumeData {
     }
 
     pub fn start(config: &AgentConfig, sources: Sources, work: &mut JoinSet<()>) -> Arc<Self> {
-        let Sources { host_volumes, allocs, description, events } = sources;
+        let Sources { host_volumes, allocs, description, events, node_state } = sources;
         let records = Records::new(host_volumes.state_dir());
         let data = Arc::new(Self {
             holds: host_volumes.holds().clone(),
             schedule: schedule::Schedule::load(&records),
+            replaced: Mutex::new(records.all()),
+            data_dir: config.data_dir.clone(),
             records,
             host_volumes,
             allocs,
             description,
             events,
+            node_state,
             program: config.supervisor.clone(),
             allows_commands: !config.tasks.disable_remote_exec,
             operations: operations::Operations::default(),
@@ -124,6 +137,13 @@ impl VolumeData {
                     json!(self.conditions().into_iter().map(|one| one.condition).collect::<Vec<_>>())
                 }
                 VolumeCall::Backup(volume) => json!(self.start_backup(self.find(&volume)?)?.0),
+                VolumeCall::Verify { volume, store, backup } => {
+                    json!(Arc::clone(&self).start_verification(self.find(&volume)?, store, backup)?)
+                }
+                VolumeCall::Cancel(volume) => json!(self.operations.cancel(&self.find(&volume)?.key())?),
+                VolumeCall::DeleteBackup { backup, is_volume_gone } => {
+                    json!(self.delete_backup(backup, is_volume_gone).await?)
+                }
                 VolumeCall::ListBackups { store, namespace, name } => {
                     json!(self.list_backups(&store, &namespace, &name).await?)
                 }
@@ -156,6 +176,7 @@ impl VolumeData {
                 operations: self.operations.of(&volume.key()),
                 hold: self.holds.reason(&volume.name).unwrap_or_default(),
                 moved_bytes: volume.id.map_or(0, |id| self.transfers.sent_bytes(id)),
+                replaced: self.replaced_data_of(&volume),
                 name: volume.name,
             };
             all.push(VolumeMetrics { namespace: volume.namespace, condition });

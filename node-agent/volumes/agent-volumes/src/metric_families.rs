@@ -33,6 +33,9 @@ pub fn metric_families(node: &str, volumes: &[VolumeMetrics]) -> Vec<Family> {
         gauge("backup_failed", "1 if the latest attempt at a backup has failed.", |one| {
             Some(f64::from(!one.backups.failure.is_empty()))
         }),
+        gauge("backups_broken", "How many of the volume's backups are known to be broken.", |one| {
+            Some(one.backups.broken as f64)
+        }),
         gauge("backup_overdue", "1 if a scheduled backup is overdue.", |one| Some(f64::from(one.backups.is_overdue))),
     ]
 }

@@ -1,15 +1,17 @@
 //! Restores a backup into a volume, so that jobs see either what it had before or the whole backup.
 //!
-//! The backup is first written to a folder inside the volume, because the volume may be a file system of its own. Then the
-//! old files are removed, and the new ones moved up. A record says which of these steps has begun, and the volume is held
-//! from allocations for as long as there is a record.
+//! The backup is first written to a folder: beside the volume while tasks use that, and otherwise inside it, because the volume
+//! may be a file system of its own. Then the old files are moved away, and the new ones moved in. A record says which of these
+//! steps has begun, and after a crash the volume is held from allocations for as long as there is one.
 
 use crate::local::LocalVolume;
 use crate::operations::Operation;
 use crate::records::{Record, Records};
+use crate::replaced::Replaced;
 use crate::{Result, VolumeData, VolumeError, blocking};
 use agent_allocs::csi::mounted_below;
 use agent_allocs::host_volumes::{NameLock, VolumeHolds};
+use agent_core::node::repairs::Incident;
 use agent_core::util::clock::{every, now};
 use model::{AllocId, HostVolumeId};
 use nomad_api::volume_calls::{RestoreStarted, VolumeRef};
@@ -24,7 +26,7 @@ use std::time::{Duration, Instant};
 use tracing::Instrument;
 use usertext::one_line;
 use volume_backup::worker::Request;
-use volume_files::{Attributes, FileError, Walk, failed_to};
+use volume_files::{Attributes, DiskSpace, FileError, Walk, failed_to};
 
 const RESTORING: &str = "a backup is being restored into it";
 const UNRESTORED: &str = "its restore has failed; repeat `meshctl volume restore`, or delete the volume";
@@ -40,8 +42,10 @@ pub(crate) struct Progress {
     name: String,
     /// The volume was created for the restore. Until one succeeds, it has nothing that a job should see.
     is_new: bool,
-    /// The folder in the volume that has the backup's files.
-    folder: String,
+    /// The folder that has the backup's files. It is relative to the volume, or absolute.
+    folder: PathBuf,
+    /// Where the old files go. Without it, they are removed.
+    old_data: Option<PathBuf>,
     step: Step,
 }
 
@@ -51,6 +55,14 @@ enum Step {
     Filling,
     RemovingOld(Attributes),
     MovingUp(Attributes),
+}
+
+/// What the volume is when its restore begins.
+enum Target {
+    New,
+    Empty,
+    /// With the directory beside it, if it can have one.
+    InUse(Option<Replaced>),
 }
 
 impl Record for Progress {
@@ -76,7 +88,7 @@ impl VolumeData {
         self.holds.hold(&volume.name, RESTORING);
         let created = self.host_volumes.put_locked(&lock, id, volume).await?;
         let volume = self.find(&VolumeRef { name: created.name.clone(), id: id.to_string() })?;
-        Ok(RestoreStarted { created: Some(created), ..self.spawn_restore(lock, volume, backup, true, &[]) })
+        Ok(RestoreStarted { created: Some(created), ..self.spawn_restore(lock, volume, backup, Target::New) })
     }
 
     pub(crate) async fn start_restore(
@@ -103,26 +115,57 @@ impl VolumeData {
         let users = self.holds.users(&self.allocs, &volume.name).await;
         let path = volume.path.clone();
         let checked = match blocking(move || Ok(has_data(&path)?)).await {
-            Ok(_) if overwrite || is_new => Ok(()),
+            Ok(_) if is_new => Ok(Target::New),
+            Ok(has_data) if overwrite && (has_data || !users.is_empty()) => self.find_room(&volume, &backup).await,
             Ok(_) if !users.is_empty() => Err(refuse(&format!(
                 "allocation {} uses it; restore to another name with -to, or use -force to stop it and replace the data",
                 users[0].short()
             ))),
             Ok(true) => Err(refuse("it has data; restore to another name with -to, or use -force to replace the data")),
-            Ok(false) => Ok(()),
+            Ok(false) => Ok(Target::Empty),
             Err(error) => Err(error),
         };
-        if let Err(error) = checked {
-            self.end_hold(&volume);
-            return Err(error);
+        // Allocations may start while the backup is downloaded. The record tells the next agent of the restore.
+        if matches!(checked, Ok(Target::InUse(_))) {
+            self.holds.release(&volume.name);
         }
-        Ok(self.spawn_restore(lock, volume, backup, is_new, &users))
+        let recorded = checked
+            .and_then(|target| self.records.save(&volume.key(), &Progress::new(&volume.name, is_new)).map(|()| target));
+        let target = recorded.inspect_err(|_| self.end_hold(&volume))?;
+        Ok(self.spawn_restore(lock, volume, backup, target))
+    }
+
+    async fn find_room(self: &Arc<Self>, volume: &LocalVolume, backup: &VolumeBackup) -> Result<Target> {
+        let data = Arc::clone(self);
+        let volume = volume.clone();
+        let needed = backup.disk_bytes;
+        blocking(move || {
+            let disk = DiskSpace::of(&volume.path)?;
+            if (DiskSpace { free_bytes: disk.free_bytes.saturating_sub(needed), ..disk }).is_full() {
+                return Err(VolumeError::Refused(format!(
+                    "the disk has no room for both the backup ({} MiB) and the present data: {} MiB are free; free some, or \
+                     restore on another node with -to and -node",
+                    needed >> 20,
+                    disk.free_bytes >> 20
+                )));
+            }
+            Ok(Target::InUse(data.make_room_beside(&volume)))
+        })
+        .await
     }
 
     /// Completes or undoes the restores that were interrupted, and forgets those of volumes that were deleted.
     pub(crate) async fn tend_restores(self: Arc<Self>) {
         let mut ticks = every(TICK);
         let mut logged = String::new();
+        for progress in self.records.all::<Progress>().into_values() {
+            if matches!(progress.step, Step::Filling) && self.host_volumes.lock(&progress.name).is_ok() {
+                self.report_failure(
+                    &progress.name,
+                    "the agent has ended during it, and the volume is as before; repeat it",
+                );
+            }
+        }
         loop {
             ticks.tick().await;
             for (key, progress) in self.records.all::<Progress>() {
@@ -143,7 +186,14 @@ impl VolumeData {
                     tracing::warn!(volume = progress.name, error = logged, "failed to complete a restore; will retry");
                 }
             }
+            self.remove_expired_data().await;
         }
+    }
+
+    /// Nobody may be following the operation, so this is an event of the node.
+    fn report_failure(&self, volume: &str, error: &str) {
+        tracing::warn!(volume, error, "failed to restore a backup");
+        self.events.send(Incident::BackupProblem(format!("Restore of volume {volume} failed: {error}")));
     }
 
     fn spawn_restore(
@@ -151,25 +201,22 @@ impl VolumeData {
         lock: NameLock,
         volume: LocalVolume,
         backup: VolumeBackup,
-        is_new: bool,
-        users: &[AllocId],
+        target: Target,
     ) -> RestoreStarted {
         let operation = self.operations.begin(&volume.key(), "restore", Some(backup.clone()));
-        let started = RestoreStarted {
-            operation: operation.state(),
-            users: users.iter().map(AllocId::to_string).collect(),
-            created: None,
-        };
+        if matches!(target, Target::InUse(None)) {
+            let notice = "The volume has no room beside it on its file system, so its users stop for the download, and the replaced data is not kept";
+            operation.update(|state| state.notice = notice.to_owned());
+        }
+        let started = RestoreStarted { operation: operation.state(), users: Vec::new(), created: None };
         let data = Arc::clone(self);
         let run = async move {
-            let filled = data.fill(&volume, &backup, is_new, &operation).await;
+            let filled = operation.unless_canceled(data.fill(&volume, &backup, target, &operation)).await;
             let settled = data.settle(&volume).await;
             let result = filled.and(settled.map(drop));
             match &result {
                 Ok(()) => tracing::info!(volume = volume.name, backup = backup.id, "restored a host volume"),
-                Err(error) => {
-                    tracing::warn!(volume = volume.name, error = one_line(error), "failed to restore a backup")
-                }
+                Err(error) => data.report_failure(&volume.name, &one_line(error)),
             }
             data.end_hold(&volume);
             data.usage.forget(&volume.path);
@@ -180,27 +227,28 @@ impl VolumeData {
         started
     }
 
-    /// Writes the backup to a folder in the volume, and records that it is to replace the rest.
+    /// Writes the backup to a folder, and records that it is to replace the rest.
     async fn fill(
         &self,
         volume: &LocalVolume,
         backup: &VolumeBackup,
-        is_new: bool,
+        target: Target,
         operation: &Operation,
     ) -> Result<()> {
         let mut worker = self.open_store(&backup.store, Some(operation.clone())).await?;
-        let began = Instant::now();
-        while let Some(user) = self.holds.users(&self.allocs, &volume.name).await.first() {
-            if began.elapsed() > USERS_TIMEOUT {
-                return Err(VolumeError::Failed(format!(
-                    "allocation {} still uses the volume; stop its job",
-                    user.short()
-                )));
+        let mut progress = Progress::new(&volume.name, matches!(target, Target::New));
+        match &target {
+            Target::InUse(Some(beside)) => {
+                progress.folder = beside.directory.join("new");
+                progress.old_data = Some(beside.old_data());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // Tasks could tamper with a folder inside the volume, so the backup is only tried before they stop.
+            Target::InUse(None) => {
+                worker.request(&Request::Try { repository: backup.repository.clone(), id: backup.id.clone() }).await?;
+                self.take_from_users(volume, operation).await?;
+            }
+            Target::New | Target::Empty => self.take_from_users(volume, operation).await?,
         }
-
-        let mut progress = Progress::new(&volume.name, is_new);
         self.records.save(&volume.key(), &progress)?;
         let into = volume.path.join(&progress.folder);
         let folder = into.clone();
@@ -218,7 +266,29 @@ impl VolumeData {
 
         let root = blocking(move || Ok(Walk::new(&into)?.next().transpose()?)).await?;
         progress.step = root.map_or(Step::Filling, |root| Step::RemovingOld(root.attributes));
+        if let Target::InUse(Some(beside)) = target {
+            self.take_from_users(volume, operation).await?;
+            self.keep_replaced(volume, beside)?;
+        }
         self.records.save(&volume.key(), &progress)
+    }
+
+    /// The server that has begun the restore stops the allocations that the operation names.
+    async fn take_from_users(&self, volume: &LocalVolume, operation: &Operation) -> Result<()> {
+        self.holds.hold(&volume.name, RESTORING);
+        let began = Instant::now();
+        loop {
+            let users = self.holds.users(&self.allocs, &volume.name).await;
+            operation.update(|state| state.awaited_allocs = users.iter().map(AllocId::to_string).collect());
+            let Some(user) = users.first() else { return Ok(()) };
+            if began.elapsed() > USERS_TIMEOUT {
+                return Err(VolumeError::Failed(format!(
+                    "allocation {} still uses the volume; stop its job",
+                    user.short()
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Finishes what the volume's record says has begun. Returns whether the volume is still waiting for its first restore.
@@ -243,7 +313,13 @@ impl VolumeData {
 
 impl Progress {
     fn new(name: &str, is_new: bool) -> Self {
-        Self { name: name.to_owned(), is_new, folder: format!(".restore-{}", now().0), step: Step::Filling }
+        Self {
+            name: name.to_owned(),
+            is_new,
+            folder: format!(".restore-{}", now().0).into(),
+            old_data: None,
+            step: Step::Filling,
+        }
     }
 }
 
@@ -264,7 +340,12 @@ fn settle(records: &Records, key: &str, volume: &Path) -> Result<bool> {
                 // Without the folder this is not the directory that was filled, for example because its disk is not mounted.
                 folder.symlink_metadata().map_err(failed_to("find", &folder))?;
                 for entry in entries(volume)?.iter().filter(|entry| entry.path() != folder) {
-                    remove(&entry.path())?;
+                    match &progress.old_data {
+                        Some(kept) => fs::create_dir_all(kept)
+                            .and_then(|()| fs::rename(entry.path(), kept.join(entry.file_name())))
+                            .map_err(failed_to("move", &entry.path()))?,
+                        None => remove(&entry.path())?,
+                    }
                 }
                 flush(volume)?;
                 progress.step = Step::MovingUp(attributes);
@@ -305,7 +386,7 @@ fn entries(dir: &Path) -> std::result::Result<Vec<DirEntry>, FileError> {
 }
 
 /// Does not follow links.
-fn remove(path: &Path) -> std::result::Result<(), FileError> {
+pub(crate) fn remove(path: &Path) -> std::result::Result<(), FileError> {
     let removed = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
@@ -333,7 +414,16 @@ mod tests {
         let attributes = Walk::new(&volume).unwrap().next().unwrap().unwrap().attributes;
         let records = Records::new(dir.path());
         records
-            .save("key", &Progress { name: "db".to_owned(), is_new, folder: "tmp".to_owned(), step: step(attributes) })
+            .save(
+                "key",
+                &Progress {
+                    name: "db".to_owned(),
+                    is_new,
+                    folder: "tmp".into(),
+                    old_data: None,
+                    step: step(attributes),
+                },
+            )
             .unwrap();
 
         settle(&records, "key", &volume).unwrap();

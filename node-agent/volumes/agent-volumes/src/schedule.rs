@@ -86,6 +86,27 @@ impl VolumeData {
         self.review(volume);
     }
 
+    /// `backups` are all that the volume's repository has.
+    pub(crate) fn record_health(&self, volume: &LocalVolume, backups: &[volume_backup::Snapshot]) {
+        let mut state = self.schedule.state_of(volume);
+        let broken = backups.iter().filter(|one| !one.problem.is_empty()).count() as u64;
+        if broken > state.broken {
+            tracing::warn!(volume = volume.name, broken, "found broken backups of a host volume");
+            self.events.send(Incident::BackupProblem(format!(
+                "Backups of volume {} are broken: {broken} of {}",
+                describe(volume),
+                backups.len()
+            )));
+        }
+        state.broken = broken;
+        if let Some(last) = &mut state.last
+            && let Some(found) = backups.iter().find(|one| one.id == last.id)
+        {
+            *last = crate::stores::backup_of(found.clone(), &last.store);
+        }
+        self.set_backup_state(&volume.key(), state);
+    }
+
     pub(crate) fn set_backup_state(&self, key: &str, state: VolumeBackupState) {
         if let Err(error) = self.records.save(key, &state) {
             tracing::warn!(volume = key, error = one_line(&error), "failed to record the state of a volume's backups");
@@ -160,7 +181,8 @@ fn planned(
     if state.schedule != before.schedule || state.scheduled_since > now.0 {
         state.scheduled_since = now.0;
     }
-    let last = state.last.as_ref().map_or(Timestamp::NEVER, |last| Timestamp(last.time).unless_future(now));
+    let last = state.last.as_ref().filter(|last| last.problem.is_empty());
+    let last = last.map_or(Timestamp::NEVER, |last| Timestamp(last.time).unless_future(now));
     let Some(schedule) = schedule else { return state };
     let Some(due) = schedule.next(last.max(Timestamp(state.scheduled_since))) else { return state };
 

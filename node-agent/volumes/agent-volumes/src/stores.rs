@@ -5,12 +5,14 @@
 //! static/NAME/NODE_ID                     a static one
 //! ```
 
+use crate::local::LocalVolume;
 use crate::operations::Operation;
 use crate::{Result, VolumeData, VolumeError};
 use config::{BackupStore, SnapshotDestination};
 use model::validation::storage_name;
 use nomad_api::volume_calls::ListedBackup;
 use nomad_api::{Consistency, VolumeBackup};
+use std::collections::BTreeMap;
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -52,7 +54,13 @@ impl VolumeData {
         let (input, output) =
             child.stdin.take().zip(child.stdout.take()).ok_or_else(|| failed("no pipes".to_owned()))?;
         let mut worker = Worker { child, input, output: BufReader::new(output).lines(), operation };
-        worker.request(&Request::Open { location: location_of(&store), password_file: store.password_file }).await?;
+        worker
+            .request(&Request::Open {
+                location: location_of(&store),
+                password_file: store.password_file,
+                node: self.description.node().id.short(),
+            })
+            .await?;
         Ok(worker)
     }
 
@@ -83,7 +91,13 @@ impl VolumeData {
                 listed.push(ListedBackup { backup: backup_of(snapshot, store), volume });
             }
         }
+        mark_stale(&mut listed);
         Ok(listed)
+    }
+
+    pub(crate) fn repository_of(&self, volume: &LocalVolume) -> Result<String> {
+        let source = volume.id.map_or_else(|| self.description.node().id.to_string(), |id| id.to_string());
+        Ok(format!("{}/{source}", folder_of(&volume.namespace, &volume.name)?))
     }
 
     /// Fails if a directory lacks a repository that it has had. A backup into the empty mount point of a network share would
@@ -139,6 +153,19 @@ impl Worker {
     }
 }
 
+/// Agents of 0.4.0 back up a copy that the volume has moved away from. The backups of each store are in the order of time.
+fn mark_stale(listed: &mut [ListedBackup]) {
+    let mut generations = BTreeMap::new();
+    for ListedBackup { backup, volume } in listed {
+        let Some(volume) = volume else { continue };
+        let newest = generations.entry((backup.store.clone(), backup.repository.clone())).or_insert(0);
+        if volume.generation < *newest {
+            backup.problem = "it is of a stale copy".to_owned();
+        }
+        *newest = volume.generation.max(*newest);
+    }
+}
+
 /// The folder with the repositories of all volumes of this name. The namespace is empty for static volumes.
 pub(crate) fn folder_of(namespace: &str, name: &str) -> Result<String> {
     let refuse = |reason| VolumeError::Refused(format!("the volume's name cannot be used in a backup store: {reason}"));
@@ -168,6 +195,9 @@ pub(crate) fn backup_of(snapshot: Snapshot, store: &str) -> VolumeBackup {
         source_id: snapshot.repository.rsplit('/').next().unwrap_or_default().to_owned(),
         store: store.to_owned(),
         repository: snapshot.repository,
+        disk_bytes: snapshot.disk_bytes,
+        verified_at: snapshot.verified_at,
+        problem: snapshot.problem,
     }
 }
 

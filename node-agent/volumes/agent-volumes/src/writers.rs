@@ -13,7 +13,7 @@ use std::time::Duration;
 use usertext::one_line;
 
 /// A task's start takes a moment to appear in its allocation's report.
-const REPORT_DELAY: Duration = Duration::from_millis(250);
+pub(crate) const REPORT_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Writer {
@@ -45,6 +45,10 @@ impl Record for Undo {
 impl Writers {
     pub fn running(&self) -> impl Iterator<Item = &Writer> {
         self.0.iter().filter(|writer| writer.is_running)
+    }
+
+    pub fn allocs(&self) -> BTreeSet<AllocId> {
+        self.running().map(|writer| writer.alloc).collect()
     }
 
     pub fn any_runs(&self) -> bool {
@@ -112,7 +116,7 @@ impl VolumeData {
     ) -> Result<Vec<(String, String)>> {
         let refuse = |reason: String| Err(VolumeError::Refused(format!("cannot run the backup's commands: {reason}")));
         let mut tasks = Vec::new();
-        for alloc in writers.running().map(|writer| writer.alloc).collect::<BTreeSet<_>>() {
+        for alloc in writers.allocs() {
             let is_meant =
                 |writer: &&Writer| writer.alloc == alloc && (policy.task.is_empty() || writer.task == policy.task);
             let Some(writer) = writers.running().find(is_meant) else {

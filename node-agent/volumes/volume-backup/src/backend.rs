@@ -5,7 +5,7 @@ use crate::{BackupError, Result};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// Small files lie side by side in their pack. Fetching them in spans of this size saves a request for each.
@@ -16,14 +16,24 @@ const SPANS_KEPT: usize = 16;
 type Span = ((Id, u64), Arc<Mutex<Option<Bytes>>>);
 
 pub(crate) struct Backend {
-    store: Arc<Store>,
+    pub store: Arc<Store>,
     /// The repository's name in the store.
     name: String,
     /// Snapshots that the library has saved. They stay in memory until [`Self::publish`], so that the store never lists the
     /// result of an early or a failed pass.
     drafts: Mutex<BTreeMap<Id, Bytes>>,
     spans: Mutex<VecDeque<Span>>,
+    /// Packs that the library must not see, and so neither uses nor deletes.
+    pub hidden: Mutex<BTreeSet<Id>>,
+    staged: Mutex<Option<Staged>>,
     pub first_error: FirstError,
+}
+
+/// Changes that only this process sees so far.
+#[derive(Default)]
+struct Staged {
+    indexes: BTreeMap<Id, Bytes>,
+    removed: BTreeMap<Id, FileType>,
 }
 
 /// The library replaces some errors by vaguer ones and only logs others, so their causes are kept here.
@@ -59,11 +69,50 @@ fn without_backtrace(text: &str) -> String {
 impl Backend {
     pub fn new(store: Arc<Store>, name: &str) -> Self {
         let name = name.to_owned();
-        Self { store, name, drafts: Mutex::default(), spans: Mutex::default(), first_error: FirstError::default() }
+        Self {
+            store,
+            name,
+            drafts: Mutex::default(),
+            spans: Mutex::default(),
+            hidden: Mutex::default(),
+            staged: Mutex::default(),
+            first_error: FirstError::default(),
+        }
     }
 
-    pub fn is_draft(&self, id: &Id) -> bool {
-        self.drafts.lock().contains_key(id)
+    /// From now on, new index files and all removals stay in memory.
+    pub fn stage(&self) {
+        self.staged.lock().get_or_insert_default();
+    }
+
+    /// Lets the index files and removals of `work` reach the store only if it succeeds, and in an order that may be interrupted.
+    pub fn transaction<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        if self.staged.lock().is_some() {
+            return work();
+        }
+        self.stage();
+        let result = work();
+        let Staged { indexes, removed } = self.staged.lock().take().unwrap_or_default();
+        let result = result?;
+        for (id, content) in indexes {
+            self.store.write(&self.object(FileType::Index, &id), &[content])?;
+        }
+        for wanted in [FileType::Snapshot, FileType::Index, FileType::Pack] {
+            for (id, kind) in removed.iter().filter(|(_, kind)| **kind == wanted) {
+                self.store.remove(&self.object(*kind, id))?;
+            }
+        }
+        Ok(result)
+    }
+
+    /// The files with their sizes, as the library sees them.
+    pub fn files(&self, kind: FileType) -> Result<BTreeMap<Id, u32>> {
+        Ok(self.first_error.check(self.list_with_size(kind))?.into_iter().collect())
+    }
+
+    /// A pack's name is the hash of its content.
+    pub fn is_intact(&self, pack: &Id) -> Result<bool> {
+        Ok(Id::new(pki::sha256(&self.store.read(&self.object(FileType::Pack, pack), None)?)) == *pack)
     }
 
     pub fn discard_drafts(&self) {
@@ -104,7 +153,7 @@ impl Backend {
         Ok(content.clone().unwrap_or_default())
     }
 
-    fn read_range(&self, kind: FileType, id: &Id, offset: u64, length: u64) -> Result<Bytes> {
+    pub fn read_range(&self, kind: FileType, id: &Id, offset: u64, length: u64) -> Result<Bytes> {
         let within = offset % SPAN_BYTES;
         let data = if self.store.is_remote() && kind == FileType::Pack && within + length <= SPAN_BYTES {
             let span = self.read_span(id, offset - within)?;
@@ -114,7 +163,7 @@ impl Backend {
         };
         if data.len() as u64 != length {
             let object = self.store.describe(&self.object(kind, id));
-            let reason = "it does not have the recorded size; run `restic check` on the repository".to_owned();
+            let reason = "it does not have the recorded size; run `meshctl volume verify`".to_owned();
             return Err(BackupError::Store { operation: "read", object, reason });
         }
         Ok(data)
@@ -136,12 +185,23 @@ impl ReadBackend for Backend {
         if kind == FileType::Snapshot {
             files.extend(self.drafts.lock().iter().map(|(id, content)| (*id, content.len() as u32)));
         }
+        if let Some(staged) = &*self.staged.lock() {
+            files.retain(|(id, _)| !staged.removed.contains_key(id));
+            if kind == FileType::Index {
+                files.extend(staged.indexes.iter().map(|(id, content)| (*id, content.len() as u32)));
+            }
+        }
+        let hidden = self.hidden.lock();
+        files.retain(|(id, _)| !hidden.contains(id));
         Ok(files)
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
         if let Some(draft) = self.drafts.lock().get(id) {
             return Ok(draft.clone());
+        }
+        if let Some(index) = self.staged.lock().as_ref().and_then(|staged| staged.indexes.get(id)) {
+            return Ok(index.clone());
         }
         self.store.read(&self.object(kind, id), None).map_err(|error| self.first_error.record(error))
     }
@@ -161,10 +221,20 @@ impl WriteBackend for Backend {
             self.drafts.lock().insert(*id, content.slice().concat().into());
             return Ok(());
         }
+        if let Some(staged) = self.staged.lock().as_mut().filter(|_| kind == FileType::Index) {
+            staged.indexes.insert(*id, content.slice().concat().into());
+            return Ok(());
+        }
         self.store.write(&self.object(kind, id), content.slice()).map_err(|error| self.first_error.record(error))
     }
 
     fn remove(&self, kind: FileType, id: &Id, _cacheable: bool) -> RusticResult<()> {
+        if let Some(staged) = self.staged.lock().as_mut() {
+            if staged.indexes.remove(id).is_none() {
+                staged.removed.insert(*id, kind);
+            }
+            return Ok(());
+        }
         self.store.remove(&self.object(kind, id)).map_err(|error| self.first_error.record(error))
     }
 }

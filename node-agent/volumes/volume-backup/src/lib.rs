@@ -9,18 +9,27 @@
 
 mod backend;
 mod backup;
+mod capture;
+mod index;
 mod node;
+mod notes;
 mod pause;
+mod prune;
 mod repository;
 mod restore;
+mod source;
 mod store;
+mod survey;
 #[cfg(test)]
 mod tests;
+mod verify;
 pub mod worker;
 
-pub use backup::{Backup, Retention};
+pub use backup::Backup;
+pub use prune::Retention;
 pub use repository::{Repositories, Snapshot};
 pub use store::Location;
+pub use verify::Selection;
 
 use cgroups::CgroupError;
 use std::time::Duration;
@@ -40,12 +49,22 @@ pub enum BackupError {
     NoRepository(String),
     #[error("backup {0} was not made by meshctl; restore it with `restic`")]
     Foreign(String),
+    #[error("{0} has backups but no `config` or no key; bring those back, or move the folder away to start anew")]
+    NoConfig(String),
+    #[error("backup {0:.8} is broken, because the store has lost or damaged a file of it; choose another one")]
+    Broken(String),
+    #[error("the store has lost or damaged a part of the new backup; try again")]
+    Lost,
+    #[error("this node's copy of the volume is stale: the volume has moved, or was recovered on another node")]
+    StaleCopy,
     #[error("only {stored} of {read} files were stored")]
     Incomplete { read: u64, stored: u64 },
     #[error("failed to pause the volume's writers")]
     Pause(#[from] CgroupError),
     #[error("the last pass took longer than {0:?}, so the writers were resumed; raise `pause_timeout`")]
     PauseTimeout(Duration),
+    #[error("a writer was resumed or killed during the pause; try again")]
+    PauseBroken,
     #[error("{0}")]
     Repository(String),
 }

@@ -17,6 +17,8 @@ struct State {
     lasted: Duration,
     /// The limit, if that has ended the pause.
     exceeded: Option<Duration>,
+    /// Somebody else has thawed a writer.
+    is_broken: bool,
 }
 
 impl Pause {
@@ -50,6 +52,9 @@ impl Pause {
     /// Fails if the writers were resumed too early. Otherwise returns how long the pause has lasted, once it has ended.
     pub fn check(&self) -> Result<Duration> {
         let state = self.0.0.lock();
+        if state.is_broken {
+            return Err(BackupError::PauseBroken);
+        }
         state.exceeded.map_or(Ok(state.lasted), |limit| Err(BackupError::PauseTimeout(limit)))
     }
 }
@@ -57,6 +62,7 @@ impl Pause {
 impl State {
     fn thaw(&mut self) {
         for cgroup in self.frozen.drain(..) {
+            self.is_broken |= !cgroup.is_frozen();
             // The agent thaws them again after each backup, and logs a failure.
             let _ = cgroup.thaw();
         }

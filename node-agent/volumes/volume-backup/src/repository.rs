@@ -2,12 +2,15 @@
 //! writes there.
 
 use crate::backend::Backend;
+use crate::notes::Notes;
 use crate::store::{Location, Store};
 use crate::{BackupError, Result};
-use rustic_core::repofile::SnapshotFile;
+use pariter::IteratorExt;
+use parking_lot::Mutex;
+use rustic_core::repofile::{RepoFile, SnapshotFile, SnapshotId};
 use rustic_core::{
-    ConfigOptions, Credentials, KeyOptions, OpenStatus, ReadBackend, Repository, RepositoryBackends, RepositoryOptions,
-    RusticResult,
+    ConfigOptions, Credentials, FileType, Id, KeyOptions, OpenStatus, ReadBackend, Repository, RepositoryBackends,
+    RepositoryOptions, RusticResult,
 };
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -17,14 +20,19 @@ use volume_files::failed_to;
 /// The directory that the volume is in a snapshot.
 pub(crate) const ROOT_NAME: &str = "volume";
 
+/// The beginning of the tag that says how much room a restore needs.
+pub(crate) const DISK_BYTES_TAG: &str = "disk-bytes=";
+/// They mostly wait for the store.
+const READ_THREADS: usize = 4;
+
 /// Twice restic's minimum. The chunker does not scan the beginning of a chunk, so it scans half of a large file instead of
 /// two thirds.
 const CHUNK_BYTES_MIN: u64 = 1 << 20;
 
 /// The repositories in one store, which share a password.
 pub struct Repositories {
-    store: Arc<Store>,
-    credentials: Credentials,
+    pub(crate) store: Arc<Store>,
+    pub(crate) credentials: Credentials,
 }
 
 /// A backup.
@@ -41,15 +49,78 @@ pub struct Snapshot {
     pub bytes: u64,
     /// What the backup has added to the store.
     pub stored_bytes: u64,
+    /// The room that a restore needs.
+    pub disk_bytes: u64,
+    /// Since when all of its data has been read back, or 0.
+    pub verified_at: u64,
+    /// Why it cannot be restored. Empty for a good backup.
+    pub problem: String,
 }
 
 pub(crate) struct OpenRepository {
     pub name: String,
     pub backend: Arc<Backend>,
     pub repository: Repository<OpenStatus>,
+    pub notes: Mutex<Notes>,
 }
 
 impl OpenRepository {
+    fn new(name: &str, backend: Arc<Backend>, opened: RusticResult<Repository<OpenStatus>>) -> Result<Self> {
+        let repository = backend.first_error.check(opened)?;
+        let notes = Notes::read(&backend.store, name)?;
+        backend.hidden.lock().extend(&notes.damaged_packs);
+        Ok(Self { name: name.to_owned(), backend, repository, notes: Mutex::new(notes) })
+    }
+
+    pub fn check<T>(&self, result: RusticResult<T>) -> Result<T> {
+        self.backend.first_error.check(result)
+    }
+
+    /// What `extract` takes from each file of one kind; `None` for a damaged file.
+    pub fn read_all<F: RepoFile, T: Send + 'static>(&self, extract: fn(F) -> T) -> Result<Vec<(Id, Option<T>)>> {
+        let ids = self.backend.files(F::TYPE)?.into_keys().take_while(|_| !self.backend.first_error.is_set());
+        let read = move |id: Id| (id, self.repository.get_file::<F>(&id.into()).ok().map(extract));
+        let files = std::thread::scope(|scope| {
+            ids.parallel_map_scoped_custom(scope, |options| options.threads(READ_THREADS), read).collect()
+        });
+        self.check(Ok(files))
+    }
+
+    /// Leaves out those whose own file is damaged.
+    pub fn snapshots(&self) -> Result<Vec<SnapshotFile>> {
+        let files = self.read_all(std::convert::identity::<SnapshotFile>)?.into_iter();
+        Ok(files.filter_map(|(id, file)| Some(SnapshotFile { id: id.into(), ..file? })).collect())
+    }
+
+    pub fn snapshot(&self, id: &str) -> Result<SnapshotFile> {
+        let parsed: SnapshotId = id.parse().map_err(|_| BackupError::Broken(id.to_owned()))?;
+        let file = self.check(Ok(self.repository.get_file::<SnapshotFile>(&parsed).ok()))?;
+        Ok(SnapshotFile { id: parsed, ..file.ok_or_else(|| BackupError::Broken(id.to_owned()))? })
+    }
+
+    pub fn list(&self) -> Result<Vec<Snapshot>> {
+        let mut unreadable = self.backend.files(FileType::Snapshot)?;
+        let snapshots = self.snapshots()?;
+        let is_noted = self.fingerprint(&self.backend.files(FileType::Pack)?)? == self.notes.lock().fingerprint;
+        if !is_noted {
+            self.take_note(&self.survey(&snapshots)?, &snapshots)?;
+        }
+        let notes = self.notes.lock();
+        let mut listed = Vec::new();
+        for file in &snapshots {
+            unreadable.remove(&*file.id);
+            let mut snapshot = Snapshot::of(file, &self.name);
+            snapshot.verified_at = notes.verified_at.get(&*file.id).copied().unwrap_or_default();
+            if notes.broken.contains(&*file.id) {
+                snapshot.problem = "data is missing or damaged".to_owned();
+            }
+            listed.push(snapshot);
+        }
+        listed.extend(unreadable.keys().map(|id| Snapshot::unreadable(id, &self.name, "its record is damaged")));
+        listed.sort_by_key(|snapshot| snapshot.unix_nanos);
+        Ok(listed)
+    }
+
     /// Reading the index consumes a handle. This one opens without the slow derivation of a key from the password.
     pub fn another_handle(&self) -> RusticResult<Repository<OpenStatus>> {
         unopened(&self.backend)?.open(&Credentials::Masterkey(self.repository.key()))
@@ -76,9 +147,21 @@ impl Repositories {
     pub fn list(&self, folder: &str) -> Result<Vec<Snapshot>> {
         let mut all = Vec::new();
         for name in self.store.folders(folder)? {
-            let Some(open) = self.open(&format!("{folder}/{name}"))? else { continue };
-            let snapshots = open.backend.first_error.check(open.repository.get_all_snapshots())?;
-            all.extend(snapshots.iter().map(|snapshot| Snapshot::of(snapshot, &open.name)));
+            let name = format!("{folder}/{name}");
+            match self.open(&name) {
+                Ok(Some(open)) => {
+                    open.backend.stage();
+                    all.extend(open.list()?);
+                }
+                Ok(None) => {}
+                Err(BackupError::NoConfig(_) | BackupError::Repository(_)) => {
+                    let ids = self.unopened(&name)?.0.files(FileType::Snapshot)?.into_keys();
+                    all.extend(
+                        ids.map(|id| Snapshot::unreadable(&id, &name, "the repository's config or key is lost")),
+                    );
+                }
+                Err(error) => return Err(error),
+            }
         }
         all.sort_by_key(|snapshot| snapshot.unix_nanos);
         Ok(all)
@@ -93,31 +176,33 @@ impl Repositories {
             return Ok(open);
         }
         // A creation that was interrupted may have left a key, which would not open the new configuration.
-        if self.store.list(&format!("{name}/data"))?.is_empty() {
-            for (key, _) in self.store.list(&format!("{name}/keys"))? {
-                self.store.remove(&format!("{name}/keys/{key}"))?;
-            }
+        for (key, _) in self.store.list(&format!("{name}/keys"))? {
+            self.store.remove(&format!("{name}/keys/{key}"))?;
         }
         let (backend, repository) = self.unopened(name)?;
         let mut options = ConfigOptions::default();
         options.set_chunk_min_size.get_or_insert_default().0 = CHUNK_BYTES_MIN;
         let created = repository.init(&self.credentials, &KeyOptions::default(), &options);
-        Ok(OpenRepository { name: name.to_owned(), repository: backend.first_error.check(created)?, backend })
+        OpenRepository::new(name, backend, created)
     }
 
     fn open(&self, name: &str) -> Result<Option<OpenRepository>> {
         let (backend, repository) = self.unopened(name)?;
         if backend.first_error.check(repository.config_id())?.is_none() {
-            return Ok(None);
+            let is_new = backend.files(FileType::Snapshot)?.is_empty() && backend.files(FileType::Pack)?.is_empty();
+            return if is_new { Ok(None) } else { Err(BackupError::NoConfig(backend.location())) };
+        }
+        if backend.files(FileType::Key)?.is_empty() {
+            return Err(BackupError::NoConfig(backend.location()));
         }
         let opened = repository.open(&self.credentials);
         if opened.as_ref().is_err_and(|error| error.is_incorrect_password()) {
             return Err(BackupError::WrongPassword(backend.location()));
         }
-        Ok(Some(OpenRepository { name: name.to_owned(), repository: backend.first_error.check(opened)?, backend }))
+        OpenRepository::new(name, backend, opened).map(Some)
     }
 
-    fn unopened(&self, name: &str) -> Result<(Arc<Backend>, Repository<()>)> {
+    pub(crate) fn unopened(&self, name: &str) -> Result<(Arc<Backend>, Repository<()>)> {
         let backend = Arc::new(Backend::new(Arc::clone(&self.store), name));
         let repository = backend.first_error.check(unopened(&backend))?;
         Ok((backend, repository))
@@ -125,8 +210,18 @@ impl Repositories {
 }
 
 impl Snapshot {
+    fn unreadable(id: &Id, repository: &str, problem: &str) -> Self {
+        Self {
+            id: id.to_hex().to_string(),
+            repository: repository.to_owned(),
+            problem: problem.to_owned(),
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn of(file: &SnapshotFile, repository: &str) -> Self {
         let summary = file.summary.as_ref();
+        let bytes = summary.map_or(0, |summary| summary.total_bytes_processed);
         Self {
             id: file.id.to_hex().to_string(),
             repository: repository.to_owned(),
@@ -135,8 +230,15 @@ impl Snapshot {
             tags: file.tags.iter().cloned().collect(),
             description: file.description.clone().unwrap_or_default(),
             files: summary.map_or(0, |summary| summary.total_files_processed),
-            bytes: summary.map_or(0, |summary| summary.total_bytes_processed),
+            bytes,
             stored_bytes: summary.map_or(0, |summary| summary.data_added_packed),
+            disk_bytes: file
+                .tags
+                .iter()
+                .find_map(|tag| tag.strip_prefix(DISK_BYTES_TAG)?.parse().ok())
+                .unwrap_or(bytes),
+            verified_at: 0,
+            problem: String::new(),
         }
     }
 }

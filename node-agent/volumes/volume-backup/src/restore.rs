@@ -2,11 +2,12 @@
 
 use crate::node::{attributes_of, kind_of};
 use crate::repository::{ROOT_NAME, Repositories};
+use crate::survey::Indexed;
 use crate::{BackupError, Result};
 use bytes::Bytes;
 use pariter::IteratorExt;
 use rustic_core::repofile::{BlobType, Node};
-use rustic_core::{BlobId, DataId, IndexedFullStatus, Repository, RusticResult};
+use rustic_core::{BlobId, DataId, RusticResult};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use volume_files::{HardLinks, TreeWriter, failed_to, write_with_holes};
@@ -16,8 +17,6 @@ const FETCH_THREADS: usize = 6;
 /// Steps are handed to the threads in batches of about this much data, because most files are small.
 const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_STEPS_MAX: usize = 256;
-
-type Indexed = Repository<IndexedFullStatus>;
 
 enum Step {
     Entry {
@@ -48,8 +47,12 @@ impl Repositories {
     pub fn restore(&self, name: &str, id: &str, into: &Path, progress: &AtomicU64) -> Result<()> {
         let open = self.open_existing(name)?;
         let errors = &open.backend.first_error;
-        let snapshot = errors.check(open.repository.get_snapshot_from_str(id, |_| true))?;
-        let repository = errors.check(open.repository.to_indexed())?;
+        let snapshot = open.snapshot(id)?;
+        open.backend.stage();
+        if !open.survey(std::slice::from_ref(&snapshot))?.is_complete(&snapshot) {
+            return Err(BackupError::Broken(id.to_owned()));
+        }
+        let repository = open.indexed()?;
         let top = errors.check(repository.get_tree(&snapshot.tree))?;
         let root = top.nodes.iter().find(|node| node.name == ROOT_NAME && node.is_dir());
         let root = root.ok_or_else(|| BackupError::Foreign(id.to_owned()))?;
@@ -71,7 +74,7 @@ impl Repositories {
             );
             let mut offset = 0;
             for batch in fetched {
-                for step in errors.check(batch)? {
+                for step in errors.check(Ok(batch.ok()))?.ok_or_else(|| BackupError::Broken(id.to_owned()))? {
                     let written = perform(&mut writer, step, &mut offset)?;
                     progress.fetch_add(written, Ordering::Relaxed);
                 }

@@ -11,13 +11,15 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc;
 
-/// The pauses before a request to S3 is repeated.
-const RETRY_DELAYS: [Duration; 4] =
-    [Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(10)];
+/// The first and the longest pause before a request to S3 is repeated.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// A store that has never answered is probably misconfigured. After that, hours of work may be at stake.
+const FIRST_PATIENCE: Duration = Duration::from_secs(15);
+const PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Location {
@@ -33,7 +35,12 @@ pub enum Location {
 /// Names are relative to the store, with `/` between their parts.
 pub(crate) enum Store {
     Directory(PathBuf),
-    S3 { bucket: Bucket, runtime: Runtime },
+    S3 { bucket: Bucket, requests: Requests },
+}
+
+pub(crate) struct Requests {
+    runtime: Runtime,
+    is_answering: AtomicBool,
 }
 
 impl Store {
@@ -47,7 +54,7 @@ impl Store {
             Location::S3 { bucket, prefix, region } => {
                 let bucket = Bucket::new(&AwsClient::from_env(region.clone()).reusing_credentials(), bucket, prefix);
                 match tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build() {
-                    Ok(runtime) => Ok(Self::S3 { bucket, runtime }),
+                    Ok(runtime) => Ok(Self::S3 { bucket, requests: Requests { runtime, is_answering: false.into() } }),
                     Err(error) => Err(failure("open", bucket, error)),
                 }
             }
@@ -70,24 +77,28 @@ impl Store {
     pub fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         let read = match self {
             Self::Directory(root) => read_file(&root.join(name), range).map_err(|error| error.to_string()),
-            Self::S3 { bucket, runtime } => retry(runtime, || bucket.get_range(name, range.clone())),
+            Self::S3 { bucket, requests } => retry(requests, || bucket.get_range(name, range.clone())),
         };
         read.map_err(|reason| failure("read", self.describe(name), reason))
     }
 
     /// The object appears whole and durably, or not at all.
     pub fn write(&self, name: &str, parts: &[Bytes]) -> Result<()> {
+        #[cfg(test)]
+        crate::tests::generated::count_change(&self.describe(name))?;
         let written = match self {
             Self::Directory(root) => write_file(root, name, parts).map_err(|error| error.to_string()),
-            Self::S3 { bucket, runtime } => retry(runtime, || bucket.put(name, upload_of(parts))),
+            Self::S3 { bucket, requests } => retry(requests, || bucket.put(name, Upload::of(parts))),
         };
         written.map_err(|reason| failure("write", self.describe(name), reason))
     }
 
     pub fn remove(&self, name: &str) -> Result<()> {
+        #[cfg(test)]
+        crate::tests::generated::count_change(&self.describe(name))?;
         let removed = match self {
             Self::Directory(root) => fs::remove_file(root.join(name)).map_err(|error| error.to_string()),
-            Self::S3 { bucket, runtime } => retry(runtime, || bucket.delete(name)),
+            Self::S3 { bucket, requests } => retry(requests, || bucket.delete(name)),
         };
         removed.map_err(|reason| failure("remove", self.describe(name), reason))
     }
@@ -96,7 +107,7 @@ impl Store {
     pub fn list(&self, name: &str) -> Result<Vec<(String, u64)>> {
         let listed = match self {
             Self::Directory(root) => list_files(&root.join(name)).map_err(|error| error.to_string()),
-            Self::S3 { bucket, runtime } => retry(runtime, || bucket.list_with_sizes(name)).map(|objects| {
+            Self::S3 { bucket, requests } => retry(requests, || bucket.list_with_sizes(name)).map(|objects| {
                 let last_part = |name: &str| name.rsplit('/').next().unwrap_or_default().to_owned();
                 objects.into_iter().map(|(name, size)| (last_part(&name), size)).collect()
             }),
@@ -109,7 +120,7 @@ impl Store {
         let start = format!("{name}/");
         let listed = match self {
             Self::Directory(root) => list_folders(&root.join(name)).map_err(|error| error.to_string()),
-            Self::S3 { bucket, runtime } => retry(runtime, || bucket.list_folders(&start)),
+            Self::S3 { bucket, requests } => retry(requests, || bucket.list_folders(&start)),
         };
         listed.map_err(|reason| failure("list", self.describe(name), reason))
     }
@@ -119,30 +130,28 @@ fn failure(operation: &'static str, object: impl Display, reason: impl Display) 
     BackupError::Store { operation, object: object.to_string(), reason: reason.to_string() }
 }
 
-fn retry<T, F>(runtime: &Runtime, request: impl Fn() -> F) -> std::result::Result<T, String>
+fn retry<T, F>(requests: &Requests, request: impl Fn() -> F) -> std::result::Result<T, String>
 where
     F: Future<Output = std::result::Result<T, CloudError>>,
 {
-    let mut delays = RETRY_DELAYS.into_iter();
+    let began = Instant::now();
+    let mut delay = RETRY_DELAYS.0;
     loop {
-        match runtime.block_on(request()) {
-            Ok(response) => return Ok(response),
-            Err(error) => match delays.next().filter(|_| error.is_transient()) {
-                Some(delay) => std::thread::sleep(delay),
-                None => return Err(error.to_string()),
-            },
+        let error = match requests.runtime.block_on(request()) {
+            Ok(response) => {
+                requests.is_answering.store(true, Ordering::Relaxed);
+                return Ok(response);
+            }
+            Err(error) => error,
+        };
+        let patience = if requests.is_answering.load(Ordering::Relaxed) { PATIENCE } else { FIRST_PATIENCE };
+        if !error.is_transient() || began.elapsed() + delay > patience {
+            requests.is_answering.store(false, Ordering::Relaxed);
+            return Err(error.to_string());
         }
+        std::thread::sleep(delay);
+        delay = RETRY_DELAYS.1.min(2 * delay);
     }
-}
-
-fn upload_of(parts: &[Bytes]) -> Upload {
-    let (sender, chunks) = mpsc::channel(parts.len() + 1);
-    let mut digest = pki::Digest::default();
-    for part in parts {
-        digest.update(part);
-        sender.try_send(part.clone()).expect("the channel has room for all parts");
-    }
-    Upload { bytes: parts.iter().map(|part| part.len() as u64).sum(), sha256: digest.finish(), chunks }
 }
 
 fn read_file(path: &Path, range: Option<Range<u64>>) -> io::Result<Bytes> {

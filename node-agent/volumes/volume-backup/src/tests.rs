@@ -1,3 +1,5 @@
+pub(crate) mod generated;
+
 use crate::*;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -30,7 +32,7 @@ impl Setup {
     }
 
     fn begin(&self) -> Backup {
-        Backup::begin(&self.repositories, REPOSITORY, &self.volume, Arc::default()).unwrap()
+        Backup::begin(&self.repositories, REPOSITORY, &self.volume, 0, Arc::default()).unwrap()
     }
 
     fn restore(&self, snapshot: &Snapshot) -> Result<PathBuf> {
@@ -48,8 +50,13 @@ impl Setup {
 }
 
 fn pass_and_commit(backup: &mut Backup, tag: &str) -> Snapshot {
-    backup.pass(&[], Duration::ZERO).unwrap();
+    backup.pass().unwrap();
     backup.commit("n1", tag, "").unwrap()
+}
+
+fn pause_and_commit(backup: &mut Backup) -> Snapshot {
+    backup.pause(&[], Duration::from_secs(600)).unwrap();
+    backup.commit("n1", "paused", "").unwrap()
 }
 
 /// GNU tar is the judge of equality: it records contents, links, modes, owners, times and extended attributes.
@@ -77,11 +84,11 @@ fn meshctl_and_restic_restore_every_attribute() {
     sparse.write_all_at(b"middle", 1 << 20).unwrap();
     sparse.set_len(2 << 20).unwrap();
 
-    // The second pass reads what the first one has missed, and only its result is listed.
+    // The pause reads what the first pass has missed, and only its result is listed.
     let mut backup = setup.begin();
-    backup.pass(&[], Duration::ZERO).unwrap();
+    assert!(backup.prepare_pause(setup.dir.path()).unwrap().is_none());
     fs::write(path("base/table"), "ROWS").unwrap();
-    let snapshot = pass_and_commit(&mut backup, "paused");
+    let snapshot = pause_and_commit(&mut backup);
     assert_eq!(setup.repositories.list("data").unwrap(), std::slice::from_ref(&snapshot));
 
     let restored = setup.restore(&snapshot).unwrap();
@@ -117,11 +124,11 @@ fn files_that_trade_places_are_read_again() {
     std::thread::sleep(Duration::from_millis(2100));
 
     let mut backup = setup.begin();
-    backup.pass(&[], Duration::ZERO).unwrap();
+    backup.prepare_pause(setup.dir.path()).unwrap();
     for (from, to) in [("a", "c"), ("b", "a"), ("c", "b")] {
         fs::rename(path(from), path(to)).unwrap();
     }
-    let restored = setup.restore(&pass_and_commit(&mut backup, "paused")).unwrap();
+    let restored = setup.restore(&pause_and_commit(&mut backup)).unwrap();
     assert_eq!(fs::read_to_string(restored.join("a/file")).unwrap(), "b");
 }
 
@@ -150,13 +157,29 @@ fn a_store_that_fails_gives_an_error_and_no_backup() {
     fs::remove_dir_all(&packs).unwrap();
     fs::write(&packs, "").unwrap();
     fs::write(setup.volume.join("file"), "more rows").unwrap();
-    assert!(matches!(backup.pass(&[], Duration::ZERO), Err(BackupError::Store { operation: "write", .. })));
+    assert!(matches!(backup.pass(), Err(BackupError::Store { operation: "write", .. })));
     assert!(backup.commit("n1", "none", "").is_err());
-    assert!(matches!(setup.restore(&snapshot), Err(BackupError::Store { operation: "read", .. })));
-    assert_eq!(setup.repositories.list("data").unwrap(), [snapshot]);
+    assert!(matches!(setup.restore(&snapshot), Err(BackupError::Broken(_))));
+    let problem = "data is missing or damaged".to_owned();
+    assert_eq!(setup.repositories.list("data").unwrap(), [Snapshot { problem, ..snapshot }]);
 
     fs::write(setup.dir.path().join("password"), "other").unwrap();
     let location = Location::Directory(setup.dir.path().join("store"));
     let listed = Repositories::new(&location, &setup.dir.path().join("password")).unwrap().list("data");
     assert!(matches!(listed, Err(BackupError::WrongPassword(_))));
+}
+
+#[test]
+fn a_stale_copy_makes_no_backup_and_a_lost_config_is_not_replaced() {
+    let setup = Setup::new();
+    let mut backup = setup.begin();
+    pass_and_commit(&mut backup, "none");
+    backup.pass().unwrap();
+    setup.repositories.claim(REPOSITORY, 7).unwrap();
+    assert!(matches!(backup.commit("n1", "none", ""), Err(BackupError::StaleCopy)));
+
+    fs::remove_file(setup.dir.path().join("store/data/one/config")).unwrap();
+    let begun = Backup::begin(&setup.repositories, REPOSITORY, &setup.volume, 7, Arc::default());
+    assert!(matches!(begun, Err(BackupError::NoConfig(_))));
+    assert!(setup.repositories.list("data").unwrap()[0].problem.contains("config"));
 }

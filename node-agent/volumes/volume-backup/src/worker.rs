@@ -4,7 +4,7 @@
 //! The agent starts it from its own binary, so both are always of the same release.
 
 use crate::pause::Pause;
-use crate::{Backup, BackupError, Location, Repositories, Result, Retention, Snapshot};
+use crate::{Backup, BackupError, Location, Repositories, Result, Retention, Selection, Snapshot};
 use cgroups::Cgroup;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
@@ -20,7 +20,10 @@ use usertext::one_line;
 pub const COMMAND: &str = "backup-worker";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// It shares the agent's cgroup, and must not delay the agent.
+/// All tasks together have a CPU weight of 100. While some are frozen, they wait for this process.
+const BACKGROUND_WEIGHT: u64 = 15;
+const PAUSE_WEIGHT: u64 = 1000;
+/// For a node without cgroups.
 const NICENESS: i32 = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,6 +32,8 @@ pub enum Request {
     Open {
         location: Location,
         password_file: PathBuf,
+        /// As in the names of the node's cgroups.
+        node: String,
     },
     List {
         folder: String,
@@ -38,13 +43,37 @@ pub enum Request {
         id: String,
         into: PathBuf,
     },
+    Verify {
+        repository: String,
+        selection: Selection,
+    },
+    Try {
+        repository: String,
+        id: String,
+    },
+    Delete {
+        repository: String,
+        id: String,
+    },
+    ClearIfUnused {
+        repository: String,
+    },
+    Claim {
+        repository: String,
+        generation: u64,
+    },
     /// The following requests belong to this backup.
     BeginBackup {
         repository: String,
         root: PathBuf,
+        generation: u64,
     },
-    Pass {
-        paused: Vec<Cgroup>,
+    Pass,
+    PreparePause {
+        spare: PathBuf,
+    },
+    Pause {
+        writers: Vec<Cgroup>,
         limit: Duration,
     },
     Commit {
@@ -52,14 +81,23 @@ pub enum Request {
         tag: String,
         description: String,
     },
+    VerifyShare {
+        percent: u32,
+    },
     RemoveOld(Retention),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
-    Progress { bytes: u64 },
+    Progress {
+        bytes: u64,
+    },
     Done,
-    Passed { paused_for: Duration },
+    Resumed {
+        paused_for: Duration,
+    },
+    /// Why the pause will have to wait for the store.
+    NoSpool(String),
     Snapshots(Vec<Snapshot>),
     Failed(String),
 }
@@ -70,11 +108,11 @@ struct Worker {
     backup: Option<Backup>,
     progress: Arc<AtomicU64>,
     pause: Pause,
+    node: String,
 }
 
 pub fn main() -> ExitCode {
-    // Both only protect other processes, so the work goes on without them.
-    let _ = rustix::process::setpriority_process(None, NICENESS);
+    // This only protects other processes, so the work goes on without it.
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
 
     let mut worker = Worker::default();
@@ -111,24 +149,54 @@ impl Worker {
         let repositories = self.repositories.as_ref().ok_or_else(out_of_order);
         let backup = self.backup.as_mut().ok_or_else(out_of_order);
         match request {
-            Request::Open { location, password_file } => {
+            Request::Open { location, password_file, node } => {
+                join_cgroup(&node, "restore", 100);
+                self.node = node;
                 self.repositories = Some(Repositories::new(&location, &password_file)?);
             }
             Request::List { folder } => return repositories?.list(&folder).map(Reply::Snapshots),
             Request::Restore { repository, id, into } => {
                 repositories?.restore(&repository, &id, &into, &self.progress)?
             }
-            Request::BeginBackup { repository, root } => {
-                let backup = Backup::begin(repositories?, &repository, &root, Arc::clone(&self.progress))?;
-                self.backup = Some(backup.with_pause(self.pause.clone()));
+            Request::Verify { repository, selection } => {
+                join_cgroup(&self.node, "backup", BACKGROUND_WEIGHT);
+                return repositories?.verify(&repository, &selection, &self.progress).map(Reply::Snapshots);
             }
-            Request::Pass { paused, limit } => return Ok(Reply::Passed { paused_for: backup?.pass(&paused, limit)? }),
+            Request::Try { repository, id } => repositories?.try_reading(&repository, &id)?,
+            Request::Delete { repository, id } => repositories?.delete(&repository, &id)?,
+            Request::ClearIfUnused { repository } => repositories?.clear_if_unused(&repository)?,
+            Request::Claim { repository, generation } => repositories?.claim(&repository, generation)?,
+            Request::BeginBackup { repository, root, generation } => {
+                let backup = Backup::begin(repositories?, &repository, &root, generation, Arc::clone(&self.progress))?;
+                self.backup = Some(backup.with_pause(self.pause.clone()));
+                join_cgroup(&self.node, "backup", BACKGROUND_WEIGHT);
+            }
+            Request::Pass => backup?.pass()?,
+            Request::PreparePause { spare } => {
+                if let Some(obstacle) = backup?.prepare_pause(&spare)? {
+                    return Ok(Reply::NoSpool(one_line(&obstacle)));
+                }
+            }
+            Request::Pause { writers, limit } => {
+                join_cgroup(&self.node, "pause", PAUSE_WEIGHT);
+                let paused_for = backup?.pause(&writers, limit);
+                join_cgroup(&self.node, "backup", BACKGROUND_WEIGHT);
+                return Ok(Reply::Resumed { paused_for: paused_for? });
+            }
+            Request::VerifyShare { percent } => backup?.verify(percent)?,
             Request::Commit { host, tag, description } => {
                 return Ok(Reply::Snapshots(vec![backup?.commit(&host, &tag, &description)?]));
             }
-            Request::RemoveOld(retention) => backup?.remove_old(&retention)?,
+            Request::RemoveOld(retention) => return backup?.remove_old(&retention).map(Reply::Snapshots),
         }
         Ok(Reply::Done)
+    }
+}
+
+/// The agent's own cgroup outweighs all tasks.
+fn join_cgroup(node: &str, name: &str, weight: u64) {
+    if cgroups::join_own(node, name).and_then(|cgroup| cgroup.set_cpu_weight(weight)).is_err() {
+        let _ = rustix::process::setpriority_process(None, NICENESS);
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod entry;
 mod space;
+mod spool;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -17,6 +18,7 @@ mod writer;
 
 pub use entry::{Attributes, Entry, Kind, Time};
 pub use space::{DiskSpace, used_bytes};
+pub use spool::{Spool, SpooledFile, unnamed_file};
 pub use transfer::{Sender, TransferError, receive};
 pub use walk::{ChangeCutoff, HardLinks, Walk};
 pub use writer::{TreeWriter, write_with_holes};

@@ -2532,6 +2532,7 @@ fn backup_policy() -> model::BackupPolicy {
         after: vec!["unlock".to_owned(), "now".to_owned()],
         task: "db".to_owned(),
         command_timeout: Duration::from_secs(7),
+        verify_percent: 8,
     }
 }
 

@@ -62,12 +62,8 @@ impl Command {
             }
             Command::ChangeNodeServices { .. } => features::NODE_SERVICE_CHANGES,
             Command::RegisterNode(node) if !node.inventory.dynamic_volumes.is_empty() => features::DYNAMIC_HOST_VOLUMES,
-            Command::ChangeHostVolume(HostVolumeChange::Add(volume)) if volume.spec.has_data_policies() => {
-                features::VOLUME_DATA
-            }
-            Command::ChangeHostVolume(HostVolumeChange::Update { spec, .. }) if spec.has_data_policies() => {
-                features::VOLUME_DATA
-            }
+            Command::ChangeHostVolume(HostVolumeChange::Add(volume)) => volume.spec.feature_level(),
+            Command::ChangeHostVolume(HostVolumeChange::Update { spec, .. }) => spec.feature_level(),
             Command::MoveVolume { .. } | Command::ReleaseStickyClaim { .. } | Command::RecordBackupProblem { .. } => {
                 features::VOLUME_DATA
             }

@@ -7,6 +7,8 @@ use std::time::Duration;
 pub const DEFAULT_STORE: &str = "default";
 /// Agents that can back up, restore and move volumes have this attribute.
 pub const VOLUME_DATA_ATTRIBUTE: &str = "volumes.data_version";
+/// Its value. Version 2 verifies, cancels and deletes backups, recovers volumes, and moves them together.
+pub const VOLUME_DATA_VERSION: u32 = 2;
 
 const TEXT_BYTES_MAX: usize = 16 << 10;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -29,6 +31,8 @@ pub struct BackupPolicy {
     /// The task in which they run. If it is empty, that is the first one that writes to the volume.
     pub task: String,
     pub command_timeout: Duration,
+    /// The share of the stored data that is read back after each backup.
+    pub verify_percent: u32,
 }
 
 /// The newest backups, and the last one of each of the newest hours, days, weeks and months. If all are 0, all are kept.
@@ -54,6 +58,7 @@ impl Default for BackupPolicy {
             after: Vec::new(),
             task: String::new(),
             command_timeout: Duration::from_secs(300),
+            verify_percent: 0,
         }
     }
 }
@@ -76,6 +81,9 @@ impl BackupPolicy {
                 "backup: `before` and `after` must begin with a program, such as [\"redis-cli\", \"save\"]",
             );
         }
+        if self.verify_percent > 100 {
+            return invalid("backup: `verify_percent` must be at most 100");
+        }
         if !self.task.is_empty() && !self.has_commands() {
             return invalid("backup: `task` says where `before` and `after` run; set one of them, or remove it");
         }
@@ -89,4 +97,10 @@ impl BackupPolicy {
 /// The node attribute that has the location of a backup store.
 pub fn store_attribute(store: &str) -> String {
     format!("volumes.backup_store.{store}")
+}
+
+impl crate::Node {
+    pub fn can_recover_volumes(&self) -> bool {
+        self.attributes.get(VOLUME_DATA_ATTRIBUTE).and_then(|version| version.parse().ok()) >= Some(2_u32)
+    }
 }

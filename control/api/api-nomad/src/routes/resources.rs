@@ -187,6 +187,12 @@ pub static SECTIONS: &[Section] = sections! {
             "Lists the backups of `?volume`. Takes `?node` and `?store`.";
         WRITE "/v1/volumes/backups" => volumes::backups::create, Namespace(BackUpHostVolume),
             "Begins a backup of `Volume`.";
+        DELETE "/v1/volumes/backup/{id}" => volumes::backup_upkeep::delete, Namespace(BackUpHostVolume),
+            "Deletes a backup of `?volume`; also needs `host-volume-delete`.";
+        WRITE "/v1/volumes/verify" => volumes::backup_upkeep::verify, Namespace(BackUpHostVolume),
+            "Begins to [read back](volumes.md#verification) the newest backup of `Volume`, or `Backup`, or `All`.";
+        WRITE "/v1/volumes/cancel" => volumes::backup_upkeep::cancel, Namespace(BackUpHostVolume),
+            "Cancels the backup, restore or verification of `Volume`.";
         WRITE "/v1/volumes/restore" => volumes::backups::restore, Namespace(BackUpHostVolume),
             "Begins to [restore a backup](volumes.md#restores) of `Volume`.";
         GET "/v1/volume/csi/{id}" => volumes::read, Namespace(ReadVolume), "Reads a volume.";

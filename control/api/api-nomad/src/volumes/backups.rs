@@ -18,22 +18,26 @@ use model::node::volume_backup::{DEFAULT_STORE, store_attribute};
 use model::{AllocId, NodeId, validation};
 use nomad_api::volume_calls::{ListedBackup, RestoreStarted, VolumeCall};
 use nomad_api::{
-    NodeVolume, VolumeBackup, VolumeBackupRequest, VolumeOperation, VolumeOperationStarted, VolumeRestoreRequest,
+    NodeVolume, VolumeBackup, VolumeBackupRequest, VolumeCondition, VolumeOperation, VolumeOperationStarted,
+    VolumeRestoreRequest,
 };
 use server::ServerState;
 use server::state::evals;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-const START_TIMEOUT: Duration = Duration::from_secs(130);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(130);
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const CHOOSE_NODE: &str = "choose one with -node";
 
 /// The backups of the volumes that have one name.
-struct Listing {
+pub(super) struct Listing {
     name: String,
-    backups: Vec<ListedBackup>,
+    pub backups: Vec<ListedBackup>,
+    /// The node that has read them.
+    pub reader: NodeId,
     /// The volumes that still exist, by the `source_id` of their backups.
     existing: BTreeSet<String>,
 }
@@ -41,11 +45,7 @@ struct Listing {
 pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
     let request: VolumeBackupRequest = read_body(&body)?;
     let catalog = current(&state, &options).await?;
-    let found = matching(&catalog, &options, &request.volume, &request.node)?;
-    let volume = at_most_one(&catalog, &found, CHOOSE_NODE)?.ok_or_else(|| {
-        HttpError::not_found(format!("no host volume {:?} found; see `meshctl volume status`", request.volume))
-    })?;
-    require_data_access(&options, volume)?;
+    let volume = find_one(&catalog, &options, &request.volume, &request.node)?;
     let operation = call(&state, volume.node_id(), &VolumeCall::Backup(volume.to_ref()), START_TIMEOUT).await?;
     Ok(started(&state, &options, volume.name(), volume.node_id(), operation))
 }
@@ -86,6 +86,14 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
         listing.newest(only(listing.existing.iter()).map(String::as_str))?
     };
 
+    // An older backup is never taken in silence.
+    if request.backup.is_empty() && !chosen.backup.problem.is_empty() {
+        return Err(HttpError::bad_request(format!(
+            "the newest backup is broken: {}; choose one from `meshctl volume backups {}` with -backup",
+            chosen.backup.problem, listing.name
+        )));
+    }
+
     // Choose the target. Among several volumes of that name, a restore in place goes to the one that the backup is
     // from.
     if request.to.is_empty() && request.node.is_empty() && found.len() > 1 {
@@ -101,7 +109,7 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
 }
 
 async fn restore_existing(
-    state: &ServerState,
+    state: &Arc<ServerState>,
     options: &QueryOptions,
     volume: Volume<'_>,
     chosen: &ListedBackup,
@@ -132,17 +140,45 @@ async fn restore_existing(
     let request = VolumeCall::Restore { volume: volume.to_ref(), backup: chosen.backup.clone(), overwrite };
     let RestoreStarted { operation, users, .. } = call(state, volume.node_id(), &request, START_TIMEOUT).await?;
 
-    // When overwriting, stop the volume's users. Their successors wait on the node until the restore has ended.
+    if overwrite {
+        stop_allocs(state, volume.node_id(), &users).await?;
+        tokio::spawn(stop_users_when_asked(Arc::clone(state), volume.node_id(), operation.id.clone()));
+    }
+    Ok(started(state, options, volume.name(), volume.node_id(), operation))
+}
+
+/// The node names the volume's users once it has the backup. If this server ends first, the restore fails and changes nothing.
+async fn stop_users_when_asked(state: Arc<ServerState>, node: NodeId, operation: String) {
+    let mut answered_at = Instant::now();
+    while answered_at.elapsed() < START_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Ok(conditions) = call::<Vec<VolumeCondition>>(&state, node, &VolumeCall::Conditions, START_TIMEOUT).await
+        else {
+            continue;
+        };
+        answered_at = Instant::now();
+        let mut operations = conditions.into_iter().flat_map(|condition| condition.operations);
+        let Some(running) = operations.find(|one| one.id == operation && !one.is_done) else { return };
+        if let Err(error) = stop_allocs(&state, node, &running.awaited_allocs).await {
+            tracing::info!(error = error.text(), "failed to stop the users of a volume for its restore; will retry");
+        }
+    }
+    tracing::warn!(%node, "lost track of a volume's restore: its node does not answer");
+}
+
+/// Their successors wait on the node until the restore has ended.
+async fn stop_allocs(state: &ServerState, node: NodeId, ids: &[String]) -> Result<(), HttpError> {
     let catalog = state.snapshot();
-    let users = users.iter().filter_map(|id| catalog.allocs().get(id.parse::<AllocId>().ok()?));
-    let users: Vec<_> = users.filter(|alloc| overwrite && alloc.node_id == volume.node_id()).collect();
+    let users = ids.iter().filter_map(|id| catalog.allocs().get(id.parse::<AllocId>().ok()?));
+    let users: Vec<_> =
+        users.filter(|alloc| alloc.node_id == node && alloc.desired == model::DesiredStatus::Run).collect();
     if !users.is_empty() {
         let jobs: BTreeSet<_> = users.iter().map(|alloc| alloc.job_id()).collect();
         let jobs = jobs.into_iter().filter_map(|id| catalog.jobs().get(id));
         let evals = jobs.map(|job| evals::for_job(job, EvalTrigger::AllocStop)).collect();
         state.propose(Command::StopAllocs { alloc_ids: users.iter().map(|alloc| alloc.id).collect(), evals }).await?;
     }
-    Ok(started(state, options, volume.name(), volume.node_id(), operation))
+    Ok(())
 }
 
 async fn restore_new(
@@ -194,7 +230,7 @@ async fn restore_new(
 }
 
 /// With `node`, or with an ID as `text`, it has only the backups of that one volume.
-async fn listing(
+pub(super) async fn listing(
     state: &ServerState,
     catalog: &Catalog,
     options: &QueryOptions,
@@ -244,7 +280,7 @@ async fn listing(
         }
     }
     backups.sort_by_key(|listed| listed.backup.time);
-    Ok(Listing { name: name.to_owned(), backups, existing: sources })
+    Ok(Listing { name: name.to_owned(), backups, reader, existing: sources })
 }
 
 /// Finds a ready node that has the backup store or, if none is named, any store.
@@ -270,7 +306,7 @@ fn node_with_store(
 }
 
 impl Listing {
-    fn find(&self, id_prefix: &str) -> Result<&ListedBackup, HttpError> {
+    pub(super) fn find(&self, id_prefix: &str) -> Result<&ListedBackup, HttpError> {
         let mut matching = self.backups.iter().filter(|listed| listed.backup.id.starts_with(id_prefix));
         let first = matching.next().ok_or_else(|| self.not_found())?;
         if matching.next().is_some() { Err(self.ambiguous()) } else { Ok(first) }
@@ -278,7 +314,7 @@ impl Listing {
 
     /// Volumes of one name may hold different data, such as the shards of a database. So time decides only among the
     /// backups of one volume. `meant` is the `source_id` of the existing volume that the request is about, if any.
-    fn newest(&self, meant: Option<&str>) -> Result<&ListedBackup, HttpError> {
+    pub(super) fn newest(&self, meant: Option<&str>) -> Result<&ListedBackup, HttpError> {
         if let Some(own) = self.backups.iter().rfind(|listed| Some(listed.backup.source_id.as_str()) == meant) {
             return Ok(own);
         }
@@ -294,7 +330,7 @@ impl Listing {
         Ok(newest)
     }
 
-    fn not_found(&self) -> HttpError {
+    pub(super) fn not_found(&self) -> HttpError {
         let name = &self.name;
         HttpError::not_found(format!("no such backup of {name:?}; see `meshctl volume backups {name}`"))
     }
@@ -307,12 +343,26 @@ impl Listing {
     }
 }
 
+/// The volume, if the caller may have its data.
+pub(super) fn find_one<'a>(
+    catalog: &'a Catalog,
+    options: &'a QueryOptions,
+    text: &str,
+    node: &str,
+) -> Result<Volume<'a>, HttpError> {
+    let volume = at_most_one(catalog, &matching(catalog, options, text, node)?, CHOOSE_NODE)?;
+    let volume = volume
+        .ok_or_else(|| HttpError::not_found(format!("no host volume {text:?} found; see `meshctl volume status`")))?;
+    require_data_access(options, volume)?;
+    Ok(volume)
+}
+
 fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
     items.next().filter(|_| items.next().is_none())
 }
 
 /// Checks the capability that all of these routes need, in one namespace.
-async fn current(state: &ServerState, options: &QueryOptions) -> Result<Catalog, HttpError> {
+pub(super) async fn current(state: &ServerState, options: &QueryOptions) -> Result<Catalog, HttpError> {
     if options.namespace() == ALL_NAMESPACES {
         return Err(HttpError::bad_request("backups belong to one namespace; name it"));
     }
@@ -336,11 +386,11 @@ fn require_data_access(options: &QueryOptions, volume: Volume<'_>) -> Result<(),
     }
 }
 
-fn source_id(volume: Volume<'_>) -> String {
+pub(super) fn source_id(volume: Volume<'_>) -> String {
     volume.record().map_or_else(|| volume.node_id().to_string(), |volume| volume.id.to_string())
 }
 
-fn started(
+pub(super) fn started(
     state: &ServerState,
     options: &QueryOptions,
     name: &str,
@@ -369,7 +419,10 @@ mod tests {
         };
         let backups = (0..).zip(sources).map(listed).collect();
         let existing = existing.iter().map(|source| (*source).to_owned()).collect();
-        Listing { name: "db".to_owned(), backups, existing }.newest(meant).ok().map(|chosen| chosen.backup.time)
+        Listing { name: "db".to_owned(), backups, reader: NodeId::from_random(1), existing }
+            .newest(meant)
+            .ok()
+            .map(|chosen| chosen.backup.time)
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! CSI volumes.
 
+pub(crate) mod backup_upkeep;
 pub(crate) mod backups;
 pub(crate) mod claims;
 pub(crate) mod host;

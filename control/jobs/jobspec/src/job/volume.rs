@@ -71,6 +71,7 @@ const BACKUP: BlockSchema = BlockSchema {
         "keep_monthly",
         "pause",
         "pause_timeout",
+        "verify_percent",
         "before",
         "after",
         "task",
@@ -211,6 +212,7 @@ impl Reader<'_, '_, '_> {
             after: self.texts(section.get("after")),
             task: self.text(section.get("task")).unwrap_or_default(),
             command_timeout: self.duration(section.get("command_timeout"), default.command_timeout),
+            verify_percent: self.number(section.get("verify_percent"), 0, 100, 0),
         }
     }
 

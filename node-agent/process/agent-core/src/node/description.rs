@@ -13,7 +13,7 @@ use model::job::DEFAULT_DISK_MB;
 use model::node::CNI_ATTRIBUTE_PREFIX;
 use model::node::dynamic_volume::plugin_attribute;
 use model::node::topology::TOPOLOGY_KEYS;
-use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, store_attribute};
+use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, VOLUME_DATA_VERSION, store_attribute};
 use model::{CsiPlugin, Inventory, Node, NodeId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -292,7 +292,7 @@ impl NodeDescription {
 fn set_volume_attributes(node: &mut Node, config: &AgentConfig) {
     node.attributes.retain(|key, _| !key.starts_with(&store_attribute("")));
     if config.mode.runs_tasks() {
-        node.attributes.insert(VOLUME_DATA_ATTRIBUTE.to_owned(), "1".to_owned());
+        node.attributes.insert(VOLUME_DATA_ATTRIBUTE.to_owned(), VOLUME_DATA_VERSION.to_string());
         let stores = config.node.backup_stores.iter();
         node.attributes.extend(stores.map(|(name, store)| (store_attribute(name), store.destination.to_string())));
     }

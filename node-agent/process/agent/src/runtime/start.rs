@@ -114,6 +114,7 @@ impl Agent {
             allocs: allocs.clone(),
             description: Arc::clone(&description),
             events: local.repairs.clone(),
+            node_state: local.store.clone(),
         };
         let volume_data = VolumeData::start(&config, volume_sources, &mut work);
         let registry = start_registry(&config, &local).await?;

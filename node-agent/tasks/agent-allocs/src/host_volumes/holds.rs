@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
-pub struct VolumeHolds(Arc<watch::Sender<State>>);
+pub struct VolumeHolds(Arc<watch::Sender<State>>, super::Pauses);
 
 #[derive(Default)]
 struct State {
@@ -19,6 +19,10 @@ struct State {
 }
 
 impl VolumeHolds {
+    pub fn pauses(&self) -> &super::Pauses {
+        &self.1
+    }
+
     /// `reason` continues the sentence "Waiting for volume NAME: ".
     pub fn hold(&self, name: &str, reason: &str) {
         self.0.send_modify(|state| drop(state.held.insert(name.to_owned(), reason.to_owned())));
@@ -74,6 +78,7 @@ impl VolumeHolds {
 
     /// To be called when an allocation is removed from the node.
     pub(crate) fn forget(&self, alloc: AllocId) {
+        self.1.forget(alloc);
         self.0.send_if_modified(|state| {
             state.admitted.remove(&alloc);
             false

@@ -10,6 +10,7 @@
 mod copies;
 mod holds;
 mod mkdir;
+mod pauses;
 mod plugin;
 mod registration;
 mod stored;
@@ -18,6 +19,7 @@ mod tests;
 
 pub use copies::Successor;
 pub use holds::VolumeHolds;
+pub use pauses::{Paused, Pauses};
 pub use stored::{StoredVolume, stored_volumes};
 
 use agent_core::config::AgentConfig;

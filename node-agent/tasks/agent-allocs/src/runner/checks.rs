@@ -57,6 +57,10 @@ impl Runner {
             return;
         }
         let CheckResult { id, mut outcome, .. } = result;
+        if outcome.health != Health::Passing && self.has_overlapped_pause(&id) {
+            tracing::debug!(check = id, "ignoring a check that failed while a backup had paused the allocation");
+            return;
+        }
         if outcome.health == Health::Critical
             && outcome.output.contains("Connection refused")
             && let Some(target) = self.checks.get(&id).and_then(|running| running.plan.target)
@@ -69,6 +73,12 @@ impl Runner {
             self.observe_now();
         }
         self.apply(Event::Checked { id, health: outcome.health, output: outcome.output }).await;
+    }
+
+    fn has_overlapped_pause(&self, id: &str) -> bool {
+        let Some(check) = self.checks.get(id).map(|running| &running.plan.check) else { return false };
+        let span = if check.kind == model::CheckKind::Ttl { check.interval } else { check.timeout };
+        self.context.volume_holds.pauses().was_paused_within(self.machine.alloc().id, span.saturating_mul(2))
     }
 
     fn listeners(&self, target: SocketAddr) -> Vec<SocketAddr> {

@@ -371,6 +371,7 @@ pub fn task_inputs(context: &AllocContext, alloc: &Allocation, task: &Task, netw
         task.identities.push(identity);
     }
     TaskInputs {
+        pauses: context.volume_holds.pauses().clone(),
         node: Node::clone(&context.node()),
         alloc: alloc.clone(),
         task,

@@ -118,7 +118,9 @@ impl Runner {
             let message = format!("Task being sent signal {signal}");
             self.apply(Event::Notice { task: task.clone(), kind: "Signaling", message }).await;
         }
+        let awake = self.context.volume_holds.pauses().keep_awake(self.machine.alloc().id);
         self.spawn(async move {
+            awake.resumed().await;
             let result = signal_all(targets, &signal).await;
             respond(reply, result);
         });

@@ -53,12 +53,17 @@ impl Runner {
         let record = self.outbox.history_writer(vec![task.to_owned()]);
 
         let _span = self.task_span(task).entered();
+        let awake = self.context.volume_holds.pauses().keep_awake(self.machine.alloc().id);
         let work = self.spawn(async move {
+            awake.resumed().await;
             let time_left = match command {
                 Some(command) => pre_stop::run(&handle, &command, timeout, record).await,
                 None => timeout,
             };
             request_kill(handle, signal, time_left).await;
+            // No backup may take a part of the time that the task has for stopping.
+            sleep(time_left).await;
+            drop(awake);
         });
         self.abort_when_task_ends(task, work);
         KillProgress::Requested

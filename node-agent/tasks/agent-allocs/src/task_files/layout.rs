@@ -104,7 +104,7 @@ pub struct TaskLayout {
 
 impl TaskLayout {
     pub fn new(inputs: &TaskInputs) -> Self {
-        let TaskInputs { node, alloc, task, root, address } = inputs;
+        let TaskInputs { node, alloc, task, root, address, .. } = inputs;
         let dirs = Directories::under(root, &task.name);
         let task_paths = match task.driver {
             TaskDriver::RawExec(_) => [dirs.alloc.clone(), dirs.local.clone(), dirs.secrets.clone()],

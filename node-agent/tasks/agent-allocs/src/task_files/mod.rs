@@ -54,6 +54,7 @@ pub struct TaskInputs {
     /// The allocation's directory.
     pub root: PathBuf,
     pub address: Option<IpAddr>,
+    pub pauses: crate::host_volumes::Pauses,
 }
 
 /// Why a task's files could not be prepared.

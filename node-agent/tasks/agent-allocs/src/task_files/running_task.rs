@@ -42,6 +42,8 @@ pub(super) enum Reload {
 
 pub(super) struct RunningTask {
     handle: TaskHandle,
+    alloc: model::AllocId,
+    pauses: crate::host_volumes::Pauses,
     cluster: Option<ServerClient>,
     first_session_wait: Duration,
     events: mpsc::UnboundedSender<WatchEvent>,
@@ -59,7 +61,16 @@ impl RunningTask {
     ) -> Self {
         let first_session_wait = if inputs.alloc.is_gated() { FIRST_SESSION_WAIT } else { Duration::ZERO };
         let cluster = sources.cluster.clone();
-        Self { handle, cluster, first_session_wait, events, unfinished: Mutex::default(), finished: Notify::new() }
+        Self {
+            handle,
+            alloc: inputs.alloc.id,
+            pauses: inputs.pauses.clone(),
+            cluster,
+            first_session_wait,
+            events,
+            unfinished: Mutex::default(),
+            finished: Notify::new(),
+        }
     }
 
     /// `expires_in` is the time for which the secret that the task now holds stays valid, if it expires. The restart
@@ -137,6 +148,8 @@ impl RunningTask {
     }
 
     async fn perform<T: Future<Output = ()>>(&self, reload: &Reload, emit: &impl Fn(EventMessage) -> T) {
+        let awake = self.pauses.keep_awake(self.alloc);
+        awake.resumed().await;
         match reload {
             Reload::Signal { signal, cause } => {
                 let message = match self.handle.signal(signal).await {

@@ -75,7 +75,7 @@ impl Harness {
         change(&mut task);
         let node = agent_core::fixtures::node();
         let root = self.dir.path().join("alloc-7");
-        TaskInputs { node, alloc, task, root, address: None }
+        TaskInputs { node, alloc, task, root, address: None, pauses: Default::default() }
     }
 
     async fn prepare(&self, inputs: &TaskInputs) -> Result<BTreeMap<String, String>, PrepareFailure> {

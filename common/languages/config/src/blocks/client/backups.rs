@@ -75,6 +75,7 @@ pub(super) fn backup_policy(volume: &mut Section, reader: &mut Reader<'_>) -> Op
         after: reader.strings(&mut section, "after").unwrap_or_default(),
         task: reader.text(&mut section, "task").unwrap_or_default(),
         command_timeout: reader.duration(&mut section, "command_timeout").unwrap_or(default.command_timeout),
+        verify_percent: reader.number(&mut section, "verify_percent", 0, 100).unwrap_or(0),
     };
     reader.finish(section, &[]);
     if let Err(reason) = policy.validate() {

@@ -191,6 +191,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         extension("client.host_volume.NAME.backup.keep_monthly", "number", "", "The same for months."),
         extension("client.host_volume.NAME.backup.pause", "bool", "`false`", "Freeze the volume's writers for a last pass."),
         extension("client.host_volume.NAME.backup.pause_timeout", "duration", "`\"30s\"`", "The longest pause."),
+        extension("client.host_volume.NAME.backup.verify_percent", "number", "`0`", "The share of the stored data that is read back after each backup."),
         extension("client.host_volume.NAME.backup.before", "list of strings", "",
             "A command to run in each writer before the backup."),
         extension("client.host_volume.NAME.backup.after", "list of strings", "",
