@@ -63,6 +63,9 @@ pub fn put(endpoint: &Endpoint, verb: &str, mut request: HostVolumeRequest, opti
             describe(&wait_until_ready(endpoint, &id)?, volume_status::fetch(endpoint, Some(&id), None).first())
         );
     }
+    if let Some(warning) = reply.warnings.filter(|text| !text.is_empty()) {
+        eprintln!("Warning: {warning}");
+    }
     Ok(())
 }
 

@@ -17,4 +17,5 @@ mod placement;
 pub mod scaling;
 pub mod volume;
 mod volume_data;
+mod volume_recovery;
 mod volume_status;

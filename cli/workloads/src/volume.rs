@@ -84,7 +84,9 @@ pub enum Command {
     Verify(volume_data::VerifyOptions),
     /// Restore a backup into a new or an existing host volume
     Restore(RestoreOptions),
-    /// Move a dynamic host volume to another node, with the allocations that use it
+    /// Give up a host volume whose node is lost, and go on from its backup on another node
+    Recover(crate::volume_recovery::Options),
+    /// Move a dynamic host volume to another node, with the allocations that use it and their other volumes
     Move(MoveOptions),
     /// List and release the ties between instances and their sticky host volumes
     #[command(subcommand)]
@@ -179,6 +181,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Backups(options) => volume_data::backups(endpoint, &options)?,
         Command::Verify(options) => volume_data::verify(endpoint, options)?,
         Command::Restore(options) => volume_data::restore(endpoint, options)?,
+        Command::Recover(options) => crate::volume_recovery::run(endpoint, options)?,
         Command::Move(options) => volume_data::move_volume(endpoint, options)?,
         Command::Claim(command) => volume_data::claim(endpoint, command)?,
         Command::Status(options) => match &options.id {

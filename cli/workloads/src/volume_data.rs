@@ -276,16 +276,7 @@ pub fn move_volume(endpoint: &Endpoint, options: MoveOptions) -> Result<()> {
         return Ok(());
     }
 
-    let mut shown = (None, Instant::now());
-    let ended = poll(endpoint, &with_query(PATH, [("volume", Some(volume.id.as_str()))]), |mut volumes| {
-        let now = volumes.pop().context("the volume was deleted")?;
-        let Some(text) = describe_move(&now) else { return Ok(Some(now)) };
-        if shown.0 != now.current_move || shown.1.elapsed() > PROGRESS_INTERVAL {
-            println!("    {}: {text}", timestamp());
-            shown = (now.current_move, Instant::now());
-        }
-        Ok(None)
-    })?;
+    let ended = follow_move(endpoint, &volume.id)?;
     match (ended.node_id == volume.node_id, options.cancel) {
         (true, true) => println!("==> Volume {} stays on node {}", ended.name, ended.node_name),
         (true, false) => {
@@ -298,6 +289,20 @@ pub fn move_volume(endpoint: &Endpoint, options: MoveOptions) -> Result<()> {
         println!("    The old copy stays in {} on {} until {}", copy.host_path, copy.node_name, time(copy.remove_at));
     }
     Ok(())
+}
+
+/// Returns the volume once it has no move.
+pub(crate) fn follow_move(endpoint: &Endpoint, id: &str) -> Result<nomad_api::VolumeStatus> {
+    let mut shown = (None, Instant::now());
+    poll(endpoint, &with_query(PATH, [("volume", Some(id))]), |mut volumes| {
+        let now = volumes.pop().context("the volume was deleted")?;
+        let Some(text) = describe_move(&now) else { return Ok(Some(now)) };
+        if shown.0 != now.current_move || shown.1.elapsed() > PROGRESS_INTERVAL {
+            println!("    {}: {text}", timestamp());
+            shown = (now.current_move, Instant::now());
+        }
+        Ok(None)
+    })
 }
 
 pub fn claim(endpoint: &Endpoint, command: ClaimCommand) -> Result<()> {

@@ -108,7 +108,11 @@ pub fn fields(volume: &VolumeStatus) -> Vec<(&'static str, String)> {
     lines.extend(describe_move(volume).map(|text| ("Move", text)));
     lines.push(("Move Failed", volume.move_failure.clone()));
     for copy in &volume.old_copies {
-        let until = if copy.remove_at == 0 { "the move is complete".to_owned() } else { time(copy.remove_at) };
+        let until = match copy.remove_at {
+            _ if copy.is_kept => "the volume is deleted".to_owned(),
+            0 => "the move is complete".to_owned(),
+            at => time(at),
+        };
         lines.push(("Old Copy", format!("{} on {}, kept until {until}", copy.host_path, copy.node_name)));
     }
     lines.push(("Drain", volume.drain_wait.clone()));

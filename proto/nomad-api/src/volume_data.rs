@@ -171,6 +171,8 @@ api_struct! {
         host_path: String,
         /// 0 until the new copy is in service.
         remove_at: u64,
+        /// It may have data that the volume lacks, so it stays until that is deleted.
+        is_kept: bool,
     }
 }
 
@@ -237,6 +239,33 @@ api_struct! {
 api_struct! {
     /// Without `Node`, the servers choose one. Without `Rate`, the volume's own applies.
     VolumeMoveRequest { node: String, rate: Option<u64> }
+}
+
+api_struct! {
+    VolumeRecoverRequest {
+        /// The new node. Without it, the servers choose one.
+        node: String,
+        /// IDs or prefixes of backups. A volume for which none is named gets its newest good one.
+        backups: Vec<String>,
+        /// Another volume, whose backups this one is recovered from.
+        from: String,
+        dry_run: bool,
+    }
+}
+
+api_struct! {
+    VolumeRecovery {
+        node_name: String,
+        /// Empty if the recovery has begun earlier.
+        volumes: Vec<RecoveredVolume>,
+        /// The services that need the volumes.
+        jobs: Vec<String>,
+    }
+}
+
+api_struct! {
+    /// `Skipped` counts the broken backups that may be newer.
+    RecoveredVolume { name: String, backup: VolumeBackup, skipped: u64 }
 }
 
 impl Consistency {

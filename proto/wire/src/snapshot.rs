@@ -134,6 +134,7 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         imports: image.imports.to_pb(),
         revoked_regions: image.revoked_regions.clone(),
         port_owners: image.port_owners.clone(),
+        deleted_host_volumes: image.deleted_host_volumes.iter().map(|id| crate::convert::to_uuid(id.0)).collect(),
         route_claims: all(&image.route_claims),
         queries: all(&image.queries),
         user_events: all(&image.user_events),
@@ -268,6 +269,11 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             imports: optional(self.imports, "imports")?.unwrap_or_default(),
             revoked_regions: self.revoked_regions,
             port_owners: self.port_owners,
+            deleted_host_volumes: self
+                .deleted_host_volumes
+                .iter()
+                .map(|id| crate::convert::uuid(id, "deleted_host_volumes"))
+                .collect::<std::result::Result<_, _>>()?,
             route_claims: list(self.route_claims, "route_claims")?,
             queries: shared_list(self.queries, "queries")?,
             user_events: shared_list(self.user_events, "user_events")?,

@@ -64,5 +64,7 @@ pub use store::user_event::UserEvent;
 pub use store::{KvChange, KvEntry, TxnOp, TxnResult, Variable, VariableChange};
 pub use volume::csi::{Attachment, CsiVolume, VolumeChange, VolumeSpec};
 pub use volume::host::{DynamicVolume, HostVolumeChange, HostVolumeRequest, HostVolumeSpec, HostVolumeState};
-pub use volume::relocation::{MoveFailure, MovePolicy, MoveStage, MoveStep, OldCopy, Relocation, VolumeMove};
+pub use volume::relocation::{
+    BackupRef, MoveFailure, MoveMember, MovePolicy, MoveStage, MoveStep, OldCopy, Relocation, VolumeMove,
+};
 pub use volume::sticky_claim::{ClaimedNode, StickyClaim};

@@ -51,7 +51,8 @@ pub fn job_health(catalog: &Catalog, job: &Job, recent: &RecentRequests, now: Ti
     }
     let mut survey = survey(catalog, job, catalog.allocs().of_job(&job.id).map(AsRef::as_ref), now);
     let desired = desired(catalog, job, &survey);
-    survey.causes.extend(placement_causes(catalog, job));
+    let lost_volumes = crate::volumes::lost_volumes(catalog, job);
+    survey.causes.extend(if lost_volumes.is_empty() { placement_causes(catalog, job) } else { lost_volumes });
     survey.causes.extend(preparation_causes(catalog, job));
     survey.causes.extend(gate_causes(catalog, job, now));
     survey.causes.extend(request_causes(catalog, job, recent));

@@ -17,6 +17,40 @@ pub(crate) fn awaited_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<
     empty.filter_map(|slot| moving(catalog, job, group, slot).or_else(|| claimed(catalog, job, group, slot))).collect()
 }
 
+/// The job's volumes whose node is gone, with the command that brings each back.
+pub(crate) fn lost_volumes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
+    if job.groups.iter().all(|group| group.volumes.is_empty()) {
+        return Vec::new();
+    }
+    let mut causes = Vec::new();
+    let lost = catalog.volumes().host_volumes().filter(|volume| is_recoverable(catalog, volume));
+    for volume in lost.filter(|volume| !catalog.slots_needing(job, volume).is_empty()).take(SLOTS_MAX) {
+        let name = &volume.spec.name;
+        let message = match catalog.nodes().get(volume.node_id) {
+            _ if volume.recovery().is_some() => format!("volume `{name}` is being recovered from a backup"),
+            None => format!("the node of volume `{name}` has left the cluster"),
+            Some(node) if node.status.is_reachable() => {
+                format!("volume `{name}` is on node `{}`, which no longer has it", node.name)
+            }
+            Some(node) => format!("volume `{name}` is on node `{}`, which is {}", node.name, node.status.as_str()),
+        };
+        let has_namesake =
+            catalog.volumes().host_volumes().any(|other| other.id != volume.id && other.spec.name == *name);
+        let mut arguments = if has_namesake || name.contains('[') { volume.id.short() } else { name.clone() };
+        if volume.namespace != model::namespace::DEFAULT {
+            arguments = format!("-namespace {} {arguments}", volume.namespace);
+        }
+        let hint =
+            format!("if it is gone for good, go on from its newest backup with `meshctl volume recover {arguments}`");
+        causes.push(Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message).with_hint(hint) });
+    }
+    causes
+}
+
+fn is_recoverable(catalog: &Catalog, volume: &cluster_state::DynamicVolume) -> bool {
+    volume.spec.plugin == model::node::dynamic_volume::MKDIR_PLUGIN && catalog.is_volume_lost(volume)
+}
+
 /// Why a node that is not schedulable is not.
 pub(crate) fn unusable_state(node: &Node) -> String {
     match node.status {
@@ -50,8 +84,14 @@ fn claimed(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option
     claims.into_iter().find_map(|claim| {
         let StickyClaim { volume, node_name, id, .. } = claim;
         let message = format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim)?);
+        let has_it = catalog.nodes().get(claim.node_id).is_some_and(|node| node.status.is_reachable());
+        let command = if has_it && claim.volume_id.is_some_and(|id| catalog.volumes().host_volume(id).is_some()) {
+            "move"
+        } else {
+            "restore"
+        };
         let hint = format!(
-            "see `meshctl node status {node_name}`, and `meshctl volume move`; to start on another volume of this \
+            "see `meshctl node status {node_name}`, and `meshctl volume {command}`; to start on another volume of this \
              name, run `meshctl volume claim delete {:.8}`",
             id.to_string()
         );

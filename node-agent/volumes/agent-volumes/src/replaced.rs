@@ -74,6 +74,7 @@ impl VolumeData {
             node_name: self.description.node().name.clone(),
             host_path: one.old_data().display().to_string(),
             remove_at: one.remove_at,
+            is_kept: false,
         })
         .collect()
     }

@@ -1507,6 +1507,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             links: (0..numbers.2 % 3).map(link).collect(),
             audit_checkpoints: (0..numbers.2 % 3).map(audit_checkpoint).collect(),
             port_owners: [(":80/tcp".to_owned(), "shop".to_owned())].into(),
+            deleted_host_volumes: vec![model::HostVolumeId::from_random(7)],
             route_claims: (0..numbers.0 % 3)
                 .map(|number| {
                     let holder = cluster_state::RouteHolder {
@@ -2217,6 +2218,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         links: Vec::new(),
         revoked_regions: Vec::new(),
         port_owners: BTreeMap::new(),
+        deleted_host_volumes: Vec::new(),
         route_claims: Vec::new(),
         queries: Vec::new(),
         user_events: Vec::new(),
@@ -2536,6 +2538,11 @@ fn backup_policy() -> model::BackupPolicy {
     }
 }
 
+fn backup_ref(number: u128) -> Option<cluster_state::BackupRef> {
+    let [store, repository, id] = ["remote", "static/db/1", "5f"].map(str::to_owned);
+    number.is_multiple_of(2).then_some(cluster_state::BackupRef { store, repository, id })
+}
+
 fn relocation(number: u128) -> cluster_state::Relocation {
     use cluster_state::{MoveFailure, MoveStage, OldCopy, Relocation, VolumeMove};
     let to = model::NodeId::from_random(2);
@@ -2543,7 +2550,15 @@ fn relocation(number: u128) -> cluster_state::Relocation {
     let cancel_reason = (number % 7 == 1).then(|| "canceled".to_owned());
     Relocation {
         generation: 8,
-        current: Some(VolumeMove { generation: 9, to, stage, rate: 10, is_for_drain: true, cancel_reason }),
+        current: Some(VolumeMove {
+            generation: 9,
+            to,
+            stage,
+            rate: 10,
+            is_for_drain: true,
+            cancel_reason,
+            backup: backup_ref(number),
+        }),
         failure: Some(MoveFailure { to, at: Timestamp(11), reason: "disk full".to_owned() }),
         old_copies: vec![OldCopy { node_id: to, generation: 3, path: "/srv/old".to_owned(), remove_at: Timestamp(12) }],
     }
@@ -2577,7 +2592,12 @@ fn volume_data_command(number: u128, evals: Vec<Evaluation>) -> Command {
     use cluster_state::MoveStep;
     let generation = number as u64;
     let to = model::NodeId::from_random(2);
-    let step = match number % 9 {
+    let step = match number % 11 {
+        9 => {
+            let member =
+                cluster_state::MoveMember { id: model::HostVolumeId::from_random(3), backup: backup_ref(number) };
+            MoveStep::BeginTogether { to, rate: 1, is_for_drain: true, members: vec![member] }
+        }
         0 => MoveStep::Begin { to, rate: 1, is_for_drain: true },
         1 => MoveStep::StopUsers { generation },
         2 => MoveStep::Cancel { generation, reason: "canceled".to_owned() },

@@ -64,6 +64,7 @@ impl Command {
             Command::RegisterNode(node) if !node.inventory.dynamic_volumes.is_empty() => features::DYNAMIC_HOST_VOLUMES,
             Command::ChangeHostVolume(HostVolumeChange::Add(volume)) => volume.spec.feature_level(),
             Command::ChangeHostVolume(HostVolumeChange::Update { spec, .. }) => spec.feature_level(),
+            Command::MoveVolume { step: crate::MoveStep::BeginTogether { .. }, .. } => features::VOLUME_RECOVERY,
             Command::MoveVolume { .. } | Command::ReleaseStickyClaim { .. } | Command::RecordBackupProblem { .. } => {
                 features::VOLUME_DATA
             }

@@ -160,6 +160,11 @@ impl DynamicVolume {
         self.relocation.current.as_ref().is_some_and(|current| current.stage == MoveStage::Stopping)
     }
 
+    /// The backup from which another node is recovering the volume.
+    pub fn recovery(&self) -> Option<&crate::BackupRef> {
+        self.relocation.current.as_ref()?.backup.as_ref()
+    }
+
     /// The node that is getting a copy.
     pub fn incoming_node(&self) -> Option<NodeId> {
         self.relocation.current.as_ref().map(|current| current.to).filter(|to| *to != self.node_id)

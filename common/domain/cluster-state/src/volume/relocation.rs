@@ -1,7 +1,7 @@
 //! Moves of dynamic host volumes between nodes. `docs/design/volumes.md` explains why exactly one copy is the volume.
 
 use model::validation::invalid;
-use model::{NodeId, Timestamp, ValidationError};
+use model::{HostVolumeId, NodeId, Timestamp, ValidationError};
 use std::time::Duration;
 
 /// The `move` block of a volume.
@@ -27,7 +27,7 @@ pub struct Relocation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeMove {
     /// The generation of the new copy. It is the time at which the move began, so it is not used twice even if the servers
-    /// return to an earlier state.
+    /// return to an earlier state. Volumes that move together share it.
     pub generation: u64,
     pub to: NodeId,
     pub stage: MoveStage,
@@ -36,6 +36,22 @@ pub struct VolumeMove {
     pub is_for_drain: bool,
     /// Why the move is to be given up, once the old node has confirmed that it still has the volume.
     pub cancel_reason: Option<String>,
+    /// A recovery is a move that takes the data from a backup, and does without the old node.
+    pub backup: Option<BackupRef>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupRef {
+    pub store: String,
+    pub repository: String,
+    pub id: String,
+}
+
+/// One of the volumes that move together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MoveMember {
+    pub id: HostVolumeId,
+    pub backup: Option<BackupRef>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,13 +82,19 @@ pub struct OldCopy {
     pub remove_at: Timestamp,
 }
 
-/// All but the first name the generation of their move, and are refused for any other.
+/// All but the first two name the generation of their move, and are refused for any other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MoveStep {
     Begin {
         to: NodeId,
         rate: u64,
         is_for_drain: bool,
+    },
+    BeginTogether {
+        to: NodeId,
+        rate: u64,
+        is_for_drain: bool,
+        members: Vec<MoveMember>,
     },
     StopUsers {
         generation: u64,
@@ -117,6 +139,11 @@ impl MovePolicy {
         }
         Ok(())
     }
+}
+
+impl OldCopy {
+    /// The `remove_at` of a copy that a recovery has given up. It may have newer data than the backup.
+    pub const KEPT: Timestamp = Timestamp(i64::MAX as u64);
 }
 
 impl MoveStage {

@@ -175,6 +175,8 @@ pub static SECTIONS: &[Section] = sections! {
         DELETE "/v1/volume/host/{id}/delete" => volumes::host::delete, Namespace(DeleteHostVolume), "The same.";
         WRITE "/v1/volume/host/{id}/move" => volumes::moves::begin, Namespace(CreateHostVolume),
             "Begins to move a host volume to `Node`; also needs `host-volume-delete`.";
+        WRITE "/v1/volume/host/{id}/recover" => volumes::recovery::begin, Namespace(BackUpHostVolume),
+            "Begins to [recover a lost volume](volumes.md#recovery), unless `DryRun` is set; also needs what a move needs.";
         DELETE "/v1/volume/host/{id}/move" => volumes::moves::cancel, Namespace(CreateHostVolume),
             "Cancels its move; also needs `host-volume-delete`.";
         GET "/v1/volumes/status" => volumes::status::list, Namespace(ReadHostVolume),

@@ -125,7 +125,7 @@ async fn restore_existing(
     }
     check_node(&state.snapshot(), volume.node_id()).map_err(|error| {
         HttpError::bad_request(format!(
-            "cannot restore into volume {:?}: {}; choose another node with -node",
+            "cannot restore into volume {:?}: {}; if that is gone for good, use `meshctl volume recover`, or choose another node with -node",
             volume.name(),
             error.text()
         ))

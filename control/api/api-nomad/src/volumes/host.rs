@@ -112,7 +112,26 @@ async fn put(state: Arc<ServerState>, options: QueryOptions, body: RequestBody, 
 
     let catalog = state.snapshot();
     let stored = catalog.volumes().host_volume(volume.id).ok_or_else(not_found)?;
-    Ok(json_response(&state, &options, index, &HostVolumeMessage::from(HostVolume::from(&**stored))))
+    let mut reply = HostVolumeMessage::from(HostVolume::from(&**stored));
+    if is_new && operation == Operation::Create {
+        reply.warnings = namesake_warning(&catalog, stored).or(reply.warnings);
+    }
+    Ok(json_response(&state, &options, index, &reply))
+}
+
+/// As in Nomad, a file without an ID makes another volume each time.
+fn namesake_warning(catalog: &Catalog, new: &DynamicVolume) -> Option<String> {
+    let mut others =
+        catalog.volumes().host_volumes().filter(|other| other.id != new.id && other.namespace == new.namespace);
+    let other = others.find(|other| other.spec.name == new.spec.name)?;
+    Some(format!(
+        "node {:?} already has a volume named {:?}, and this is another, empty one on which its jobs may start. If you meant to \
+         update that volume, run `meshctl volume delete -type host {}`, and submit the file with `-id {}`",
+        super::status::node_name(catalog, other.node_id),
+        new.spec.name,
+        new.id.short(),
+        other.id.short()
+    ))
 }
 
 async fn delete_volume(state: Arc<ServerState>, id: String, options: QueryOptions) -> ApiResult {
@@ -196,6 +215,19 @@ pub(super) fn volume_for_restore(
     let own_constraints = spec.constraints.len();
     let attribute = format!("${{attr.{}}}", store_attribute(store));
     spec.constraints.push(Constraint { attribute, operator: Operator::IsSet, value: String::new() });
+
+    // A node on which the jobs that wait for this name can run comes first.
+    let mut nodes: Vec<_> = catalog
+        .nodes()
+        .iter()
+        .filter(|node| node.is_schedulable() && unsuitable(catalog, node, &spec).is_none())
+        .collect();
+    nodes.sort_by_key(|node| node.inventory.dynamic_volumes.len());
+    let suits_jobs = |node: &NodeId| {
+        let draft = DynamicVolume::new(HostVolumeId::from_random(0), namespace.to_owned(), *node, spec.clone());
+        server::volume_moves::suits_dependents(catalog, &draft)
+    };
+    let node_id = node_id.or_else(|| nodes.iter().map(|node| node.id).find(suits_jobs));
     let request = HostVolumeRequest { node_id, spec, ..HostVolumeRequest::default() };
     let mut volume = new_volume(catalog, namespace.to_owned(), request, Operation::Create)?;
     volume.spec.constraints.truncate(own_constraints);
@@ -309,6 +341,9 @@ fn unsuitable(catalog: &Catalog, node: &Node, spec: &HostVolumeSpec) -> Option<S
 }
 
 fn missing_store(node: &Node, spec: &HostVolumeSpec) -> Option<String> {
+    if spec.backup.as_ref()?.verify_percent > 0 && !node.can_recover_volumes() {
+        return Some("the agent is too old for `verify_percent`; upgrade it".to_owned());
+    }
     let store = &spec.backup.as_ref()?.store;
     let is_missing = !node.attributes.contains_key(&store_attribute(store));
     is_missing.then(|| format!("backup store {store:?} is missing; add `backup_store` to the node's configuration"))

@@ -6,6 +6,7 @@ pub(crate) mod claims;
 pub(crate) mod host;
 pub(crate) mod moves;
 pub(crate) mod plugins;
+pub(crate) mod recovery;
 pub(crate) mod status;
 
 use crate::errors::{invalid, prefixed, rejected};

@@ -13,7 +13,7 @@ use cluster_state::{Command, DynamicVolume, MovePolicy, MoveStage, MoveStep};
 use http_util::read_body;
 use nomad_api::{VolumeMoveRequest, VolumeMoveStatus};
 use serde_json::json;
-use server::volume_moves::{check_target, choose_target};
+use server::volume_moves::{check_target, choose_target, first_step};
 
 pub(crate) async fn begin(
     State(state): AppState,
@@ -28,6 +28,9 @@ pub(crate) async fn begin(
     let refuse =
         |reason: String| HttpError::bad_request(format!("cannot move volume {:?}: {reason}", volume.spec.name));
 
+    if catalog.is_volume_lost(volume) {
+        return Err(refuse("it is unavailable; if its node is gone for good, use `meshctl volume recover`".to_owned()));
+    }
     let rate = request.rate.unwrap_or(volume.spec.moves.rate);
     MovePolicy { rate, ..volume.spec.moves }.validate().map_err(|reason| refuse(reason.to_string()))?;
     let to = if request.node.is_empty() {
@@ -37,7 +40,7 @@ pub(crate) async fn begin(
     };
     check_target(&catalog, volume, to).map_err(refuse)?;
 
-    let step = MoveStep::Begin { to, rate, is_for_drain: false };
+    let step = first_step(&catalog, volume, to, rate, false);
     let index = state.propose(Command::MoveVolume { id: volume.id, step, evals: Vec::new() }).await?.index;
     let status = VolumeMoveStatus {
         to_node_id: to.to_string(),
@@ -68,7 +71,11 @@ pub(crate) async fn cancel(State(state): AppState, Path(id): Path<String>, optio
 }
 
 /// A move creates a volume's directory on one node, and deletes it on another.
-fn find_movable<'a>(catalog: &'a Catalog, options: &QueryOptions, id: &str) -> Result<&'a DynamicVolume, HttpError> {
+pub(super) fn find_movable<'a>(
+    catalog: &'a Catalog,
+    options: &QueryOptions,
+    id: &str,
+) -> Result<&'a DynamicVolume, HttpError> {
     let volume = find_volume(catalog, options, id, Capability::CreateHostVolume)?;
     options
         .require(Permission::Namespace { namespace: &volume.namespace, capability: Capability::DeleteHostVolume })?;

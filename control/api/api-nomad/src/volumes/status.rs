@@ -228,6 +228,7 @@ fn status_of(catalog: &Catalog, volume: Volume<'_>) -> VolumeStatus {
         node_name: node_name(catalog, copy.node_id),
         host_path: copy.path.clone(),
         remove_at: copy.remove_at.0,
+        is_kept: copy.remove_at == cluster_state::OldCopy::KEPT,
     });
     VolumeStatus {
         id: volume.id.to_string(),
@@ -237,7 +238,7 @@ fn status_of(catalog: &Catalog, volume: Volume<'_>) -> VolumeStatus {
         current_move: relocation.current.as_ref().map(|current| VolumeMoveStatus {
             to_node_id: current.to.to_string(),
             to_node_name: node_name(catalog, current.to),
-            stage: current.stage.as_str().to_owned(),
+            stage: if current.backup.is_some() { "recovering" } else { current.stage.as_str() }.to_owned(),
             cancel_reason: current.cancel_reason.clone().unwrap_or_default(),
         }),
         move_failure: relocation.failure.as_ref().map(|failure| failure.reason.clone()).unwrap_or_default(),

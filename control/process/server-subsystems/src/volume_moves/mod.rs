@@ -6,7 +6,7 @@ mod mover;
 mod targets;
 
 pub use drains::{has_volumes_to_move, why_drain_waits};
-pub use targets::{check_target, choose_target};
+pub use targets::{check_target, choose_target, first_step, suits_dependents};
 
 use crate::nodes::tunnels::Tunnels;
 use catalog::Catalog;
@@ -48,6 +48,12 @@ enum Work {
         node: NodeId,
         generation: u64,
     },
+    /// The node offers a copy that is not the volume any more.
+    Retire {
+        node: NodeId,
+        to: NodeId,
+        generation: u64,
+    },
 }
 
 impl VolumeMoves {
@@ -73,14 +79,16 @@ impl VolumeMoves {
 
             let catalog = moves.replica.snapshot();
             let now = clock::now();
+            let mut due = stale_copies(&catalog);
             for volume in catalog.volumes().host_volumes().filter(|_| catalog.feature_level() >= features::VOLUME_DATA)
             {
-                for work in due_work(&catalog, volume, now) {
-                    not_before.entry((volume.id, work)).or_insert_with(|| {
-                        tasks.spawn(Arc::clone(&moves).perform(Arc::clone(volume), work));
-                        None
-                    });
-                }
+                due.extend(due_work(&catalog, volume, now).into_iter().map(|work| (volume.id, work)));
+            }
+            for (id, work) in due {
+                not_before.entry((id, work)).or_insert_with(|| {
+                    tasks.spawn(Arc::clone(&moves).perform(id, work));
+                    None
+                });
             }
             tokio::time::sleep(TICK).await;
         }
@@ -92,29 +100,31 @@ impl VolumeMoves {
         tunnels.call::<MoveReport>(node, volume_calls::PATH, &call, DISCARD_TIMEOUT).await.map(drop)
     }
 
-    async fn perform(self: Arc<Self>, volume: Arc<DynamicVolume>, work: Work) -> (HostVolumeId, Work) {
-        let result = match work {
-            Work::Move => {
-                Mover::new(&self, volume.id).run().await;
+    async fn perform(self: Arc<Self>, id: HostVolumeId, work: Work) -> (HostVolumeId, Work) {
+        let volume = self.replica.snapshot().volumes().host_volume(id).cloned();
+        let result = match (work, &volume) {
+            (Work::Retire { node, to, generation }, _) => {
+                self.call(node, id, generation, MoveCall::Retire { to: to.to_string() }).await.map(drop)
+            }
+            (_, None) => Ok(()),
+            (Work::Move, _) => {
+                Mover::new(&self, id).run().await;
                 Ok(())
             }
-            Work::BeginForDrain => self.begin_for_drain(&volume).await,
-            Work::Locate => self.locate(&volume).await,
-            Work::Discard { node, generation } => match Self::discard(&self.tunnels, volume.id, node, generation).await
-            {
-                Ok(()) => self.propose(&volume, MoveStep::ForgetCopy { generation }).await,
-                failed => failed,
-            },
+            (Work::BeginForDrain, Some(volume)) => self.begin_for_drain(volume).await,
+            (Work::Locate, Some(volume)) => self.locate(volume).await,
+            (Work::Discard { node, generation }, Some(volume)) => {
+                match Self::discard(&self.tunnels, id, node, generation).await {
+                    Ok(()) => self.propose(volume, MoveStep::ForgetCopy { generation }).await,
+                    failed => failed,
+                }
+            }
         };
         if let Err(error) = result {
-            tracing::info!(
-                volume = volume.spec.name,
-                ?work,
-                error = error.text(),
-                "failed to tend a host volume; will retry"
-            );
+            let volume = volume.map_or_else(|| id.short(), |volume| volume.spec.name.clone());
+            tracing::info!(volume, ?work, error = error.text(), "failed to tend a host volume; will retry");
         }
-        (volume.id, work)
+        (id, work)
     }
 
     async fn begin_for_drain(&self, volume: &DynamicVolume) -> Result<(), HttpError> {
@@ -125,7 +135,7 @@ impl VolumeMoves {
             return Ok(());
         }
         let to = choose_target(&catalog, volume).map_err(HttpError::bad_request)?;
-        self.propose(volume, MoveStep::Begin { to, rate: volume.spec.moves.rate, is_for_drain: true }).await
+        self.propose(volume, first_step(&catalog, volume, to, volume.spec.moves.rate, true)).await
     }
 
     async fn locate(&self, volume: &DynamicVolume) -> Result<(), HttpError> {
@@ -160,6 +170,24 @@ impl VolumeMoves {
     }
 }
 
+/// A node has one if its disk was reverted, or if the volume was recovered or deleted in its absence.
+fn stale_copies(catalog: &Catalog) -> Vec<(HostVolumeId, Work)> {
+    let mut due = Vec::new();
+    for node in catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready) {
+        for offer in node.inventory.dynamic_volumes.values().filter(|_| node.can_recover_volumes()) {
+            let (to, generation) = match catalog.volumes().host_volume(offer.id) {
+                Some(volume) if volume.node_id != node.id && offer.generation < volume.relocation.generation => {
+                    (volume.node_id, volume.relocation.generation)
+                }
+                None if catalog.volumes().was_deleted(offer.id) => (node.id, offer.generation),
+                _ => continue,
+            };
+            due.push((offer.id, Work::Retire { node: node.id, to, generation }));
+        }
+    }
+    due
+}
+
 fn due_work(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) -> Vec<Work> {
     let can_be_asked = |id| {
         let node = catalog.nodes().get(id);
@@ -174,8 +202,9 @@ fn due_work(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) -> Vec<Wo
         work.push(Work::BeginForDrain);
     }
 
-    // While the volume itself cannot be used, an old copy may be all that is left of it.
-    for copy in volume.relocation.old_copies.iter().filter(|_| volume.state == HostVolumeState::Ready) {
+    // While the volume itself cannot be used, an old copy may be all that is left of it. A partial one has no path.
+    let is_spare = |copy: &&cluster_state::OldCopy| volume.state == HostVolumeState::Ready || copy.path.is_empty();
+    for copy in volume.relocation.old_copies.iter().filter(is_spare) {
         if copy.remove_at != Timestamp::NEVER && copy.remove_at <= now && can_be_asked(copy.node_id) {
             work.push(Work::Discard { node: copy.node_id, generation: copy.generation });
         }

@@ -3,11 +3,14 @@
 
 use super::{VolumeMoves, targets};
 use axum::http::StatusCode;
-use cluster_state::{DynamicVolume, MoveStage, MoveStep, VolumeMove};
+use catalog::Catalog;
+use cluster_state::{Command, DynamicVolume, MoveStage, MoveStep, VolumeMove};
 use http_util::HttpError;
-use model::{HostVolumeId, NodeId};
+use model::alloc::preparation::PreparationState;
+use model::{AllocId, HostVolumeId, NodeId};
 use nomad_api::volume_calls::{MoveCall, MoveState};
 use server_core::clock;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -34,11 +37,13 @@ pub(super) struct Mover<'a> {
     id: HostVolumeId,
     attempts: u32,
     failing_since: Option<Instant>,
+    /// The users whose replacement this move has asked for. An earlier failure does not count against it.
+    asked: BTreeSet<AllocId>,
 }
 
 impl<'a> Mover<'a> {
     pub fn new(moves: &'a VolumeMoves, id: HostVolumeId) -> Self {
-        Self { moves, id, attempts: 0, failing_since: None }
+        Self { moves, id, attempts: 0, failing_since: None, asked: BTreeSet::new() }
     }
 
     /// Returns when the volume has no move any more, or another one.
@@ -71,6 +76,12 @@ impl<'a> Mover<'a> {
             self.moves.propose(volume, MoveStep::Complete { generation, path }).await?;
             tracing::info!(volume = volume.spec.name, node = %current.to, "moved a host volume");
             return Ok(true);
+        }
+
+        if current.backup.is_some() {
+            let Some(step) = self.recover(volume, current).await? else { return Ok(false) };
+            tracing::info!(volume = volume.spec.name, ?step, "advancing the recovery of a host volume");
+            return self.moves.propose(volume, step).await.map(|()| true);
         }
 
         // Until the switch, the state of the old node decides the next step.
@@ -106,6 +117,32 @@ impl<'a> Mover<'a> {
         self.moves.propose(volume, step).await.map(|()| true)
     }
 
+    /// The old copy is given up only when the new node has all of the volumes.
+    async fn recover(&self, volume: &DynamicVolume, current: &VolumeMove) -> Result<Option<MoveStep>, HttpError> {
+        let VolumeMove { generation, to, .. } = *current;
+        if current.cancel_reason.is_some() {
+            return Ok(Some(MoveStep::Abandon { generation }));
+        }
+        let catalog = self.moves.replica.snapshot();
+        if volume.state == cluster_state::HostVolumeState::Ready && !catalog.is_volume_lost(volume) {
+            return Ok(Some(MoveStep::Cancel { generation, reason: "the volume is back, with newer data".to_owned() }));
+        }
+        for member in catalog.volumes_moving_with(volume) {
+            let Some(cluster_state::BackupRef { store, repository, id }) = member.recovery().cloned() else {
+                return Ok(None);
+            };
+            let backup = Box::new(nomad_api::VolumeBackup { store, repository, id, ..Default::default() });
+            let call = MoveCall::Recover { volume: Box::new(member.into()), backup };
+            match self.moves.call(to, member.id, generation, call).await?.state {
+                MoveState::Copied => {}
+                MoveState::Failed { reason, .. } => return Ok(Some(MoveStep::Cancel { generation, reason })),
+                _ => return Ok(None),
+            }
+        }
+        let latest = self.moves.replica.snapshot().volumes().host_volume(self.id).cloned();
+        Ok((latest.as_deref() == Some(volume)).then_some(MoveStep::Switch { generation, to }))
+    }
+
     async fn start(&mut self, volume: &DynamicVolume, current: &VolumeMove) -> Result<(), HttpError> {
         let call = |node, call| self.moves.call(node, self.id, current.generation, call);
         let incomplete = || HttpError::internal("the node's answer is incomplete");
@@ -116,19 +153,70 @@ impl<'a> Mover<'a> {
         Ok(())
     }
 
-    async fn stop_users(&self, volume: &DynamicVolume, current: &VolumeMove) -> Result<bool, HttpError> {
+    async fn stop_users(&mut self, volume: &DynamicVolume, current: &VolumeMove) -> Result<bool, HttpError> {
         let generation = current.generation;
         self.check_target_answers(current).await?;
 
         // Moves take turns, so that each sees what the others have stopped.
         let _turn = self.moves.stopping.lock().await;
         let catalog = self.moves.replica.snapshot();
-        let step = match targets::check_nodes(&catalog, volume, current.to) {
-            Err(reason) => MoveStep::Cancel { generation, reason },
-            Ok(()) if targets::may_stop_users(&catalog, volume, clock::now()) => MoveStep::StopUsers { generation },
-            Ok(()) => return Ok(false),
-        };
-        self.moves.propose(volume, step).await.map(|()| true)
+        let together = catalog.volumes_moving_with(volume);
+        for member in &together {
+            if let Err(reason) = targets::check_nodes(&catalog, member, &together, current.to) {
+                return self.moves.propose(volume, MoveStep::Cancel { generation, reason }).await.map(|()| true);
+            }
+            let is_copied = member.id == self.id
+                || match self.moves.call(member.node_id, member.id, generation, MoveCall::Status).await?.state {
+                    MoveState::Copying => self.has_outlasted_its_drain(volume, current),
+                    state => state == MoveState::Copied,
+                };
+            if !is_copied || member.is_withheld() || !targets::may_stop_users(&catalog, member, clock::now()) {
+                return Ok(false);
+            }
+            match self.prepare_users(&catalog, member, current).await? {
+                Some(MoveStep::StopUsers { .. }) => {}
+                Some(step) => return self.moves.propose(volume, step).await.map(|()| true),
+                None => return Ok(false),
+            }
+        }
+        self.moves.propose(volume, MoveStep::StopUsers { generation }).await.map(|()| true)
+    }
+
+    /// Has the new node fetch what the volume's users need. Returns the next step once it has succeeded or failed.
+    async fn prepare_users(
+        &mut self,
+        catalog: &Catalog,
+        volume: &DynamicVolume,
+        current: &VolumeMove,
+    ) -> Result<Option<MoveStep>, HttpError> {
+        let generation = current.generation;
+        let mut is_ready = true;
+        for alloc in targets::running_users(catalog, volume).cloned().collect::<Vec<_>>() {
+            let Some(target) = targets::replacement_of(catalog, &alloc, current.to) else { continue };
+            let known = alloc.preparation.as_ref().filter(|known| known.target == target);
+            match known.and_then(|known| Some((known.state_at(clock::now())?, &known.error))) {
+                Some((PreparationState::Ready, _)) => continue,
+                Some((PreparationState::Failed, error)) if self.asked.contains(&alloc.id) => {
+                    let reason = format!("{} cannot start on the new node: {error}", alloc.name());
+                    return Ok(Some(MoveStep::Cancel { generation, reason }));
+                }
+                _ if alloc.pending_replacement().is_some() => {}
+                _ => {
+                    let state = PreparationState::Pending;
+                    let ask = Command::SetPreparation {
+                        alloc_id: alloc.id,
+                        target,
+                        state,
+                        error: String::new(),
+                        evals: Vec::new(),
+                    };
+                    self.moves.replica.propose(ask).await.map_err(|error| HttpError::internal(error.to_string()))?;
+                    self.asked.insert(alloc.id);
+                }
+            }
+            is_ready = false;
+        }
+        Ok(is_ready.then_some(MoveStep::StopUsers { generation }))
     }
 
     /// The old node cannot tell a new node that is frozen from one that is slow.
@@ -202,7 +290,15 @@ mod tests {
 
     fn at(stage: MoveStage, cancel_reason: Option<&str>) -> VolumeMove {
         let cancel_reason = cancel_reason.map(str::to_owned);
-        VolumeMove { generation: 5, to: NodeId::from_random(2), stage, rate: 0, is_for_drain: false, cancel_reason }
+        VolumeMove {
+            generation: 5,
+            to: NodeId::from_random(2),
+            stage,
+            rate: 0,
+            is_for_drain: false,
+            cancel_reason,
+            backup: None,
+        }
     }
 
     #[test]

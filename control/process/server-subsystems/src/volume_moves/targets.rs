@@ -1,29 +1,63 @@
 //! Decides whether a volume can move to a node, which node to choose, and when its users may be stopped.
 
 use catalog::Catalog;
-use cluster_state::{DynamicVolume, EvalTrigger, Evaluation};
+use cluster_state::{DynamicVolume, EvalTrigger, Evaluation, MoveMember, MoveStep};
+use model::alloc::preparation::Replacement;
 use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, store_attribute};
-use model::{Allocation, DesiredStatus, Job, JobId, Node, NodeId, OfferedVolume, TaskGroup, Timestamp, VOLUME_MOVING};
+use model::{
+    Allocation, DeploymentStatus, DesiredStatus, Job, JobId, Node, NodeId, OfferedVolume, TaskGroup, Timestamp,
+    VOLUME_MOVING,
+};
 use scheduler::{ClusterState, ClusterView, Disruption, Gate};
 use server_core::state::evals;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Why the volume cannot move to this node.
+/// Why the volume, with those that it is used with, cannot move to this node or, if it is lost, be recovered there.
 pub fn check_target(catalog: &Catalog, volume: &DynamicVolume, to: NodeId) -> Result<(), String> {
-    catalog.check_move(volume, to).map_err(|refusal| refusal.to_string())?;
-    check_nodes(catalog, volume, to)
+    let together = catalog.volumes_used_with(volume);
+    for member in &together {
+        let checked = if catalog.is_volume_lost(volume) {
+            catalog.check_recovery(member, to)
+        } else {
+            catalog.check_move(member, to)
+        };
+        checked.map_err(|refusal| refusal.to_string())?;
+        check_nodes(catalog, member, &together, to)?;
+    }
+    Ok(())
+}
+
+/// The first step of a move that [`check_target`] allows.
+pub fn first_step(catalog: &Catalog, volume: &DynamicVolume, to: NodeId, rate: u64, is_for_drain: bool) -> MoveStep {
+    let members: Vec<_> =
+        catalog.volumes_used_with(volume).iter().map(|one| MoveMember { id: one.id, backup: None }).collect();
+    if members.len() == 1 {
+        MoveStep::Begin { to, rate, is_for_drain }
+    } else {
+        MoveStep::BeginTogether { to, rate, is_for_drain, members }
+    }
+}
+
+/// Whether the jobs that wait for a volume which does not exist yet could run on its node.
+pub fn suits_dependents(catalog: &Catalog, volume: &DynamicVolume) -> bool {
+    let Some(node) = catalog.nodes().get(volume.node_id) else { return false };
+    let state = state_with(catalog, node, &[volume]);
+    catalog.dependents_of(volume).into_iter().all(|user| check_user(catalog, &state, &[volume], user, node).is_ok())
 }
 
 /// Of the nodes that suit the volume and its users, the one with the fewest volumes. A node to which the latest move has
 /// failed comes last.
 pub fn choose_target(catalog: &Catalog, volume: &DynamicVolume) -> Result<NodeId, String> {
-    let spec = &volume.spec;
+    let together = catalog.volumes_used_with(volume);
     let is_candidate = |node: &&Arc<Node>| {
         node.id != volume.node_id
             && node.is_schedulable()
-            && node.pool == spec.node_pool
-            && spec.constraints.iter().all(|constraint| scheduler::satisfies(node, constraint))
+            && node.pool == volume.spec.node_pool
+            && together
+                .iter()
+                .flat_map(|one| &one.spec.constraints)
+                .all(|constraint| scheduler::satisfies(node, constraint))
     };
     let mut candidates: Vec<&Arc<Node>> = catalog.nodes().iter().filter(is_candidate).collect();
     let failed_to = volume.relocation.failure.as_ref().map(|failure| failure.to);
@@ -41,11 +75,19 @@ pub fn choose_target(catalog: &Catalog, volume: &DynamicVolume) -> Result<NodeId
 }
 
 /// The conditions that can change while the volume is copied.
-pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId) -> Result<(), String> {
+pub(super) fn check_nodes(
+    catalog: &Catalog,
+    volume: &DynamicVolume,
+    together: &[&DynamicVolume],
+    to: NodeId,
+) -> Result<(), String> {
     let node = |id: NodeId| catalog.nodes().get(id).ok_or_else(|| format!("node {} has left the cluster", id.short()));
     let target = node(to)?;
-    for node in [node(volume.node_id)?, target] {
-        if !node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE) {
+    let is_lost = catalog.is_volume_lost(volume);
+    for node in [if is_lost { target } else { node(volume.node_id)? }, target] {
+        if !node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE)
+            || ((is_lost || together.len() > 1) && !node.can_recover_volumes())
+        {
             return Err(format!("the agent of node {:?} cannot move volumes; upgrade it", node.name));
         }
     }
@@ -62,11 +104,13 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
     }
 
     // Try the users one after the other, on the new node as it would be.
-    let mut with_volume = Node::clone(target);
-    with_volume.inventory.dynamic_volumes.insert(volume.spec.name.clone(), offer_of(volume));
-    let of_target = catalog.allocs().of_node(to).filter(|alloc| alloc.is_live());
-    let mut state = ClusterState::of(catalog.index(), [&Arc::new(with_volume)], of_target)
-        .with_volumes(catalog.volumes().csi_volumes());
+    let mut state = state_with(catalog, target, together);
+    if is_lost {
+        return catalog
+            .dependents_of(volume)
+            .into_iter()
+            .try_for_each(|user| check_user(catalog, &state, together, user, target));
+    }
     for alloc in running_users(catalog, volume) {
         let Some(group) = alloc.task_group() else { continue };
         if alloc.job.kind == model::JobKind::Sysbatch {
@@ -81,7 +125,8 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
                 "job {job:?} would start on another node's volume of the same name; set `sticky = true` in its `volume` block"
             ));
         }
-        check_user(catalog, &state, volume, (&alloc.job, group, alloc.slot), target)?;
+        let next = next_version(catalog, alloc);
+        check_user(catalog, &state, together, (next, next.group(&alloc.group).unwrap_or(group), alloc.slot), target)?;
         state.change_alloc(None, Some(&Arc::new(Allocation { node_id: to, ..Allocation::clone(alloc) })));
     }
 
@@ -93,7 +138,7 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
             && let Some(group) = job.group(&claim.group)
             && catalog.volumes().binding_claims(job, group, claim.slot).contains(&claim.as_ref())
         {
-            check_user(catalog, &state, volume, (job, group, claim.slot), target)?;
+            check_user(catalog, &state, together, (job, group, claim.slot), target)?;
         }
     }
 
@@ -107,24 +152,40 @@ pub(super) fn check_nodes(catalog: &Catalog, volume: &DynamicVolume, to: NodeId)
     {
         for group in job.groups.iter().filter(|group| group.host_volumes().any(|request| request.source_of(0) == *name))
         {
-            check_user(catalog, &state, volume, (job, group, 0), target)?;
+            check_user(catalog, &state, together, (job, group, 0), target)?;
         }
     }
     Ok(())
 }
 
+/// The node as it would be with these volumes.
+fn state_with(catalog: &Catalog, node: &Node, volumes: &[&DynamicVolume]) -> ClusterState {
+    let mut with_volumes = node.clone();
+    with_volumes
+        .inventory
+        .dynamic_volumes
+        .extend(volumes.iter().map(|volume| (volume.spec.name.clone(), offer_of(volume))));
+    let allocs = catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live());
+    ClusterState::of(catalog.index(), [&Arc::new(with_volumes)], allocs).with_volumes(catalog.volumes().csi_volumes())
+}
+
 fn check_user(
     catalog: &Catalog,
     state: &ClusterState,
-    volume: &DynamicVolume,
+    together: &[&DynamicVolume],
     (version, group, slot): (&Arc<Job>, &TaskGroup, u32),
     target: &Node,
 ) -> Result<(), String> {
     let job = version.id.name();
-    let name = &volume.spec.name;
     let claims = catalog.volumes().binding_claims(version, group, slot);
-    if let Some(other) = claims.iter().find(|claim| claim.volume != *name && claim.node_id != target.id) {
-        return Err(format!("job {job:?} also has its data in volume {:?}; stop the job, and move both", other.volume));
+    if let Some(other) = claims
+        .iter()
+        .find(|claim| together.iter().all(|one| one.spec.name != claim.volume) && claim.node_id != target.id)
+    {
+        return Err(format!(
+            "job {job:?} also has its data in volume {:?}, which cannot move with this one",
+            other.volume
+        ));
     }
     let allocs = catalog.allocs().of_job(&version.id).map(AsRef::as_ref).collect();
     let view = ClusterView::new(state, catalog.jobs().versions(&version.id), allocs, None);
@@ -162,6 +223,27 @@ pub(super) fn may_stop_users(catalog: &Catalog, volume: &DynamicVolume, now: Tim
     })
 }
 
+/// What the new node has to prepare before this user of a volume stops.
+pub(super) fn replacement_of(catalog: &Catalog, alloc: &Allocation, to: NodeId) -> Option<Replacement> {
+    let job = next_version(catalog, alloc);
+    let is_needed = catalog.feature_level() >= cluster_state::features::PREPARATIONS
+        && alloc.needs_preparation(job, job.group(&alloc.group)?, catalog.nodes().get(to)?);
+    is_needed.then(|| Replacement {
+        node_id: to,
+        job_version: job.version,
+        group: alloc.group.clone(),
+        is_rebalancing: false,
+    })
+}
+
+/// The version that the allocation's successor gets. One that is not being rolled out replaces nothing.
+fn next_version<'a>(catalog: &'a Catalog, alloc: &'a Allocation) -> &'a Arc<Job> {
+    let Some(newest) = catalog.jobs().get(alloc.job_id()) else { return &alloc.job };
+    let latest = catalog.deployments().latest(&newest.id).filter(|latest| latest.job_version == newest.version);
+    let is_held = latest.is_some_and(|latest| latest.status != DeploymentStatus::Running || latest.awaits_promotion());
+    if is_held { &alloc.job } else { newest }
+}
+
 /// Batch work would begin again if it were stopped, so a drain lets it end first.
 pub(super) fn has_batch_users(catalog: &Catalog, volume: &DynamicVolume) -> bool {
     running_users(catalog, volume).any(|alloc| alloc.job.kind.is_batch())
@@ -176,12 +258,17 @@ pub(super) fn evals_of_users(catalog: &Catalog, volume: &DynamicVolume) -> Vec<E
             && alloc.job_id().namespace() == volume.namespace
             && alloc.host_volume_names().any(|name| name == volume.spec.name)
     });
-    let ids: BTreeSet<&JobId> = users.map(|alloc| alloc.job_id()).collect();
+    let waiting =
+        catalog.dependents_of(volume).into_iter().filter(|(job, ..)| !job.is_template()).map(|(job, ..)| &job.id);
+    let ids: BTreeSet<&JobId> = users.map(|alloc| alloc.job_id()).chain(waiting).collect();
     let jobs = ids.into_iter().filter_map(|id| catalog.jobs().get(id));
     jobs.map(|job: &Arc<Job>| evals::for_job(job, EvalTrigger::NodeUpdate)).collect()
 }
 
-fn running_users<'a>(catalog: &'a Catalog, volume: &'a DynamicVolume) -> impl Iterator<Item = &'a Arc<Allocation>> {
+pub(super) fn running_users<'a>(
+    catalog: &'a Catalog,
+    volume: &'a DynamicVolume,
+) -> impl Iterator<Item = &'a Arc<Allocation>> {
     catalog.host_volume_claims(volume).filter(|alloc| alloc.desired == DesiredStatus::Run)
 }
 

@@ -150,7 +150,7 @@ fn a_restore_loses_no_volume_that_a_node_has() {
     log.must(add(2, "default", spec("new", &[VolumeAccess::Writer])));
     log.offer(&[(2, "new")]);
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
-    assert_eq!([1, 2].map(|number| log.host_volume_state(number)), [Some(Unavailable), Some(Ready)]);
+    assert_eq!([1, 2].map(|number| log.host_volume_state(number)), [None, Some(Ready)]);
 }
 
 #[test]
@@ -302,4 +302,36 @@ fn a_recovered_claim_learns_the_id_of_its_recovered_volume() {
     heir.must(super::restore(&log));
     heir.offer(&[(1, "db")]);
     assert_eq!(heir.state.volumes().sticky_claims().next().unwrap().volume_id, Some(id(1)));
+}
+
+#[test]
+fn a_deleted_volume_does_not_return_with_its_node() {
+    let mut lost = Log::with_host_volume("default", &[VolumeAccess::Writer]);
+    lost.must(Command::ChangeHostVolume(HostVolumeChange::Remove { id: id(1) }));
+    let mut heir = super::heir();
+    heir.must(super::restore(&lost));
+    heir.offer(&[(1, "db")]);
+    assert_eq!(heir.host_volume_state(1), None);
+}
+
+#[test]
+fn a_recovery_needs_a_lost_volume_and_shuts_its_old_copy_out() {
+    let mut log = Log::with_sticky_job();
+    let backup = Some(cluster_state::BackupRef { store: String::new(), repository: String::new(), id: String::new() });
+    let members = vec![cluster_state::MoveMember { id: id(1), backup }];
+    let begin = step(MoveStep::BeginTogether { to: node_id(2), rate: 0, is_for_drain: false, members });
+    log.refused(begin.clone());
+    log.offer(&[]);
+    log.must(begin);
+    let relocation = |log: &Log| log.state.volumes().host_volume(id(1)).unwrap().relocation.clone();
+    let generation = relocation(&log).current.unwrap().generation;
+    log.must(step(MoveStep::Switch { generation, to: node_id(2) }));
+    assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().desired, model::DesiredStatus::Stop);
+
+    log.end(alloc_id(1), ClientStatus::Complete);
+    log.offer_on(2, &[(1, "db")], generation);
+    log.must(step(MoveStep::Complete { generation, path: "/srv/new".to_owned() }));
+    log.offer(&[(1, "db")]);
+    assert!(!log.place_on("db", 0, alloc_id(2), 1) && log.place_on("db", 0, alloc_id(2), 2));
+    assert_eq!(relocation(&log).old_copies[0].remove_at, cluster_state::OldCopy::KEPT);
 }

@@ -12,6 +12,9 @@ use imbl::OrdMap;
 use model::{Allocation, HostVolumeId, Node, NodeId, NodeStatus, OfferedVolume, VolumeAccess};
 use std::sync::Arc;
 
+/// Earlier deletions are forgotten.
+const DELETIONS_MAX: usize = 4096;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostVolumes {
     by_id: OrdMap<HostVolumeId, Arc<DynamicVolume>>,
@@ -65,6 +68,18 @@ impl HostVolumes {
 impl Volumes {
     pub fn host_volume(&self, id: HostVolumeId) -> Option<&Arc<DynamicVolume>> {
         self.host.by_id.get(&id)
+    }
+
+    pub fn was_deleted(&self, id: HostVolumeId) -> bool {
+        self.deleted.contains(&id)
+    }
+
+    fn record_deletion(&mut self, id: HostVolumeId) {
+        if !self.was_deleted(id) {
+            let deleted = Arc::make_mut(&mut self.deleted);
+            deleted.push(id);
+            deleted.drain(..deleted.len().saturating_sub(DELETIONS_MAX));
+        }
     }
 
     /// All dynamic host volumes, ordered by id.
@@ -131,7 +146,7 @@ impl Volumes {
             if spec.access.is_empty() {
                 spec.access.insert(VolumeAccess::default());
             }
-            if self.host_volume(offer.id).is_some() || spec.validate().is_err() {
+            if self.host_volume(offer.id).is_some() || self.was_deleted(offer.id) || spec.validate().is_err() {
                 continue;
             }
 
@@ -254,6 +269,9 @@ impl Catalog {
             HostVolumeChange::Remove { id } => {
                 let existing = self.unclaimed_host_volume(*id)?;
                 self.volumes.host.remove(&existing);
+                if at.feature_level >= cluster_state::features::VOLUME_RECOVERY {
+                    self.volumes.record_deletion(*id);
+                }
                 self.indexes.touch(Table::Volumes, at);
                 existing.node_id
             }
@@ -263,12 +281,15 @@ impl Catalog {
     }
 
     /// Carries the host volumes over a restore, which does not change what exists on the nodes' disks. The current
-    /// volumes stay, and those of the snapshot are added where their names are free.
+    /// volumes stay, and those of the snapshot are added unless their deletion is known or their names are taken.
     pub(crate) fn keep_host_volumes(&mut self, at: ApplyContext, before: &Catalog) {
+        for id in before.volumes.deleted.iter() {
+            self.volumes.record_deletion(*id);
+        }
         let of_snapshot = std::mem::replace(&mut self.volumes.host, before.volumes.host.clone());
         for mut volume in of_snapshot.records() {
             let is_taken = self.volumes.host.by_node.contains_key(&(volume.node_id, volume.spec.name.clone()));
-            if !is_taken && self.volumes.host_volume(volume.id).is_none() {
+            if !is_taken && !self.volumes.was_deleted(volume.id) && self.volumes.host_volume(volume.id).is_none() {
                 let created_at_index = volume.created_at_index.min(at.index);
                 let state = HostVolumeState::Unavailable;
                 // The volume was deleted since, so its move is over, too.
@@ -308,7 +329,7 @@ impl Catalog {
 
         let remedy = match self.nodes.get(volume.node_id).filter(|node| !node.status.is_reachable()) {
             Some(node) => format!(
-                "if its node is gone for good, run `meshctl node bar {}` and `meshctl alloc stop {alloc}`",
+                "if its node is gone for good, see `meshctl volume recover`, or run `meshctl node bar {}` and `meshctl alloc stop {alloc}`",
                 node.name
             ),
             None => "stop its job first".to_owned(),

@@ -4,6 +4,7 @@ mod csi_volumes;
 mod host_volumes;
 mod moves;
 mod sticky_claims;
+mod users;
 
 use crate::Change;
 use crate::watch::changes::diff_rows;
@@ -22,6 +23,8 @@ pub struct Volumes {
     /// The allocations that use each CSI volume, including volumes that are not registered. Derived from allocations.
     claims: OrdMap<String, Arc<Claims>>,
     host: HostVolumes,
+    /// Neither a snapshot nor a returning node brings these host volumes back.
+    pub(crate) deleted: Arc<Vec<model::HostVolumeId>>,
     sticky: sticky_claims::StickyClaims,
 }
 
@@ -37,6 +40,7 @@ impl Volumes {
             csi: take(&mut image.volumes).into_iter().map(|volume| (volume.id.clone(), Arc::new(volume))).collect(),
             claims: OrdMap::new(),
             host: HostVolumes::from_records(take(&mut image.host_volumes)),
+            deleted: Arc::new(take(&mut image.deleted_host_volumes)),
             sticky: OrdMap::new(),
         };
         for claim in take(&mut image.sticky_claims) {

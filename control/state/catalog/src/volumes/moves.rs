@@ -4,7 +4,8 @@ use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
 use cluster_state::volume::host::PER_NODE_MAX;
 use cluster_state::{
-    DynamicVolume, HostVolumeState, MoveFailure, MoveStage, MoveStep, OldCopy, Refusal, VolumeMove, features,
+    DynamicVolume, HostVolumeState, MoveFailure, MoveMember, MoveStage, MoveStep, OldCopy, Refusal, VolumeMove,
+    features,
 };
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::{Allocation, DesiredStatus, HostVolumeId, NodeId, Timestamp, VOLUME_MOVING};
@@ -14,26 +15,77 @@ const REASON_BYTES_MAX: usize = 1024;
 
 impl Catalog {
     pub(crate) fn move_volume(&mut self, at: ApplyContext, id: HostVolumeId, step: &MoveStep) -> Result<(), Refusal> {
+        // Volumes that move together share their fate. The old node hands over each by itself, but only when all are copied.
+        let volume = self.volumes.existing_host_volume(id)?;
+        let is_shared = match step {
+            MoveStep::StopUsers { .. } | MoveStep::Cancel { .. } => at.feature_level >= features::VOLUME_RECOVERY,
+            MoveStep::Switch { .. } => volume.recovery().is_some(),
+            _ => false,
+        };
+        let others = self.volumes_moving_with(&volume).into_iter().map(|other| other.id);
+        let others: Vec<HostVolumeId> = others.filter(|other| is_shared && *other != id).collect();
+        self.take_move_step(at, id, step)?;
+        for other in others {
+            // It is refused only for a volume that is further on.
+            let _ = self.take_move_step(at, other, step);
+        }
+        Ok(())
+    }
+
+    fn begin_move(
+        &mut self,
+        at: ApplyContext,
+        members: &[MoveMember],
+        to: NodeId,
+        rate: u64,
+        is_for_drain: bool,
+    ) -> Result<(), Refusal> {
+        // The generation is the time, so that it is not used again after a restore. It must also exceed that of every known copy.
+        let mut generation = at.time.0;
+        let mut volumes = Vec::new();
+        for member in members {
+            let mut volume = self.volumes.existing_host_volume(member.id)?;
+            if member.backup.is_some() {
+                self.check_recovery(&volume, to)?
+            } else {
+                self.check_move(&volume, to)?
+            }
+
+            // A recovery overtakes a move that waits for the lost node.
+            let relocation = &mut volume.relocation;
+            if let Some(stuck) = relocation.current.take().filter(|stuck| stuck.stage != MoveStage::Activating) {
+                let remove_at = if stuck.stage == MoveStage::Copying { at.time } else { OldCopy::KEPT };
+                relocation.old_copies.push(OldCopy {
+                    node_id: stuck.to,
+                    generation: stuck.generation,
+                    path: String::new(),
+                    remove_at,
+                });
+            }
+            let used = relocation.old_copies.iter().map(|copy| copy.generation).chain([relocation.generation]);
+            generation = generation.max(used.max().unwrap_or_default().saturating_add(1));
+            volumes.push((volume, member.backup.clone()));
+        }
+        for (mut volume, backup) in volumes {
+            let stage = MoveStage::Copying;
+            volume.relocation.current =
+                Some(VolumeMove { generation, to, stage, rate, is_for_drain, cancel_reason: None, backup });
+            volume.relocation.failure = None;
+            let node = volume.node_id;
+            self.put_moved_volume(at, volume, node);
+        }
+        Ok(())
+    }
+
+    fn take_move_step(&mut self, at: ApplyContext, id: HostVolumeId, step: &MoveStep) -> Result<(), Refusal> {
         let mut volume = self.volumes.existing_host_volume(id)?;
         let old_node = volume.node_id;
         match step {
             MoveStep::Begin { to, rate, is_for_drain } => {
-                self.check_move(&volume, *to)?;
-
-                // The generation is the time, so that it is not used again after a restore. It must also exceed that
-                // of every known copy.
-                let relocation = &mut volume.relocation;
-                let used = relocation.old_copies.iter().map(|copy| copy.generation).chain([relocation.generation]);
-                let highest = used.max().unwrap_or_default();
-                relocation.current = Some(VolumeMove {
-                    generation: at.time.0.max(highest.saturating_add(1)),
-                    to: *to,
-                    stage: MoveStage::Copying,
-                    rate: *rate,
-                    is_for_drain: *is_for_drain,
-                    cancel_reason: None,
-                });
-                relocation.failure = None;
+                return self.begin_move(at, &[MoveMember { id, backup: None }], *to, *rate, *is_for_drain);
+            }
+            MoveStep::BeginTogether { to, rate, is_for_drain, members } => {
+                return self.begin_move(at, members, *to, *rate, *is_for_drain);
             }
             MoveStep::StopUsers { generation } => {
                 let is_next =
@@ -66,7 +118,7 @@ impl Catalog {
                 if *generation <= volume.relocation.generation {
                     return Err(invalid(&volume.spec.name, "the volume has moved on since"));
                 }
-                self.switch(&mut volume, *generation, *to);
+                self.switch(at, &mut volume, *generation, *to);
             }
             MoveStep::Complete { generation, path } => {
                 current_move(&mut volume, *generation, |current| current.stage == MoveStage::Activating)?;
@@ -89,22 +141,36 @@ impl Catalog {
     /// The conditions of a move that concern the volume's records.
     pub fn check_move(&self, volume: &DynamicVolume, to: NodeId) -> Result<(), Refusal> {
         let refuse = |reason: &str| Err(invalid(&volume.spec.name, reason));
-        let target = self.nodes.existing(to)?;
-        if volume.spec.plugin != MKDIR_PLUGIN {
-            return refuse(
-                "only volumes of the plugin `mkdir` can be moved; back it up, and restore it on the other node",
-            );
-        }
+        self.check_move_target(volume, to)?;
         if volume.relocation.current.is_some() {
             return refuse("the volume is being moved; wait, or use `meshctl volume move -cancel`");
         }
         if volume.state != HostVolumeState::Ready {
             return refuse(&format!("the volume is {}; see `meshctl volume status`", volume.state.as_str()));
         }
+        Ok(())
+    }
+
+    pub fn check_recovery(&self, volume: &DynamicVolume, to: NodeId) -> Result<(), Refusal> {
+        if volume.recovery().is_some() {
+            return Err(invalid(&volume.spec.name, "the volume is being recovered"));
+        }
+        if !self.is_volume_lost(volume) {
+            return Err(invalid(&volume.spec.name, "the volume is not lost; see `meshctl volume status`"));
+        }
+        self.check_move_target(volume, to)
+    }
+
+    fn check_move_target(&self, volume: &DynamicVolume, to: NodeId) -> Result<(), Refusal> {
+        let refuse = |reason: &str| Err(invalid(&volume.spec.name, reason));
+        let target = self.nodes.existing(to)?;
+        if volume.spec.plugin != MKDIR_PLUGIN {
+            return refuse("only volumes of the plugin `mkdir` can be moved; restore a backup of it on the other node");
+        }
         if to == volume.node_id {
             return refuse(&format!("the volume is on node {:?} already", target.name));
         }
-        if self.volumes.has_host_volume_named(target, &volume.spec.name) {
+        if volume.incoming_node() != Some(to) && self.volumes.has_host_volume_named(target, &volume.spec.name) {
             return refuse(&format!("node {:?} has another volume of this name", target.name));
         }
         if target.inventory.dynamic_volumes.len() >= PER_NODE_MAX {
@@ -134,12 +200,20 @@ impl Catalog {
             if let Some(deleted) = namesake.cloned() {
                 self.volumes.host.remove(&deleted);
             }
-            self.switch(&mut volume, offer.generation, node_id);
+            self.switch(at, &mut volume, offer.generation, node_id);
             self.put_moved_volume(at, volume, old_node);
         }
     }
 
-    fn switch(&self, volume: &mut DynamicVolume, generation: u64, to: NodeId) {
+    fn switch(&mut self, at: ApplyContext, volume: &mut DynamicVolume, generation: u64, to: NodeId) {
+        // Only an ordinary move has stopped the users, and has left nothing in the old copy that the new one lacks.
+        let is_handed_over = at.feature_level < features::VOLUME_RECOVERY
+            || volume.relocation.current.as_ref().is_some_and(|current| current.stage == MoveStage::Stopping);
+        if !is_handed_over {
+            self.stop_users(at, volume);
+            self.give_up_unreachable_users(at, volume);
+        }
+
         // The present copy becomes an old one, which is kept at least until the move is complete.
         let relocation = &mut volume.relocation;
         relocation.old_copies.retain(|copy| copy.generation != generation);
@@ -147,7 +221,7 @@ impl Catalog {
             node_id: volume.node_id,
             generation: relocation.generation,
             path: std::mem::take(&mut volume.spec.path),
-            remove_at: Timestamp::NEVER,
+            remove_at: if is_handed_over { Timestamp::NEVER } else { OldCopy::KEPT },
         });
 
         // The volume is on the new node from now on, but is not ready until that node offers it.
@@ -161,6 +235,7 @@ impl Catalog {
             rate: 0,
             is_for_drain,
             cancel_reason: None,
+            backup: None,
         });
         volume.node_id = to;
         if volume.state != HostVolumeState::Deleting {
@@ -177,6 +252,16 @@ impl Catalog {
         if new_node != old_node {
             self.refresh_offers(at, new_node);
             self.follow_volumes_with_claims(at);
+        }
+    }
+
+    /// Their node will not confirm the stop, and their successors would wait for that.
+    fn give_up_unreachable_users(&mut self, at: ApplyContext, volume: &DynamicVolume) {
+        if self.nodes.get(volume.node_id).is_some_and(|node| node.status.is_reachable()) {
+            return;
+        }
+        for alloc in self.host_volume_claims(volume).cloned().collect::<Vec<_>>() {
+            self.put_alloc(at, Allocation { client: model::ClientStatus::Lost, ..(*alloc).clone() });
         }
     }
 

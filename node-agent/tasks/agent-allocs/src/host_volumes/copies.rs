@@ -69,6 +69,11 @@ impl HostVolumes {
         self.rename(&self.copy_file(id, generation, Role::Incoming), &self.copy_file(id, generation, Role::Complete))
     }
 
+    pub fn has_complete_copy(&self, id: HostVolumeId, generation: u64) -> Result<bool> {
+        let _turn = self.0.renames.lock();
+        Ok(self.role_of(id, generation)? == Some(Role::Complete))
+    }
+
     /// Makes a complete copy the volume. Call it only when the old node has given up its own.
     pub fn activate_copy(&self, id: HostVolumeId, generation: u64) -> Result<NodeVolume> {
         let _turn = self.0.renames.lock();

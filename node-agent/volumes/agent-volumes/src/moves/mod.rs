@@ -3,6 +3,7 @@
 
 mod incoming;
 mod outgoing;
+mod recovery;
 
 use crate::{Result, VolumeData, VolumeError};
 use incoming::Incoming;
@@ -32,6 +33,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct Transfers {
     outgoing: Mutex<BTreeMap<HostVolumeId, Arc<Outgoing>>>,
     incoming: Mutex<BTreeMap<HostVolumeId, Arc<Incoming>>>,
+    /// By the volume and the generation of its new copy.
+    recoveries: Mutex<BTreeMap<(HostVolumeId, u64), crate::operations::Operation>>,
     /// Held while a transfer is replaced.
     setup: Mutex<()>,
 }
@@ -76,15 +79,35 @@ impl VolumeData {
                     outgoing.as_ref().ok_or_else(|| VolumeError::Failed("the transfer was not prepared".to_owned()))?;
                 outgoing.start(Arc::clone(&self), &to, endpoint, rate)?;
             }
-            MoveCall::Finish => outgoing.iter().for_each(|outgoing| outgoing.finish()),
+            MoveCall::Finish => {
+                let together: Vec<_> = self
+                    .transfers
+                    .outgoing
+                    .lock()
+                    .values()
+                    .filter(|one| one.generation == generation)
+                    .cloned()
+                    .collect();
+                if let Some(outgoing) = &outgoing {
+                    outgoing.finish(&together);
+                }
+            }
+            MoveCall::Recover { volume, backup } => {
+                let state = self.recover(id, nomad_api::NodeVolume { generation, ..*volume }, *backup)?;
+                return Ok(MoveReport { state, ..MoveReport::default() });
+            }
+            MoveCall::Retire { to } => self.retire(id, generation, &to)?,
             MoveCall::Cancel => self.end_outgoing(id),
             MoveCall::Activate => {
                 let path = self.host_volumes.activate_copy(id, generation)?.path;
                 self.end_incoming(id, generation);
+                self.end_recovery(id, generation);
+                tokio::spawn(Arc::clone(&self).claim_repository(id, generation));
                 return Ok(MoveReport { path, ..MoveReport::default() });
             }
             MoveCall::Discard => {
                 self.end_incoming(id, generation);
+                self.end_recovery(id, generation);
                 self.host_volumes.discard_copy(id, generation)?;
             }
         }

@@ -43,6 +43,10 @@ struct State {
     lock: Option<NameLock>,
     socket: Option<TcpStream>,
     asked_at: Instant,
+    /// The transfers that move together with this one.
+    together: Vec<std::sync::Weak<Outgoing>>,
+    /// The new node has all of the volume.
+    is_sent: bool,
 }
 
 /// Limits the bytes per second, also after a time in which nothing was sent.
@@ -69,8 +73,14 @@ impl VolumeData {
             used_bytes: self.usage.of(&volume.path).used_bytes.unwrap_or_default(),
             backups: self.schedule.state_of(&volume),
         };
-        let state =
-            Mutex::new(State { progress: MoveState::Idle, lock: Some(lock), socket: None, asked_at: Instant::now() });
+        let state = Mutex::new(State {
+            progress: MoveState::Idle,
+            lock: Some(lock),
+            socket: None,
+            asked_at: Instant::now(),
+            together: Vec::new(),
+            is_sent: false,
+        });
         let outgoing = Outgoing {
             id,
             generation,
@@ -130,10 +140,11 @@ impl Outgoing {
         Ok(())
     }
 
-    pub fn finish(&self) {
+    pub fn finish(&self, together: &[Arc<Self>]) {
         let mut state = self.state.lock();
         if matches!(state.progress, MoveState::Copying | MoveState::Copied) {
             state.progress = MoveState::Finishing;
+            state.together = together.iter().map(Arc::downgrade).collect();
             self.changed.notify_all();
         }
     }
@@ -179,10 +190,32 @@ impl Outgoing {
         sender.finish(&mut |bytes| self.count(bytes))?;
         tracing::info!(volume = self.volume.name, took = ?began.elapsed(), "sent and verified the rest of a host volume");
 
+        self.wait_for_others(data)?;
         let released = self.unless_ended(|_| data.host_volumes.release(self.id, successor))?;
         Ok(released.map_err(|error| {
             volume_files::failed_to("give up", &self.volume.path)(io::Error::other(one_line(&error)))
         })?)
+    }
+
+    /// No volume is given up while another of the same move can still fail.
+    fn wait_for_others(&self, data: &VolumeData) -> io::Result<()> {
+        let together = self.unless_ended(|state| {
+            state.is_sent = true;
+            state.together.clone()
+        })?;
+        let failed = || io::Error::other("another volume of the same move was not copied");
+        for other in together {
+            let other = other.upgrade().ok_or_else(failed)?;
+            loop {
+                match other.unless_ended(|state| state.is_sent) {
+                    Ok(true) => break,
+                    Ok(false) => std::thread::sleep(POLL_INTERVAL),
+                    Err(_) if data.host_volumes.record(other.id).is_none() => break,
+                    Err(_) => return Err(failed()),
+                }
+            }
+        }
+        Ok(())
     }
 
     fn connect(

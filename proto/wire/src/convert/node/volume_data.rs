@@ -4,7 +4,9 @@ use crate::convert::scalar::{span, to_span};
 use crate::convert::{Result, ToModel, ToPb, enum_pairs, message, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::move_volume::Step;
-use cluster_state::{MoveFailure, MovePolicy, MoveStage, MoveStep, OldCopy, Relocation, StickyClaim, VolumeMove};
+use cluster_state::{
+    BackupRef, MoveFailure, MoveMember, MovePolicy, MoveStage, MoveStep, OldCopy, Relocation, StickyClaim, VolumeMove,
+};
 use model::{BackupPolicy, BackupRetention};
 
 impl ToPb<pb::BackupPolicy> for BackupPolicy {
@@ -57,7 +59,11 @@ message! { MovePolicy = pb::MovePolicy { on_drain, rate, keep_old_copy } }
 
 message! { Relocation = pb::Relocation { generation, current, failure, old_copies } }
 
-message! { VolumeMove = pb::VolumeMove { generation, to, stage, rate, is_for_drain, cancel_reason } }
+message! { VolumeMove = pb::VolumeMove { generation, to, stage, rate, is_for_drain, cancel_reason, backup } }
+
+message! { BackupRef = pb::BackupRef { store, repository, id } }
+
+message! { MoveMember = pb::MoveMember { id, backup } }
 
 enum_pairs!(MoveStage, pb::MoveStage, Copying, Stopping, Activating);
 
@@ -69,8 +75,26 @@ message! { OldCopy = pb::OldCopy { node_id, generation, path, remove_at } }
 impl ToPb<pb::MoveVolume> for MoveStep {
     fn to_pb(&self) -> pb::MoveVolume {
         let (generation, step) = match self {
-            MoveStep::Begin { to, rate, is_for_drain } => {
-                (0, Step::Begin(pb::BeginMove { to: to_uuid(to.0), rate: *rate, is_for_drain: *is_for_drain }))
+            MoveStep::Begin { to, rate, is_for_drain } => (
+                0,
+                Step::Begin(pb::BeginMove {
+                    to: to_uuid(to.0),
+                    rate: *rate,
+                    is_for_drain: *is_for_drain,
+                    members: Vec::new(),
+                }),
+            ),
+            MoveStep::BeginTogether { to, rate, is_for_drain, members } => {
+                let members = members.iter().map(MoveMember::to_pb).collect();
+                (
+                    0,
+                    Step::BeginTogether(pb::BeginMove {
+                        to: to_uuid(to.0),
+                        rate: *rate,
+                        is_for_drain: *is_for_drain,
+                        members,
+                    }),
+                )
             }
             MoveStep::StopUsers { generation } => (*generation, Step::StopUsers(true)),
             MoveStep::Cancel { generation, reason } => (*generation, Step::Cancel(reason.clone())),
@@ -89,6 +113,10 @@ impl ToModel<MoveStep> for pb::MoveVolume {
         Ok(match present(self.step, "step")? {
             Step::Begin(begin) => {
                 MoveStep::Begin { to: uuid(&begin.to, "begin.to")?, rate: begin.rate, is_for_drain: begin.is_for_drain }
+            }
+            Step::BeginTogether(pb::BeginMove { to, rate, is_for_drain, members }) => {
+                let members = members.into_iter().map(pb::MoveMember::to_model).collect::<Result<_>>()?;
+                MoveStep::BeginTogether { to: uuid(&to, "begin_together.to")?, rate, is_for_drain, members }
             }
             Step::StopUsers(_) => MoveStep::StopUsers { generation },
             Step::Cancel(reason) => MoveStep::Cancel { generation, reason },

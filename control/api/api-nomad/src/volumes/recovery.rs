@@ -1,0 +1,101 @@
+//! Plans and begins the recovery of a volume whose node is lost. The leader carries it out, like a move.
+
+use super::backups::{current, listing};
+use super::moves::find_movable;
+use super::status::{find_node, node_name};
+use api_core::request::AppState;
+use api_core::request::body::RequestBody;
+use api_core::request::params::QueryOptions;
+use api_core::response::{ApiResult, HttpError, json_response};
+use axum::extract::{Path, State};
+use cluster_state::{BackupRef, Command, MoveMember, MoveStep, OldCopy};
+use http_util::read_body;
+use nomad_api::volume_calls::ListedBackup;
+use nomad_api::{RecoveredVolume, VolumeBackup, VolumeRecoverRequest, VolumeRecovery};
+use server::volume_moves::{check_target, choose_target};
+use std::collections::BTreeSet;
+
+pub(crate) async fn begin(
+    State(state): AppState,
+    Path(id): Path<String>,
+    options: QueryOptions,
+    body: RequestBody,
+) -> ApiResult {
+    let request: VolumeRecoverRequest = read_body(&body)?;
+    let catalog = current(&state, &options).await?;
+    let volume = find_movable(&catalog, &options, &id)?;
+    let refuse =
+        |reason: String| HttpError::bad_request(format!("cannot recover volume {:?}: {reason}", volume.spec.name));
+    let together = catalog.volumes_used_with(volume);
+    let jobs = together.iter().flat_map(|member| catalog.dependents_of(member)).map(|(job, ..)| job);
+    let jobs: BTreeSet<String> = jobs.filter(|job| !job.kind.is_batch()).map(|job| job.id.name().to_owned()).collect();
+    let mut plan = VolumeRecovery { jobs: jobs.into_iter().collect(), ..VolumeRecovery::default() };
+
+    // A request that is repeated finds the recovery in progress, or done.
+    let is_lost = catalog.is_volume_lost(volume);
+    let was_recovered = volume.relocation.old_copies.last().is_some_and(|copy| copy.remove_at == OldCopy::KEPT);
+    if volume.recovery().is_some() || (was_recovered && !is_lost) {
+        plan.node_name = node_name(&catalog, volume.incoming_node().unwrap_or(volume.node_id));
+        return Ok(json_response(&state, &options, catalog.index(), &plan));
+    }
+    if !is_lost {
+        let node = node_name(&catalog, volume.node_id);
+        return Err(refuse(format!(
+            "node {node:?} still has it; to go back to a backup, use `meshctl volume restore -force`"
+        )));
+    }
+
+    let to = if request.node.is_empty() {
+        choose_target(&catalog, volume).map_err(|reason| refuse(format!("{reason}; -to names a node")))?
+    } else {
+        find_node(&catalog, &request.node)?.id
+    };
+    check_target(&catalog, volume, to).map_err(refuse)?;
+    plan.node_name = node_name(&catalog, to);
+
+    let mut members = Vec::new();
+    for member in together {
+        let name = &member.spec.name;
+        let source = if member.id == volume.id && !request.from.is_empty() {
+            request.from.clone()
+        } else {
+            member.id.to_string()
+        };
+        let listing = listing(&state, &catalog, &options, &source, "", "").await?;
+        // A name may have belonged to several volumes.
+        if request.backups.is_empty() && !listing.backups.is_empty() {
+            listing.newest(None)?;
+        }
+        let chosen = choose(name, &listing.backups, &request.backups).ok_or_else(|| {
+            refuse(format!(
+                "{name:?} has no good backup; see `meshctl volume backups {name}`, or take another volume's with -from"
+            ))
+        })?;
+        let VolumeBackup { store, repository, id, .. } = chosen.backup.clone();
+        members.push(MoveMember { id: member.id, backup: Some(BackupRef { store, repository, id }) });
+        plan.volumes.push(chosen);
+    }
+    if let Some(unknown) = request
+        .backups
+        .iter()
+        .find(|id| id.is_empty() || !plan.volumes.iter().any(|one| one.backup.id.starts_with(*id)))
+    {
+        return Err(refuse(format!("it has no good backup {unknown:?}; see `meshctl volume backups`")));
+    }
+
+    let mut index = catalog.index();
+    if !request.dry_run {
+        let step = MoveStep::BeginTogether { to, rate: 0, is_for_drain: false, members };
+        index = state.propose(Command::MoveVolume { id: volume.id, step, evals: Vec::new() }).await?.index;
+    }
+    Ok(json_response(&state, &options, index, &plan))
+}
+
+/// The good backup that is named, or else the newest good one.
+fn choose(name: &str, listed: &[ListedBackup], named: &[String]) -> Option<RecoveredVolume> {
+    let (good, broken): (Vec<_>, Vec<_>) =
+        listed.iter().map(|one| &one.backup).partition(|backup| backup.problem.is_empty());
+    let backup = *good.iter().rfind(|backup| named.iter().any(|id| backup.id.starts_with(id))).or(good.last())?;
+    let skipped = broken.iter().filter(|other| other.time == 0 || other.time > backup.time).count() as u64;
+    Some(RecoveredVolume { name: name.to_owned(), backup: backup.clone(), skipped })
+}
