@@ -5,6 +5,7 @@ use catalog::Catalog;
 use cluster_state::{
     CertificateAuthority, Command, Envelope, EvalStatus, EvalTrigger, Evaluation, FEATURE_LEVEL, Refusal,
 };
+use model::alloc::preparation::{PREPARES_ATTRIBUTE, PreparationState};
 use model::{
     AllocId, AllocUpdate, Allocation, CheckState, ClientStatus, DesiredStatus, DriverStatus, Epoch, EvalId, Health,
     Job, JobId, Node, NodeId, NodeResources, OnUpdate, TaskPhase, TaskState, Timestamp,
@@ -43,10 +44,14 @@ struct Process {
 
 pub struct Cluster {
     pub catalog: Catalog,
-    /// What is wrong with these groups in version 1.
+    /// What is wrong with these groups in `broken_version`.
     pub defects: BTreeMap<String, Defect>,
+    pub broken_version: u64,
+    /// No node can prepare a replacement.
+    pub is_registry_down: bool,
     pub has_lacked_room: bool,
-    job_id: JobId,
+    /// The job that is scheduled. The allocations of others only keep running.
+    pub job_id: JobId,
     processes: BTreeMap<AllocId, Process>,
     now: Timestamp,
     evals: u128,
@@ -55,9 +60,15 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(job_id: JobId, rng: ChaCha8Rng) -> Self {
+        Self::at_level(FEATURE_LEVEL, job_id, rng)
+    }
+
+    pub fn at_level(level: u32, job_id: JobId, rng: ChaCha8Rng) -> Self {
         let mut cluster = Self {
             catalog: Catalog::default(),
             defects: BTreeMap::new(),
+            broken_version: 1,
+            is_registry_down: false,
             has_lacked_room: false,
             job_id,
             processes: BTreeMap::new(),
@@ -69,7 +80,7 @@ impl Cluster {
         let alloc_range = "10.64.0.0/11".parse().unwrap();
         let vip_range = "10.43.0.0/16".parse().unwrap();
         cluster.apply(Command::Bootstrap { authority, alloc_range, vip_range }).unwrap();
-        cluster.apply(Command::SetFeatureLevel { level: FEATURE_LEVEL }).unwrap();
+        cluster.apply(Command::SetFeatureLevel { level }).unwrap();
         for number in 1..=NODES {
             cluster.apply(Command::RegisterNode(Box::new(node(number)))).unwrap();
         }
@@ -109,6 +120,7 @@ impl Cluster {
             process.is_some_and(|process| process.job.version == alloc.job.version && process.age > PROBE_STEPS)
         };
         self.running().all(has_settled)
+            && self.running().all(|alloc| alloc.pending_replacement().is_none())
             && self.catalog.deployments().iter().all(|deployment| !deployment.is_active())
             && self.catalog.evals().iter().all(|eval| eval.status != EvalStatus::Pending)
     }
@@ -117,15 +129,16 @@ impl Cluster {
         self.now = self.now.plus(STEP);
         self.watch_deployment();
         self.plan();
+        self.prepare();
         self.run_nodes();
     }
 
-    fn apply(&mut self, command: Command) -> Result<(), Refusal> {
+    pub fn apply(&mut self, command: Command) -> Result<(), Refusal> {
         let envelope = Envelope { proposed_at: self.now, feature_level: command.feature_level(), command };
         self.catalog.apply(self.catalog.index().next(), &envelope).map(drop)
     }
 
-    fn eval(&mut self) -> Evaluation {
+    pub fn eval(&mut self) -> Evaluation {
         self.evals += 1;
         let id = EvalId::from_random(self.evals);
         Evaluation::pending(id, self.job_id.clone(), 50, EvalTrigger::JobRegister, self.now)
@@ -135,7 +148,7 @@ impl Cluster {
         let latest = self.catalog.deployments().latest(&self.job_id);
         let Some(deployment) = latest.filter(|latest| latest.is_active()) else { return };
         let versions = self.catalog.jobs().versions(&self.job_id);
-        let allocs = self.catalog.allocs().iter().map(Arc::as_ref);
+        let allocs = self.catalog.allocs().iter().filter(|alloc| *alloc.job_id() == self.job_id).map(Arc::as_ref);
         let node = |id| self.catalog.nodes().get(id).map(Arc::as_ref);
         let update = scheduler::watch_deployment(deployment, versions, allocs, node, self.now);
         if !update.changes_nothing() {
@@ -151,9 +164,11 @@ impl Cluster {
             let catalog = &self.catalog;
             let live = catalog.allocs().iter().filter(|alloc| alloc.is_live());
             let state = ClusterState::of(catalog.index(), catalog.nodes().iter(), live);
-            let allocs = catalog.allocs().iter().map(Arc::as_ref).collect();
+            let allocs =
+                catalog.allocs().iter().filter(|alloc| *alloc.job_id() == self.job_id).map(Arc::as_ref).collect();
             let deployment = catalog.deployments().latest(&self.job_id).map(Arc::as_ref);
             let view = ClusterView::new(&state, catalog.jobs().versions(&self.job_id), allocs, deployment);
+            let view = ClusterView { feature_level: catalog.feature_level(), ..view };
             let job = catalog.jobs().get(&self.job_id).map(Arc::as_ref);
             let plan = scheduler::plan(&view, &eval, job, self.now, self.rng.random());
 
@@ -161,6 +176,17 @@ impl Cluster {
             let follow_up = plan.follow_up_at.map(|wait_until| Evaluation { wait_until, ..self.eval() });
             // An earlier plan of this step may have canceled the evaluation.
             let _ = self.apply(Command::ApplyPlan { plan: Box::new(plan), follow_up });
+        }
+    }
+
+    fn prepare(&mut self) {
+        let pending = self.running().filter_map(|alloc| Some((alloc.id, alloc.pending_replacement()?.clone())));
+        for (alloc_id, target) in pending.collect::<Vec<_>>() {
+            if self.rng.random_bool(0.8) {
+                let state = if self.is_registry_down { PreparationState::Failed } else { PreparationState::Ready };
+                let evals = vec![self.eval()];
+                self.apply(Command::SetPreparation { alloc_id, target, state, error: String::new(), evals }).unwrap();
+            }
         }
     }
 
@@ -213,7 +239,7 @@ impl Cluster {
     }
 
     fn defect(&self, alloc: &Allocation, process: &Process) -> Option<Defect> {
-        let defect = *self.defects.get(&alloc.group).filter(|_| process.job.version == 1)?;
+        let defect = *self.defects.get(&alloc.group).filter(|_| process.job.version == self.broken_version)?;
         // Nobody can know of a hang that no check looks for.
         Some(if check_ids(&process.job, &alloc.group).is_empty() { Defect::Crashes } else { defect })
     }
@@ -272,7 +298,7 @@ fn node(number: u32) -> Node {
         address: [10, 0, 0, number as u8].into(),
         resources: NodeResources { cpu_mhz: 8000, memory_mb: 8000, disk_mb: 8000 },
         drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
-        attributes: attributes.into_iter().collect(),
+        attributes: attributes.into_iter().chain([(PREPARES_ATTRIBUTE.to_owned(), "true".to_owned())]).collect(),
         epoch: Epoch(1),
         ..fixtures::node()
     }

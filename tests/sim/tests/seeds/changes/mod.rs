@@ -1,8 +1,10 @@
 //! No change of a job leaves fewer instances serving than its limit allows, even if the new version is broken.
 #![cfg(test)]
 
+mod clients;
 mod cluster;
 mod mutation;
+mod preparation;
 
 use cluster::{Cluster, Defect, NODES};
 use model::{
