@@ -18,6 +18,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("autoscaling", "autoscaler traffic agent-traffic agent-daemons ingress connect resolver dns bpf-loader ui"),
     ("aws_groups", "cloud http-client consensus pki config"),
     ("causes", "job-health traffic agent-traffic agent-net cli-services cli-workloads"),
+    ("changes", "scheduler agent-allocs agent-net api-mesh cli-workloads cli-cluster liveness"),
     ("chaos", "consensus scheduler broker liveness agent-allocs drivers template cron-schedule pki agent-volumes"),
     ("compose", "compose jobspec images drivers dns resolver cli-workloads api-mesh"),
     ("connect", "connect mesh-config agent-daemons api-consul cli-consul"),

@@ -70,6 +70,7 @@ fn a_project_keeps_its_data_and_its_requests_through_updates_and_down() -> Resul
     fs::write(shop.directory.join("compose.yaml"), EXTRA)?;
     files_and_directories_replace_each_other(&cluster, &shop)?;
     shop.run(&cluster, &format!("{UP} --profile tools"))?;
+    a_service_with_a_volume_stops_only_for_what_can_start(&cluster, &shop)?;
     down_keeps_a_recreated_volume(&cluster, &shop)?;
     down_leaves_inactive_profiles(&cluster, &shop)?;
     for path in ["/v1/volumes?type=host&namespace=shop", "/v1/vars?prefix=nomad&namespace=shop"] {
@@ -209,6 +210,16 @@ fn visit(cluster: &Cluster, number: usize) -> Result<()> {
 fn get(cluster: &Cluster, node: usize, path: &str) -> Result<String> {
     let url = format!("http://{}:8080{path}", cluster.nodes[node].address);
     Ok(cluster.client.run(&["curl", "-sSf", "--noproxy", "*", "-m", "20", &url])?.trim().to_owned())
+}
+
+fn a_service_with_a_volume_stops_only_for_what_can_start(cluster: &Cluster, shop: &Shop) -> Result<()> {
+    let up = format!("{UP} --profile tools");
+    edit(shop, "profiles: [tools]", "privileged: true, profiles: [tools]")?;
+    let failure = shop.run(cluster, &up).err().context("a forbidden option was deployed")?;
+    let allocs = api(cluster, "/v1/job/tool/allocations?namespace=shop")?;
+    ensure!(allocs[0]["DesiredStatus"] == "run" && allocs[1].is_null(), "{failure}: {allocs}");
+    edit(shop, "privileged: true", "environment: [BUILD=2]")?;
+    shop.run(cluster, &up).map(drop)
 }
 
 fn edit(shop: &Shop, old: &str, new: &str) -> Result<()> {

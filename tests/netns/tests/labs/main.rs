@@ -7,6 +7,7 @@ mod alb;
 mod autoscaling;
 mod aws_groups;
 mod causes;
+mod changes;
 mod chaos;
 mod compose;
 mod connect;

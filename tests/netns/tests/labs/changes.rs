@@ -1,0 +1,173 @@
+//! Guarantees 7 to 9: a change that fails says so and leaves what serves alone. So does a node's bad day.
+
+use anyhow::{Context, Result, ensure};
+use netns::app::{self, App};
+use netns::mesh::{self, TIMEOUT};
+use netns::{Cluster, Process, wait_for};
+use std::fs;
+
+const SHOP: App<'_> = App { tags: &["urlprefix-:80 proto=tcp", "urlprefix-/"], ..App::named("shop") };
+
+fn fails_with(cluster: &Cluster, command: &[&str], cause: &str) -> Result<()> {
+    let binary = cluster.binary();
+    let output = cluster.servers[0].machine.command(&[&["timeout", "120", &binary], command].concat()).output()?;
+    let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(1) && text.contains(cause), "{command:?}, {}: {text}", output.status);
+    Ok(())
+}
+
+/// The process that listens for the shop.
+fn shop_process(cluster: &Cluster) -> Result<String> {
+    let listener = app::instance(cluster, "shop")?.network.sh("ss -Hltnp sport = :8080")?;
+    Ok(listener.split_once("pid=").context("the shop does not listen")?.1.to_owned())
+}
+
+fn ensure_shop_answers(cluster: &Cluster) -> Result<()> {
+    for node in &cluster.nodes {
+        for port in [80, 9999] {
+            cluster.servers[0].machine.sh(&format!("curl -sSf -m 10 {}:{port}/health", node.address))?;
+        }
+    }
+    Ok(())
+}
+
+/// Serves the lab's directory at port 8000 of a node.
+fn serve_files(cluster: &Cluster, node: usize) -> Result<Process> {
+    let machine = &cluster.nodes[node].machine;
+    let directory = cluster.lab.dir().display().to_string();
+    let server = cluster.lab.spawn(machine, "files", &["busybox", "httpd", "-f", "-p", "8000", "-h", &directory])?;
+    wait_for("the file server", TIMEOUT, || machine.sh("curl -s 127.0.0.1:8000").map(Some))?;
+    Ok(server)
+}
+
+fn shop_with_artifact(cluster: &Cluster, name: &str) -> Result<String> {
+    let file = SHOP.write(cluster)?;
+    let block = format!("artifact {{ source = \"http://{}:8000/{name}\" }}\nresources {{", cluster.nodes[0].address);
+    fs::write(&file, fs::read_to_string(&file)?.replace("resources {", &block))?;
+    Ok(file)
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> {
+    let mut cluster = app::start_cluster("changes", 2)?;
+    let _files = [serve_files(&cluster, 0)?, serve_files(&cluster, 1)?];
+    let artifact = cluster.lab.dir().join("v1");
+    fs::write(&artifact, "1")?;
+    cluster.meshctl(&["job", "run", &shop_with_artifact(&cluster, "v1")?])?;
+    ensure_shop_answers(&cluster)?;
+    let process = shop_process(&cluster)?;
+
+    for (tag, cause) in [("urlprefix-:80 proto=tcp", "shop"), ("urlprefix-:8000 proto=tcp", "another program")] {
+        let admin = App { tags: &[tag], ..App::named("admin") }.write(&cluster)?;
+        fails_with(&cluster, &["job", "run", &admin], cause)?;
+    }
+    cluster.meshctl(&["job", "scale", "admin", "0"])?;
+    wait_for("admin to stop", TIMEOUT, || Ok(app::instances(&cluster, "admin")?.is_empty().then_some(())))?;
+    fails_with(&cluster, &["job", "restart", "-batch-size", "1", "admin"], "nothing was restarted")?;
+    fails_with(&cluster, &["job", "restart", "admin"], "nothing was restarted")?;
+
+    fs::write(&artifact, "{{ if }}")?;
+    for (source, cause) in [("v1", "template `local/out`"), ("typo", "not found")] {
+        let file = shop_with_artifact(&cluster, "v1")?;
+        let block = format!("template {{\nsource = \"local/{source}\"\ndestination = \"local/out\"\n}}\nresources {{");
+        fs::write(&file, fs::read_to_string(&file)?.replace("resources {", &block))?;
+        fails_with(&cluster, &["job", "run", &file], cause)?;
+    }
+
+    fs::remove_file(&artifact)?;
+    let node = mesh::api(&cluster, "/v1/service/shop")?[0]["NodeID"].as_str().context("no node")?.to_owned();
+    fails_with(&cluster, &["node", "drain", "-enable", "-yes", &node], "404")?;
+    cluster.meshctl(&["node", "drain", "-disable", "-yes", &node])?;
+    fails_with(&cluster, &["job", "restart", "shop"], "404")?;
+    let update = shop_with_artifact(&cluster, "v2")?;
+    fails_with(&cluster, &["job", "run", &update], "404")?;
+    let deployment = mesh::api(&cluster, "/v1/job/shop/deployment")?;
+    fails_with(&cluster, &["deployment", "status", "-monitor", deployment["ID"].as_str().context("no ID")?], "404")?;
+    ensure!(shop_process(&cluster)? == process, "the shop was restarted");
+    ensure_shop_answers(&cluster)?;
+
+    fs::write(cluster.lab.dir().join("v2"), "2")?;
+    cluster.meshctl(&["job", "run", &update])?;
+    ensure!(shop_process(&cluster)? != process, "the same file was not tried again");
+    ensure_shop_answers(&cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
+
+const REPORT: &str = r#"job "report" {
+  type = "batch"
+  task "report" {
+    driver = "exec"
+    config {
+      command = "/bin/sleep"
+      args    = ["20"]
+    }
+  }
+}"#;
+
+/// Waits until all of the job's allocations have this status.
+fn wait_for_status(cluster: &Cluster, job: &str, status: &str) -> Result<()> {
+    wait_for(&format!("{job} to be {status}"), 2 * TIMEOUT, || {
+        let allocs = mesh::api(cluster, &format!("/v1/job/{job}/allocations"))?;
+        let all = allocs.as_array().context("no list")?;
+        Ok((!all.is_empty() && all.iter().all(|alloc| alloc["ClientStatus"] == status)).then_some(()))
+    })
+}
+
+fn kill_agent(cluster: &mut Cluster) -> Result<()> {
+    cluster.nodes[0].agent.take().context("no agent")?.kill()
+}
+
+fn wait_for_log(cluster: &Cluster, text: &str) -> Result<()> {
+    let agent = cluster.nodes[0].agent.as_ref().context("no agent")?;
+    wait_for(text, TIMEOUT, || Ok(agent.log().contains(text).then_some(())))
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
+    let mut cluster = app::start_cluster("bad-day", 1)?;
+    cluster.meshctl(&["job", "run", &SHOP.write(&cluster)?])?;
+    let process = shop_process(&cluster)?;
+    // A deployment shows that the node has acted on all that the servers want.
+    let ensure_unharmed = |cluster: &Cluster, next_job: &str| -> Result<()> {
+        cluster.meshctl(&["job", "run", &App::named(next_job).write(cluster)?])?;
+        ensure!(shop_process(cluster)? == process, "the shop was restarted before {next_job}");
+        ensure_shop_answers(cluster)
+    };
+
+    let canary = App { group: "update { canary = 1 }", env: &[("BUILD", "2")], ..SHOP };
+    canary.submit(&cluster)?;
+    wait_for("the canary", TIMEOUT, || Ok((app::instances(&cluster, "shop")?.len() == 2).then_some(())))?;
+    app::submit_text(&cluster, "report", REPORT)?;
+    wait_for_status(&cluster, "report", "running")?;
+    kill_agent(&mut cluster)?;
+    wait_for_status(&cluster, "shop", "lost")?;
+    wait_for_status(&cluster, "report", "lost")?;
+    cluster.start_agent(0, None)?;
+    wait_for_status(&cluster, "report", "complete")?;
+    wait_for_status(&cluster, "shop", "running")?;
+    cluster.meshctl(&["job", "revert", "shop", "0"])?;
+    wait_for("the canary's end", TIMEOUT, || {
+        Ok(cluster.meshctl(&["job", "allocs", "shop"])?.contains("complete").then_some(()))
+    })?;
+    ensure_unharmed(&cluster, "after-absence")?;
+
+    kill_agent(&mut cluster)?;
+    fs::write(cluster.agent_dir(0).join("state.redb"), [7; 8192])?;
+    cluster.start_agent(0, None)?;
+    wait_for_log(&cluster, "rebuilt the state file from the servers allocations=2")?;
+    ensure_unharmed(&cluster, "after-corruption")?;
+
+    kill_agent(&mut cluster)?;
+    cluster.servers[0].process.take().context("no server")?.kill()?;
+    fs::remove_dir_all(cluster.server_dir(0))?;
+    cluster.start_servers()?;
+    let token = cluster.token("agent")?;
+    cluster.start_agent(0, Some(&token))?;
+    wait_for_log(&cluster, "joining would stop them all")?;
+    ensure_shop_answers(&cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
