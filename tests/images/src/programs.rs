@@ -99,7 +99,8 @@ pub fn postgres() -> Image {
         "Volumes": { "/var/lib/postgresql/data": {} },
         "StopSignal": "SIGINT",
     });
-    let programs = ["bin/postgres", "bin/initdb", "bin/psql", "lib/plpgsql.so", "lib/dict_snowball.so"];
+    let programs =
+        ["bin/postgres", "bin/initdb", "bin/psql", "bin/pg_basebackup", "lib/plpgsql.so", "lib/dict_snowball.so"];
     let programs = programs.into_iter().fold(Layer::default(), |layer, name| layer.program(lib.join(name)));
     let data = Layer::default()
         .copy(format!("/usr/share/postgresql/{version}"))

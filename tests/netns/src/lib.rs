@@ -35,6 +35,7 @@ pub mod mesh;
 pub mod paths;
 mod process;
 pub mod prometheus;
+pub mod s3;
 pub mod scenarios;
 pub mod stress;
 pub mod tasks;

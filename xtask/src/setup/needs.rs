@@ -78,6 +78,7 @@ const NEEDS: &[(&str, Need)] = &[
     ("registry", package("docker-registry", "docker-registry", "serves images to the built-in runtime")),
     ("restic", package("restic", "restic", "reads the backups of volumes, and is their baseline")),
     ("rpm", package("rpm", "rpmbuild", "builds and reads an .rpm")),
+    ("seaweedfs", Need::Download(Download::SeaweedFs)),
     ("socat", package("socat", "socat", "stands in for a VPN with a tun device")),
     ("ssh", package("openssh-client", "ssh", "the test of an artifact's sshkey")),
     ("sysctl", package("procps", "sysctl", "settings and processes of lab machines")),

@@ -21,6 +21,7 @@ pub enum Download {
     OidcProvider,
     /// Unlike Debian's, it has Consul's service discovery.
     Prometheus,
+    SeaweedFs,
     PythonClients,
     Vault,
 }
@@ -29,6 +30,7 @@ impl Download {
     pub fn name(self) -> &'static str {
         match self {
             Self::DockerCompose => "Docker Compose",
+            Self::SeaweedFs => "SeaweedFS",
             Self::Firewalls => "ufw and firewalld",
             Self::OidcProvider => "oidc-provider",
             Self::Prometheus => "Prometheus with Consul's service discovery",
@@ -41,6 +43,7 @@ impl Download {
     pub fn install(self) -> Result<()> {
         match self {
             Self::DockerCompose => conda_tool("docker-compose", netns::compose::DOCKER_COMPOSE).map(drop),
+            Self::SeaweedFs => conda_file("seaweedfs", netns::s3::SEAWEEDFS, "bin/weed").map(drop),
             Self::Firewalls => firewalls(),
             Self::OidcProvider => super::npm::oidc_provider(),
             Self::Prometheus => conda_tool("prometheus", PROMETHEUS).map(drop),

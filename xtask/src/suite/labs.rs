@@ -73,7 +73,7 @@ const SUBJECTS: &[(&str, &str)] = &[
         api-mesh cli-services ui",
     ),
     ("vault", "vault template agent-allocs"),
-    ("volumes", "agent-volumes volume-files volume-backup scheduler api-mesh cli-workloads"),
+    ("volumes", "agent-volumes volume-files volume-backup cloud http-client scheduler api-mesh cli-workloads"),
     ("zero", "autoscaler scheduler agent-traffic dataplane dns resolver ingress template api-consul"),
 ];
 

@@ -1,7 +1,7 @@
 //! Runs the page "Run a database" on the cluster guide's cluster. Docker Hub has a stand-in.
 
 use super::{Guided, page};
-use anyhow::Result;
+use anyhow::{Context, Result};
 use netns::Lab;
 use std::time::UNIX_EPOCH;
 use test_images::programs;
@@ -43,7 +43,14 @@ fn the_database_page_works_as_written() -> Result<()> {
         for step in &mut steps {
             step.script = step.script.replace(r#""0 * * * *""#, &format!(r#""{minute} * * * *""#));
         }
-        cluster.follow_all(&steps)?;
+        let death = steps.iter().position(|step| step.shown.contains("volume recover")).context("no node dies")?;
+        cluster.follow_all(&steps[..death])?;
+        let holder = ["n1", "n2"].into_iter().find(|node| {
+            let has_it = format!("meshctl volume status db | grep -E '^Node += {node}$'");
+            cluster.host("s1").is_ok_and(|host| super::run(host, "holder", &has_it).is_ok())
+        });
+        cluster.host(holder.context("no node has the volume")?)?.machine.sh("ip link set eth0 down")?;
+        cluster.follow_all(&steps[death..])?;
     }
     lab.passed();
     Ok(())

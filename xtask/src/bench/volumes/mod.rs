@@ -1,9 +1,12 @@
 //! Measures backups, restores and moves of host volumes, with the real binary. Volumes and store share one disk.
 
+mod pause;
+
 use anyhow::{Context, Result, ensure};
 use bench_report::{Parts, Report, Row, Series, alternate};
 use netns::background::Background;
 use netns::mesh::api;
+use netns::s3::S3;
 use netns::{Cluster, ClusterOptions, Lab, Machine, wait_for};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -27,7 +30,13 @@ const PGBENCH_SCALE: &str = "130";
 
 type Part = fn(&mut Bench) -> Result<()>;
 
-const PARTS: [(&str, Part); 3] = [("backup", Bench::backup), ("move", Bench::move_database), ("files", Bench::files)];
+const PARTS: [(&str, Part); 5] = [
+    ("backup", Bench::backup),
+    ("pause", Bench::pause),
+    ("cpu", Bench::cpu),
+    ("move", Bench::move_database),
+    ("files", Bench::files),
+];
 
 #[derive(Clone, Copy, PartialEq)]
 enum Tool {
@@ -40,24 +49,28 @@ struct Bench {
     report: Report,
     store: PathBuf,
     password: String,
+    s3: S3,
 }
 
 pub fn run(parts: &[String]) -> Result<()> {
     let parts = Parts::new(parts, &PARTS.map(|(name, _)| name))?;
+    crate::setup::lab_with(&["postgresql", "restic", "seaweedfs"])?;
     Lab::reap_dead()?;
     let mut cluster = Cluster::create("bvolumes", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.stop_captures();
     let store = cluster.lab.dir().join("store");
     fs::create_dir(&store)?;
     let password = write(&cluster, "password", "benchmark")?;
+    let s3 = S3::start(&cluster, &password)?;
     let settings = format!(
-        "client {{\nbackup_store \"default\" {{\ndestination = {store:?}\npassword_file = {password:?}\n}}\n}}\n"
+        "client {{\nbackup_store \"default\" {{\ndestination = {store:?}\npassword_file = {password:?}\n}}\n{}\n}}\n",
+        s3.store
     );
     cluster.agent_flags = vec!["--config".to_owned(), write(&cluster, "store.hcl", &settings)?];
     cluster.start_servers()?;
     cluster.start_agents()?;
 
-    let mut bench = Bench { cluster, report: Report::new("volumes"), store, password };
+    let mut bench = Bench { cluster, report: Report::new("volumes"), store, password, s3 };
     for (_, measure) in PARTS.iter().filter(|(name, _)| parts.has(name)) {
         measure(&mut bench)?;
     }
@@ -126,9 +139,8 @@ impl Bench {
         Ok([first, second, restore, growth])
     }
 
-    /// The longest time between two acknowledged writes, during a move and during a restart in place.
-    fn move_database(&mut self) -> Result<()> {
-        self.create("db")?;
+    /// Fills the volume `db`. Returns a machine that can reach the database, and how.
+    fn start_database(&self) -> Result<(Machine, String)> {
         self.cluster.meshctl(&["job", "run", &write(&self.cluster, "db.nomad.hcl", POSTGRESQL)?])?;
         let client = self.cluster.nodes[0].machine.clone();
         let address = client.sh("dig +short @127.0.0.1 -p 8600 db.cluster")?;
@@ -136,7 +148,18 @@ impl Bench {
             format!("host={} user=bench dbname=postgres connect_timeout=2 gssencmode=disable", address.trim());
         wait_for("the database", TIMEOUT, || sql(&client, &database, "create table writes (number bigint)").map(Some))?;
         client.run(&["pgbench", "-q", "-i", "-I", "dtGvp", "-s", PGBENCH_SCALE, &database])?;
+        Ok((client, database))
+    }
 
+    fn remove_database(&self) -> Result<()> {
+        self.cluster.meshctl(&["job", "stop", "-purge", "db"])?;
+        wait_for("the volume to be free", TIMEOUT, || self.delete("db").map(Some))
+    }
+
+    /// The longest time between two acknowledged writes, during a move and during a restart in place.
+    fn move_database(&mut self) -> Result<()> {
+        self.create("db")?;
+        let (client, database) = self.start_database()?;
         let samples = alternate(ROUNDS, &[["volume", "move", "db"], ["job", "restart", "db"]], |command| {
             sql(&client, &database, "truncate writes; checkpoint")?;
             netns::sh("sync")?;
@@ -157,8 +180,7 @@ impl Bench {
             let gaps = acknowledged.windows(2).map(|pair| pair[1].1 - pair[0].1);
             Ok(gaps.max().context("no write was acknowledged")?.as_secs_f64())
         })?;
-        self.cluster.meshctl(&["job", "stop", "-purge", "db"])?;
-        wait_for("the volume to be free", TIMEOUT, || self.delete("db").map(Some))?;
+        self.remove_database()?;
 
         let restart = bench_report::median(samples[1].clone());
         let beyond = samples[0].iter().map(|gap| gap - restart);

@@ -1,6 +1,8 @@
 //! The data of host volumes on real nodes: claims, the commands of backups, failures, permissions and drains. The page
 //! "Run a database" and the chaos test cover paused backups and moves under faults.
 
+mod recovery;
+
 use anyhow::{Context, Result, ensure};
 use netns::mesh::{TIMEOUT, api};
 use netns::{Cluster, ClusterOptions, wait_for};
