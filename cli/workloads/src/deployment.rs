@@ -1,11 +1,13 @@
 //! `meshctl deployment`: shows and monitors deployments, and promotes, fails, pauses, resumes or unblocks them.
 
+use super::job::outcome;
 use super::{eval, health};
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{Reply, api_time, columns, key_values, short_id, table, timestamp};
 use cli_base::page::Page;
+use cli_base::program::Program;
 use cli_base::success;
 use cli_base::wording;
 use nomad_api::replies::DeploymentHealth;
@@ -51,7 +53,7 @@ pub enum Command {
         /// Only these groups
         #[arg(long)]
         group: Vec<String>,
-        /// Return immediately instead of monitoring the evaluation
+        /// Return immediately instead of monitoring the rollout
         #[arg(long)]
         detach: bool,
         /// The deployment ID or a prefix of it
@@ -92,14 +94,9 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     match command {
         Command::List { page, json } => success(page.print(endpoint, "/v1/deployments", json, list_text)),
         Command::Status { json, id: None, .. } => success(list(endpoint, "/v1/deployments", json)),
-        Command::Status { monitor: true, id: Some(id), .. } => {
-            let has_succeeded = monitor(endpoint, &resolve_id(endpoint, &id)?)?;
-            Ok(if has_succeeded { ExitCode::SUCCESS } else { crate::job::outcome::failure() })
-        }
+        Command::Status { monitor: true, id: Some(id), .. } => follow(endpoint, &resolve_id(endpoint, &id)?),
         Command::Status { json, id: Some(id), .. } => success(status(endpoint, &id, json)),
-        Command::Promote { group, detach, id } => {
-            eval::monitor(endpoint, &promote(endpoint, &resolve_id(endpoint, &id)?, &group)?, detach)
-        }
+        Command::Promote { group, detach, id } => promote(endpoint, &resolve_id(endpoint, &id)?, &group, detach),
         Command::Fail { detach, id } => {
             let id = resolve_id(endpoint, &id)?;
             let eval_id = update(endpoint, "fail", &id, &json!({}))?;
@@ -145,9 +142,37 @@ pub(crate) fn latest_of_job(endpoint: &Endpoint, job_id: &str) -> Result<Option<
     endpoint.get(&format!("/v1/job/{}/deployment", encode(job_id)))
 }
 
-/// Promotes the canaries of these groups, or of all if there are none. Returns the id of the resulting evaluation.
-pub fn promote(endpoint: &Endpoint, id: &str, groups: &[String]) -> Result<String> {
-    update(endpoint, "promote", id, &DeploymentPromoteRequest { all: groups.is_empty(), groups: Some(groups.to_vec()) })
+/// Promotes the canaries of these groups, or of all if there are none, and follows the rest of the rollout.
+pub fn promote(endpoint: &Endpoint, id: &str, groups: &[String], detach: bool) -> Result<ExitCode> {
+    let request = DeploymentPromoteRequest { all: groups.is_empty(), groups: Some(groups.to_vec()) };
+    let code = eval::monitor(endpoint, &update(endpoint, "promote", id, &request)?, detach)?;
+    if detach || code != ExitCode::SUCCESS || Program::current() != Program::Meshctl {
+        return Ok(code);
+    }
+
+    // The caller may be about to give the command that the deployment waits for.
+    let deployment = read(endpoint, id)?;
+    let has_canaries = deployment.task_groups.values().any(|group| group.desired_canaries > 0 && !group.promoted);
+    if has_canaries || deployment.status == "paused" {
+        println!("    The rollout is not complete; see `meshctl deployment status {}`", short_id(id));
+        return Ok(code);
+    }
+    follow(endpoint, id)
+}
+
+/// Waits for the deployment's end, and then for the ports and routes of its version.
+fn follow(endpoint: &Endpoint, id: &str) -> Result<ExitCode> {
+    if !monitor(endpoint, id)? {
+        return Ok(outcome::failure());
+    }
+    let deployment = read(endpoint, id)?;
+    let endpoint = &endpoint.with_namespace(&deployment.namespace);
+    let is_latest = latest_of_job(endpoint, &deployment.job_id)?.is_some_and(|latest| latest.id == id);
+    if is_latest { outcome::confirm_routes(endpoint, &deployment.job_id) } else { Ok(ExitCode::SUCCESS) }
+}
+
+fn read(endpoint: &Endpoint, id: &str) -> Result<Deployment> {
+    endpoint.get(&format!("/v1/deployment/{}", encode(id)))
 }
 
 /// Prints the deployment's progress, and what holds it up, until it is finished. Returns whether it succeeded.
@@ -156,7 +181,7 @@ pub fn monitor(endpoint: &Endpoint, id: &str) -> Result<bool> {
     let mut printed = String::new();
     let mut progress = health::Progress::default();
     loop {
-        let deployment: Deployment = endpoint.get(&format!("/v1/deployment/{}", encode(id)))?;
+        let deployment = read(endpoint, id)?;
         let text = describe(&deployment);
         if text != printed {
             println!("\n{}", text.lines().map(|line| format!("    {line}\n")).collect::<String>());

@@ -164,7 +164,7 @@ pub enum Command {
         /// Only these groups
         #[arg(long)]
         group: Vec<String>,
-        /// Return immediately instead of monitoring the evaluation
+        /// Return immediately instead of monitoring the rollout
         #[arg(long)]
         detach: bool,
         /// The job ID
@@ -358,7 +358,7 @@ fn scale(endpoint: &Endpoint, id: &str, group_and_count: &[String], detach: bool
 fn promote(endpoint: &Endpoint, id: &str, groups: &[String], detach: bool) -> Result<ExitCode> {
     let latest = deployment::latest_of_job(endpoint, id)?;
     let latest = latest.with_context(|| format!("job {id} has no deployment to promote"))?;
-    eval::monitor(endpoint, &deployment::promote(endpoint, &latest.id, groups)?, detach)
+    deployment::promote(endpoint, &latest.id, groups, detach)
 }
 
 /// Stops all jobs before monitoring the first. A failure does not affect the other jobs; the exit code is that of the

@@ -25,8 +25,8 @@ impl Job {
 
     /// Waits for the canaries to be healthy, and promotes them.
     pub fn promote(&self, cluster: &Cluster) -> Result<()> {
-        wait_for("the promotion of healthy canaries", TIMEOUT, || cluster.meshctl(&["job", "promote", NAME]).map(Some))
-            .map(drop)
+        let promote = || cluster.meshctl(&["job", "promote", "-detach", NAME]).map(Some);
+        wait_for("the promotion of healthy canaries", TIMEOUT, promote).map(drop)
     }
 
     /// Waits until only this version's instances run, and every node sends requests to them.
