@@ -193,6 +193,7 @@ impl Detector {
             }
             Body::Answer { nonce, instances } => {
                 let Some(asked_at) = self.context.asked_at(nonce) else { return };
+                self.instances.on_agent_answer(from);
                 let recovered = self.reports.on_answer(&self.context, from, asked_at, instances);
                 self.put_on_probation(&recovered);
             }

@@ -9,10 +9,11 @@
 //! | refuses | no other accepts, as with a service for UDP | none |
 //! | is silent | its kernel answers otherwise, as with a full accept queue | none: that is for its checks |
 //! | is silent, as is its whole address | its node answers | unanswered |
+//! | is in a peer's host network | that node answers, but not through the tunnel, which kernel ports use | unanswered |
 
 use crate::nodes::Nodes;
-use crate::{Action, Cause, Context, InstanceKey, PortState};
-use model::{EVERY_PORT, Instance, InstanceNetwork, NodeStatus};
+use crate::{Action, Cause, Context, InstanceKey, PortState, reports};
+use model::{EVERY_PORT, Instance, InstanceNetwork, NodeId, NodeStatus, overlay_address};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -64,6 +65,8 @@ struct Examination {
     silent_ticks: u32,
     state: Option<PortState>,
     has_path: bool,
+    /// A closed port in the overlay, if the probes of the instance do not take the tunnel, but its clients do.
+    tunnel_end: Option<SocketAddr>,
     witnesses: BTreeSet<SocketAddr>,
     /// Whether one of them has accepted since the last tick.
     has_witness: bool,
@@ -119,8 +122,9 @@ impl Instances {
         for suspect in self.suspects.values_mut() {
             let Some(examination) = &mut suspect.examination else { continue };
             if from == suspect.address {
-                examination.state = Some(state);
-            } else if from == SocketAddr::new(suspect.address.ip(), CLOSED_PORT) {
+                let lacks_tunnel = examination.tunnel_end.is_some() && !examination.has_path;
+                examination.state = Some(state).filter(|state| *state == PortState::Closed || !lacks_tunnel);
+            } else if from == examination.tunnel_end.unwrap_or(SocketAddr::new(suspect.address.ip(), CLOSED_PORT)) {
                 examination.has_path = true;
             } else if state == PortState::Open && examination.witnesses.contains(&from) {
                 examination.has_witness = true;
@@ -138,6 +142,14 @@ impl Instances {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// An agent's answer has come through the tunnel. That also works if its firewall hides the closed port.
+    pub fn on_agent_answer(&mut self, from: NodeId) {
+        let of_node = self.suspects.values_mut().filter(|suspect| suspect.instance.node_id == from);
+        for examination in of_node.filter_map(|suspect| suspect.examination.as_mut()) {
+            examination.has_path |= examination.tunnel_end.is_some();
         }
     }
 
@@ -167,7 +179,8 @@ impl Instances {
         due.sort_by_key(|suspect| suspect.paused_until);
         for suspect in due.into_iter().take(EXAMINATIONS_MAX.saturating_sub(running)) {
             suspect.is_pending = false;
-            suspect.examination = Some(Examination::default());
+            suspect.examination =
+                Some(Examination { tunnel_end: suspect.tunnel_end(context), ..Examination::default() });
             actions.push(Action::Connect(suspect.address));
         }
     }
@@ -176,6 +189,13 @@ impl Instances {
 impl Suspect {
     fn needs_examination(&self) -> bool {
         self.is_pending || self.cause.is_some()
+    }
+
+    fn tunnel_end(&self, context: &Context) -> Option<SocketAddr> {
+        let is_in_doubt = self.lost_syns > 0 || self.cause == Some(Cause::Unanswered);
+        let node = context.peer(self.instance.node_id)?;
+        let address = overlay_address(&node.blocks)?;
+        (self.instance.network == InstanceNetwork::Host && is_in_doubt).then_some(SocketAddr::new(address, CLOSED_PORT))
     }
 
     /// Continues an examination that the last tick's answers have not ended.
@@ -194,8 +214,8 @@ impl Suspect {
         let has_witness = std::mem::take(&mut examination.has_witness);
         let is_node_up = node_id == context.own || nodes.is_answering(context, node_id);
         match network {
-            InstanceNetwork::Bridge => examination.silent_ticks += u32::from(is_node_up),
-            InstanceNetwork::Host => examination.has_path |= is_node_up,
+            InstanceNetwork::Host if examination.tunnel_end.is_none() => examination.has_path |= is_node_up,
+            InstanceNetwork::Bridge | InstanceNetwork::Host => examination.silent_ticks += u32::from(is_node_up),
             InstanceNetwork::External => examination.silent_ticks += u32::from(has_witness),
         }
 
@@ -214,6 +234,10 @@ impl Suspect {
             nodes.suspect(context, node_id, actions);
             if network == InstanceNetwork::Bridge && !examination.has_path {
                 actions.push(Action::Connect(SocketAddr::new(self.address.ip(), CLOSED_PORT)));
+            }
+            if let Some(end) = examination.tunnel_end.filter(|_| !examination.has_path) {
+                actions.push(Action::Connect(end));
+                reports::query(context, [InstanceKey::of(&self.instance)], actions);
             }
         }
         if examination.state.is_some() || network == InstanceNetwork::External && self.cause.is_none() {
@@ -258,10 +282,12 @@ impl Examination {
     fn probe_witnesses(&mut self, context: &Context, suspect: &Instance, actions: &mut Vec<Action>) {
         let service = context.routing.services.get(&suspect.service);
         let others = service.iter().flat_map(|service| &service.instances).filter(|other| {
+            // Another port may be for UDP, unless both are behind one kernel port for TCP.
+            let shares_route = suspect.tags.iter().any(|tag| is_tcp_route(tag) && other.tags.contains(tag));
             // An instance on this node says nothing about the way to a silent one.
             other.is_active()
                 && other.alloc_id != suspect.alloc_id
-                && other.vip_port == suspect.vip_port
+                && (other.vip_port == suspect.vip_port || shares_route)
                 && (self.state.is_some() || other.node_id != context.own)
         });
         let addresses = others.filter_map(|other| probe_address(context, other)).collect();
@@ -289,4 +315,8 @@ fn probe_address(context: &Context, instance: &Instance) -> Option<SocketAddr> {
         InstanceNetwork::Host | InstanceNetwork::External => return None,
     };
     Some(SocketAddr::new(address, instance.port))
+}
+
+fn is_tcp_route(tag: &str) -> bool {
+    tag.split_whitespace().any(|option| option == "proto=tcp")
 }

@@ -263,3 +263,40 @@ fn a_service_keeps_its_best_instances() {
         }
     }
 }
+
+#[test]
+fn an_instance_in_the_host_network_is_avoided_while_the_tunnel_from_its_node_is_blocked() {
+    for mut world in worlds() {
+        world.use_host_network();
+        world.machines[0].has_clients = true;
+        world.machines[0].has_outside_clients = true;
+        world.machines[0].has_scanner = true;
+        world.machines[2].has_agent = false;
+        world.run(5000);
+        assert!(world.ever_blamed.is_empty());
+
+        world.tunnel_cuts.insert((1, 0));
+        world.run(2600);
+        for _ in 0..40 {
+            assert_eq!(world.blamed_by(0), [1]);
+            world.run(100);
+        }
+        world.tunnel_cuts.clear();
+        world.run(3000);
+        assert_eq!(world.blamed_by(0), NOBODY);
+    }
+}
+
+#[test]
+fn instances_with_different_virtual_ports_vouch_for_each_other_only_behind_one_kernel_port() {
+    for (tag, blamed) in [("urlprefix-:66 proto=tcp", &[1][..]), ("primary", &[])] {
+        let mut world = World::new(3, 0);
+        let of_own_port =
+            |number| Instance { vip_port: Some(6000 + number as u16), tags: vec![tag.to_owned()], ..instance(number) };
+        world.machines[0].detector.on_routing(routing(3, (0..3).map(of_own_port)));
+        world.machines[0].has_clients = true;
+        world.machines[1].program = Program::Closed;
+        world.run(1000);
+        assert_eq!(world.blamed_by(0), blamed);
+    }
+}

@@ -1,7 +1,7 @@
 //! Detectors on a simulated network with delay, loss, one-way links and paused processes. Node `n` runs instance `n`.
 
 use crate::{Action, Cause, Detector, InstanceKey, LocalHealth, Message, PortState, TICK};
-use model::{AllocId, Generation, Instance, NodeId, RoutedNode, RoutedService, RoutingSnapshot};
+use model::{AllocId, Generation, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, RoutingSnapshot};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +47,8 @@ pub struct World {
     pub loss: f64,
     /// The pairs between which nothing passes in this direction.
     pub cuts: BTreeSet<(usize, usize)>,
+    /// The same, but only for what is sent to an address of the overlay.
+    pub tunnel_cuts: BTreeSet<(usize, usize)>,
     /// Every pair of a node and an instance that it has ever found failing.
     pub ever_blamed: BTreeSet<(usize, usize)>,
     pub random: ChaCha8Rng,
@@ -93,6 +95,7 @@ impl World {
             machines: Vec::new(),
             loss: 0.0,
             cuts: BTreeSet::new(),
+            tunnel_cuts: BTreeSet::new(),
             ever_blamed: BTreeSet::new(),
             random: ChaCha8Rng::seed_from_u64(seed),
             events: BTreeMap::new(),
@@ -128,6 +131,16 @@ impl World {
             LocalHealth { present: [key.alloc].into(), failing: cause.map(|cause| (key, cause)).into_iter().collect() };
         self.machines[number].detector.on_local_health(health);
         self.perform(number);
+    }
+
+    /// Moves every instance to its node's own address.
+    pub fn use_host_network(&mut self) {
+        let in_host =
+            |number| Instance { network: InstanceNetwork::Host, address: node(number).address, ..instance(number) };
+        let routing = routing(self.machines.len(), (0..self.machines.len()).map(in_host));
+        for machine in &mut self.machines {
+            machine.detector.on_routing(routing.clone());
+        }
     }
 
     pub fn isolate(&mut self, number: usize) {
@@ -183,8 +196,11 @@ impl World {
         }
         let avoided = self.blamed_by(number);
         for target in (0..self.machines.len()).filter(|target| !avoided.contains(target)) {
-            let address = SocketAddr::from(([10, 64, target as u8, 2], 8080));
-            if self.machines[number].has_scanner || self.connect(number, address) != Some(PortState::Open) {
+            let routing = self.machines[number].detector.routing();
+            let listed = InstanceKey::of(&instance(target)).find_active(routing).map(|listed| listed.address);
+            let address = SocketAddr::new(listed.unwrap_or(instance(target).address), 8080);
+            let is_lost = self.machines[number].has_scanner || self.tunnel_cuts.contains(&(target, number));
+            if is_lost || self.connect(number, address) != Some(PortState::Open) {
                 let machine = &mut self.machines[number];
                 machine.failed_attempts.insert(address, machine.has_outside_clients.into());
             }
@@ -217,7 +233,8 @@ impl World {
             };
             let bytes = serde_json::to_vec(&Message { from: NodeId::from_random(from as u128), body }).unwrap();
             for other in (0..self.machines.len()).filter(|other| *other != from) {
-                if to.is_none_or(|to| to == NodeId::from_random(other as u128)) && self.passes(from, other) {
+                let is_addressed = to.is_none_or(|to| to == NodeId::from_random(other as u128));
+                if is_addressed && !self.tunnel_cuts.contains(&(from, other)) && self.passes(from, other) {
                     self.schedule(delay, other, Event::Message(bytes.clone()));
                 }
             }
@@ -226,6 +243,9 @@ impl World {
 
     fn connect(&mut self, from: usize, address: SocketAddr) -> Option<PortState> {
         let to = owner_of(address.ip());
+        if address.ip() != node(to).address && self.tunnel_cuts.contains(&(to, from)) {
+            return None;
+        }
         let state = match (self.machines[to].program, address.port()) {
             (Program::Removed, _) | (Program::QueueFull, 8080) => return None,
             (Program::Listening, 8080) => PortState::Open,
