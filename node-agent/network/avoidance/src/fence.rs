@@ -58,6 +58,7 @@ pub struct Fencer {
     history: History,
     /// The node has never run anything, but may have the addresses of one that has.
     is_new: bool,
+    has_routing: bool,
     nodes: RoutedNodes,
     generation: u64,
     ticks: u32,
@@ -78,6 +79,7 @@ impl Fencer {
         Self {
             own,
             is_new: history.is_none(),
+            has_routing: false,
             history: history.unwrap_or_default(),
             nodes: RoutedNodes::default(),
             generation: 0,
@@ -100,6 +102,7 @@ impl Fencer {
     }
 
     pub fn on_routing<'a>(&mut self, routing: &RoutingSnapshot, listed: impl Iterator<Item = &'a Arc<Instance>>) {
+        self.has_routing = true;
         let Some(own) = routing.nodes.get(self.own).filter(|own| own.has_data_path()) else { return };
         if self.generation == 0 || routing.generation.0 < self.generation {
             self.history.limit_to(routing.generation.0);
@@ -157,6 +160,13 @@ impl Fencer {
         }
         let ticks = *self.roll_calls.entry(newest).or_default();
         ticks >= OVERDUE.start || self.behind(Some(newest)) == self.behind(None)
+    }
+
+    /// Whether a claim has to wait for a server, however long that takes. A reboot removes the fences, and they cannot be set
+    /// without a routing.
+    pub fn needs_server(&self, address: SocketAddrV4, services: &BTreeSet<String>) -> bool {
+        let mut former = self.history.retired.get(&address).into_iter().flatten();
+        !self.has_routing && former.any(|(owner, _)| !services.contains(&owner.service))
     }
 
     fn call_roll(&mut self, own_address: IpAddr) {

@@ -8,6 +8,7 @@ use avoidance::{Action, Fencer, History};
 use dataplane::Fences;
 use model::Generation;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -60,6 +61,9 @@ impl FenceKeeper {
             if claim.addresses.iter().all(|address| self.fencer.claim(*address, &claim.services)) {
                 decided.push(claim);
             } else {
+                if claim.addresses.iter().any(|address| self.fencer.needs_server(*address, &claim.services)) {
+                    claim.needs_server.store(true, Ordering::Relaxed);
+                }
                 self.claims.push(claim);
             }
         }

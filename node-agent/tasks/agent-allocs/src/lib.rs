@@ -13,6 +13,7 @@ pub mod csi;
 mod disk_migration;
 mod exclusion;
 pub mod fs;
+mod hidden_ports;
 pub mod host_volumes;
 mod log_shipping;
 mod manager;

@@ -3,6 +3,8 @@
 use model::{Allocation, Node, namespace};
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, SocketAddrV4};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -14,6 +16,8 @@ pub struct PortClaim {
     /// The allocation's own, whose traffic is welcome.
     pub services: BTreeSet<String>,
     pub granted: oneshot::Sender<()>,
+    /// Set again and again while the ports cannot be guarded without a server. The wait does not time out meanwhile.
+    pub needs_server: Arc<AtomicBool>,
 }
 
 /// The default holds back nothing.
@@ -39,12 +43,23 @@ impl PortClaims {
         let names = group.all_services().filter_map(|service| alloc.service_name(node, service));
         let services = names.map(|name| namespace::key(alloc.job_id().namespace(), &name).into_owned()).collect();
 
-        let (granted, grant) = oneshot::channel();
-        if addresses.is_empty() || sender.send(PortClaim { addresses, services, granted }).is_err() {
+        let (granted, mut grant) = oneshot::channel();
+        let needs_server = Arc::<AtomicBool>::default();
+        let claim = PortClaim { addresses, services, granted, needs_server: Arc::clone(&needs_server) };
+        if claim.addresses.is_empty() || sender.send(claim).is_err() {
             return;
         }
-        if tokio::time::timeout(TIMEOUT, grant).await.is_err() {
-            tracing::warn!("another service is still routed to a host port of this allocation; starting it anyway");
+        let mut has_logged = false;
+        while tokio::time::timeout(TIMEOUT, &mut grant).await.is_err() {
+            if !needs_server.swap(false, Ordering::Relaxed) {
+                tracing::warn!("another service is still routed to a host port of this allocation; starting it anyway");
+                return;
+            }
+            if !std::mem::replace(&mut has_logged, true) {
+                tracing::warn!(
+                    "other nodes may still route another service to a host port of this allocation; waiting for a server"
+                );
+            }
         }
     }
 }

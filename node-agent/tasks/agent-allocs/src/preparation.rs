@@ -3,13 +3,13 @@
 //! A failure holds up an update, so it counts only if the real start would fail too. What depends on tokens, on rendered
 //! templates or on the work of other tasks is left to that start.
 
-use crate::AllocContext;
 use crate::runner::task_inputs;
 use crate::task_files::{self, PrepareFailure, TaskInputs};
+use crate::{AllocContext, hidden_ports};
 use agent_core::datapath::AllocNetwork;
 use drivers::{Launch, PrepareError, TaskSpec, VolumeBind};
 use model::alloc::preparation::Preparation;
-use model::{Allocation, ConfigValue, NetworkMode, Task, TaskDriver, VolumeMount};
+use model::{Allocation, ConfigValue, NetworkMode, Task, TaskDriver, TaskGroup, VolumeMount};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -19,6 +19,12 @@ use usertext::one_line;
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 
 pub async fn prepare(context: &AllocContext, draft: &Allocation) -> Result<(), String> {
+    // The draft's dynamic ports are only placeholders.
+    let mut with_static_ports = draft.clone();
+    let requests = draft.task_group().map(TaskGroup::ports).unwrap_or_default();
+    with_static_ports.ports.retain(|port| requests.iter().any(|request| request.static_port == Some(port.host_port)));
+    hidden_ports::check(context, &with_static_ports, Duration::ZERO).await.map_err(|error| error.to_string())?;
+
     for task in draft.task_group().into_iter().flat_map(|group| &group.tasks) {
         let inputs = task_inputs(context, draft, task, &AllocNetwork::default());
         let mut pauses = RETRY_PAUSES.into_iter();

@@ -180,3 +180,21 @@ fn a_stale_node_is_also_fenced_at_the_source_address_that_it_has_named() {
     fencer.on_source(node(1).id, second);
     assert!(fencer.fences().unwrap().stale.contains_key(&second));
 }
+
+#[test]
+fn after_a_reboot_only_a_port_that_has_changed_hands_waits_for_a_server() {
+    let address = "10.0.0.1:8080".parse().unwrap();
+    let former = Instance { address: node(0).address, ..instance(0) };
+    let same = [former.service.clone()].into();
+    let other = ["other".to_owned()].into();
+    let mut routing = routing(2, []);
+    let mut before = Fencer::new(node(0).id, Some(History::default()));
+    before.on_routing(&routing, [Arc::new(former)].iter());
+    routing.generation = Generation(2);
+    before.on_routing(&routing, [].iter());
+
+    let mut rebooted = Fencer::new(node(0).id, Some(before.history().clone()));
+    assert!(rebooted.needs_server(address, &other) && !rebooted.needs_server(address, &same));
+    rebooted.on_routing(&routing, [].iter());
+    assert!(!rebooted.needs_server(address, &other));
+}

@@ -2,7 +2,7 @@
 //! only the ports that they assigned, and tasks report a conflict only in their own logs, if at all.
 
 use dataplane::{KernelPort, Proto};
-use model::{AllocatedPort, Allocation, NetworkMode};
+use model::{AllocatedPort, Allocation, NetworkMode, Node, Service, TaskGroup, namespace};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -33,6 +33,33 @@ pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
         "{what} {number} ({label}) is in use by another program on the node; find it with `ss -l{kind}np sport = :{number}` and \
          stop it, or add the port to `reserved_ports` in the node's configuration"
     ))
+}
+
+/// The allocation's ports in the host network that are also TCP kernel ports of another job, each with that job's service.
+pub fn ports_behind_kernel_ports<'a>(
+    alloc: &'a Allocation,
+    node: &Node,
+    kernel_ports: &'a BTreeMap<KernelPort, String>,
+) -> Vec<(&'a AllocatedPort, &'a String)> {
+    let mut found = Vec::new();
+    if alloc.task_group().is_none_or(|group| group.network_mode() != NetworkMode::Host) {
+        return found;
+    }
+    for port in &alloc.ports {
+        let wanted = KernelPort { port: port.host_port, proto: Proto::Tcp };
+        let Some(owner) = kernel_ports.get(&wanted) else { continue };
+        // The job's previous version may still have the kernel port, also under another name.
+        let is_own = |service: &Service| {
+            let name = alloc.service_name(node, service).unwrap_or_default();
+            let mut routes = service.tags.iter().filter_map(|tag| dataplane::tags::parse(tag)?.ok());
+            namespace::key(alloc.job_id().namespace(), &name) == owner.as_str()
+                || routes.any(|route| route.port == wanted)
+        };
+        if !alloc.job.groups.iter().flat_map(TaskGroup::all_services).any(is_own) {
+            found.push((port, owner));
+        }
+    }
+    found
 }
 
 /// Sockets that hold ports, each with the address that it is bound to.

@@ -41,6 +41,8 @@ pub struct TaskLaunch {
     pub context: Arc<AllocContext>,
     pub alloc: Allocation,
     pub task: String,
+    /// The task has run before, in this allocation.
+    pub is_restart: bool,
     pub network: AllocNetwork,
     pub outbox: Outbox,
 }
@@ -119,7 +121,15 @@ impl TaskLaunch {
         let api_socket = TaskSocket::open(&secrets).map_err(LaunchFailure::recoverable)?;
 
         let spec = self.task_spec(files.clone(), None)?;
-        let fetched = self.fetch_image(&spec).await?;
+        let mut fetched = self.fetch_image(&spec).await;
+        // A task that was stopped for a restart must not stay down because of its registry.
+        if let Err(LaunchFailure::NotStarted { reason, .. }) = &fetched
+            && let Some(unforced) = spec.without_forced_pull().filter(|_| self.is_restart)
+        {
+            self.record_driver_event(format!("Restarting with the node's copy of the image: {reason}")).await;
+            fetched = self.fetch_image(&unforced).await;
+        }
+        let fetched = fetched?;
         let container_network = create_container_network(&self.context, self.alloc.id, &spec).await;
         let container_network = container_network.map_err(LaunchFailure::recoverable)?;
 

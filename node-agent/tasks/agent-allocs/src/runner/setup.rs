@@ -9,7 +9,7 @@ use super::{NetworkState, Runner};
 use crate::cni::CniError;
 use crate::csi::CsiError;
 use crate::state_machine::Event;
-use crate::{AllocContext, EventMessage, disk_migration, exclusion};
+use crate::{AllocContext, EventMessage, disk_migration, exclusion, hidden_ports};
 use agent_core::datapath::{AllocNetwork, NetError};
 use agent_core::mesh;
 use futures::future::BoxFuture;
@@ -40,6 +40,8 @@ pub enum SetupError {
     NoNetns,
     #[error(transparent)]
     Cni(#[from] CniError),
+    #[error(transparent)]
+    HiddenPort(#[from] hidden_ports::HiddenPort),
     #[error(transparent)]
     ServiceMesh(#[from] mesh::JoinError),
     #[error(transparent)]
@@ -147,7 +149,10 @@ impl Setup {
             migrated.map_err(SetupError::DiskMigration)?;
         }
         let network = set_up_network(&self.context, &self.alloc, self.address, self.network_timeout).await?;
-        if self.is_first {
+        if self.is_first && !self.has_tasks {
+            hidden_ports::check(&self.context, &self.alloc, NETWORK_TIMEOUT).await?;
+        }
+        if !self.has_tasks {
             self.context.port_claims.wait(&self.alloc, &self.context.node()).await;
         }
         Ok(network)

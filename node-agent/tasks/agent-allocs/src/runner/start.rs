@@ -106,7 +106,9 @@ impl Runner {
     }
 
     fn task_launch(&self, task: &str) -> TaskLaunch {
+        let started_at = self.machine.report().task_states.get(task).map(|state| state.started_at);
         TaskLaunch {
+            is_restart: started_at.is_some_and(|time| time != model::Timestamp::NEVER),
             context: Arc::clone(&self.context),
             alloc: self.machine.alloc().clone(),
             task: task.to_owned(),

@@ -289,6 +289,17 @@ impl TaskSpec {
         }
     }
 
+    /// The same without `force_pull`. `None` if it does not have that.
+    pub fn without_forced_pull(&self) -> Option<Self> {
+        let mut spec = self.clone();
+        let pull = match &mut spec.isolation {
+            Isolation::Container(task) => &mut task.container.pull,
+            Isolation::Exec(root) => &mut root.image.as_mut()?.pull,
+            Isolation::Raw => return None,
+        };
+        std::mem::take(&mut pull.force).then_some(spec)
+    }
+
     /// The ports of a container that needs a network namespace of its own from the agent. `None` for all other tasks.
     pub fn published_ports(&self) -> Option<Vec<model::AllocatedPort>> {
         let NetworkKind::Own(ports) = &self.image()?.network else { return None };
