@@ -67,6 +67,12 @@ pub enum Forwarded {
 
 type Answer = BoxFuture<'static, Option<Vec<u8>>>;
 
+struct Exchange {
+    response: Option<Vec<u8>>,
+    /// Whether a nameserver that does not count as silent has failed or was late.
+    has_passed_over: bool,
+}
+
 struct Cache {
     responses: ResponseCache,
     started_at: Instant,
@@ -197,8 +203,9 @@ impl PendingForward {
     }
 
     pub async fn answer(self, transport: Transport, id: u16) -> Vec<u8> {
-        let response = self.exchange(transport, id).await;
-        if let Some(response) = &response {
+        let Exchange { response, has_passed_over } = self.exchange(transport, id).await;
+        // The nameserver that was passed over may know the name, and may be back before it counts as silent.
+        if let Some(response) = response.as_ref().filter(|response| !has_passed_over || has_records(response)) {
             let mut cache = self.cache.lock();
             if [&cache.recursors, &cache.consul].contains(&&self.nameservers) {
                 let now = cache.started_at.elapsed();
@@ -210,13 +217,14 @@ impl PendingForward {
 
     /// Asks one nameserver after the other, and returns the first conclusive response, or else the last one. The next
     /// nameserver is asked when one fails or is slow, and the slow one can still answer.
-    async fn exchange(&self, transport: Transport, id: u16) -> Option<Vec<u8>> {
+    async fn exchange(&self, transport: Transport, id: u16) -> Exchange {
         let silent = self.cache.lock().silent.clone();
         let mut unasked = self.nameservers.iter().copied();
         let mut has_silent = false;
         let mut pending = FuturesUnordered::new();
         let mut refusal = None;
-        loop {
+        let mut has_passed_over = false;
+        let response = loop {
             let asked = unasked.next();
             pending.extend(asked.map(|server| self.ask(server, transport, id, silent.clone())));
             if unasked.len() > 0 && asked.is_some_and(|server| silent.contains(server)) {
@@ -231,11 +239,11 @@ impl PendingForward {
                             other = timeout(DENIAL_DELAY, pending.next()).await.ok().flatten().flatten();
                         }
                         self.listen_further(pending);
-                        return other.filter(|other| has_records(other)).or(Some(response));
+                        break other.filter(|other| has_records(other)).or(Some(response));
                     }
-                    Some(Some(response)) if is_conclusive(&response) => return Some(response),
+                    Some(Some(response)) if is_conclusive(&response) => break Some(response),
                     Some(response) => refusal = response.or(refusal),
-                    None => return refusal,
+                    None => break refusal,
                 },
                 () = sleep(self.timeout), if unasked.len() > 0 => {
                     if let Some(late) = asked {
@@ -244,7 +252,9 @@ impl PendingForward {
                     }
                 }
             }
-        }
+            has_passed_over = true;
+        };
+        Exchange { response, has_passed_over }
     }
 
     /// Keeps the unanswered queries open for a while, because an answer that comes too late still ends a silence.

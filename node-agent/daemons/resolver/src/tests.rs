@@ -361,6 +361,31 @@ async fn a_nameserver_that_answers_only_its_own_zone_is_still_asked() {
 }
 
 #[tokio::test]
+async fn a_denial_is_not_cached_if_the_first_nameserver_was_down_for_a_moment() {
+    let [first, second] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").expect("binds"));
+    let mut state = Arc::into_inner(resolver_state()).expect("nobody else has it");
+    state.recursors = [&first, &second].map(|socket| socket.local_addr().expect("an address")).to_vec();
+    state.upstream_timeout = Some(Duration::from_millis(20));
+    let (_newest, watch) = watch::channel(Some(Arc::new(state)));
+    let forwarder = Forwarder::new(Vec::new);
+    let responder = Responder::new(watch, forwarder.clone(), Path::new(""));
+    std::thread::spawn(move || {
+        let mut buffer = [0; 512];
+        let (length, client) = second.recv_from(&mut buffer).expect("receives");
+        let mut response = Message::from_vec(&buffer[..length]).expect("decodes").into_response();
+        response.metadata.response_code = ResponseCode::NXDomain;
+        let root = hickory_proto::rr::Name::root;
+        let soa = hickory_proto::rr::rdata::SOA::new(root(), root(), 1, 300, 300, 300, 300);
+        response.authorities.push(Record::from_rdata(root(), 300, RData::SOA(soa)));
+        second.send_to(&response.to_vec().expect("encodes"), client).expect("sends");
+    });
+
+    let reply = reply(&responder, &question_for("db.corp."), ALLOC.into(), Transport::Udp);
+    assert_eq!(code(&responder.finish(reply, Transport::Udp).await), ResponseCode::NXDomain);
+    assert_eq!(forwarder.stats().cache_entries, 0);
+}
+
+#[tokio::test]
 async fn the_cache_answers_only_clients_that_get_recursion() {
     let upstream = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
     let address = upstream.local_addr().expect("an address");
