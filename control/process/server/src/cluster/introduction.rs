@@ -126,6 +126,12 @@ pub(crate) async fn on_introduction(
         may_join,
         "a server with the cluster secret requests to join"
     );
+    if other.expect == 1 {
+        tracing::warn!(
+            "the cluster grows with `bootstrap_expect = 1`, so a server that loses its data would create a second cluster; \
+             on all servers, raise it and list them all in `retry_join`"
+        );
+    }
 
     let name = gate.membership.name.clone();
     let rpc_address = gate.membership.rpc_address.to_string();

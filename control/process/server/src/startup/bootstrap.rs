@@ -117,7 +117,7 @@ pub(crate) async fn run(
     // Contact the other servers, and meanwhile serve their introductions and the requests of `agent/join`.
     tracing::info!(name = config.name, expect, "forming a cluster: waiting for the other servers");
     let outcome = tokio::select! {
-        outcome = bootstrap.create_or_join(advertise, &config.retry_join, claim) => outcome,
+        outcome = bootstrap.create_or_join(advertise, config, claim) => outcome,
         () = config.joiner.serve(|address| bootstrap.join_peer(address)) => Err(BootstrapError::ListenerStopped),
         ended = served => match ended {
             Ok(()) => Err(BootstrapError::ListenerStopped),
@@ -165,7 +165,7 @@ impl Bootstrap {
     async fn create_or_join(
         &self,
         advertise: SocketAddr,
-        retry_join: &[String],
+        config: &ServerConfig,
         mut claim: BootstrapClaim<'_>,
     ) -> Result<BootstrapOutcome, BootstrapError> {
         let mut failures = FailureLog::default();
@@ -174,7 +174,7 @@ impl Bootstrap {
         loop {
             // Forget the servers that have been replaced, and collect the addresses to contact in this round.
             self.met().by_name.retain(|_, other| other.is_awaited(other.last_contact.elapsed()));
-            let are_all_looked_up = discovery.look_up(retry_join, &mut failures).await;
+            let are_all_looked_up = discovery.look_up(&config.retry_join, &mut failures).await;
             let mut addresses = self.known_addresses();
             addresses.extend(discovery.found.values().flatten());
             addresses.extend(*self.joiner.merge_target().borrow());
@@ -188,7 +188,11 @@ impl Bootstrap {
             // Contact all at once, because one that is down takes long to time out.
             let introduction = self.introduction();
             let ask = async |address| (address, introduce(&self.trust, address, &introduction).await);
+            let mut unanswered = BTreeSet::new();
             for (address, response) in join_all(addresses.into_iter().map(ask)).await {
+                if response.is_err() && is_remote(&address) {
+                    unanswered.insert(address);
+                }
                 if let Some(token) = self.on_response(address, response, &mut failures)? {
                     return Ok(BootstrapOutcome::Join { server: address, token });
                 }
@@ -201,7 +205,10 @@ impl Bootstrap {
 
             // A server that is due to create the cluster also needs the claim in Secrets Manager, if one is configured.
             // Without the claim, it accepts introductions again.
-            let blocker = match self.decide() {
+            // With Nomad's and Consul's settings, a single server does not wait, as theirs does not.
+            let may_wait = self.own.expect == 1 && self.trust.has_secret() && !config.compatibility_mode;
+            let awaited = may_wait.then(|| awaited_cluster(discovery.found.values().flatten(), &unanswered)).flatten();
+            let blocker = match awaited.or_else(|| self.decide()) {
                 None => claim.blocker().await.inspect(|_| self.met().is_final = false),
                 blocker => blocker,
             };
@@ -401,6 +408,19 @@ impl KnownPeer {
     }
 }
 
+/// Why a single server does not create a cluster: `retry_join` names only other machines, and none has answered. So it is
+/// meant to join theirs.
+fn awaited_cluster<'a>(
+    named: impl Iterator<Item = &'a SocketAddr>,
+    unanswered: &BTreeSet<SocketAddr>,
+) -> Option<String> {
+    let named: BTreeSet<SocketAddr> = named.copied().collect();
+    let first = named.first().filter(|_| named.is_subset(unanswered))?;
+    Some(format!(
+        "{first} may have a cluster, but does not answer; to create a new one, put this server's address into `retry_join`"
+    ))
+}
+
 /// Why `own` does not create the cluster now, or `None` if it does: there are enough servers, each has met the same
 /// ones, and `own` is the first by name.
 fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
@@ -504,6 +524,15 @@ mod tests {
         let four = ["a", "b", "c", "old"];
         let with_old = [server("b", &four), server("c", &four), server("old", &[])];
         check(server("a", &four), &with_old, "old has not met");
+    }
+
+    #[test]
+    fn a_single_server_waits_for_the_only_machine_that_it_is_told_to_join() {
+        let [own, other] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 4647)));
+        let unanswered = BTreeSet::from([other]);
+        assert!(awaited_cluster([other].iter(), &unanswered).unwrap().starts_with("10.0.0.2:4647 may have a cluster"));
+        assert_eq!(awaited_cluster([own, other].iter(), &unanswered), None);
+        assert_eq!(awaited_cluster([].iter(), &unanswered), None);
     }
 
     #[test]
