@@ -176,8 +176,31 @@ fn warn(warnings: &[String]) {
 
 /// What will keep clients from reaching the job's services, or its updates from finishing.
 pub fn runtime_warnings(job: &model::Job) -> Vec<String> {
-    [invalid_route_tags(job), job_validation::waking_warnings(job), job_validation::endless_update_warnings(job)]
-        .concat()
+    let of_job = [job_validation::waking_warnings(job), job_validation::endless_update_warnings(job)];
+    [invalid_route_tags(job), kernel_port_warnings(job), of_job.concat()].concat()
+}
+
+/// Kernel ports that will open, but may not lead where their author expects.
+fn kernel_port_warnings(job: &model::Job) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for group in &job.groups {
+        for service in group.all_services() {
+            for tag in &service.tags {
+                let Some(Ok(route)) = dataplane::tags::parse(tag) else { continue };
+                let port = route.port.port;
+                if model::node::inventory::DYNAMIC_PORTS.contains(&port) {
+                    warnings
+                        .push(format!("tag `{tag}`: an allocation may get {port} as a dynamic port; choose another"));
+                }
+                if group.vip_port(service, &service.meta) == Some(model::EVERY_PORT) {
+                    warnings.push(format!(
+                        "tag `{tag}`: with `vip_port = \"any\"`, it leads to port {port} of the instances"
+                    ));
+                }
+            }
+        }
+    }
+    warnings
 }
 
 /// Route tags that nodes will not serve as written. Those with variables are complete only on the nodes.

@@ -16,6 +16,7 @@ use route_tags::tag::{Excerpt, Tag};
 use route_tags::{Route, edge};
 use server::ServerState;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -50,12 +51,13 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: 
     }
 
     // The nodes that a tag names come first, and then the job's own.
-    let named: BTreeSet<_> = wanted.iter().filter_map(|(_, tag)| edge::parse(tag)?.ok()?.address).collect();
+    let named: BTreeSet<_> = wanted.iter().filter_map(|(_, tag)| address_of(tag)).collect();
     let own: BTreeSet<NodeId> = instances.iter().map(|instance| instance.node_id).collect();
     let ready =
         catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready && node.mode() != NodeMode::NoTasks);
     let mut nodes: Vec<_> = if wanted.is_empty() { Vec::new() } else { ready.collect() };
     nodes.sort_by_key(|node| (!named.contains(&node.address), !own.contains(&node.id)));
+    let asks_all = nodes.len() <= NODES_MAX;
     nodes.truncate(NODES_MAX);
     let generation = catalog.routing_generation().0;
     let findings = join_all(nodes.iter().map(|node| examine(&state, node.id, generation, &wanted))).await;
@@ -65,8 +67,24 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: 
     for (position, (_, tag)) in wanted.iter().enumerate() {
         let by_node = nodes.iter().zip(&findings).map(|(node, found)| (node.name.as_str(), &found[position]));
         summarize(tag, &by_node.collect::<Vec<_>>(), &mut reply);
+
+        if let Some(address) = address_of(tag).filter(|address| catalog.addresses().pool_of(*address).is_none())
+            && findings.iter().all(|found| found[position] == Finding::Elsewhere)
+            && nodes.iter().any(|node| node.has_data_path())
+        {
+            if asks_all {
+                reply.failures.push(format!("`{tag}` is not served: no ready node has the address {address}"));
+            } else {
+                reply.warnings.push(format!("`{tag}`: none of the {NODES_MAX} nodes asked has the address {address}"));
+            }
+        }
     }
     Ok(json_response(&state, &options, catalog.index(), &reply))
+}
+
+/// The one address that a kernel port is limited to.
+fn address_of(tag: &str) -> Option<IpAddr> {
+    edge::parse(tag)?.ok()?.address
 }
 
 /// Returns one finding for each of `wanted`, once the node has applied the routing of this generation.

@@ -11,7 +11,7 @@ pub(crate) use ports::ports_of;
 use crate::Catalog;
 use cluster_state::{CatalogImage, RouteHolder, features};
 use imbl::{OrdMap, OrdSet};
-use model::{AllocId, Instance, Job, Service, TaskGroup, namespace};
+use model::{AllocId, ClientStatus, Instance, Job, Service, TaskGroup, namespace};
 use route_tags::claim::{Claim, REFUSED_PREFIX, refused_tag};
 use route_tags::tag::Tag;
 use std::collections::BTreeSet;
@@ -149,8 +149,14 @@ impl Catalog {
             }
         }
 
-        // Another service's kernel port hides a static port.
-        for held in job.mapped_static_ports().map(Claim::of_tcp_port) {
+        // Another service's kernel port hides a static port, unless the job's own program has listened there first.
+        let is_listening = |port: &u16| {
+            let mut running = self.allocs.of_job(&job.id).filter(|alloc| alloc.client == ClientStatus::Running);
+            running.any(|alloc| alloc.ports.iter().any(|held| held.host_port == *port))
+        };
+        let requests = job.groups.iter().flat_map(TaskGroup::ports).filter(|port| port.host_network.is_none());
+        let unopened = requests.filter_map(|port| port.static_port).filter(|port| !is_listening(port));
+        for held in BTreeSet::from_iter(job.mapped_static_ports().chain(unopened)).into_iter().map(Claim::of_tcp_port) {
             if let Some(owner) = self.route_owners.ports.get(&held)
                 && wanted.iter().all(|(claim, _)| *claim != held)
                 && self.keeps_port_against(job, &held, owner)

@@ -42,8 +42,9 @@ impl Catalog {
     pub(super) fn jobs_mapping_port<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Job> {
         let jobs = self.jobs.with_mapped_ports.iter().filter_map(|id| self.job_with_lasting_claims(id));
         jobs.filter(move |job| {
-            job.mapped_static_ports().any(|port| Claim::of_tcp_port(port) == *claim)
-                && !self.jobs_with_claim(claim).contains(&job.id)
+            // Both protocols are forwarded.
+            let is_hidden = |port| claim.0 == format!(":{port}/tcp") || claim.0 == format!(":{port}/udp");
+            job.mapped_static_ports().any(is_hidden) && !self.jobs_with_claim(claim).contains(&job.id)
         })
     }
 

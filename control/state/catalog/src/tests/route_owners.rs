@@ -229,7 +229,16 @@ fn a_static_port_and_a_kernel_port_do_not_take_each_other_in_silence() {
     let refusals = log.state.route_refusals(log.state.jobs().get(&job_id("shop")).unwrap());
     assert_eq!(refusals[0].to_string(), "port 80/tcp is a static port of job `mapped`");
 
+    let udp = site("dns", "urlprefix-:80 proto=udp");
+    assert_eq!(log.state.route_refusals(&udp)[0].to_string(), "port 80/udp is a static port of job `mapped`");
+
     log.register(site("mapped", "plain"));
     assert_eq!(routed(&log), ["shop"]);
-    assert_eq!(log.state.route_refusals(&mapped)[0].to_string(), "port 80/tcp belongs to service `shop`");
+    let mut on_host = mapped.clone();
+    let network = on_host.groups[0].network.as_mut().unwrap();
+    network.mode = model::NetworkMode::Host;
+    network.ports[0].to = None;
+    for job in [mapped, on_host] {
+        assert_eq!(log.state.route_refusals(&job)[0].to_string(), "port 80/tcp belongs to service `shop`");
+    }
 }
