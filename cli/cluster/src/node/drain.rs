@@ -7,7 +7,7 @@ use cli_base::client::{Endpoint, encode};
 use cli_base::output::{short_id, timestamp};
 use cli_base::program::Program;
 use cli_base::wording;
-use nomad_api::replies::JobHealth;
+use nomad_api::replies::{Cause, JobHealth};
 use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest, VolumeStatus};
 use ordered::CollectMap;
 use serde::de::IgnoredAny;
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CAUSES_INTERVAL: Duration = Duration::from_secs(3);
+const PLACEMENT_CAUSES: [&str; 4] = ["constraint", "resources", "ports", "quota"];
 
 /// Flags that exclude the settings of a drain. `requires` does not do this, as it yields to the group of the
 /// three flags.
@@ -103,6 +104,7 @@ fn request(options: &Options) -> NodeDrainRequest {
 fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
     let mut known = BTreeMap::new();
     let mut volume_waits = Vec::new();
+    let mut placement_waits = BTreeSet::new();
     let mut failure = None;
     let mut checked_at = Instant::now();
     loop {
@@ -124,7 +126,9 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
             return report_outcome(&node);
         }
         if failure.is_none() && checked_at.elapsed() >= CAUSES_INTERVAL {
-            failure = failed_replacement(endpoint, &node, &allocs);
+            let causes = causes_of_remaining_jobs(endpoint, &allocs);
+            print_placement_waits(&causes, &mut placement_waits);
+            failure = failed_replacement(&node, &causes);
             checked_at = Instant::now();
             if let Some(cause) = &failure {
                 let text = format!(
@@ -138,17 +142,36 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
     }
 }
 
-/// Why one of the node's allocations cannot start elsewhere. Jobs that the token may not read are left out.
-fn failed_replacement(endpoint: &Endpoint, node: &Node, allocs: &[Allocation]) -> Option<String> {
+/// Each with its job's name. Jobs that the token may not read are left out.
+fn causes_of_remaining_jobs<'a>(endpoint: &Endpoint, allocs: &'a [Allocation]) -> Vec<(&'a str, Cause)> {
     let running = allocs.iter().filter(|alloc| alloc.desired_status == "run" && alloc.client_status == "running");
-    let jobs: BTreeSet<_> = running.map(|alloc| (&alloc.namespace, &alloc.job_id)).collect();
-    jobs.into_iter().find_map(|(namespace, id)| {
-        let path = format!("/v1/mesh/job/{}/health", encode(id));
-        let mut causes = endpoint.with_namespace(namespace).get::<JobHealth>(&path).ok()?.causes.into_iter();
-        let cause =
-            causes.find(|one| one.kind == "preparation" && one.severity == "error" && one.node_name == node.name)?;
-        Some(format!("failed to move job {id:?}: {}", usertext::escape::single_line(&cause.message)))
-    })
+    let jobs: BTreeSet<_> = running.map(|alloc| (&alloc.namespace, alloc.job_id.as_str())).collect();
+    let mut causes = Vec::new();
+    for (namespace, id) in jobs {
+        let health =
+            endpoint.with_namespace(namespace).get::<JobHealth>(&format!("/v1/mesh/job/{}/health", encode(id)));
+        causes.extend(health.unwrap_or_default().causes.into_iter().map(|cause| (id, cause)));
+    }
+    causes
+}
+
+/// Why one of the node's allocations cannot start elsewhere.
+fn failed_replacement(node: &Node, causes: &[(&str, Cause)]) -> Option<String> {
+    let (id, cause) = causes
+        .iter()
+        .find(|(_, one)| one.kind == "preparation" && one.severity == "error" && one.node_name == node.name)?;
+    Some(format!("failed to move job {id:?}: {}", usertext::escape::single_line(&cause.message)))
+}
+
+/// Warns of jobs that no other node can take, unless that is in `shown`. The deadline stops them all the same.
+fn print_placement_waits(causes: &[(&str, Cause)], shown: &mut BTreeSet<String>) {
+    for (id, cause) in causes.iter().filter(|(_, cause)| PLACEMENT_CAUSES.contains(&cause.kind.as_str())) {
+        let message = usertext::escape::single_line(&cause.message);
+        let line = format!("warning: job {id:?} finds no other node, and stops at the drain's deadline: {message}");
+        if shown.insert(line.clone()) {
+            eprintln!("{line}");
+        }
+    }
 }
 
 /// Says which volumes hold up the drain, unless that is in `shown`. Without the right to read volumes, it says nothing.

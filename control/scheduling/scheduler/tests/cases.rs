@@ -7,6 +7,7 @@
 //! node NAME [cpu= memory= disk= dc= pool= class= attr.KEY= meta.KEY= driver.NAME=healthy|unhealthy eligible=no
 //!            cores=N device=VENDOR/TYPE/MODEL:N[:KEY=VALUE,…] volume=NAME[:ro] plugin=NAME[:unhealthy][:max=N][:zone=NAME]
 //!            ports=FIRST-LAST reserved=PORT,… network.NAME=ADDRESS|own[/RESERVED PORT]]
+//! dynamic NAME NODE     creates a dynamic host volume
 //! csi NAME plugin=NAME [access=MODE,… zone=NAME]     registers a CSI volume        csi NAME gone
 //! attached|leaving|detached NAME NODE     what became of a CSI volume and a node by its plugin's controller
 //! quota NAME [allocs= cpu= cores= memory= memory_max=]          namespace NAME [quota=NAME]       jobs there are called JOB@NAME
@@ -195,6 +196,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
             cluster.register_node(described);
             assert_eq!(cluster.node_named(name).eligibility, eligible);
         }
+        ["dynamic", volume, node] => add_dynamic_volume(cluster, volume, node),
         ["reboot", name] => {
             let again = Node::clone(&cluster.node_named(name));
             cluster.register_node(again);
@@ -304,6 +306,30 @@ fn described_quota(name: &str, settings: &[&str]) -> Quota {
         *limit = Some(value.parse().unwrap());
     }
     Quota { name: name.to_owned(), limits, ..Quota::default() }
+}
+
+fn add_dynamic_volume(cluster: &mut Cluster, name: &str, node: &str) {
+    let mut node = Node::clone(&cluster.node_named(node));
+    let id = model::HostVolumeId::from_random(cluster.catalog.volumes().host_volumes().count() as u128);
+    let spec = cluster_state::HostVolumeSpec {
+        name: name.to_owned(),
+        path: format!("/srv/{name}"),
+        plugin: "mkdir".to_owned(),
+        access: [VolumeAccess::Writer].into(),
+        ..Default::default()
+    };
+    let offer = model::OfferedVolume {
+        id,
+        path: spec.path.clone(),
+        namespace: "default".to_owned(),
+        access: spec.access.clone(),
+        plugin: spec.plugin.clone(),
+        generation: 0,
+    };
+    let volume = cluster_state::DynamicVolume::new(id, "default".to_owned(), node.id, spec);
+    cluster.must(Command::ChangeHostVolume(cluster_state::HostVolumeChange::Add(Box::new(volume))));
+    node.inventory.dynamic_volumes.insert(name.to_owned(), offer);
+    cluster.register_node(node);
 }
 
 fn change_volume(cluster: &mut Cluster, change: VolumeChange) {

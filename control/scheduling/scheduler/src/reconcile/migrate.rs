@@ -9,6 +9,7 @@ use crate::deployment::watcher::healthy_since;
 use crate::gate::Disruption;
 use crate::reconcile::slots::EmptySlot;
 use model::{Allocation, Drain, JobKind, MigratePolicy, Timestamp};
+use std::sync::Arc;
 
 /// When the allocation counts as healthy, so that others may be moved; `None` if it is not running healthily.
 pub(super) fn healthy_at(
@@ -72,7 +73,21 @@ impl<'a> Reconciler<'_, 'a> {
         // Elsewhere, an allocation without a claim would start on another volume of the same name.
         gradual.retain(|(_, alloc)| !self.would_leave_its_data(alloc));
         if self.job.kind != JobKind::Batch {
+            self.stop_drained_canaries(plan, &gradual);
             self.migrate_gradually(plan, gradual);
+        }
+    }
+
+    /// A canary may wait for promotion for days. It leaves once the allocation beside it serves on a node that stays, and the
+    /// next plan places another.
+    fn stop_drained_canaries(&mut self, plan: &mut GroupPlan<'_, 'a>, leaving: &[(u32, &'a Allocation)]) {
+        for (number, canary) in leaving.iter().filter(|(_, alloc)| alloc.is_canary()) {
+            let slot = &mut plan.slots.slots[*number as usize];
+            let is_covered = slot.outdated.is_some_and(|old| old.is_healthy() && self.drain_of(old).is_none());
+            if is_covered && !slot.busy && self.drain_of(canary).is_some() && self.try_stop(canary, DRAINED) {
+                slot.busy = true;
+                self.follow_up_at(self.now);
+            }
         }
     }
 
@@ -157,10 +172,19 @@ impl<'a> Reconciler<'_, 'a> {
         let empty = EmptySlot { slot: alloc.slot, last: Some(alloc), reschedules, avoid, pinned_node: None };
 
         let attempt = self.begin_replacement(alloc);
-        let job = self.job_to_refill(alloc.slot, Some(alloc), update);
+        let mut job = self.job_to_refill(alloc.slot, Some(alloc), update);
         let request = self.request_of(plan.request, &job);
         let leaves_anyway = self.is_past_drain_deadline(alloc) || (self.drains_without_capacity && is_draining);
-        let is_placed = self.place_successor(request, group, &empty, &job, self.membership(update, false));
+        let mut is_placed = self.place_successor(request, group, &empty, &job, self.membership(update, false));
+
+        // A newer version for which no node suits must not keep the one that serves from leaving.
+        let own_version = self.versions.iter().find(|own| own.version == alloc.job.version);
+        if !is_placed && let Some(own) = own_version.filter(|own| is_draining && own.version != job.version) {
+            self.forget_failures_of(&attempt);
+            let request = self.request_of(plan.request, own);
+            is_placed = self.place_successor(request, group, &empty, own, None);
+            job = Arc::clone(own);
+        }
         if is_placed || leaves_anyway {
             let reason = if is_draining { DRAINED } else { MOVED };
             self.changes(&group.name).migrate += 1;

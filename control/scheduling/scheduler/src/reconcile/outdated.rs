@@ -133,13 +133,25 @@ impl<'a> Reconciler<'_, 'a> {
         let job = self.job.clone();
         let membership = self.membership(plan.update, matches!(how, Replacement::Canary));
         let empty = EmptySlot { slot: old.slot, last: Some(old), reschedules, avoid, pinned_node: None };
+        let node_of_data = self.node_of_data(old);
         let Replacement::StopFirst(permit) = how else {
-            return self.place_successor(plan.request, plan.group, &empty, &job, membership);
+            // A group that cannot run twice on one node can only go on with another node's volume.
+            let is_closed = |node| self.proposed.node(node).is_some_and(|node| !node.is_schedulable());
+            let pinned_node =
+                node_of_data.filter(|node| is_closed(*node) || plan.request.accepts(&self.proposed, *node));
+            return self.place_successor(
+                plan.request,
+                plan.group,
+                &EmptySlot { pinned_node, ..empty },
+                &job,
+                membership,
+            );
         };
 
         // Release the slot for the attempt, and take it back if the old allocation has to stay.
         let attempt = self.begin_replacement(old);
-        let empty = EmptySlot { pinned_node: self.sticky_node_after(plan.request, Some(old)), ..empty };
+        let empty =
+            EmptySlot { pinned_node: self.sticky_node_after(plan.request, Some(old)).or(node_of_data), ..empty };
         let is_placed = self.place_successor(plan.request, plan.group, &empty, &job, membership);
         // If there is no capacity for both at once, stop the old one first; the slot is filled after its end.
         if is_placed || self.would_fit_without(plan.request, plan.group, old) {

@@ -35,6 +35,11 @@ impl<'a> Reconciler<'_, 'a> {
         }
     }
 
+    pub(super) fn forget_failures_of(&mut self, attempt: &Attempt) {
+        self.plan.failures.clone_from(&attempt.failures);
+        self.plan.queued.clone_from(&attempt.queued);
+    }
+
     /// Stops the allocation if its successor is prepared. One that was not placed waits for the room on the allocation's own
     /// node. Returns whether the slot is in transition.
     pub(super) fn finish_replacement(&mut self, attempt: Attempt, permit: Permit<'_>, job: &Job, reason: &str) -> bool {
@@ -48,8 +53,7 @@ impl<'a> Reconciler<'_, 'a> {
 
         // The successor keeps its room during this plan, so that those of other slots are spread as usual.
         self.plan.placements.truncate(attempt.placements);
-        self.plan.failures = attempt.failures;
-        self.plan.queued = attempt.queued;
+        self.forget_failures_of(&attempt);
         match self.last_placed_on {
             None => self.proposed.hold_slot(old),
             Some(node) if node != old.node_id => self.proposed.count_on_node(old),

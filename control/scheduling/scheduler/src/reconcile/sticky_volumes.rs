@@ -2,10 +2,11 @@
 
 use super::Reconciler;
 use crate::deployment::watcher::healthy_since;
+use crate::feasibility::may_run;
 use crate::reconcile::slots::EmptySlot;
 use cluster_state::volume::sticky_claim::binding_claims;
 use cluster_state::{ClaimedNode, StickyClaim};
-use model::{Allocation, DesiredStatus, Job, Node, TaskGroup, Timestamp, VOLUME_MOVING};
+use model::{Allocation, DesiredStatus, Job, Node, NodeId, TaskGroup, Timestamp, VOLUME_MOVING};
 use std::collections::BTreeSet;
 
 impl Reconciler<'_, '_> {
@@ -35,6 +36,16 @@ impl Reconciler<'_, '_> {
             ClaimedNode::Any => self.node_of_last(empty.last.filter(|last| used_without_claim(last, group))),
             claimed => claimed,
         }
+    }
+
+    /// The node on which an update has to stay even without a claim, because the allocation has written to a dynamic volume
+    /// there. A version that may not run on that node leaves the data on purpose.
+    pub(super) fn node_of_data(&mut self, old: &Allocation) -> Option<NodeId> {
+        let node = self.proposed.node(old.node_id).filter(|node| node.status.is_reachable())?;
+        let keeps_data = old.has_data_on(node)
+            && self.updated(old).has_data_on(node)
+            && may_run(&self.job, self.job.group(&old.group)?, node);
+        (keeps_data && !self.is_past_drain_deadline(old)).then_some(old.node_id)
     }
 
     /// The node of the slot's last allocation, or any node if that one is not known any more.
