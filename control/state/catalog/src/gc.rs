@@ -271,8 +271,12 @@ fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
         if (exists || is_tie) && (!follows_nodes || catalog.nodes.contains(alloc.node_id)) {
             let slot = (alloc.group.as_str(), alloc.slot, is_system.then_some(alloc.node_id));
             let creation_order = (alloc.created_at_index, alloc.id);
-            let known = newest.entry(slot).or_insert(creation_order);
-            *known = creation_order.max(*known);
+            // A canary does not displace the allocation that tells which version serves until the promotion.
+            let is_regular = catalog.feature_level >= features::RETURNING_ALLOCS && !alloc.is_canary();
+            for key in [(slot, false), (slot, is_regular)] {
+                let known = newest.entry(key).or_insert(creation_order);
+                *known = creation_order.max(*known);
+            }
         }
     }
 

@@ -1,7 +1,9 @@
 //! Garbage collection of ended jobs, evaluations and other records: periodically on the leader, and on request.
 
 use crate::config::Timing;
+use catalog::Catalog;
 use cluster_state::{Command, Garbage, RestoreStep, Retention};
+use model::{ClientStatus, NodeId};
 use server_core::auth::workload_identity;
 use server_core::clock;
 use server_core::raft::{ProposeError, Replica};
@@ -56,6 +58,18 @@ pub async fn collect(replica: &Replica, retention: Retention) -> Result<usize, P
 async fn find_garbage(replica: &Replica, retention: Retention) -> Garbage {
     let catalog = replica.snapshot();
     let now = clock::now();
-    let found = tokio::task::spawn_blocking(move || catalog.garbage(now, retention, ROWS_MAX)).await;
+    let find = move || {
+        let mut garbage = catalog.garbage(now, retention, ROWS_MAX);
+        garbage.nodes.retain(|id| !retention.node.is_zero() || !may_still_serve(&catalog, *id));
+        garbage
+    };
+    let found = tokio::task::spawn_blocking(find).await;
     found.unwrap_or_else(|_| Garbage::none(retention))
+}
+
+/// Whether nobody could probe the node, and its allocations would go on if its agent returned. A forced collection leaves it.
+fn may_still_serve(catalog: &Catalog, id: NodeId) -> bool {
+    let is_wanted = |job| catalog.jobs().get(job).is_some_and(|job| !job.stopped);
+    liveness::is_unconfirmed(catalog.nodes().status_reason(id))
+        && catalog.allocs().of_node(id).any(|alloc| alloc.client == ClientStatus::Lost && is_wanted(alloc.job_id()))
 }
