@@ -25,6 +25,10 @@ impl Chaos {
 
         // The revert of a broken version is lost with its deployment, and batch work is never accepted in bulk.
         let held = meshctl(&self.cluster, &["operator", "recovered-jobs"])?;
+        if held.contains("web") {
+            let restarted = meshctl(&self.cluster, &["job", "restart", "-detach", "web"]);
+            ensure!(restarted.is_err(), "a job that is not accepted cannot restart");
+        }
         self.command(&["operator", "recovered-jobs", "-accept"])?;
         self.revision += 1;
         if round.contains(&Operation::BrokenUpdate) {

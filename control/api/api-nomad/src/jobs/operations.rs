@@ -12,7 +12,7 @@ use axum::extract::{Path, State};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use catalog::Catalog;
-use cluster_state::{Command, EvalTrigger, Evaluation};
+use cluster_state::{Command, EvalTrigger, Evaluation, RecoveryHold};
 use model::{Job, JobId};
 use nomad_api::replies;
 use serde::Deserialize;
@@ -154,6 +154,17 @@ pub(crate) async fn evaluate(
     propose_with_eval(&state, &options, Command::UpsertEvals(vec![eval]), eval_id).await
 }
 
+/// The scheduler does nothing for a job that is known only from its nodes.
+pub(super) fn check_is_accepted(catalog: &Catalog, job: &Job) -> Result<(), HttpError> {
+    if catalog.recovery_hold(&job.id) != Some(RecoveryHold::AwaitsUser) {
+        return Ok(());
+    }
+    Err(HttpError::bad_request(format!(
+        "job {:?} was recovered from its nodes; first submit it, or run `meshctl operator recovered-jobs -accept`",
+        job.id.name()
+    )))
+}
+
 pub(super) async fn propose_with_eval(
     state: &ServerState,
     options: &QueryOptions,
@@ -262,6 +273,7 @@ async fn change_job(
 pub(crate) async fn restart(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
     state.read_barrier().await?;
     let job = find_job(&state.snapshot(), &options, &id)?.clone();
+    check_is_accepted(&state.snapshot(), &job)?;
     let eval = evals::for_job(&job, EvalTrigger::JobRegister);
     let eval_id = eval.id.to_string();
     propose_with_eval(&state, &options, Command::RestartJob { job_id: job.id.clone(), eval }, eval_id).await

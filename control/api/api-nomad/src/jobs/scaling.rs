@@ -59,6 +59,7 @@ pub(crate) async fn scale(
     let has_count = event.count.is_some();
     if has_count {
         crate::operator::scheduler::check_accepts_jobs(&catalog)?;
+        super::operations::check_is_accepted(&catalog, job)?;
     }
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
     let eval_id = if has_count { eval.id.to_string() } else { String::new() };
