@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 const NOTES: &str = "meshctl/notes.json";
+/// It has a file for each pack that a restore has found damaged. Only the volume's own node may write the notes.
+const DAMAGED: &str = "meshctl/damaged";
 /// It has a file for each copy of the volume but the first, named after the copy's generation.
 const GENERATIONS: &str = "meshctl/generations";
 
@@ -28,10 +30,12 @@ impl Notes {
     /// Without them, or if they are damaged, nothing counts as verified.
     pub fn read(store: &Store, repository: &str) -> Result<Self> {
         let name = format!("{repository}/{NOTES}");
-        if store.list(&name)?.is_empty() {
-            return Ok(Self::default());
+        let mut notes = Self::default();
+        if !store.list(&name)?.is_empty() {
+            notes = serde_json::from_slice(&store.read(&name, None)?).unwrap_or_default();
         }
-        Ok(serde_json::from_slice(&store.read(&name, None)?).unwrap_or_default())
+        notes.damaged_packs.extend(reported_damage(store, repository)?);
+        Ok(notes)
     }
 }
 
@@ -39,6 +43,27 @@ impl OpenRepository {
     pub fn save_notes(&self) -> Result<()> {
         let json = serde_json::to_vec(&*self.notes.lock()).expect("notes have only strings and numbers");
         self.backend.store.write(&format!("{}/{NOTES}", self.name), &[json.into()])
+    }
+
+    /// Tells all other nodes of the damage that a reader has found. Returns the error for the backup that it was reading.
+    pub fn report_broken(&self, backup: &str) -> BackupError {
+        for pack in self.notes.lock().damaged_packs.clone() {
+            // The store may be read-only for this node. That the backup is broken matters more.
+            let _ = self.backend.store.write(&self.report_name(&pack), &["\n".into()]);
+        }
+        BackupError::Broken(backup.to_owned())
+    }
+
+    /// Removes the reports about these packs, once the notes have the result of reading them again.
+    pub fn remove_reports(&self, packs: &BTreeSet<Id>) -> Result<()> {
+        for pack in reported_damage(&self.backend.store, &self.name)?.intersection(packs) {
+            self.backend.store.remove(&self.report_name(pack))?;
+        }
+        Ok(())
+    }
+
+    fn report_name(&self, pack: &Id) -> String {
+        format!("{}/{DAMAGED}/{}", self.name, pack.to_hex().as_str())
     }
 
     /// It changes if a snapshot or a usable pack comes or goes, or changes its size.
@@ -67,4 +92,8 @@ pub(crate) fn claim(store: &Store, repository: &str, generation: u64) -> Result<
         std::cmp::Ordering::Equal => Ok(()),
         std::cmp::Ordering::Greater => store.write(&format!("{folder}/{generation}"), &["\n".into()]),
     }
+}
+
+fn reported_damage(store: &Store, repository: &str) -> Result<BTreeSet<Id>> {
+    Ok(store.list(&format!("{repository}/{DAMAGED}"))?.iter().filter_map(|(name, _)| name.parse().ok()).collect())
 }

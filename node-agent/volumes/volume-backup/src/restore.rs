@@ -7,8 +7,9 @@ use crate::{BackupError, Result};
 use bytes::Bytes;
 use pariter::IteratorExt;
 use rustic_core::repofile::{BlobType, Node};
-use rustic_core::{BlobId, DataId, RusticResult};
+use rustic_core::{BlobId, DataId, Id, RusticResult};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use volume_files::{HardLinks, TreeWriter, failed_to, write_with_holes};
 
@@ -50,7 +51,7 @@ impl Repositories {
         let snapshot = open.snapshot(id)?;
         open.backend.stage();
         if !open.survey(std::slice::from_ref(&snapshot))?.is_complete(&snapshot) {
-            return Err(BackupError::Broken(id.to_owned()));
+            return Err(open.report_broken(id));
         }
         let repository = open.indexed()?;
         let top = errors.check(repository.get_tree(&snapshot.tree))?;
@@ -65,16 +66,23 @@ impl Repositories {
             links: HardLinks::default(),
         };
         errors.check(steps.enter(PathBuf::new(), root))?;
+        let unreadable_pack = OnceLock::new();
         std::thread::scope(|scope| {
             let batches = std::iter::from_fn(move || steps.next_batch().transpose());
             let fetched = batches.parallel_map_scoped_custom(
                 scope,
                 |options| options.threads(FETCH_THREADS).buffer_size(2 * FETCH_THREADS),
-                |batch| fetch(&repository, batch?),
+                |batch| fetch(&repository, batch?, &unreadable_pack),
             );
             let mut offset = 0;
             for batch in fetched {
-                for step in errors.check(Ok(batch.ok()))?.ok_or_else(|| BackupError::Broken(id.to_owned()))? {
+                let Some(batch) = errors.check(Ok(batch.ok()))? else {
+                    if let Some(pack) = unreadable_pack.get() {
+                        open.read_back(*pack)?;
+                    }
+                    return Err(open.report_broken(id));
+                };
+                for step in batch {
                     let written = perform(&mut writer, step, &mut offset)?;
                     progress.fetch_add(written, Ordering::Relaxed);
                 }
@@ -136,10 +144,12 @@ impl Steps<'_> {
     }
 }
 
-fn fetch(repository: &Indexed, mut batch: Vec<Step>) -> RusticResult<Vec<Step>> {
+fn fetch(repository: &Indexed, mut batch: Vec<Step>, unreadable_pack: &OnceLock<Id>) -> RusticResult<Vec<Step>> {
     for step in &mut batch {
         if let Step::Fetch(id) = step {
-            *step = Step::Write(repository.get_blob_cached(&BlobId::from(*id), BlobType::Data)?);
+            let pack = *repository.get_index_entry(id)?.pack;
+            let data = repository.get_blob_cached(&BlobId::from(*id), BlobType::Data);
+            *step = Step::Write(data.inspect_err(|_| _ = unreadable_pack.set(pack))?);
         }
     }
     Ok(batch)

@@ -1,6 +1,7 @@
 pub(crate) mod generated;
 
 use crate::*;
+use rand::{RngCore, SeedableRng};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -182,4 +183,29 @@ fn a_stale_copy_makes_no_backup_and_a_lost_config_is_not_replaced() {
     let begun = Backup::begin(&setup.repositories, REPOSITORY, &setup.volume, 7, Arc::default());
     assert!(matches!(begun, Err(BackupError::NoConfig(_))));
     assert!(setup.repositories.list("data").unwrap()[0].problem.contains("config"));
+}
+
+#[test]
+fn a_backup_that_a_restore_finds_damaged_is_listed_as_broken_until_it_is_repaired() {
+    let setup = Setup::new();
+    let mut content = vec![0; 50_000];
+    rand_chacha::ChaCha8Rng::seed_from_u64(1).fill_bytes(&mut content);
+    fs::write(setup.volume.join("file"), content).unwrap();
+    let snapshot = pass_and_commit(&mut setup.begin(), "none");
+    let is_broken = || !setup.repositories.list("data").unwrap()[0].problem.is_empty();
+
+    let packs = setup.dir.path().join("store/data/one/data");
+    let largest = volume_files::Walk::new(&packs).unwrap().map(|entry| entry.unwrap()).max_by_key(|entry| entry.size);
+    let pack = packs.join(largest.unwrap().path);
+    let intact = fs::read(&pack).unwrap();
+    let mut damaged = intact.clone();
+    damaged[1000] ^= 1;
+    fs::write(&pack, damaged).unwrap();
+    assert!(!is_broken());
+    assert!(matches!(setup.restore(&snapshot), Err(BackupError::Broken(_))));
+    assert!(is_broken());
+
+    fs::write(&pack, intact).unwrap();
+    setup.repositories.verify(REPOSITORY, &Selection::Percent(100), &AtomicU64::default()).unwrap();
+    assert!(!is_broken());
 }

@@ -1,7 +1,7 @@
 //! Reads data back from the store. A damaged pack is left where it is, but no backup relies on it any more.
 
+use crate::Result;
 use crate::repository::{OpenRepository, Repositories, Snapshot};
-use crate::{BackupError, Result};
 use rustic_core::jiff::Timestamp;
 use rustic_core::{FileType, Id};
 use serde::{Deserialize, Serialize};
@@ -26,10 +26,11 @@ impl Repositories {
             open.read_back(pack)?;
         }
         open.verify(selection, progress)?;
+        open.remove_reports(&damaged)?;
         open.list()
     }
 
-    /// Fails if a restore would. It writes nothing, so the repository may be another volume's.
+    /// Fails if a restore would. It only reports damage, so the repository may be another volume's.
     pub fn try_reading(&self, name: &str, id: &str) -> Result<()> {
         let open = self.open_existing(name)?;
         open.backend.stage();
@@ -37,7 +38,7 @@ impl Repositories {
         for pack in open.survey(&snapshot)?.used_packs {
             open.read_back(pack)?;
         }
-        if open.survey(&snapshot)?.is_complete(&snapshot[0]) { Ok(()) } else { Err(BackupError::Broken(id.to_owned())) }
+        if open.survey(&snapshot)?.is_complete(&snapshot[0]) { Ok(()) } else { Err(open.report_broken(id)) }
     }
 }
 
