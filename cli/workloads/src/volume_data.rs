@@ -63,6 +63,9 @@ pub struct VerifyOptions {
     /// Read all of the volume's backups
     #[arg(long, conflicts_with = "backup")]
     all: bool,
+    /// The backup store [default: that of the volume's `backup` block, or else all]
+    #[arg(long)]
+    store: Option<String>,
     /// The host volume's name or ID
     volume: String,
 }
@@ -207,10 +210,12 @@ pub fn backups(endpoint: &Endpoint, options: &BackupsOptions) -> Result<()> {
     })
 }
 
-pub fn verify(endpoint: &Endpoint, VerifyOptions { node, backup, all, volume }: VerifyOptions) -> Result<()> {
+pub fn verify(endpoint: &Endpoint, options: VerifyOptions) -> Result<()> {
+    let VerifyOptions { node, backup, all, store, volume } = options;
     let request =
         VolumeVerifyRequest { volume, node: node.unwrap_or_default(), backup: backup.unwrap_or_default(), all };
-    let started: VolumeOperationStarted = endpoint.with_timeout(STORE_TIMEOUT).put("/v1/volumes/verify", &request)?;
+    let path = with_query("/v1/volumes/verify", [("store", store.as_deref())]);
+    let started: VolumeOperationStarted = endpoint.with_timeout(STORE_TIMEOUT).put(&path, &request)?;
     match &started.operation.backup {
         Some(backup) => println!("==> Reading backup {}", describe_backup(backup)),
         None => println!("==> Reading all backups of volume {}", started.name),

@@ -5,7 +5,7 @@ use crate::volume_data::{STORE_TIMEOUT, follow_move, warn_if_inconsistent};
 use crate::volume_status::{describe_backup, find_dynamic};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use cli_base::client::{Endpoint, encode, is_transient};
+use cli_base::client::{Endpoint, encode, is_transient, with_query};
 use cli_base::output::{ago, now};
 use cli_base::prompt;
 use nomad_api::replies::JobHealth;
@@ -27,6 +27,12 @@ pub struct Options {
     /// Take a backup of this other volume, such as the one that gets a database's base backups
     #[arg(long, value_name = "VOLUME")]
     from: Option<String>,
+    /// The backup store [default: that of the volume's `backup` block, or else all]
+    #[arg(long)]
+    store: Option<String>,
+    /// Give up the data of this volume of its tasks, such as a cache without a backup; may be repeated
+    #[arg(long, value_name = "VOLUME")]
+    empty: Vec<String>,
     /// Return as soon as the recovery has begun
     #[arg(long)]
     detach: bool,
@@ -40,7 +46,9 @@ pub struct Options {
 pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
     let volume = find_dynamic(endpoint, &options.volume)?;
     let endpoint = &endpoint.with_namespace(&volume.namespace);
-    let path = format!("/v1/volume/host/{}/recover", volume.id);
+    let empty = (!options.empty.is_empty()).then(|| options.empty.join(","));
+    let query = [("store", options.store.as_deref()), ("empty", empty.as_deref())];
+    let path = with_query(&format!("/v1/volume/host/{}/recover", volume.id), query);
     let request = VolumeRecoverRequest {
         node: options.to.unwrap_or_default(),
         backups: options.backup,
@@ -52,7 +60,7 @@ pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
         println!("==> The recovery of volume {} on node {} has begun earlier", volume.name, plan.node_name);
     } else {
         confirm(&plan, &volume.node_name)?;
-        let backups = plan.volumes.iter().map(|one| one.backup.id.clone()).collect();
+        let backups = plan.volumes.iter().map(|one| one.backup.id.clone()).filter(|id| !id.is_empty()).collect();
         let confirmed = VolumeRecoverRequest { node: plan.node_name.clone(), backups, dry_run: false, ..request };
         endpoint.with_timeout(STORE_TIMEOUT).put::<VolumeRecovery>(&path, &confirmed)?;
     }
@@ -77,6 +85,10 @@ pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
 
 fn confirm(plan: &VolumeRecovery, lost_node: &str) -> Result<()> {
     for RecoveredVolume { name, backup, skipped } in &plan.volumes {
+        if backup.id.is_empty() {
+            println!("==> Volume {name} goes on EMPTY, on node {}", plan.node_name);
+            continue;
+        }
         println!(
             "==> Volume {name} goes on from a backup made {}, on node {}",
             ago(backup.time, now()),

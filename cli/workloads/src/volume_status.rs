@@ -123,10 +123,15 @@ pub fn fields(volume: &VolumeStatus) -> Vec<(&'static str, String)> {
 pub fn describe_move(volume: &VolumeStatus) -> Option<String> {
     let current = volume.current_move.as_ref()?;
     let sent = volume.condition.as_ref().map_or(0, |condition| condition.moved_bytes);
+    let mut operations = volume.condition.iter().flat_map(|condition| &condition.operations);
+    let is_backing_up = operations.any(|operation| operation.kind == "backup" && !operation.is_done);
     let step = match current.stage.as_str() {
         "recovering" => "downloading its backup".to_owned(),
         _ if !current.cancel_reason.is_empty() => {
             format!("canceling ({}); waiting for {} to confirm", current.cancel_reason, volume.node_name)
+        }
+        "copying" if is_backing_up && sent == 0 => {
+            format!("waiting for its backup, which `meshctl volume backup -cancel {}` ends", volume.name)
         }
         "copying" => format!("copying while in use, {} sent", human_bytes(sent)),
         "stopping" => "stopping its allocations, and copying the rest".to_owned(),

@@ -7,6 +7,7 @@
 //! <data_dir>/host_volume_state/backups/KEY.json     the schedule's progress and the latest result
 //!                              writers/KEY.json     tasks that a backup has paused or prepared
 //!                              restores/KEY.json    how far a restore has got
+//!                              roots/KEY.json       the directory that had data at the last backup
 //!                              replaced/DIR.json    until when the data that it has replaced is kept
 //! ```
 //!
@@ -20,6 +21,7 @@ mod operations;
 mod records;
 mod replaced;
 mod restore;
+mod root;
 mod schedule;
 mod stores;
 mod upkeep;

@@ -368,7 +368,7 @@ fn settle(records: &Records, key: &str, volume: &Path) -> Result<bool> {
     }
 }
 
-fn has_data(volume: &Path) -> std::result::Result<bool, FileError> {
+pub(crate) fn has_data(volume: &Path) -> std::result::Result<bool, FileError> {
     let is_empty_dir = |entry: &DirEntry| fs::read_dir(entry.path()).is_ok_and(|mut entries| entries.next().is_none());
     let mut entries = fs::read_dir(volume).map_err(failed_to("list", volume))?;
     Ok(entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND && is_empty_dir(&entry))))

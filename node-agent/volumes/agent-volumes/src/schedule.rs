@@ -2,6 +2,7 @@
 
 use crate::local::LocalVolume;
 use crate::records::{Record, Records};
+use crate::root::Root;
 use crate::writers::Undo;
 use crate::{VolumeData, VolumeError};
 use agent_allocs::host_volumes::HostVolumeError;
@@ -152,7 +153,7 @@ impl VolumeData {
         for key in keys.iter().filter(is_removed) {
             self.schedule.0.lock().remove(key);
             self.operations.forget(key);
-            if let Err(error) = self.records.remove::<VolumeBackupState>(key) {
+            if let Err(error) = self.records.remove::<VolumeBackupState>(key).and(self.records.remove::<Root>(key)) {
                 tracing::warn!(
                     volume = key,
                     error = one_line(&error),

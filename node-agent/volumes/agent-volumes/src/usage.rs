@@ -97,6 +97,7 @@ impl VolumeData {
     async fn measure_one(self: Arc<Self>, path: PathBuf, threads: Arc<Semaphore>) {
         let permit = threads.acquire_owned().await;
         tokio::task::spawn_blocking(move || {
+            self.host_volumes.withdraw_if_missing(&path);
             self.usage.measure(&path);
             self.usage.change(&path, |measured| measured.is_running = false);
             drop(permit);

@@ -176,7 +176,8 @@ pub static SECTIONS: &[Section] = sections! {
         WRITE "/v1/volume/host/{id}/move" => volumes::moves::begin, Namespace(CreateHostVolume),
             "Begins to move a host volume to `Node`; also needs `host-volume-delete`.";
         WRITE "/v1/volume/host/{id}/recover" => volumes::recovery::begin, Namespace(BackUpHostVolume),
-            "Begins to [recover a lost volume](volumes.md#recovery), unless `DryRun` is set; also needs what a move needs.";
+            "Begins to [recover a lost volume](volumes.md#recovery), unless `DryRun` is set; also needs what a move needs. \
+             Takes `?store`, and in `?empty` the names of the volumes that get no backup, with commas.";
         DELETE "/v1/volume/host/{id}/move" => volumes::moves::cancel, Namespace(CreateHostVolume),
             "Cancels its move; also needs `host-volume-delete`.";
         GET "/v1/volumes/status" => volumes::status::list, Namespace(ReadHostVolume),
@@ -192,7 +193,8 @@ pub static SECTIONS: &[Section] = sections! {
         DELETE "/v1/volumes/backup/{id}" => volumes::backup_upkeep::delete, Namespace(BackUpHostVolume),
             "Deletes a backup of `?volume`; also needs `host-volume-delete`.";
         WRITE "/v1/volumes/verify" => volumes::backup_upkeep::verify, Namespace(BackUpHostVolume),
-            "Begins to [read back](volumes.md#verification) the newest backup of `Volume`, or `Backup`, or `All`.";
+            "Begins to [read back](volumes.md#verification) the newest backup of `Volume`, or `Backup`, or `All`. \
+             Takes `?store`.";
         WRITE "/v1/volumes/cancel" => volumes::backup_upkeep::cancel, Namespace(BackUpHostVolume),
             "Cancels the backup, restore or verification of `Volume`.";
         WRITE "/v1/volumes/restore" => volumes::backups::restore, Namespace(BackUpHostVolume),

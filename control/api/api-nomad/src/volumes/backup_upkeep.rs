@@ -25,7 +25,8 @@ pub(crate) async fn verify(State(state): AppState, options: QueryOptions, body: 
     let volume = find_one(&catalog, &options, &request.volume, &request.node)?;
     check_agent(&catalog, volume.node_id())?;
     let node = super::status::node_name(&catalog, volume.node_id());
-    let mut listing = listing(&state, &catalog, &options, &request.volume, &node, "").await?;
+    let store = options.get("store").unwrap_or_default();
+    let mut listing = listing(&state, &catalog, &options, &request.volume, &node, store).await?;
     listing.backups.retain(|listed| listed.backup.source_id == source_id(volume));
     let chosen = if request.backup.is_empty() { listing.newest(None)? } else { listing.find(&request.backup)? };
 

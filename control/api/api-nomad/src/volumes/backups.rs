@@ -94,6 +94,13 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
         )));
     }
 
+    let mut notice = String::new();
+    if request.backup.is_empty()
+        && let Some(unreadable) = listing.backups.iter().find(|listed| listed.backup.time == 0)
+    {
+        notice = format!("backup {:.8} cannot be read, and may be newer than this one", unreadable.backup.id);
+    }
+
     // Choose the target. Among several volumes of that name, a restore in place goes to the one that the backup is
     // from.
     if request.to.is_empty() && request.node.is_empty() && found.len() > 1 {
@@ -102,10 +109,14 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
             return Err(HttpError::bad_request(format!("several volumes are named {to:?}; {CHOOSE_NODE}")));
         }
     }
-    match at_most_one(&catalog, &found, CHOOSE_NODE)? {
-        Some(volume) => restore_existing(&state, &options, volume, chosen, request.force).await,
-        None => restore_new(&state, &options, to, &request.node, chosen).await,
-    }
+    let (node, mut operation) = match at_most_one(&catalog, &found, CHOOSE_NODE)? {
+        Some(volume) => (volume.node_id(), restore_existing(&state, &options, volume, chosen, request.force).await?),
+        None => restore_new(&state, &options, to, &request.node, chosen).await?,
+    };
+    let notices = [notice, operation.notice];
+    operation.notice = notices.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ");
+    let name = found.first().map_or(to.as_str(), |volume| volume.name());
+    Ok(started(&state, &options, name, node, operation))
 }
 
 async fn restore_existing(
@@ -114,7 +125,7 @@ async fn restore_existing(
     volume: Volume<'_>,
     chosen: &ListedBackup,
     overwrite: bool,
-) -> ApiResult {
+) -> Result<VolumeOperation, HttpError> {
     require_data_access(options, volume)?;
     // Overwriting destroys the volume's data, so it needs the same capability as deleting the volume.
     if overwrite {
@@ -144,7 +155,7 @@ async fn restore_existing(
         stop_allocs(state, volume.node_id(), &users).await?;
         tokio::spawn(stop_users_when_asked(Arc::clone(state), volume.node_id(), operation.id.clone()));
     }
-    Ok(started(state, options, volume.name(), volume.node_id(), operation))
+    Ok(operation)
 }
 
 /// The node names the volume's users once it has the backup. If this server ends first, the restore fails and changes nothing.
@@ -187,7 +198,7 @@ async fn restore_new(
     name: &str,
     node: &str,
     chosen: &ListedBackup,
-) -> ApiResult {
+) -> Result<(NodeId, VolumeOperation), HttpError> {
     let catalog = state.snapshot();
     let namespace = options.namespace();
     options.require(Permission::Namespace { namespace, capability: Capability::CreateHostVolume })?;
@@ -215,7 +226,8 @@ async fn restore_new(
         volume: Box::new(NodeVolume::from(&volume)),
         backup: chosen.backup.clone(),
     };
-    let RestoreStarted { operation, created, .. } = match call(state, volume.node_id, &request, START_TIMEOUT).await {
+    let RestoreStarted { mut operation, created, .. } = match call(state, volume.node_id, &request, START_TIMEOUT).await
+    {
         Ok(started) => started,
         Err(error) => {
             // If the node cannot be asked, the record stays.
@@ -226,7 +238,14 @@ async fn restore_new(
     let NodeVolume { path, capacity, .. } = created.unwrap_or_default();
     let spec = Box::new(HostVolumeSpec { path, capacity, ..volume.spec.clone() });
     host::propose(state, HostVolumeChange::Update { id: volume.id, spec }).await?;
-    Ok(started(state, options, name, volume.node_id, operation))
+    let mut others = catalog.volumes().host_volumes();
+    if let Some(other) = others.find(|other| other.namespace == namespace && other.spec.name == name) {
+        operation.notice = format!(
+            "node {:?} still has a volume named {name:?}, and jobs may start on either; delete the one that is not needed",
+            node_name(&catalog, other.node_id)
+        );
+    }
+    Ok((volume.node_id, operation))
 }
 
 /// With `node`, or with an ID as `text`, it has only the backups of that one volume.

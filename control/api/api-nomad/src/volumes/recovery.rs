@@ -2,7 +2,7 @@
 
 use super::backups::{current, listing};
 use super::moves::find_movable;
-use super::status::{find_node, node_name};
+use super::status::{call, find_node, node_name};
 use api_core::request::AppState;
 use api_core::request::body::RequestBody;
 use api_core::request::params::QueryOptions;
@@ -10,10 +10,14 @@ use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::{Path, State};
 use cluster_state::{BackupRef, Command, MoveMember, MoveStep, OldCopy};
 use http_util::read_body;
-use nomad_api::volume_calls::ListedBackup;
+use nomad_api::volume_calls::{ListedBackup, VolumeCall};
 use nomad_api::{RecoveredVolume, VolumeBackup, VolumeRecoverRequest, VolumeRecovery};
+use serde::de::IgnoredAny;
 use server::volume_moves::{check_target, choose_target};
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn begin(
     State(state): AppState,
@@ -32,16 +36,41 @@ pub(crate) async fn begin(
     let mut plan = VolumeRecovery { jobs: jobs.into_iter().collect(), ..VolumeRecovery::default() };
 
     // A request that is repeated finds the recovery in progress, or done.
-    let is_lost = catalog.is_volume_lost(volume);
-    let was_recovered = volume.relocation.old_copies.last().is_some_and(|copy| copy.remove_at == OldCopy::KEPT);
-    if volume.recovery().is_some() || (was_recovered && !is_lost) {
-        plan.node_name = node_name(&catalog, volume.incoming_node().unwrap_or(volume.node_id));
+    let holder = volume.incoming_node().unwrap_or(volume.node_id);
+    let is_other_target = !request.node.is_empty() && find_node(&catalog, &request.node)?.id != holder;
+    let is_present = volume.recovery().is_none() && !catalog.is_volume_lost(volume);
+    if is_present {
+        let node = node_name(&catalog, volume.node_id);
+        // A node that has just died still counts as ready.
+        if let Err(error) = call::<IgnoredAny>(&state, volume.node_id, &VolumeCall::Conditions, ASK_TIMEOUT).await {
+            return Err(refuse(format!(
+                "its node does not answer, but may still run it ({}); start that agent, or switch the machine off and try again",
+                error.text()
+            )));
+        }
+        let was_recovered = volume.relocation.old_copies.last().is_some_and(|copy| copy.remove_at == OldCopy::KEPT);
+        if !was_recovered || is_other_target {
+            return Err(refuse(format!(
+                "node {node:?} still has it; to go back to a backup, use `meshctl volume restore -force`"
+            )));
+        }
+    }
+    if is_present || volume.recovery().is_some() {
+        plan.node_name = node_name(&catalog, holder);
+        if is_other_target {
+            return Err(refuse(format!(
+                "it is being recovered on node {:?}; end that with `meshctl volume move -cancel`",
+                plan.node_name
+            )));
+        }
         return Ok(json_response(&state, &options, catalog.index(), &plan));
     }
-    if !is_lost {
-        let node = node_name(&catalog, volume.node_id);
+
+    if let Some(kept) = together.iter().find(|member| !catalog.is_volume_lost(member)) {
         return Err(refuse(format!(
-            "node {node:?} still has it; to go back to a backup, use `meshctl volume restore -force`"
+            "its tasks also use {:?}, which that node still has; stop the job, create the directory {} again, and use \
+             `meshctl volume restore`",
+            kept.spec.name, volume.spec.path
         )));
     }
 
@@ -53,22 +82,36 @@ pub(crate) async fn begin(
     check_target(&catalog, volume, to).map_err(refuse)?;
     plan.node_name = node_name(&catalog, to);
 
+    let empty: Vec<&str> = options.get("empty").into_iter().flat_map(|names| names.split(',')).collect();
+    if let Some(unknown) = empty.iter().find(|name| !together.iter().any(|member| member.spec.name == **name)) {
+        return Err(refuse(format!("-empty names {unknown:?}, which is not among the volumes of its tasks")));
+    }
+
     let mut members = Vec::new();
     for member in together {
         let name = &member.spec.name;
+        if empty.contains(&name.as_str()) {
+            let none = BackupRef { store: String::new(), repository: String::new(), id: String::new() };
+            members.push(MoveMember { id: member.id, backup: Some(none) });
+            plan.volumes.push(RecoveredVolume { name: name.clone(), backup: VolumeBackup::default(), skipped: 0 });
+            continue;
+        }
         let source = if member.id == volume.id && !request.from.is_empty() {
             request.from.clone()
         } else {
             member.id.to_string()
         };
-        let listing = listing(&state, &catalog, &options, &source, "", "").await?;
+        // The other volumes keep the stores that they name.
+        let store = options.get("store").filter(|_| member.id == volume.id || member.spec.backup.is_none());
+        let listing = listing(&state, &catalog, &options, &source, "", store.unwrap_or_default()).await?;
         // A name may have belonged to several volumes.
         if request.backups.is_empty() && !listing.backups.is_empty() {
             listing.newest(None)?;
         }
         let chosen = choose(name, &listing.backups, &request.backups).ok_or_else(|| {
+            let other = if member.id == volume.id { "take another volume's with -from, " } else { "" };
             refuse(format!(
-                "{name:?} has no good backup; see `meshctl volume backups {name}`, or take another volume's with -from"
+                "{name:?} has no good backup; see `meshctl volume backups {name}`, {other}or give up its data with `-empty {name}`"
             ))
         })?;
         let VolumeBackup { store, repository, id, .. } = chosen.backup.clone();

@@ -64,6 +64,11 @@ impl HostVolumes {
         Ok(dir)
     }
 
+    /// Gives a copy that gets no data the owner and mode of a new volume.
+    pub fn leave_copy_empty(&self, dir: &Path, volume: &NodeVolume) -> Result<()> {
+        mkdir::create(dir, mkdir::Options::parse(&volume.parameters)?).map(drop)
+    }
+
     pub fn complete_copy(&self, id: HostVolumeId, generation: u64) -> Result<()> {
         let _turn = self.0.renames.lock();
         self.rename(&self.copy_file(id, generation, Role::Incoming), &self.copy_file(id, generation, Role::Complete))

@@ -191,6 +191,24 @@ impl HostVolumes {
         Ok(())
     }
 
+    /// Stops offering the volume at this path if its directory is gone. A plugin's stays, because the plugin would create an
+    /// empty one. Blocks.
+    pub fn withdraw_if_missing(&self, path: &Path) {
+        if !matches!(path.try_exists(), Ok(false)) {
+            return;
+        }
+        self.publish(|State { records, available, busy }| {
+            available.retain(|id, dir| {
+                let Some(volume) = records.get(id).filter(|_| dir == path) else { return true };
+                let stays = busy.contains(&volume.name) || !["", MKDIR_PLUGIN].contains(&volume.plugin.as_str());
+                if !stays {
+                    tracing::warn!(volume = volume.name, path = %path.display(), "a host volume's directory is gone");
+                }
+                stays
+            });
+        });
+    }
+
     pub fn holds(&self) -> &VolumeHolds {
         &self.0.holds
     }

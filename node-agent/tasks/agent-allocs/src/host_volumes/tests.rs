@@ -68,7 +68,12 @@ async fn a_missing_directory_is_unavailable_until_it_returns() {
     assert!(offered(&volumes).is_empty() && !Path::new(&created.path).exists());
     fs::create_dir(&created.path).unwrap();
     assert!(volumes.refresh(&BTreeMap::new()).await.is_empty());
+    volumes.withdraw_if_missing(Path::new(&created.path));
     assert_eq!(offered(&volumes), ["data"]);
+
+    fs::remove_dir(&created.path).unwrap();
+    volumes.withdraw_if_missing(Path::new(&created.path));
+    assert!(offered(&volumes).is_empty());
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use usertext::one_line;
 use volume_backup::worker::Request;
 
 impl VolumeData {
-    /// Begins the download unless it has begun, and says how far it is. Blocks.
+    /// Begins the download unless it has begun, and says how far it is. A backup without an ID leaves the volume empty. Blocks.
     pub(super) fn recover(
         self: &Arc<Self>,
         id: HostVolumeId,
@@ -37,7 +37,12 @@ impl VolumeData {
 
         // An earlier agent may have left a part.
         self.host_volumes.discard_copy(id, generation)?;
-        let into = self.host_volumes.begin_copy(id, volume)?;
+        let into = self.host_volumes.begin_copy(id, volume.clone())?;
+        if backup.id.is_empty() {
+            self.host_volumes.leave_copy_empty(&into, &volume)?;
+            self.host_volumes.complete_copy(id, generation)?;
+            return Ok(MoveState::Copied);
+        }
         let operation = self.operations.begin(&id.to_string(), "restore", None);
         self.transfers.recoveries.lock().insert((id, generation), operation.clone());
         let data = Arc::clone(self);

@@ -33,6 +33,12 @@ fn a_tasks_volumes_outlast_a_bad_store_and_their_node() -> Result<()> {
     backups_outlast_faults(&cluster, &s3)?;
     a_restore_stops_nothing_until_it_has_the_data(&cluster, &s3)?;
     one_command_recovers_both(&cluster)?;
+
+    // The earlier recovery says nothing about a node that has fallen silent since.
+    refused(&cluster, &["volume", "recover", "-yes", "-to", "n1", "data"], "still has it")?;
+    a_lost_directory_is_recovered_beside_a_volume_that_begins_anew(&cluster)?;
+    cluster.nodes[0].agent.take().context("no agent")?.kill()?;
+    refused(&cluster, &["volume", "recover", "-yes", "data"], "does not answer")?;
     cluster.lab.passed();
     Ok(())
 }
@@ -90,6 +96,18 @@ fn one_command_recovers_both(cluster: &Cluster) -> Result<()> {
     ensure!(fs::read(path_of(cluster, "wal", "n2")?.join("table"))? == fs::read(old_table)?);
     cluster.meshctl(&["volume", "backup", "data"])?;
     wait_for_starts(cluster, "n2", 3)
+}
+
+fn a_lost_directory_is_recovered_beside_a_volume_that_begins_anew(cluster: &Cluster) -> Result<()> {
+    fs::remove_dir_all(path_of(cluster, "data", "n2")?)?;
+    fs::remove_dir_all(path_of(cluster, "wal", "n2")?)?;
+    shows(cluster, &["volume", "status", "data"], "unavailable")?;
+    shows(cluster, &["volume", "status", "wal"], "unavailable")?;
+    refused(cluster, &["volume", "recover", "-yes", "-empty", "other", "data"], "not among")?;
+    ensure!(cluster.meshctl(&["volume", "recover", "-yes", "-empty", "wal", "data"])?.contains("wal goes on EMPTY"));
+    ensure!(path_of(cluster, "data", "n1")?.join("table").exists());
+    ensure!(!path_of(cluster, "wal", "n1")?.join("table").exists());
+    Ok(())
 }
 
 fn wait_for_starts(cluster: &Cluster, node: &str, count: usize) -> Result<()> {
