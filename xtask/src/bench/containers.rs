@@ -1,6 +1,8 @@
 //! Measures the built-in container runtime beside Docker and Podman, on one node with the real binary. All of them pull
 //! from the same `docker-registry` on the node's loopback.
 
+mod update;
+
 use anyhow::{Context, Result, ensure};
 use bench_report::{Parts, ROUNDS, Report, Row, Series, alternate, cpu_time};
 use netns::docker::Engine;
@@ -31,8 +33,13 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 type Part = fn(&mut Bench) -> Result<()>;
 
 /// The large pulls are last, because memory that the runtimes free after them would hide their growth.
-const PARTS: [(&str, Part); 4] =
-    [("start", Bench::start), ("memory", Bench::memory), ("pull", Bench::pull), ("neighbours", Bench::neighbours)];
+const PARTS: [(&str, Part); 5] = [
+    ("start", Bench::start),
+    ("update", Bench::update),
+    ("memory", Bench::memory),
+    ("pull", Bench::pull),
+    ("neighbours", Bench::neighbours),
+];
 
 #[derive(Clone, Copy)]
 enum Runtime {

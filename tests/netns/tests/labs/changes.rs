@@ -58,10 +58,17 @@ fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> 
     ensure_shop_answers(&cluster)?;
     let process = shop_process(&cluster)?;
 
-    for (tag, cause) in [("urlprefix-:80 proto=tcp", "shop"), ("urlprefix-:8000 proto=tcp", "another program")] {
+    for (tag, cause) in [
+        ("urlprefix-:80 proto=tcp", "shop"),
+        ("urlprefix-:8000 proto=tcp", "another program"),
+        ("urlprefix-192.0.2.1:81 proto=tcp", "no ready node has the address"),
+    ] {
         let admin = App { tags: &[tag], ..App::named("admin") }.write(&cluster)?;
         fails_with(&cluster, &["job", "run", &admin], cause)?;
     }
+    let on_host = |port| App { host_port: Some(port), ..App::named("metrics") }.write(&cluster);
+    cluster.meshctl(&["job", "run", &on_host(7000)?])?;
+    fails_with(&cluster, &["job", "run", &on_host(80)?], "is a kernel port of service `shop`")?;
     cluster.meshctl(&["job", "scale", "admin", "0"])?;
     wait_for("admin to stop", TIMEOUT, || Ok(app::instances(&cluster, "admin")?.is_empty().then_some(())))?;
     fails_with(&cluster, &["job", "restart", "-batch-size", "1", "admin"], "nothing was restarted")?;
@@ -91,6 +98,38 @@ fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> 
     cluster.meshctl(&["job", "run", &update])?;
     ensure!(shop_process(&cluster)? != process, "the same file was not tried again");
     ensure_shop_answers(&cluster)?;
+    cluster.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn every_command_that_waits_for_a_rollout_fails_with_it() -> Result<()> {
+    let mut cluster = app::start_cluster("rollouts", 1)?;
+    let _files = serve_files(&cluster, 0)?;
+    let artifact = cluster.lab.dir().join("v1");
+    let submit = |build: &str, flags: &[&str]| {
+        let file = shop_with_artifact(&cluster, "v1")?;
+        let policy = "count = 2\nupdate {\ncanary = 1\nhealthy_deadline = \"10s\"\nprogress_deadline = \"11s\"\n}";
+        let text = fs::read_to_string(&file)?.replace("count = 1", policy);
+        fs::write(&file, text.replace("env {", &format!("env {{\nBUILD = {build:?}")))?;
+        cluster.meshctl(&[&["job", "run"], flags, &[&file]].concat())
+    };
+    fs::write(&artifact, "1")?;
+    submit("1", &[])?;
+    submit("2", &["-detach"])?;
+    wait_for("a healthy canary", TIMEOUT, || {
+        let deployment = mesh::api(&cluster, "/v1/job/shop/deployment")?;
+        Ok((deployment["JobVersion"] == 1 && deployment["TaskGroups"]["shop"]["HealthyAllocs"] == 1).then_some(()))
+    })?;
+
+    // From now on, no further allocation can start.
+    fs::remove_file(&artifact)?;
+    fails_with(&cluster, &["job", "promote", "shop"], "404")?;
+    fails_with(&cluster, &["job", "revert", "shop", "0"], "404")?;
+    fails_with(&cluster, &["job", "scale", "shop", "3"], "404")?;
+    cluster.meshctl(&["job", "stop", "shop"])?;
+    fails_with(&cluster, &["job", "start", "shop"], "404")?;
     cluster.lab.passed();
     Ok(())
 }
@@ -145,6 +184,7 @@ fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
     kill_agent(&mut cluster)?;
     wait_for_status(&cluster, "shop", "lost")?;
     wait_for_status(&cluster, "report", "lost")?;
+    cluster.meshctl(&["system", "gc"])?;
     cluster.start_agent(0, None)?;
     wait_for_status(&cluster, "report", "complete")?;
     wait_for_status(&cluster, "shop", "running")?;

@@ -156,6 +156,23 @@ job "published" {
 }
 "#;
 
+const SITE: &str = r#"
+network {
+  port "http" {
+    static = 8082
+    to     = 80
+  }
+}
+task "nginx" {
+  driver = "docker"
+  config {
+    image      = "REGISTRY/IMAGE"
+    ports      = ["http"]
+    force_pull = true
+  }
+}
+"#;
+
 const ECHO: &str = r#"
 network {
   port "echo" {
@@ -352,6 +369,44 @@ impl Fleet {
         wait_for("the leftovers to go", TIMEOUT, || Ok((!left.exists()).then_some(())))
     }
 
+    /// The two versions need the same port, so the old one has to stop first.
+    fn the_old_container_serves_while_the_registry_stalls(&self) -> Result<()> {
+        let submit = |image: &str| {
+            let file = self.job_file("site", "n2", &SITE.replace("IMAGE", image))?;
+            fs::write(&file, fs::read_to_string(&file)?.replace("update {", "update {\nmax_parallel = 1"))?;
+            self.cluster.meshctl(&["job", "run", "-detach", &file])
+        };
+        let Cluster { client, nodes, .. } = &self.cluster;
+        let site = format!("{}:8082", nodes[1].address);
+        submit("nginx")?;
+        serves(client, &site, "nginx")?;
+        let old_answer = get(client, &site)?;
+
+        let large = Layer::default().file("next", 0o644, fs::read("/bin/busybox")?);
+        self.storage.publish("nginx", "next", &[&programs::nginx().layer(large)]);
+        client.run(&["nft", STALL])?;
+        submit("nginx:next")?;
+        wait_for("the pull to stall", TIMEOUT, || {
+            Ok(client.sh("nft list table ip stall")?.contains("used 200 kbytes").then_some(()))
+        })?;
+        ensure!(self.cluster.meshctl(&["job", "status", "site"])?.contains("is fetching what version 1 needs"));
+        ensure!(get(client, &site)? == old_answer);
+
+        client.sh("nft delete table ip stall")?;
+        wait_for("the new version", TIMEOUT, || Ok((get(client, &site)? != old_answer).then_some(())))?;
+
+        // A restart does not depend on the registry either.
+        fs::remove_dir_all(
+            self.cluster.lab.dir().join("registry/docker/registry/v2/repositories/nginx/_manifests/tags/next"),
+        )?;
+        self.on_alloc(&["alloc", "restart"], "site", &[])?;
+        wait_for("the restart", TIMEOUT, || {
+            Ok(self.on_alloc(&["alloc", "status"], "site", &[])?.contains("with the node's copy").then_some(()))
+        })?;
+        serves(client, &site, "nginx")?;
+        self.cluster.meshctl(&["job", "stop", "-purge", "site"]).map(drop)
+    }
+
     fn everything_is_removed_with_the_jobs(&self) -> Result<()> {
         for job in ["web", "slow", "echo"] {
             self.cluster.meshctl(&["job", "stop", "-purge", job])?;
@@ -398,6 +453,7 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     ensure!(!fleet.cluster.logs().contains("another program has changed"), "the agent reports its own changes");
     fleet.containers_outlive_the_agent_and_its_firewall_rules()?;
     fleet.a_kill_in_mid_pull_leaves_no_image()?;
+    fleet.the_old_container_serves_while_the_registry_stalls()?;
 
     set_mode(&fleet.cluster, None, "strict")?;
     fleet.services_reach_each_other()?;
