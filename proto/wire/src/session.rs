@@ -82,6 +82,8 @@ pub struct Hello {
     pub accepts_routing_deltas: bool,
     /// Only in answer to [`ServerMessage::RecordsWanted`].
     pub records: Option<model::NodeRecords>,
+    /// The agent has lost its state file, so `records` does not say which allocations have ended.
+    pub lacks_allocs: bool,
     /// `None` from agents of earlier releases, which neither resume nor check digests.
     pub resume: Option<Resume>,
 }
@@ -244,6 +246,7 @@ impl ToPb<pb::Hello> for Hello {
             allocs: all(&self.allocs),
             records: self.records.as_ref().map(ToPb::to_pb),
             accepts_routing_deltas: self.accepts_routing_deltas,
+            lacks_allocs: self.lacks_allocs,
             resume: self.resume.map(|resume| pb::Resume {
                 first_epoch: resume.first_epoch.0,
                 routing_generation: resume.routing.map_or(0, |generation| generation.0),
@@ -262,6 +265,7 @@ impl ToModel<Hello> for pb::Hello {
             allocs: list(self.allocs, "allocs")?,
             records: optional(self.records, "records")?,
             accepts_routing_deltas: self.accepts_routing_deltas,
+            lacks_allocs: self.lacks_allocs,
             resume: self.resume.map(|resume| Resume {
                 first_epoch: model::Epoch(resume.first_epoch),
                 routing: (resume.routing_generation != 0).then_some(Generation(resume.routing_generation)),

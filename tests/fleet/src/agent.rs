@@ -214,6 +214,7 @@ impl Agent {
             node: Node { epoch, ..self.node.clone() },
             allocs: if state.is_started { state.reports.clone() } else { Vec::new() },
             accepts_routing_deltas: true,
+            lacks_allocs: false,
             records: None,
             resume: Some(resume),
         }))

@@ -10,9 +10,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Takes over what is newer than the restored snapshot. The node's events say what that was.
-pub(super) async fn adopt(replica: &Replica, node_id: NodeId, records: &NodeRecords) -> Result<(), ProposeError> {
+pub(super) async fn adopt(
+    replica: &Replica,
+    node_id: NodeId,
+    records: &NodeRecords,
+    lacks_allocs: bool,
+) -> Result<(), ProposeError> {
     let catalog = replica.snapshot();
     let Some(mut adoption) = catalog.adoption_from(node_id, records) else { return Ok(()) };
+    if lacks_allocs {
+        adoption.ended.clear();
+    }
     adoption.nodes.retain(|node| !is_revoked(&catalog, node.id));
     tracing::info!(
         node = %node_id,

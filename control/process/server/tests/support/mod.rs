@@ -193,6 +193,7 @@ pub fn hello(node: Node) -> Hello {
         node,
         allocs: Vec::new(),
         accepts_routing_deltas: true,
+        lacks_allocs: false,
         records: None,
         resume: None,
     }

@@ -65,7 +65,9 @@ pub(super) async fn accept(
     });
     replaced.await.map_err(|error| proposal_failed(context, error))?;
     if let Some(records) = hello.records.take().filter(|_| shows_records) {
-        adopt(&context.replica, node_id, &records).await.map_err(|error| proposal_failed(context, error))?;
+        adopt(&context.replica, node_id, &records, hello.lacks_allocs)
+            .await
+            .map_err(|error| proposal_failed(context, error))?;
     }
     let mut node = Node { status: NodeStatus::Ready, status_changed_at: clock::now(), ..hello.node.clone() };
     node.attributes
@@ -100,6 +102,10 @@ fn registration(catalog: &Catalog, node: Node, hello: &Hello) -> Command {
         && liveness::is_unconfirmed(catalog.nodes().status_reason(node.id));
     if !was_given_up || catalog.feature_level() < features::RETURNING_ALLOCS {
         return Command::RegisterNode(Box::new(node));
+    }
+    if hello.lacks_allocs {
+        let running = catalog.allocs().of_node(node.id).map(|alloc| alloc.id).collect();
+        return Command::ReturnNode { node: Box::new(node), running };
     }
     // Batch work that has ended meanwhile is taken back too, so that the report which follows records its result.
     let is_batch = |id| catalog.allocs().get(id).is_some_and(|alloc| alloc.job.kind.is_batch());

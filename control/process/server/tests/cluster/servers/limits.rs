@@ -186,6 +186,7 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
         node,
         allocs,
         accepts_routing_deltas: false,
+        lacks_allocs: false,
         records: None,
         resume: None,
     };

@@ -350,6 +350,7 @@ impl Session {
             node,
             allocs,
             accepts_routing_deltas: true,
+            lacks_allocs: self.lacks_allocs().await?,
             records,
             resume: Some(Resume {
                 first_epoch: *continuity.first_epoch.get_or_insert(epoch),
@@ -378,6 +379,11 @@ impl Session {
             Err(_) => tracing::warn!("the disk is slow to store the server list; not waiting for it"),
             Ok(_) => {}
         }
+    }
+
+    async fn lacks_allocs(&self) -> Result<bool, SessionError> {
+        let store = self.store.clone();
+        Ok(tokio::task::spawn_blocking(move || store.lacks_allocs()).await??)
     }
 
     async fn collect_records(&self) -> Result<NodeRecords, SessionError> {
