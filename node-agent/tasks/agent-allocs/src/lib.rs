@@ -125,6 +125,7 @@ pub type EventMessage = (&'static str, String);
 #[derive(Clone)]
 pub struct Allocs {
     context: Arc<AllocContext>,
+    store: Store,
     pushes: mpsc::Sender<Assignment>,
     alloc_requests: mpsc::Sender<(AllocId, AllocRequest)>,
     node_requests: mpsc::Sender<NodeRequest>,
@@ -184,12 +185,13 @@ impl Allocs {
             let inbox = Inbox { pushes, alloc_requests, node_requests, contact };
             let log_shipper = context.log_shipper.clone();
             let context = Arc::new(context);
-            let manager = Manager::start(Arc::clone(&context), store, inbox, published).await?;
+            let manager = Manager::start(Arc::clone(&context), store.clone(), inbox, published).await?;
             let mut work = JoinSet::new();
             let pulse = Pulse::new("the allocation manager");
             work.spawn(manager.run(pulse.clone()).in_current_span());
             Ok(Self {
                 context,
+                store,
                 pushes: pushes_tx,
                 alloc_requests: alloc_requests_tx,
                 node_requests: node_requests_tx,
@@ -210,7 +212,22 @@ impl Allocs {
 
     /// Fetches what the replacement of an allocation will need. The error says why it could not start here.
     pub async fn prepare(&self, draft: &Allocation) -> Result<(), String> {
-        preparation::prepare(&self.context, draft).await
+        preparation::prepare(&self.context, draft, &self.live_allocs().await?).await
+    }
+
+    /// Does the same for an allocation of this node that is about to be replaced by its like.
+    pub async fn prepare_successor(&self, id: AllocId) -> Result<(), String> {
+        let live = self.live_allocs().await?;
+        let Some(alloc) = live.iter().find(|alloc| alloc.id == id && alloc.desired == model::DesiredStatus::Run) else {
+            return Ok(());
+        };
+        preparation::prepare(&self.context, alloc, &live).await
+    }
+
+    async fn live_allocs(&self) -> Result<Vec<Allocation>, String> {
+        let stored =
+            manager::with_store(&self.store, Store::allocs).await.map_err(|error| usertext::one_line(&error))?;
+        Ok(stored.into_values().filter(|stored| !stored.has_ended()).map(|stored| stored.alloc).collect())
     }
 
     /// The channel behind [`Allocs::push`], for the session.

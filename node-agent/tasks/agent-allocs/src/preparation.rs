@@ -6,7 +6,8 @@
 use crate::runner::task_inputs;
 use crate::task_files::{self, PrepareFailure, TaskInputs};
 use crate::{AllocContext, hidden_ports};
-use agent_core::datapath::AllocNetwork;
+use agent_core::datapath::{AllocNetwork, NetError};
+use agent_core::node::listeners::Listeners;
 use drivers::{Launch, PrepareError, TaskSpec, VolumeBind};
 use model::alloc::preparation::Preparation;
 use model::{Allocation, ConfigValue, NetworkMode, Task, TaskDriver, TaskGroup, VolumeMount};
@@ -18,12 +19,14 @@ use usertext::one_line;
 /// A registry that fails once must not fail a deployment.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 
-pub async fn prepare(context: &AllocContext, draft: &Allocation) -> Result<(), String> {
+/// `live` are the allocations that the node has now.
+pub async fn prepare(context: &AllocContext, draft: &Allocation, live: &[Allocation]) -> Result<(), String> {
     // The draft's dynamic ports are only placeholders.
     let mut with_static_ports = draft.clone();
     let requests = draft.task_group().map(TaskGroup::ports).unwrap_or_default();
     with_static_ports.ports.retain(|port| requests.iter().any(|request| request.static_port == Some(port.host_port)));
     hidden_ports::check(context, &with_static_ports, Duration::ZERO).await.map_err(|error| error.to_string())?;
+    check_listeners(context, &with_static_ports, live)?;
 
     for task in draft.task_group().into_iter().flat_map(|group| &group.tasks) {
         let inputs = task_inputs(context, draft, task, &AllocNetwork::default());
@@ -35,6 +38,25 @@ pub async fn prepare(context: &AllocContext, draft: &Allocation) -> Result<(), S
                 None if reason.starts_with("task `") => return Err(reason),
                 None => return Err(format!("task `{}`: {reason}", task.name)),
             }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a program that will not stop listens at one of the draft's ports.
+fn check_listeners(context: &AllocContext, draft: &Allocation, live: &[Allocation]) -> Result<(), String> {
+    // In the host's network, the job's tasks may listen at ports that they have not declared.
+    let is_in_host =
+        |alloc: &Allocation| alloc.task_group().is_some_and(|group| group.network_mode() == NetworkMode::Host);
+    let may_be_own = live.iter().any(|alloc| alloc.job_id() == draft.job_id() && is_in_host(alloc));
+    if draft.ports.is_empty() || may_be_own {
+        return Ok(());
+    }
+    let listeners = Listeners::read();
+    for port in &draft.ports {
+        let is_of_alloc = live.iter().flat_map(|alloc| &alloc.ports).any(|held| held.host_port == port.host_port);
+        if !is_of_alloc && listeners.has_tcp(port.socket_addr(context.node().address)) {
+            return Err(NetError::PortInUse(port.host_port).to_string());
         }
     }
     Ok(())

@@ -275,6 +275,14 @@ impl VolumeData {
 
     /// The server that has begun the restore stops the allocations that the operation names.
     async fn take_from_users(&self, volume: &LocalVolume, operation: &Operation) -> Result<()> {
+        for user in self.holds.users(&self.allocs, &volume.name).await {
+            self.allocs.prepare_successor(user).await.map_err(|reason| {
+                VolumeError::Failed(format!(
+                    "allocation {} could not start again, so it keeps running: {reason}; to restore anyway, stop its job",
+                    user.short()
+                ))
+            })?;
+        }
         self.holds.hold(&volume.name, RESTORING);
         let began = Instant::now();
         loop {

@@ -74,6 +74,9 @@ fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> 
     fails_with(&cluster, &["job", "restart", "-batch-size", "1", "admin"], "nothing was restarted")?;
     fails_with(&cluster, &["job", "restart", "admin"], "nothing was restarted")?;
 
+    let at_busy_port = App { host_port: Some(8000), ..SHOP }.write(&cluster)?;
+    fails_with(&cluster, &["job", "run", &at_busy_port], "in use by another program")?;
+
     fs::write(&artifact, "{{ if }}")?;
     for (source, cause) in [("v1", "template `local/out`"), ("typo", "not found")] {
         let file = shop_with_artifact(&cluster, "v1")?;
@@ -199,6 +202,17 @@ fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
     cluster.start_agent(0, None)?;
     wait_for_log(&cluster, "rebuilt the state file from the servers allocations=2")?;
     ensure_unharmed(&cluster, "after-corruption")?;
+
+    // The node cannot tell the restored servers what it runs, which does not mean that all has ended.
+    let snapshot = cluster.lab.dir().join("snapshot").display().to_string();
+    cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
+    kill_agent(&mut cluster)?;
+    fs::remove_file(cluster.agent_dir(0).join("state.redb"))?;
+    cluster.servers[0].process.take().context("no server")?.kill()?;
+    cluster.restore_first_server(&snapshot)?;
+    let token = cluster.token("agent")?;
+    cluster.start_agent(0, Some(&token))?;
+    ensure_unharmed(&cluster, "after-restore")?;
 
     kill_agent(&mut cluster)?;
     cluster.servers[0].process.take().context("no server")?.kill()?;

@@ -84,6 +84,10 @@ impl Listeners {
         self.0.iter().filter(is_there).map(|(_, port)| *port).collect()
     }
 
+    pub fn has_tcp(&self, address: std::net::SocketAddr) -> bool {
+        self.at(address.ip()).contains(&KernelPort { port: address.port(), proto: Proto::Tcp })
+    }
+
     /// Ports that are taken at a single IPv6 address.
     pub fn at_specific_ipv6(&self) -> impl Iterator<Item = (Ipv6Addr, KernelPort)> + '_ {
         self.0.iter().filter_map(|(bound, port)| match bound {

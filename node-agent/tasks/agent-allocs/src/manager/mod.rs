@@ -198,7 +198,7 @@ impl Manager {
 }
 
 /// Calls the store on a thread that may wait for the disk.
-async fn with_store<T: Send + 'static>(
+pub(crate) async fn with_store<T: Send + 'static>(
     store: &Store,
     call: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {

@@ -27,6 +27,9 @@ pub async fn prefetch(inputs: &TaskInputs, sources: &Sources) -> Result<BTreeMap
     let secrets = secret_blocks::read_variables(inputs, sources).await;
     let secrets =
         if inputs.follows_other_tasks() { secrets.unwrap_or_default() } else { layout.file_owner().and(secrets)? };
+    if let Some(missing) = missing_secret(&inputs.task.env, &secrets).filter(|_| !inputs.follows_other_tasks()) {
+        return Err(fatal(format!("`${{{missing}}}` names a key that the secret does not have")));
+    }
     layout.add_env(secrets.clone());
 
     let mut delivered = Vec::new();
@@ -57,6 +60,16 @@ pub async fn prefetch(inputs: &TaskInputs, sources: &Sources) -> Result<BTreeMap
     }
     TemplateSet::new(&known, sources, layout, None)?;
     Ok(secrets)
+}
+
+/// A reference to a secret that was read, but lacks the key. The task would get the reference's text as its value.
+fn missing_secret<'a>(env: &'a BTreeMap<String, String>, secrets: &BTreeMap<String, String>) -> Option<&'a str> {
+    let secret_of =
+        |name: &'_ str| name.strip_prefix("secret.").and_then(|rest| Some(rest.split_once('.')?.0.to_owned()));
+    let read: Vec<String> = secrets.keys().filter_map(|name| secret_of(name)).collect();
+    let references = env.values().flat_map(|value| value.split("${").skip(1));
+    let mut names = references.filter_map(|rest| Some(rest.split_once('}')?.0));
+    names.find(|name| !secrets.contains_key(*name) && secret_of(name).is_some_and(|secret| read.contains(&secret)))
 }
 
 /// What an artifact will put where.
@@ -122,4 +135,17 @@ async fn download(artifact: &Artifact, sources: &Sources, dir: &Path) -> Result<
 
 fn texts(artifact: &Artifact) -> impl Iterator<Item = &String> {
     artifact.options.values().chain(artifact.headers.values()).chain([&artifact.source])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_secret_that_was_read_can_lack_a_key() {
+        let secrets = BTreeMap::from([("secret.db.user".to_owned(), "app".to_owned())]);
+        let env = |value: &str| BTreeMap::from([("URL".to_owned(), value.to_owned())]);
+        assert_eq!(missing_secret(&env("${secret.db.user}:${secret.db.pw}"), &secrets), Some("secret.db.pw"));
+        assert_eq!(missing_secret(&env("${secret.db.user}:${secret.vault.pw}:${HOME}"), &secrets), None);
+    }
 }
