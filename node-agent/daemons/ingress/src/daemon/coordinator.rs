@@ -23,11 +23,13 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// An agent collects the traffic counts every five seconds.
-const AGENT_SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(8);
+const AGENT_SILENCE_MAX: Duration = Duration::from_secs(8);
+/// A new agent takes seconds to learn the routes. One that was only frozen may have no update to send.
+const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Coordinator {
     pub options: Options,
@@ -56,6 +58,8 @@ struct State {
     /// This process has received a health check.
     was_checked: bool,
     agent_heard_at: Option<Instant>,
+    /// When an agent has ended a silence, unless it has sent an update since.
+    agent_returned_at: Option<Instant>,
     services: BTreeMap<String, ServiceTags>,
     health: BTreeMap<String, ServiceHealth>,
     node: NodeState,
@@ -65,8 +69,23 @@ struct State {
 
 impl State {
     fn freshness(&self) -> Freshness {
-        let has_agent = self.agent_heard_at.is_some_and(|at| at.elapsed() < AGENT_SILENCE_MAX);
-        if has_agent && !self.node.is_disconnected { Freshness::Current } else { Freshness::Stale }
+        let awaits_update = self.agent_returned_at.is_some_and(|at| at.elapsed() < FIRST_UPDATE_TIMEOUT);
+        if self.has_agent() && !awaits_update && !self.node.is_disconnected {
+            Freshness::Current
+        } else {
+            Freshness::Stale
+        }
+    }
+
+    fn has_agent(&self) -> bool {
+        self.agent_heard_at.is_some_and(|at| at.elapsed() < AGENT_SILENCE_MAX)
+    }
+
+    fn on_agent(&mut self) {
+        if !self.has_agent() {
+            self.agent_returned_at = Some(Instant::now());
+        }
+        self.agent_heard_at = Some(Instant::now());
     }
 
     /// Checks the conditions that apply to all services.
@@ -108,7 +127,7 @@ impl Coordinator {
 
     /// Handles a request from the agent; `None` if it is invalid.
     pub fn on_request(&self, kind: u8, body: &[u8]) -> Option<Vec<u8>> {
-        self.state().agent_heard_at = Some(Instant::now());
+        self.state().on_agent();
         match kind {
             UPDATE => {
                 self.apply(serde_json::from_slice(body).ok()?);
@@ -174,6 +193,7 @@ impl Coordinator {
             state.services.insert(tags.service.clone(), tags);
         }
         state.generation = update.generation;
+        state.agent_returned_at = None;
         state.is_drained = update.is_drained;
         self.table.send_replace(table);
         if state.node.lost != update.node.lost {
