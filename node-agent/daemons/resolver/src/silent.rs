@@ -20,7 +20,7 @@ const SUSPECT_INTERVAL: Duration = Duration::from_millis(200);
 const SILENT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an answer to a query outweighs missed probes. A forwarder without its uplink answers no probe, but still has its
 /// own zones.
-const ANSWER_LIFETIME: Duration = Duration::from_secs(3600);
+const ANSWER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Clones share their state.
 #[derive(Clone, Default)]
