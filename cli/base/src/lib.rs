@@ -19,6 +19,7 @@ pub mod page;
 pub mod peers;
 pub mod program;
 pub mod prompt;
+pub mod replacements;
 pub mod spec_file;
 pub mod wording;
 

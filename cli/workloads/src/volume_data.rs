@@ -2,10 +2,12 @@
 
 use crate::volume_status::{self, PATH, claim_table, consistency, describe_backup, describe_move, poll};
 use anyhow::{Context, Result, bail};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use cli_base::client::{Endpoint, encode, with_query};
 use cli_base::output::{Reply, human_bytes, short_id, table, time, timestamp};
 use cli_base::prompt;
+use cli_base::replacements::RunningAllocs;
 use nomad_api::{
     Consistency, VolumeBackup, VolumeBackupRequest, VolumeClaim, VolumeMoveRequest, VolumeMoveStatus, VolumeOperation,
     VolumeOperationStarted, VolumeRestoreRequest, VolumeVerifyRequest,
@@ -37,7 +39,7 @@ pub struct BackupOptions {
 #[derive(Args)]
 pub struct BackupsOptions {
     /// Delete the backup with this ID
-    #[arg(long, value_name = "ID", conflicts_with = "json")]
+    #[arg(long, value_name = "ID", conflicts_with = "json", value_parser = NonEmptyStringValueParser::new())]
     delete: Option<String>,
     /// Only the backups of the volume on the node with this name
     #[arg(long)]
@@ -58,7 +60,7 @@ pub struct VerifyOptions {
     #[arg(long)]
     node: Option<String>,
     /// The backup's ID or a prefix of it [default: the newest]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     backup: Option<String>,
     /// Read all of the volume's backups
     #[arg(long, conflicts_with = "backup")]
@@ -73,13 +75,13 @@ pub struct VerifyOptions {
 #[derive(Args)]
 pub struct RestoreOptions {
     /// The volume to fill, which is created if it does not exist [default: the same name]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     to: Option<String>,
     /// The node that has or gets that volume
     #[arg(long)]
     node: Option<String>,
     /// The backup's ID or a prefix of it [default: the newest]
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     backup: Option<String>,
     /// Only consider the backups of the volume on the node with this name
     #[arg(long, value_name = "NODE")]
@@ -244,7 +246,9 @@ pub fn restore(endpoint: &Endpoint, options: RestoreOptions) -> Result<()> {
     if options.detach {
         return Ok(());
     }
+    let running = RunningAllocs::on(endpoint, &started.node_id);
     follow(endpoint, &started)?;
+    running.await_replacements(endpoint);
     println!("==> Restored volume {} on node {}", started.name, started.node_name);
     let condition =
         volume_status::fetch(endpoint, Some(&started.name), Some(&started.node_id)).pop().and_then(|one| one.condition);
@@ -269,6 +273,7 @@ pub fn move_volume(endpoint: &Endpoint, options: MoveOptions) -> Result<()> {
     let volume = volume_status::find_dynamic(endpoint, &options.volume)?;
     let endpoint = &endpoint.with_namespace(&volume.namespace);
     let path = format!("/v1/volume/host/{}/move", volume.id);
+    let running = RunningAllocs::on(endpoint, &volume.node_id);
     if options.cancel {
         endpoint.delete::<IgnoredAny>(&path)?;
         println!("==> Canceling the move of volume {}", volume.name);
@@ -293,6 +298,7 @@ pub fn move_volume(endpoint: &Endpoint, options: MoveOptions) -> Result<()> {
     if let Some(copy) = ended.old_copies.last().filter(|_| !options.cancel) {
         println!("    The old copy stays in {} on {} until {}", copy.host_path, copy.node_name, time(copy.remove_at));
     }
+    running.await_replacements(endpoint);
     Ok(())
 }
 

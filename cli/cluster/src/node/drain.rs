@@ -6,6 +6,7 @@ use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{short_id, timestamp};
 use cli_base::program::Program;
+use cli_base::replacements::{PLACEMENT_CAUSES, RunningAllocs};
 use cli_base::wording;
 use nomad_api::replies::{Cause, JobHealth};
 use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest, VolumeStatus};
@@ -16,7 +17,6 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CAUSES_INTERVAL: Duration = Duration::from_secs(3);
-const PLACEMENT_CAUSES: [&str; 4] = ["constraint", "resources", "ports", "quota"];
 
 /// Flags that exclude the settings of a drain. `requires` does not do this, as it yields to the group of the
 /// three flags.
@@ -71,6 +71,8 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     if options.monitor {
         return monitor(endpoint, &id);
     }
+    let is_followed = !options.disable && !options.detach && Program::current() != Program::Nomad;
+    let running = is_followed.then(|| RunningAllocs::on(endpoint, &id));
     endpoint.put::<IgnoredAny>(&format!("/v1/node/{}/drain", encode(&id)), &request(options))?;
     if options.disable {
         println!("Node \"{}\" drain strategy unset", short_id(&id));
@@ -82,7 +84,11 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         return Ok(());
     }
     println!("{}: Ctrl-C to stop monitoring: will not cancel the node drain", timestamp());
-    monitor(endpoint, &id)
+    monitor(endpoint, &id)?;
+    if let Some(running) = running {
+        running.await_replacements(endpoint);
+    }
+    Ok(())
 }
 
 fn request(options: &Options) -> NodeDrainRequest {
@@ -163,11 +169,17 @@ fn failed_replacement(node: &Node, causes: &[(&str, Cause)]) -> Option<String> {
     Some(format!("failed to move job {id:?}: {}", usertext::escape::single_line(&cause.message)))
 }
 
-/// Warns of jobs that no other node can take, unless that is in `shown`. The deadline stops them all the same.
+/// Warns of jobs that fail or that no other node can take, unless that is in `shown`. The deadline stops them all the same.
 fn print_placement_waits(causes: &[(&str, Cause)], shown: &mut BTreeSet<String>) {
-    for (id, cause) in causes.iter().filter(|(_, cause)| PLACEMENT_CAUSES.contains(&cause.kind.as_str())) {
-        let message = usertext::escape::single_line(&cause.message);
-        let line = format!("warning: job {id:?} finds no other node, and stops at the drain's deadline: {message}");
+    for (id, cause) in causes {
+        let state = match cause.kind.as_str() {
+            kind if PLACEMENT_CAUSES.contains(&kind) => "finds no other node, and stops at the drain's deadline",
+            kind if kind != "preparation" && cause.severity == "error" => {
+                "is failing, and may wait for the drain's deadline"
+            }
+            _ => continue,
+        };
+        let line = format!("warning: job {id:?} {state}: {}", usertext::escape::single_line(&cause.message));
         if shown.insert(line.clone()) {
             eprintln!("{line}");
         }

@@ -49,7 +49,8 @@ pub(crate) async fn begin(
             )));
         }
         let was_recovered = volume.relocation.old_copies.last().is_some_and(|copy| copy.remove_at == OldCopy::KEPT);
-        if !was_recovered || is_other_target {
+        let names_data = !request.backups.is_empty() || !request.from.is_empty() || options.get("empty").is_some();
+        if !was_recovered || is_other_target || names_data {
             return Err(refuse(format!(
                 "node {node:?} still has it; to go back to a backup, use `meshctl volume restore -force`"
             )));
@@ -57,7 +58,10 @@ pub(crate) async fn begin(
     }
     if is_present || volume.recovery().is_some() {
         plan.node_name = node_name(&catalog, holder);
-        if is_other_target {
+        let is_in_use = |id: &String| {
+            together.iter().filter_map(|member| member.recovery()).any(|backup| backup.id.starts_with(id))
+        };
+        if is_other_target || !request.backups.iter().all(is_in_use) {
             return Err(refuse(format!(
                 "it is being recovered on node {:?}; end that with `meshctl volume move -cancel`",
                 plan.node_name

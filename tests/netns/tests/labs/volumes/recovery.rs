@@ -36,6 +36,7 @@ fn a_tasks_volumes_outlast_a_bad_store_and_their_node() -> Result<()> {
 
     // The earlier recovery says nothing about a node that has fallen silent since.
     refused(&cluster, &["volume", "recover", "-yes", "-to", "n1", "data"], "still has it")?;
+    refused(&cluster, &["volume", "recover", "-yes", "-backup", "0123", "data"], "still has it")?;
     a_lost_directory_is_recovered_beside_a_volume_that_begins_anew(&cluster)?;
     cluster.nodes[0].agent.take().context("no agent")?.kill()?;
     refused(&cluster, &["volume", "recover", "-yes", "data"], "does not answer")?;
