@@ -57,7 +57,9 @@ impl VolumeData {
             let reason = "the node is rebuilding its state, and needs a server to know the volume's writers";
             return Err(VolumeError::Failed(reason.to_owned()));
         }
-        let (records, key, path) = (self.records.clone(), volume.key(), volume.path.clone());
+        let records = self.records.clone();
+        let key = volume.key();
+        let path = volume.path.clone();
         crate::blocking(move || crate::root::check(&records, &key, &path)).await?;
         let repository = self.repository_of(volume)?;
         if self.schedule.state_of(volume).last.is_some_and(|last| last.store == policy.store) {

@@ -48,7 +48,8 @@ mod tests {
     #[test]
     fn an_emptied_directory_is_backed_up_but_not_an_empty_one_in_its_place() {
         let dir = tempfile::tempdir().unwrap();
-        let (records, volume) = (Records::new(dir.path()), dir.path().join("volume"));
+        let records = Records::new(dir.path());
+        let volume = dir.path().join("volume");
         let is_accepted = || check(&records, "key", &volume).is_ok();
         fs::create_dir(&volume).unwrap();
         assert!(is_accepted());
