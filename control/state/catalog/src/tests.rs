@@ -734,7 +734,7 @@ fn a_poststart_sidecar_that_has_crashed_drains_nothing() {
     report.task_states = ["main", "shipper"].map(str::to_owned).into_iter().zip(states).collect();
     log.update(1, vec![report]);
     assert!(log.state.services().instances().next().unwrap().draining);
-    log.raise_level();
+    log.must(Command::SetFeatureLevel { level: cluster_state::features::INDEPENDENT_SIDECARS });
     assert!(!log.state.services().instances().next().unwrap().draining);
 }
 

@@ -212,7 +212,7 @@ fn an_upgrade_changes_the_owner_of_no_kernel_port() {
         register_named(&mut log, "absent", PORT);
         run_named(&mut log, "shop", PORT, 1, Health::Passing);
         run_named(&mut log, "blog", PORT, 2, Health::Passing);
-        log.raise_level();
+        log.must(cluster_state::Command::SetFeatureLevel { level: features::PORT_OWNERS });
         run_named(&mut log, "admin", PORT, 3, Health::Passing);
         assert_eq!(routed(&log), ["blog"]);
     }

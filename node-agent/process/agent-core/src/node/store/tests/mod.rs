@@ -129,7 +129,7 @@ fn a_corrupt_record_is_rejected_with_recovery_advice() {
         .unwrap();
     let error = store.next_epoch().unwrap_err();
     assert!(matches!(error, StoreError::Damaged { .. }));
-    assert!(error.to_string().contains("fresh token"), "{error}");
+    assert!(error.to_string().contains("rebuilds it from the servers"), "{error}");
 }
 
 #[test]
