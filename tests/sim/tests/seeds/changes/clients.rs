@@ -124,11 +124,16 @@ fn in_kernel(routing: &RoutingSnapshot) -> Outcomes {
         for frontend in &service.frontends {
             let entry =
                 image.vips.iter().find(|(key, vip)| vip.ring == frontend.ring && key.port.get() == frontend.port);
-            let flags = entry.map(|(_, vip)| vip.flags);
+            // One instance without IPv6 gives the others a second entry for it, which their clients do not notice.
+            let flags = entry.map(|(_, vip)| vip.flags & !abi::VIP_ONLY_IPV4);
+            let takes_ipv6 = entry.is_some_and(|(key, vip)| {
+                vip.flags & abi::VIP_ONLY_IPV4 == 0 || image.vips.contains_key(&key.for_ipv6())
+            });
             let policy = image.policies.get(&frontend.ring).map(|policy| (policy.flags, policy.affinity));
             let sources = image.sources.iter().filter(|(source, _)| source.frontend == u64::from(frontend.ring));
             let clients: Vec<_> = sources.map(|(source, length)| (source.addr, length)).collect();
             let path = format!("frontend {}:{} {:?}", frontend.address, frontend.port, frontend.proto);
+            outcomes.extend(takes_ipv6.then(|| (format!("{path} for IPv6"), service.name.clone())));
             outcomes.insert(path, format!("{} {allocs:?} {flags:?} {policy:?} {clients:?}", service.name));
         }
     }

@@ -30,12 +30,14 @@ fn nothing_stops_while_its_replacement_cannot_be_fetched() {
         let first = cluster.running().find(|alloc| alloc.group == "api").unwrap().clone();
 
         job.groups[0].tasks[0].env.insert("BUILD".to_owned(), "2".to_owned());
+        // A budget of zero blocks drains on purpose.
+        let may_drain = job.kind == JobKind::Service && job.disruption.is_none_or(|budget| budget.max_unavailable > 0);
         for is_registry_down in [true, false] {
             cluster.is_registry_down = is_registry_down;
             let eval = cluster.eval();
             let command = match seed % 3 {
                 1 => Command::RestartJob { job_id: job.id.clone(), eval },
-                2 if job.kind == JobKind::Service => Command::SetNodeDrain {
+                2 if may_drain => Command::SetNodeDrain {
                     node_id: first.node_id,
                     drain: Some(Drain {
                         started_at: first.created_at,
