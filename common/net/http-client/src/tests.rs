@@ -107,3 +107,24 @@ fn an_invalid_port_or_scheme_is_not_replaced_by_a_default() {
     assert_eq!(target("http://h:81"), Some(("h".to_owned(), 81)));
     assert_eq!((target("http://h:99999/"), target("ftp://h/")), (None, None));
 }
+
+#[tokio::test]
+async fn a_pooled_request_outlasts_a_keep_alive_connection_that_closes_under_it() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+    tokio::spawn(async move {
+        // Each connection answers one request, and closes when the next one has arrived.
+        while let Ok((stream, _)) = listener.accept().await {
+            let mut lines = tokio::io::BufReader::new(stream).lines();
+            while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+            lines.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
+            lines.next_line().await.unwrap();
+        }
+    });
+    let pool = crate::Pool::new(Proxies::default());
+    for _ in 0..3 {
+        assert_eq!(pool.fetch(&uri, Request::new(String::new()), 2).await.unwrap().1, "ok");
+    }
+    let post = Request::post("/").body(String::new()).unwrap();
+    assert!(matches!(pool.fetch(&uri, post, 2).await, Err(Error::Http(_))), "the server may have acted on it");
+}

@@ -66,7 +66,7 @@ impl Aws {
     fn respond(&self, mut stream: TcpStream, instance: &str) -> Result<()> {
         let request = Request::read(&stream)?;
         let (status, body) = self.state().respond(&request, instance);
-        write!(stream, "HTTP/1.1 {status} x\r\ncontent-length: {}\r\n\r\n", body.len())?;
+        write!(stream, "HTTP/1.1 {status} x\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len())?;
         Ok(stream.write_all(&body)?)
     }
 }
