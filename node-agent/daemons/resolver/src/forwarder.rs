@@ -224,6 +224,7 @@ impl PendingForward {
         let mut pending = FuturesUnordered::new();
         let mut refusal = None;
         let mut has_passed_over = false;
+        let silent_count = || self.nameservers.iter().filter(|server| silent.contains(**server)).count();
         let response = loop {
             let asked = unasked.next();
             pending.extend(asked.map(|server| self.ask(server, transport, id, silent.clone())));
@@ -233,7 +234,10 @@ impl PendingForward {
             }
             tokio::select! {
                 finished = pending.next() => match finished {
-                    Some(Some(response)) if has_silent && is_conclusive(&response) => {
+                    // A failure is final too if only silent nameservers are left: the client would not wait for them.
+                    Some(Some(response))
+                        if has_silent && (is_conclusive(&response) || pending.len() + unasked.len() <= silent_count()) =>
+                    {
                         let mut other = None;
                         if !has_records(&response) {
                             other = timeout(DENIAL_DELAY, pending.next()).await.ok().flatten().flatten();

@@ -361,6 +361,33 @@ async fn a_nameserver_that_answers_only_its_own_zone_is_still_asked() {
 }
 
 #[tokio::test]
+async fn a_failure_does_not_wait_for_a_silent_nameserver() {
+    let silent = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
+    let failing = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
+    let mut state = Arc::into_inner(resolver_state()).expect("nobody else has it");
+    state.recursors = [&silent, &failing].map(|socket| socket.local_addr().expect("an address")).to_vec();
+    state.upstream_timeout = Some(Duration::from_millis(20));
+    let (_newest, watch) = watch::channel(Some(Arc::new(state)));
+    let responder = Responder::new(watch, Forwarder::new(Vec::new), Path::new(""));
+    tokio::spawn(async move {
+        let mut buffer = [0; 512];
+        while let Ok((length, client)) = failing.recv_from(&mut buffer).await {
+            let mut response = Message::from_vec(&buffer[..length]).expect("decodes").into_response();
+            response.metadata.response_code = ResponseCode::ServFail;
+            failing.send_to(&response.to_vec().expect("encodes"), client).await.expect("sends");
+        }
+    });
+    let ask = async || {
+        let reply = reply(&responder, &question_for("example.org."), ALLOC.into(), Transport::Udp);
+        code(&responder.finish(reply, Transport::Udp).await)
+    };
+
+    // The first nameserver counts as silent once this query has timed out there, after five seconds.
+    ask().await;
+    assert_eq!(tokio::time::timeout(Duration::from_secs(4), ask()).await, Ok(ResponseCode::ServFail));
+}
+
+#[tokio::test]
 async fn a_denial_is_not_cached_if_the_first_nameserver_was_down_for_a_moment() {
     let [first, second] = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").expect("binds"));
     let mut state = Arc::into_inner(resolver_state()).expect("nobody else has it");
