@@ -107,6 +107,8 @@ pub const VIP_REDISPATCH: u16 = 2048;
 pub const POLICY_DSR: u32 = 1;
 /// [`Policy::flags`]: only clients listed in [`maps::SOURCES`] may connect.
 pub const POLICY_SOURCES: u32 = 2;
+/// [`Policy::flags`]: this was an instance's host port, so nodes with outdated routes may not connect.
+pub const POLICY_FENCED: u32 = 4;
 
 /// The value of [`Source::frontend`] that matches all virtual addresses. No frontend has this number.
 pub const SOURCE_OF_VIPS: u64 = u64::MAX;

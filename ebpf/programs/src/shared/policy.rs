@@ -5,10 +5,11 @@
 use crate::shared::{
     backend_cache::{self, CacheHandle, Choice},
     lookup,
-    maps::{AFFINITIES, BACKENDS, BLOCKS, POLICIES, SOURCES},
+    maps::{AFFINITIES, BACKENDS, BLOCKS, POLICIES, SOURCES, STALE_NODES},
+    telemetry::edges,
 };
 use abi::{
-    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
+    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR, POLICY_FENCED,
     POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
     VIP_WILDCARD_PORT, VipKey, VipValue, block_of,
 };
@@ -130,12 +131,23 @@ pub fn pick(vip: &VipValue, client: Client, slot: u32) -> Result<u32, Reason> {
     if policy.flags & POLICY_SOURCES != 0 && !is_source_allowed(vip.frontend as u64, client.address) {
         return Err(Reason::SourceDenied);
     }
+    if policy.flags & POLICY_FENCED != 0 && is_of_stale_node(client.key) {
+        return Err(Reason::SourceDenied);
+    }
     if policy.affinity == 0 { by_ring(vip, slot) } else { by_affinity(vip, policy, client.key) }
 }
 
 #[inline(always)]
 fn by_ring(vip: &VipValue, slot: u32) -> Result<u32, Reason> {
     backend_cache::from_ring(vip.ring, slot).map(|(id, _)| id)
+}
+
+/// Whether the client is a node with outdated routes, or one of its allocations.
+#[inline(always)]
+fn is_of_stale_node(client: Be32) -> bool {
+    let node = if edges::is_in_overlay(client) { block_of(client) } else { client };
+    // The entry of address zero only says that there are others.
+    !node.is_zero() && STALE_NODES.get_ptr(node).is_some()
 }
 
 /// Whether the allow list of this frontend has a range that contains the client.

@@ -121,6 +121,7 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
             withheld_ports: Vec::new(),
             held_ports: BTreeSet::new(),
             held_ipv6: BTreeSet::new(),
+            fenced_ports: BTreeSet::new(),
             vip_clients: Vec::new(),
             host_veth: 0,
             host_veth_peer: 0,

@@ -2,7 +2,7 @@
 
 use crate::compile::{be32, split_block};
 use model::RoutedNode;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 /// A new flow is refused if its source's generation is below that of its destination.
@@ -15,6 +15,12 @@ pub struct Fences {
 }
 
 impl Fences {
+    /// The retired addresses at which some node may still expect an instance.
+    pub fn contested(&self) -> BTreeSet<SocketAddrV4> {
+        let oldest = self.stale.values().copied().min().unwrap_or(u64::MAX);
+        self.retired.iter().filter(|(_, generation)| oldest < **generation).map(|(at, _)| *at).collect()
+    }
+
     /// The addresses by which the kernel knows a node's flows: its own, and the first of each block.
     pub fn sources_of(node: &RoutedNode) -> impl Iterator<Item = Ipv4Addr> {
         be32(node.address).into_iter().chain(node.blocks.iter().flat_map(split_block)).map(Ipv4Addr::from)

@@ -65,6 +65,8 @@ pub struct Uplink {
     /// Ports on which programs listen at a single IPv6 address. If it is one of this node's, no route gets the port
     /// there.
     pub held_ipv6: BTreeSet<(Ipv6Addr, KernelPort)>,
+    /// Former host ports, at which a kernel port refuses nodes with outdated routes; see [`crate::Fences::contested`].
+    pub fenced_ports: BTreeSet<std::net::SocketAddrV4>,
     /// Clients that may reach virtual addresses through the uplink, besides the overlay and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Interface to which packets are sent for fragmentation before the tunnel; zero if there is none, and
@@ -97,6 +99,7 @@ impl Uplink {
             withheld_ports: Vec::new(),
             held_ports: BTreeSet::new(),
             held_ipv6: BTreeSet::new(),
+            fenced_ports: BTreeSet::new(),
             vip_clients: Vec::new(),
             host_veth: 0,
             host_veth_peer: 0,

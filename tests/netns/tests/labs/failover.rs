@@ -160,6 +160,20 @@ fn a_stale_node_reaches_no_other_service_and_leaves_the_balancer() -> Result<()>
     mesh::wait_for_status(&cluster.nodes[1].machine, shared, "/", 200)?;
     mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9998)?, "/health", 200)?;
 
+    // The same holds if the port becomes a kernel port.
+    let exposed = App { name: "exposed", host_port: Some(7001), tags: &["urlprefix-/"], ..internal };
+    exposed.submit(&cluster)?;
+    mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9999)?, "/", 200)?;
+    cluster.nodes[1].agent.take().unwrap().stop()?;
+    cluster.meshctl(&["job", "stop", "-purge", "exposed"])?;
+    let shared = port(&cluster, 0, 7001)?;
+    wait_for("the job to stop", TIMEOUT, || Ok(mesh::get(&cluster.client, shared, "/").err().map(drop)))?;
+    App { node: Some("n1"), tags: &["urlprefix-:7001 proto=tcp"], ..App::named("successor") }.submit(&cluster)?;
+    mesh::wait_for_status(&cluster.client, shared, "/", 200)?;
+    never_answers(&cluster.client, port(&cluster, 1, 9999)?)?;
+    cluster.start_agent(1, None)?;
+    mesh::wait_for_status(&cluster.nodes[1].machine, shared, "/", 200)?;
+
     // A node learns of a new server during its session.
     let added = cluster.add_server(&[])?;
     let servers = ["operator", "api", "/v1/agent/servers"];

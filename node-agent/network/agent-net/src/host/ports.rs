@@ -74,8 +74,10 @@ impl NodePorts {
     /// at which services and allocations may have ports, and `image` says which ones do.
     pub fn refresh(&mut self, served: &[IpAddr], image: &MapImage) -> BTreeSet<KernelPort> {
         let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
-        let free = self.held.refresh(Instant::now(), Listeners::read(), served, is_frontend);
+        let now = Instant::now();
         let listening = dataplane::instance_ports(image);
+        let mut free = self.held.refresh(now, Listeners::read(), served, is_frontend);
+        free.extend(self.held.release_after_instances(now, &listening));
         let shadowed = self.held.shadowed.iter().filter(|(address, _)| *address == self.address).map(|(_, port)| port);
         self.shadowed_problem.set(explain(shadowed.filter(|port| !listening.contains(*port))));
         free
@@ -124,6 +126,8 @@ struct HeldPorts {
     held_ipv6: BTreeMap<(Ipv6Addr, KernelPort), Instant>,
     /// Ports of services and allocations on which programs listen, too.
     shadowed: BTreeSet<(IpAddr, KernelPort)>,
+    /// Held ports at which an instance has been listed.
+    of_instances: BTreeSet<KernelPort>,
     /// At the last check.
     previous: Option<Listeners>,
 }
@@ -153,6 +157,17 @@ impl HeldPorts {
         };
         self.held.extract_if(.., is_free).map(|((_, port), _)| port).collect()
     }
+
+    /// Frees at once the ports of instances that are neither `listed` nor listening any more, as those do not restart.
+    fn release_after_instances(&mut self, now: Instant, listed: &BTreeSet<KernelPort>) -> BTreeSet<KernelPort> {
+        let held: BTreeSet<KernelPort> = self.held.keys().map(|(_, port)| *port).collect();
+        self.of_instances.extend(listed);
+        self.of_instances.retain(|port| held.contains(port));
+        let has_left = |(_, port): &(IpAddr, KernelPort), seen: &mut Instant| {
+            *seen < now && self.of_instances.contains(port) && !listed.contains(port)
+        };
+        self.held.extract_if(.., has_left).map(|((_, port), _)| port).collect()
+    }
 }
 
 #[cfg(test)]
@@ -177,6 +192,22 @@ mod tests {
         assert_eq!(refresh(300, &[22], &[443]), [vec![22], vec![80]]);
         assert_eq!(refresh(302, &[22, 80], &[80, 443]), [vec![22], vec![]], "too late");
         assert!(held.shadowed.iter().eq(&[(IpAddr::V4(OWN), KernelPort { port: 80, proto: Proto::Tcp })]));
+    }
+
+    #[test]
+    fn an_instance_holds_its_port_only_until_it_has_left() {
+        let mut held = HeldPorts::default();
+        let start = Instant::now();
+        let mut is_held = |secs, listened_on: &[u16], listed: &[u16]| {
+            let now = start + Duration::from_secs(secs);
+            held.refresh(now, at(OWN, set(Proto::Tcp, listened_on)), &[OWN.into()], |_, _| false);
+            held.release_after_instances(now, &set(Proto::Tcp, listed));
+            !held.held.is_empty()
+        };
+        assert!(is_held(0, &[80], &[80]));
+        assert!(is_held(1, &[], &[80]), "it restarts");
+        assert!(is_held(2, &[80], &[]), "it is stopping");
+        assert!(!is_held(3, &[], &[]));
     }
 
     #[test]

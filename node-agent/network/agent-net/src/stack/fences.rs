@@ -5,7 +5,7 @@ use agent_core::datapath::NetError;
 use bpf_loader::HOST_NETNS;
 use dataplane::Fences;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddrV4};
 use std::path::PathBuf;
 
 impl Stack {
@@ -13,6 +13,11 @@ impl Stack {
         if !fences.stale.is_empty() || !self.fences.stale.is_empty() {
             self.datapath.publish_fences(&fences)?;
         }
+        // Only a kernel port at one of these addresses needs a compilation.
+        let before = self.fences.contested();
+        let kernel_ports = dataplane::kernel_ports(self.publisher.image());
+        let is_kernel_port = |at: &SocketAddrV4| kernel_ports.iter().any(|open| open.port == at.port());
+        self.publisher.all_changed |= before.symmetric_difference(&fences.contested()).any(is_kernel_port);
         self.fences = fences;
         self.attach_enforcement()
     }

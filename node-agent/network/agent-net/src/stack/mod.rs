@@ -707,6 +707,7 @@ impl Stack {
             withheld_ports: self.config.withheld_ports.clone(),
             held_ports: self.ports.held(),
             held_ipv6: self.ports.held_ipv6(),
+            fenced_ports: self.fences.contested(),
             vip_clients: self.config.data_path.vip_clients.clone(),
             host_veth,
             host_veth_peer,

@@ -6,6 +6,7 @@ use crate::routes::{FrontendRoute, FrontendSource};
 use abi::VipKey;
 use model::{Balancing, Families, RoutedService};
 use std::net::IpAddr;
+use std::net::SocketAddrV4;
 
 impl Compiler<'_> {
     /// Adds a frontend for these instances. If they differ in what they accept, IPv6 clients have an entry and
@@ -64,9 +65,18 @@ impl Compiler<'_> {
         let members = self.ring_members(service, &frontend_key, &eligible, settings);
         self.check_weights(service, frontend_key.port.get(), &members);
 
-        let added = self.add_frontend(&service.name, frontend_key, flags | policy_flag(settings), members, source);
+        // Stale nodes are refused where they look for a listener, which nobody does for a kernel port.
+        let at = SocketAddrV4::new(frontend_key.addr.into(), frontend_key.port.get());
+        let is_fenced = source == FrontendSource::KernelPort
+            && self.snapshot.uplink.as_ref().is_some_and(|uplink| uplink.fenced_ports.contains(&at));
+        let flags = flags | if is_fenced { abi::VIP_POLICY } else { policy_flag(settings) };
+
+        let added = self.add_frontend(&service.name, frontend_key, flags, members, source);
         let frontend = self.or_report(&service.name, added)?;
         self.add_policy(&service.name, frontend_key, frontend.ring, settings);
+        if is_fenced {
+            self.image.policies.entry(frontend.ring).or_default().flags |= abi::POLICY_FENCED;
+        }
         Some(frontend)
     }
 

@@ -93,6 +93,7 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
             withheld_ports: Vec::new(),
             held_ports: BTreeSet::new(),
             held_ipv6: BTreeSet::new(),
+            fenced_ports: BTreeSet::new(),
             vip_clients: Vec::new(),
             host_veth: 0,
             host_veth_peer: 0,
@@ -418,6 +419,22 @@ fn withheld_ports_are_closed_to_tags_but_existing_host_ports_stay() {
     let kind = RouteProblemKind::PortReserved { port: 2222 };
     assert_eq!(compilation.problems, [RouteProblem { service: "web".to_owned(), kind }]);
     assert_eq!(compilation.node_ports(u16::MAX), [2223].into());
+}
+
+#[test]
+fn a_kernel_port_at_a_former_host_port_is_fenced_while_a_node_may_not_know() {
+    let is_fenced = |known: u64| {
+        let mut services = web();
+        Arc::make_mut(&mut services[0].instances[0]).tags.push(KERNEL_PORT_TAG.to_owned());
+        let mut snapshot = snapshot(services);
+        let retired = [("10.77.0.11:80".parse().unwrap(), 7)].into();
+        let fences = crate::Fences { retired, stale: [([10, 77, 0, 12].into(), known)].into() };
+        snapshot.uplink.as_mut().expect("an uplink").fenced_ports = fences.contested();
+        let compilation = fresh(&snapshot);
+        let vip = compilation.image().vips[&key("10.77.0.11", 80)];
+        vip.flags & abi::VIP_POLICY != 0 && compilation.image().policies[&vip.ring].flags == abi::POLICY_FENCED
+    };
+    assert_eq!([6, 7].map(is_fenced), [true, false]);
 }
 
 #[test]
