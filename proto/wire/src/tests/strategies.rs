@@ -1686,6 +1686,7 @@ fn instance() -> impl Strategy<Value = Instance> {
                 allow: ["10.0.0.0/8", "192.0.2.7/32"].iter().filter_map(|range| range.parse().ok()).collect(),
                 per_packet: numbers.4,
                 is_starting: !numbers.4,
+                is_canary: numbers.4,
                 connect: if numbers.4 { model::ConnectMode::Native } else { model::ConnectMode::Transparent },
                 protocol: numbers.4.then_some(model::ProxyProtocol::Grpc),
             },

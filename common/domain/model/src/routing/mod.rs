@@ -149,9 +149,11 @@ impl RoutedService {
         self.instances.iter().filter(move |one| !has_proven || is_proven(one))
     }
 
-    /// The settings of the whole service.
+    /// The settings of the whole service. They follow the stable version until its canaries are promoted.
     pub fn balancing(&self) -> crate::Balancing {
-        let requested = self.deciding_instances().map(|instance| instance.balancing.clone());
+        let has_stable = self.deciding_instances().any(|instance| !instance.balancing.is_canary);
+        let deciding = self.deciding_instances().filter(|instance| !has_stable || !instance.balancing.is_canary);
+        let requested = deciding.map(|instance| instance.balancing.clone());
         let mut merged = requested.reduce(crate::Balancing::merge).unwrap_or_default();
         if let Some(standby) = self.standby() {
             merged.allow.clone_from(&standby.allow);

@@ -46,6 +46,8 @@ pub struct Balancing {
     pub protocol: Option<ProxyProtocol>,
     /// The instance has not passed its checks yet; see [`crate::RoutedService::deciding_instances`].
     pub is_starting: bool,
+    /// The instance is a canary that has not been promoted; see [`crate::RoutedService::balancing`].
+    pub is_canary: bool,
 }
 
 /// The address families that a service's instances listen on.
@@ -212,6 +214,7 @@ impl Balancing {
             connect: self.connect,
             protocol: self.protocol.or(other.protocol),
             is_starting: self.is_starting && other.is_starting,
+            is_canary: self.is_canary && other.is_canary,
         }
     }
 }

@@ -172,6 +172,7 @@ fn instance(
     }
     balancing.is_starting =
         rules.marks_starting_instances && !alloc.has_served && alloc.service_health(service) == Health::Critical;
+    balancing.is_canary = rules.marks_starting_instances && alloc.is_canary();
 
     Some(Instance {
         service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),

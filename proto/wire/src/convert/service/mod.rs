@@ -341,6 +341,7 @@ impl ToPb<pb::Balancing> for Balancing {
             allow: all(&self.allow),
             packets: self.per_packet,
             is_starting: self.is_starting,
+            is_canary: self.is_canary,
             connect: connect::to_mode(self.connect).into(),
             protocol: self.protocol.map(|protocol| protocol.as_str().to_owned()),
         }
@@ -365,6 +366,7 @@ impl ToModel<Balancing> for pb::Balancing {
             allow: list(self.allow, "allow")?,
             per_packet: self.packets,
             is_starting: self.is_starting,
+            is_canary: self.is_canary,
             connect: connect::mode(self.connect),
             protocol: self.protocol.and_then(|text| text.parse().ok()),
         })

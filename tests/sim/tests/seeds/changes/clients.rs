@@ -53,6 +53,37 @@ fn the_rules_of_release_0_4_lose_ports_and_routes() {
     }
 }
 
+#[test]
+fn a_healthy_canary_leaves_the_policy_of_its_service_alone() {
+    let policy = |routing: &RoutingSnapshot| {
+        let settings = routing.services["shop"].balancing();
+        (settings.allow, settings.affinity, settings.direct, settings.zone_spill, settings.per_packet)
+    };
+    let (first, count) = seeds(30);
+    for seed in first..first + count {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let shop = job("shop", true, &mut rng);
+        let mut cluster = Cluster::at_level(FEATURE_LEVEL, shop.id.clone(), ChaCha8Rng::seed_from_u64(seed));
+        cluster.register(&shop).unwrap();
+        settle(&mut cluster);
+        let before = policy(&cluster.catalog.routing());
+        cluster.register(&job("shop", true, &mut rng)).unwrap();
+
+        let mut has_served = false;
+        for _ in 0..8 {
+            cluster.step();
+            let routing = cluster.catalog.routing();
+            let instances = &routing.services["shop"].instances;
+            if !instances.iter().any(|one| one.balancing.is_canary) && has_served {
+                break;
+            }
+            has_served |= instances.iter().any(|one| one.balancing.is_canary && one.is_active());
+            assert_eq!(policy(&routing), before, "SEED={seed}");
+        }
+        assert!(has_served, "no canary has served, SEED={seed}");
+    }
+}
+
 fn run(level: u32, seed: u64) -> Result<(), String> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let shop = job("shop", true, &mut rng);
