@@ -84,6 +84,8 @@ pub struct Hello {
     pub records: Option<model::NodeRecords>,
     /// The agent has lost its state file, so `records` does not say which allocations have ended.
     pub lacks_allocs: bool,
+    /// Of the node's last routing, also from before the agent started. Zero if that is not known.
+    pub last_generation: Generation,
     /// `None` from agents of earlier releases, which neither resume nor check digests.
     pub resume: Option<Resume>,
 }
@@ -247,6 +249,7 @@ impl ToPb<pb::Hello> for Hello {
             records: self.records.as_ref().map(ToPb::to_pb),
             accepts_routing_deltas: self.accepts_routing_deltas,
             lacks_allocs: self.lacks_allocs,
+            last_generation: self.last_generation.0,
             resume: self.resume.map(|resume| pb::Resume {
                 first_epoch: resume.first_epoch.0,
                 routing_generation: resume.routing.map_or(0, |generation| generation.0),
@@ -266,6 +269,7 @@ impl ToModel<Hello> for pb::Hello {
             records: optional(self.records, "records")?,
             accepts_routing_deltas: self.accepts_routing_deltas,
             lacks_allocs: self.lacks_allocs,
+            last_generation: Generation(self.last_generation),
             resume: self.resume.map(|resume| Resume {
                 first_epoch: model::Epoch(resume.first_epoch),
                 routing: (resume.routing_generation != 0).then_some(Generation(resume.routing_generation)),

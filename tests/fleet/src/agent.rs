@@ -215,6 +215,7 @@ impl Agent {
             allocs: if state.is_started { state.reports.clone() } else { Vec::new() },
             accepts_routing_deltas: true,
             lacks_allocs: false,
+            last_generation: model::Generation(0),
             records: None,
             resume: Some(resume),
         }))

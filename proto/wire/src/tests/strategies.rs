@@ -1606,6 +1606,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
             AgentMessage::Hello(Box::new(Hello {
                 accepts_routing_deltas: feature_level % 2 == 0,
                 lacks_allocs: feature_level % 4 == 0,
+                last_generation: model::Generation(feature_level.into()),
                 resume: (feature_level % 5 != 0).then_some(crate::session::Resume {
                     first_epoch: node.epoch,
                     routing: (feature_level % 7 != 0).then_some(Generation(feature_level.into())),

@@ -203,6 +203,21 @@ fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
     wait_for_log(&cluster, "rebuilt the state file from the servers allocations=2")?;
     ensure_unharmed(&cluster, "after-corruption")?;
 
+    // The server goes back to before a job, while the node's agent restarts too.
+    let directory = cluster.server_dir(0).display().to_string();
+    cluster.servers[0].process.take().context("no server")?.stop()?;
+    cluster.client.sh(&format!("cp -a {directory} {directory}.old"))?;
+    cluster.resume_server(0)?;
+    ensure_unharmed(&cluster, "newer")?;
+    let newer = app::instance(&cluster, "newer")?.alloc_id;
+    cluster.nodes[0].agent.take().context("no agent")?.stop()?;
+    cluster.servers[0].process.take().context("no server")?.kill()?;
+    cluster.client.sh(&format!("rm -r {directory} && mv {directory}.old {directory}"))?;
+    cluster.resume_server(0)?;
+    cluster.start_agent(0, None)?;
+    ensure!(app::instance(&cluster, "newer")?.alloc_id == newer, "the newer job was replaced");
+    ensure_unharmed(&cluster, "after-revert")?;
+
     // The node cannot tell the restored servers what it runs, which does not mean that all has ended.
     let snapshot = cluster.lab.dir().join("snapshot").display().to_string();
     cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;

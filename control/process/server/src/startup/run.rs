@@ -1,7 +1,7 @@
 //! The main function of a server process: signals, readiness, and the lifecycle hooks of an Auto Scaling group.
 
 use super::provision::waits_for_others;
-use super::{NewHttpApi, Server, StartError};
+use super::{NewHttpApi, RecoverError, Server, StartError, recover};
 use crate::cluster::aws::lifecycle;
 use crate::config::ServerConfig;
 use tokio::signal::unix::{SignalKind, signal};
@@ -12,6 +12,8 @@ pub enum RunError {
     Signal(#[from] std::io::Error),
     #[error(transparent)]
     Start(#[from] StartError),
+    #[error("failed to recover from an older copy of the data directory")]
+    Recover(#[from] RecoverError),
     /// The cluster has removed this server. Contains a message for the operator.
     #[error("{0}")]
     Removed(String),
@@ -23,6 +25,8 @@ enum End<'a> {
     Removed(String),
     /// To start again as a member of another cluster.
     Merging,
+    /// Its data directory is an older copy.
+    Reverted,
     Terminated(&'a cloud::Instance),
 }
 
@@ -37,20 +41,35 @@ pub async fn run(config: ServerConfig, new_http_api: NewHttpApi, ready: impl Fn(
             _ = terminate.recv() => {}
         }
     });
-    while run_once(config.clone(), new_http_api, &ready, &mut stop).await? == Next::Restart {}
-    Ok(())
+    // A process recovers only once, so that no node can keep it from serving.
+    let mut may_recover = true;
+    loop {
+        match run_once(config.clone(), new_http_api, &ready, may_recover, &mut stop).await? {
+            Next::Exit => return Ok(()),
+            Next::Restart => {}
+            Next::Recover => {
+                tracing::warn!(
+                    "a node has seen changes that this server lacks, so its data directory is an older copy; taking over \
+                     the nodes' jobs and volumes. Keys, variables and tokens stay as the copy has them"
+                );
+                recover(&config.data_dir, &config.name)?;
+                may_recover = false;
+            }
+        }
+    }
 }
 
-#[derive(PartialEq, Eq)]
 enum Next {
     Exit,
     Restart,
+    Recover,
 }
 
 async fn run_once(
     config: ServerConfig,
     new_http_api: NewHttpApi,
     ready: impl Fn(),
+    may_recover: bool,
     mut stop: impl Future<Output = ()> + Unpin,
 ) -> Result<Next, RunError> {
     let instance = config.aws.instance.clone();
@@ -73,6 +92,7 @@ async fn run_once(
     let end = tokio::select! {
         () = &mut stop => End::Stopped,
         () = server.merge_requested() => End::Merging,
+        () = server.state().sessions().recovery_requested(), if may_recover => End::Reverted,
         reason = server.removed() => End::Removed(reason),
         instance = lifecycle::serve_until_terminated(membership, instance.as_ref()) => tokio::select! {
             () = lifecycle::leave(membership, instance, snapshots) => End::Terminated(instance),
@@ -93,6 +113,7 @@ async fn run_once(
     server.shutdown().await;
     match end {
         End::Stopped | End::Merging => {}
+        End::Reverted => return Ok(Next::Recover),
         End::Removed(reason) => return Err(RunError::Removed(reason)),
         // The process stays alive, because a supervisor would restart it.
         End::Terminated(instance) => tokio::select! {

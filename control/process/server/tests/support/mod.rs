@@ -194,6 +194,7 @@ pub fn hello(node: Node) -> Hello {
         allocs: Vec::new(),
         accepts_routing_deltas: true,
         lacks_allocs: false,
+        last_generation: model::Generation(0),
         records: None,
         resume: None,
     }

@@ -82,6 +82,11 @@ impl Catalog {
         Ok(())
     }
 
+    /// Whether nodes may still have the records of another cluster, whose indexes mean nothing in this one.
+    pub fn has_replaced_lost_cluster(&self) -> bool {
+        self.trusted_predecessor().is_some_and(|lost| !lost.authorities.is_empty())
+    }
+
     fn trusted_predecessor(&self) -> Option<&Predecessor> {
         self.cluster.ca_state().predecessor.as_ref().filter(|predecessor| predecessor.is_trusted())
     }

@@ -114,7 +114,8 @@ impl LatestRouting {
         self.sender.send_replace(Some(snapshot));
     }
 
-    fn generation(&self) -> Generation {
+    /// Zero until a server has sent the routing.
+    pub fn generation(&self) -> Generation {
         self.received.as_ref().map_or(Generation(0), |routing| routing.generation)
     }
 }

@@ -7,7 +7,7 @@ use crate::nodes::adoption::adopt;
 use crate::nodes::status::{give_up_awaited, revoke};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, Evaluation, Refusal, features};
-use model::{Epoch, Node, NodeId, NodeStatus, Timestamp};
+use model::{Epoch, Generation, Node, NodeId, NodeStatus, Timestamp};
 use server_core::auth::ca::{CERTIFICATE_UNTIL, unix_seconds};
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::clock;
@@ -45,6 +45,7 @@ pub(super) async fn accept(
     if !hello.node.has_data_path() && catalog.feature_level() < features::NODES_WITHOUT_DATA_PATH {
         return Err(reject(context, "nodes without a data path need newer servers; upgrade all servers".to_owned()));
     }
+    check_log_is_whole(context, &hello).await?;
     let shows_records = hello.feature_level >= features::CLUSTER_SUCCESSION && catalog.wants_records_of(node_id);
     if shows_records && hello.records.is_none() {
         return Err(ServerMessage::RecordsWanted);
@@ -94,6 +95,35 @@ pub(super) async fn accept(
         evaluate_jobs(context, node_id, Timestamp::NEVER).await?;
     }
     Ok(hello)
+}
+
+/// A node that has seen a later index than the leader proves that the servers run on older copies of their disks. They
+/// would stop what they do not know. A single server can recover by itself.
+async fn check_log_is_whole(context: &SessionContext, hello: &Hello) -> Result<(), ServerMessage> {
+    let is_ahead = |catalog: &Catalog| {
+        let of_this_cluster = hello.resume.and_then(|resume| resume.routing).unwrap_or(Generation(0));
+        // What is on the disk of a new node, or of one that a restore has taken over, may be from another cluster.
+        let is_member = catalog.nodes().get(hello.node.id).is_some() && !catalog.has_replaced_lost_cluster();
+        let seen = if is_member { hello.last_generation.max(of_this_cluster) } else { of_this_cluster };
+        seen.0 > catalog.index().0
+    };
+    if !is_ahead(&context.replica.snapshot()) {
+        return Ok(());
+    }
+    context.replica.read_barrier().await.map_err(|_| retry(context))?;
+    if !is_ahead(&context.replica.snapshot()) {
+        return Ok(());
+    }
+
+    let status = context.replica.status().borrow().clone();
+    if status.voters.len() + status.learners.len() == 1 && context.sessions.request_recovery() {
+        return Err(retry(context));
+    }
+    tracing::error!(
+        "a node has seen changes that the servers lack, as if their disks were older copies; stop all servers, run \
+         `meshctl server recover` on one, and start the others with empty data directories"
+    );
+    Ok(())
 }
 
 /// The tasks of a node that nobody could probe have probably served all the time, so they are not started anew.

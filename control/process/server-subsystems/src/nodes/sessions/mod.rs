@@ -50,12 +50,28 @@ pub struct Sessions {
     changed: Notify,
     /// Changes when a session opens.
     opened: watch::Sender<()>,
+    recovery: watch::Sender<Recovery>,
+}
+
+/// Whether a node can make this server recover, by showing that it lacks the end of its log.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Recovery {
+    #[default]
+    Unavailable,
+    Available,
+    Requested,
 }
 
 impl Default for Sessions {
     fn default() -> Self {
         let begun = KeyedLimit::new(HANDSHAKES_PER_NODE_MAX);
-        Self { open: Mutex::default(), handshakes: begun, changed: Notify::default(), opened: watch::Sender::default() }
+        Self {
+            open: Mutex::default(),
+            handshakes: begun,
+            changed: Notify::default(),
+            opened: watch::Sender::default(),
+            recovery: watch::Sender::default(),
+        }
     }
 }
 
@@ -105,6 +121,21 @@ pub(crate) struct SessionChannels {
 }
 
 impl Sessions {
+    /// Completes when a node has shown that this server, the only one, has lost the end of its log.
+    pub async fn recovery_requested(&self) {
+        self.recovery.send_replace(Recovery::Available);
+        drop(self.recovery.subscribe().wait_for(|recovery| *recovery == Recovery::Requested).await);
+    }
+
+    /// Returns whether anybody waits for the request.
+    fn request_recovery(&self) -> bool {
+        let is_available = *self.recovery.borrow() != Recovery::Unavailable;
+        if is_available {
+            self.recovery.send_replace(Recovery::Requested);
+        }
+        is_available
+    }
+
     /// A permit for a handshake; `None` if the node has too many in progress.
     pub fn begin_handshake(&self, node_id: NodeId) -> Option<Permit<NodeId>> {
         self.handshakes.try_acquire(node_id)

@@ -187,6 +187,7 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
         allocs,
         accepts_routing_deltas: false,
         lacks_allocs: false,
+        last_generation: model::Generation(0),
         records: None,
         resume: None,
     };

@@ -141,6 +141,8 @@ struct Continuity {
     routing: LatestRouting,
     /// `None` before the first Hello.
     first_epoch: Option<Epoch>,
+    /// Of the routing that was on the disk when the agent started.
+    saved_generation: Generation,
 }
 
 /// Why one connection ended.
@@ -180,7 +182,10 @@ impl Session {
         let address = self.node.borrow().address;
         let probes = crate::cluster::probes::start(id, address, routes.subscribe(), self.link_gaps.clone(), seed);
         let routing = LatestRouting::new(routes, id, Arc::clone(&self.saved_routing));
-        let mut continuity = Continuity { routing, first_epoch: None };
+        let saved_routing = Arc::clone(&self.saved_routing);
+        let saved = tokio::task::spawn_blocking(move || saved_routing()).await.ok().flatten();
+        let saved_generation = saved.map_or(Generation(0), |saved| saved.generation);
+        let mut continuity = Continuity { routing, first_epoch: None, saved_generation };
         let mut records = None;
         loop {
             let Some(server) = dialer.next() else {
@@ -351,6 +356,10 @@ impl Session {
             allocs,
             accepts_routing_deltas: true,
             lacks_allocs: self.lacks_allocs().await?,
+            last_generation: match continuity.routing.generation() {
+                Generation(0) => continuity.saved_generation,
+                received => received,
+            },
             records,
             resume: Some(Resume {
                 first_epoch: *continuity.first_epoch.get_or_insert(epoch),
