@@ -142,6 +142,7 @@ fn engine(file: &ContainerEngine, defaults: agent::DockerOptions) -> agent::Dock
         allow_devices: file.allow_devices.clone(),
         allow_capabilities: file.allow_caps.clone().unwrap_or(defaults.allow_capabilities),
         image_unused: file.image_gc_delay.unwrap_or(defaults.image_unused),
+        is_image_unused_set: file.image_gc_delay.is_some(),
         images: defaults.images,
         allow_runtimes: file.allow_runtimes.clone(),
         extra_labels: file.extra_labels.clone(),

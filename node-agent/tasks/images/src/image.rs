@@ -3,6 +3,7 @@
 use crate::error::Error;
 use oci_spec::image::{Arch, ImageConfiguration, Os};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Docker's limit. The names of all layers have to fit into the options of one mount.
@@ -79,6 +80,22 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, is_listed_for_node: bool)
     if let Some(config) = document.get_mut("config").and_then(serde_json::Value::as_object_mut) {
         correct_letter_case(config);
     }
+    // Docker takes null for an empty value, and a platform that is not named for its own.
+    for (pointer, empty) in
+        [("/config/ExposedPorts", json!({})), ("/config/Volumes", json!({})), ("/config/Labels", json!(""))]
+    {
+        let entries = document.pointer_mut(pointer).and_then(serde_json::Value::as_object_mut);
+        for value in entries.into_iter().flat_map(|entries| entries.values_mut()).filter(|value| value.is_null()) {
+            *value = empty.clone();
+        }
+    }
+    for (key, own) in [("os", Os::Linux.to_string()), ("architecture", Arch::default().to_string())] {
+        if let Some(fields) = document.as_object_mut()
+            && fields.get(key).is_none_or(|value| value.is_null() || value == "")
+        {
+            fields.insert(key.to_owned(), own.into());
+        }
+    }
     // Docker takes one word in place of a list.
     for pointer in ["/config/Entrypoint", "/config/Cmd"] {
         if let Some(word) = document.pointer_mut(pointer).filter(|value| value.is_string()) {
@@ -123,4 +140,20 @@ pub(crate) fn missing_platform(available: String) -> Error {
 pub(crate) fn now_ns() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_values_and_an_empty_platform_are_accepted() {
+        let config =
+            json!({ "ExposedPorts": { "80/tcp": null }, "Volumes": { "/data": null }, "Labels": { "a": null } });
+        let image =
+            json!({ "os": "", "architecture": "", "config": config, "rootfs": { "type": "layers", "diff_ids": [] } });
+        let text = image.to_string().into_bytes();
+        let config = RunConfig::of(&parse_config(&text, 0, false).unwrap(), &text);
+        assert!(config.exposes_port && config.volumes == ["/data"], "{config:?}");
+    }
 }

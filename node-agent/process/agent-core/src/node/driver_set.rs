@@ -77,9 +77,10 @@ pub fn image_store(config: &AgentConfig) -> images::Store {
 pub async fn collect_images(config: AgentConfig) {
     let GcLimits { interval, disk_usage_max, inode_usage_max, .. } = config.tasks.gc;
     let thresholds = images::Thresholds { disk_usage_max, inode_usage_max };
-    // Both drivers share the images, so the longer delay applies, and either can turn removal off.
-    let unused_for =
-        config.docker.image_unused.zip(config.podman.image_unused).map(|(docker, podman)| docker.max(podman));
+    // Both drivers share the images. Of two settings the longer delay applies, and either can turn removal off.
+    let set = [&config.docker, &config.podman].into_iter().filter(|driver| driver.is_image_unused_set);
+    let longest = set.map(|driver| driver.image_unused).max_by_key(|delay| delay.unwrap_or(Duration::MAX));
+    let unused_for = longest.unwrap_or(config.docker.image_unused);
     loop {
         let store = image_store(&config);
         match tokio::task::spawn_blocking(move || store.collect_garbage(thresholds, unused_for)).await {

@@ -46,6 +46,8 @@ pub struct DockerOptions {
     pub allow_capabilities: BTreeSet<String>,
     /// How long images that the node has pulled are kept after their last use; `None` keeps them forever.
     pub image_unused: Option<Duration>,
+    /// Whether the configuration has set `image_unused`.
+    pub is_image_unused_set: bool,
     /// Registry credentials for tasks that have none of their own.
     pub credentials: RegistryCredentials,
     /// The OCI runtimes that tasks may choose; `None` allows any.
@@ -70,6 +72,7 @@ impl DockerOptions {
             volumes: false,
             allow_capabilities: BTreeSet::new(),
             image_unused: Some(Duration::from_secs(180)),
+            is_image_unused_set: false,
             credentials: RegistryCredentials::default(),
             allow_runtimes: None,
             extra_labels: Vec::new(),
