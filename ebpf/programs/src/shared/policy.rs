@@ -9,8 +9,8 @@ use crate::shared::{
     telemetry::edges,
 };
 use abi::{
-    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR, POLICY_FENCED,
-    POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
+    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
+    POLICY_FENCED, POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
     VIP_WILDCARD_PORT, VipKey, VipValue, block_of,
 };
 use aya_ebpf::{bindings::BPF_ANY, btf_maps::lpm_trie::Key, helpers::bpf_ktime_get_coarse_ns};

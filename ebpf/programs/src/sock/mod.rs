@@ -10,6 +10,7 @@
 //!
 //! The socket hooks, `socket_stats` and `intention_check` also do the work of the service [`mesh`].
 
+mod docker_dns;
 mod egress;
 mod fence;
 mod intentions;

@@ -21,7 +21,7 @@ use crate::{
         wake,
     },
     sock::{
-        intentions,
+        docker_dns, intentions,
         mesh::{self, redirect},
         traffic,
     },
@@ -141,12 +141,18 @@ impl SockAddr for Inet {
 /// Runs when an IPv4 socket connects.
 #[cgroup_sock_addr(connect4)]
 pub fn connect4(ctx: SockAddrContext) -> i32 {
+    if docker_dns::redirect::<Inet>(&ctx) {
+        return ALLOW;
+    }
     if mesh::connect::applies(&ctx) { mesh::connect::on_connect::<Inet>(&ctx) } else { on_connect::<Inet>(&ctx) }
 }
 
 /// Runs when an IPv4 UDP socket sends to an explicit address.
 #[cgroup_sock_addr(sendmsg4)]
 pub fn sendmsg4(ctx: SockAddrContext) -> i32 {
+    if docker_dns::redirect::<Inet>(&ctx) {
+        return ALLOW;
+    }
     set_node_source(&ctx);
     on_sendmsg::<Inet>(&ctx)
 }
@@ -388,7 +394,7 @@ fn may_translate_localhost(ctx: &SockAddrContext, original_dst: &VipKey) -> bool
 
 /// Whether a socket in the caller's network namespace would receive a packet with this tuple.
 #[inline(always)]
-fn has_listener<const WORDS: usize>(ctx: &SockAddrContext, proto: u8, tuple: &[u32; WORDS]) -> bool {
+pub fn has_listener<const WORDS: usize>(ctx: &SockAddrContext, proto: u8, tuple: &[u32; WORDS]) -> bool {
     let tuple = tuple.as_ptr().cast_mut().cast();
     let size = size_of::<[u32; WORDS]>() as u32;
     // SAFETY: the helpers take this program type's context and read `size` bytes. The socket is

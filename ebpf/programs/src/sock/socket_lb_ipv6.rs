@@ -9,7 +9,7 @@ use crate::{
         snat::external_backend_or,
     },
     sock::{
-        mesh,
+        docker_dns, mesh,
         socket_lb::{
             ALLOW, LOCALHOST, LOCALHOST_V6, SockAddr, node_address, on_connect, on_getpeername, on_recvmsg, on_sendmsg,
         },
@@ -101,6 +101,9 @@ fn overlay_prefix() -> Ip6 {
 /// Runs when an IPv6 socket connects.
 #[cgroup_sock_addr(connect6)]
 pub fn connect6(ctx: SockAddrContext) -> i32 {
+    if docker_dns::redirect::<Inet6>(&ctx) {
+        return ALLOW;
+    }
     if mesh::connect::applies(&ctx) { mesh::connect::on_connect::<Inet6>(&ctx) } else { on_connect::<Inet6>(&ctx) }
 }
 

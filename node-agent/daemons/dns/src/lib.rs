@@ -28,6 +28,7 @@ mod resolved;
 mod respond;
 mod reverse;
 mod scopes;
+mod short_names;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -41,5 +42,6 @@ pub use kernel_table::{Addresses, NameTable};
 pub use prebuilt::{ConsulFallback, PrebuiltAnswers};
 pub use resolved::Resolved;
 pub use respond::{Transport, respond, unavailable};
+pub use short_names::respond_to_short_name;
 pub use ttls::Ttls;
 pub use zone::{Zone, ZoneError};

@@ -36,7 +36,7 @@ pub fn respond(request: &[u8], zone: &Zone, transport: Transport, seed: u64) -> 
 }
 
 /// A response without records that echoes the question.
-fn empty_response(request: &Message) -> Message {
+pub(crate) fn empty_response(request: &Message) -> Message {
     let mut response = Message::new(request.metadata.id, MessageType::Response, request.metadata.op_code);
     response.metadata = Metadata::response_from_request(&request.metadata);
     response.queries = request.queries.clone();
@@ -64,7 +64,7 @@ fn refusal(request: &Message) -> Option<ResponseCode> {
     (request.queries.len() != 1).then_some(ResponseCode::FormErr)
 }
 
-fn fill(response: &mut Message, answer: Answer) {
+pub(crate) fn fill(response: &mut Message, answer: Answer) {
     response.metadata.response_code = answer.code;
     response.metadata.authoritative = answer.authoritative;
     response.answers = answer.answers;

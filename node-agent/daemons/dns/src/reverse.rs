@@ -122,7 +122,7 @@ impl Zone {
         holders(self.reverse_index.outside.range(from(address)), address).filter_map(of_service).collect()
     }
 
-    fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &str> {
+    pub(crate) fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &str> {
         holders(self.reverse_index.overlay.range(from(address)), address)
     }
 

@@ -126,6 +126,9 @@ impl Responder {
             }
         };
         if is_recursive && let Some(query) = ForwardedQuery::external(request, zone) {
+            if let Some(response) = dns::respond_to_short_name(request, zone, client, transport, self.seed()) {
+                return Some(Reply::Ready(response));
+            }
             return forward(query, Upstream::Recursors(&state.recursors));
         }
         let answer = if state.has_names {

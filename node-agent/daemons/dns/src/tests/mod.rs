@@ -75,6 +75,31 @@ fn zone() -> Zone {
     zone_of([services, vec![elsewhere]].concat())
 }
 
+#[test]
+fn only_instances_that_ask_for_it_resolve_names_without_a_domain() {
+    let member =
+        Instance { meta: [("meshctl_short_names".to_owned(), "true".to_owned())].into(), ..instance(1, 2, &[]) };
+    let zone = zone_of(vec![
+        service("network@shop", 1, vec![member]),
+        service("my-api@shop", 2, vec![instance(1, 3, &[])]),
+        service("web@other", 3, vec![instance(1, 4, &[])]),
+    ]);
+    let ask = |name: &str, kind, host: u8| {
+        let bytes = request(name, kind).to_vec().expect("encodes");
+        let response = crate::respond_to_short_name(&bytes, &zone, [10, 64, 1, host].into(), Transport::Udp, 0)?;
+        let answers = Message::from_vec(&response).expect("decodes").answers;
+        Some(answers.iter().map(|record| format!("{} {}", record.name.to_ascii(), record.data)).collect::<String>())
+    };
+    for name in ["my-api.", "My_API.", "shop-my_api-1."] {
+        assert_eq!(ask(name, RecordType::A, 2), Some(format!("{name} 10.43.0.2")));
+    }
+    assert_eq!(ask("my-api.", RecordType::AAAA, 2).as_deref(), Some(""));
+    assert_eq!(ask("my-api.", RecordType::A, 3), None);
+    for (name, kind) in [("web.", RecordType::A), ("my-api.org.", RecordType::A), ("my-api.", RecordType::NS)] {
+        assert_eq!(ask(name, kind, 2), None, "{name}");
+    }
+}
+
 fn request(name: &str, kind: RecordType) -> Message {
     let mut request = Message::query();
     request.metadata.recursion_desired = true;
