@@ -49,7 +49,8 @@ async fn readiness(task: &TaskHandle, spec: TaskSpec, port: Option<u16>, exposes
         None => START_WITHOUT_PORT,
     };
     let age = task.age().unwrap_or(Duration::MAX);
-    if age >= start {
+    // Shortly after the start, the output still says whether the service's port is the right one.
+    if age >= if port.is_some() { 2 * start } else { start } {
         return ProbeResult::passing("running");
     }
     let ports = BTreeSet::from([port.unwrap_or(NO_PORT)]);
@@ -57,8 +58,14 @@ async fn readiness(task: &TaskHandle, spec: TaskSpec, port: Option<u16>, exposes
     let listeners = listeners.await.ok().and_then(Result::ok).unwrap_or_default();
     // Files often publish a port that the program does not use.
     let awaited = port.filter(|_| age < START_WITH_EXPOSED_PORT);
-    match listeners.iter().find(|at| !at.ip().is_loopback() && awaited.is_none_or(|port| at.port() == port)) {
-        Some(_) => ProbeResult::passing("running"),
-        None => ProbeResult::critical("the container does not listen yet"),
+    let listens_at = |port: Option<u16>| {
+        listeners.iter().any(|at| !at.ip().is_loopback() && port.is_none_or(|port| at.port() == port))
+    };
+    if age < start && !listens_at(awaited) {
+        return ProbeResult::critical("the container does not listen yet");
+    }
+    match port.filter(|_| !listens_at(port)) {
+        Some(port) => ProbeResult::passing(format!("running, but nothing listens at port {port}")),
+        None => ProbeResult::passing("running"),
     }
 }

@@ -130,6 +130,12 @@ impl TaskLaunch {
             fetched = self.fetch_image(&unforced).await;
         }
         let fetched = fetched?;
+        if task.kill_timeout > self.context.kill_timeout_max {
+            let [asked, allowed] = [task.kill_timeout, self.context.kill_timeout_max].map(|time| time.as_secs());
+            let cut =
+                format!("It has {allowed}s to stop instead of {asked}s; raise this node's `client.max_kill_timeout`");
+            self.record_driver_event(cut).await;
+        }
         let container_network = create_container_network(&self.context, self.alloc.id, &spec).await;
         let container_network = container_network.map_err(LaunchFailure::recoverable)?;
 
