@@ -12,7 +12,7 @@ const ALLOC_PROXY: &str = "/v1/client/allocation/{id}/{*rest}";
 const FILES_PROXY: &str = "/v1/client/fs/{verb}/{id}";
 
 /// The parameters that say what a request is about, and that hold no secret or value.
-const PARAMETERS: [&str; 17] = [
+const PARAMETERS: [&str; 19] = [
     "action",
     "address",
     "allocID",
@@ -26,10 +26,12 @@ const PARAMETERS: [&str; 17] = [
     "node",
     "node_id",
     "path",
+    "port",
     "purge",
     "recurse",
     "source",
     "task",
+    "user",
 ];
 /// How much is kept of an ID that may be a secret.
 const SHORT_ID_BYTES: usize = 8;
@@ -43,6 +45,8 @@ pub fn kind(method: &str, route: &str, path: &str) -> Kind {
     };
     match route {
         "client/allocation/{id}/exec" | "job/{id}/action" => Kind::Exec,
+        "client/allocation/{id}/exec-as" | "client/allocation/{id}/port-forward" => Kind::Exec,
+        "mesh/image-digest" => Kind::Read,
         "client/allocation/{id}/gc" | "client/gc" => Kind::Write,
         "acl/login" | "acl/logout" | "acl/token/onetime/exchange" => Kind::Login,
         _ if route.starts_with("acl/oidc/") => Kind::Login,

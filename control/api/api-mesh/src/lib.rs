@@ -7,6 +7,7 @@ mod autoscaling;
 mod cluster_routes;
 mod external_services;
 mod health;
+mod image_tags;
 mod images;
 mod imports;
 mod job_routes;

@@ -8,9 +8,10 @@ use crate::ApiState;
 use axum::Extension;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{Path, State};
+use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use drivers::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams, HandleError};
+use drivers::{ExecInput, ExecOutput, ExecOverrides, ExecReceiver, ExecRequest, ExecSender, ExecStreams, HandleError};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt, stream};
 use http_util::{HttpError, Revocation};
@@ -20,11 +21,11 @@ use std::time::Duration;
 use tokio::time::{interval, timeout};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Clients respond to pings, so one that has been silent for this long has disconnected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// How long to wait for the client to receive the exit code.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn open(
     State(agent): State<ApiState>,
@@ -33,25 +34,66 @@ pub async fn open(
     until: Option<Extension<Revocation>>,
     upgrade: WebSocketUpgrade,
 ) -> HttpResult {
+    check_enabled(&agent)?;
+    let request = ExecRequest { argv: argv(&params)?, tty: params.flag("tty", false)?, ..ExecRequest::default() };
+    let permit = agent.acquire_reader_permit()?;
+    let task = agent.allocs.task(alloc_id(&id)?, params.get("task").map(str::to_owned)).await?;
+    let streams = task.exec(&request).await.map_err(|error| exec_failed(&error, ""))?;
+    Ok(serve(upgrade, until, permit, |socket| relay(socket, streams)))
+}
+
+/// With `user`, `dir` and `env`. Without `command`, it runs that of a held container.
+pub async fn open_as(
+    State(agent): State<ApiState>,
+    Path(id): Path<String>,
+    params: QueryParams,
+    until: Option<Extension<Revocation>>,
+    upgrade: WebSocketUpgrade,
+) -> HttpResult {
+    check_enabled(&agent)?;
+    let argv = if params.get("command").is_some() { argv(&params)? } else { Vec::new() };
+    let env = serde_json::from_str(params.get("env").unwrap_or("{}"));
+    let env = env.map_err(|_| HttpError::bad_request("invalid env: expected a JSON object of strings"))?;
+    let request = ExecRequest { argv, tty: params.flag("tty", false)?, env };
+    let [user, work_dir] = ["user", "dir"].map(|name| params.get(name).map(str::to_owned));
+    let permit = agent.acquire_reader_permit()?;
+    let task = agent.allocs.task(alloc_id(&id)?, params.get("task").map(str::to_owned)).await?;
+    let streams = task.exec_as(&request, ExecOverrides { user, work_dir }).await;
+    let streams =
+        streams.map_err(|error| exec_failed(&error, "; a task that is older than 0.5.0 has to restart first"))?;
+    Ok(serve(upgrade, until, permit, |socket| relay(socket, streams)))
+}
+
+pub(super) fn check_enabled(agent: &ApiState) -> Result<(), HttpError> {
     if agent.config().tasks.disable_remote_exec {
         let reason = "remote exec is disabled on this node; see `client.disable_remote_exec`";
         return Err(HttpError::forbidden(format!("Permission denied: {reason}")));
     }
-    let request = ExecRequest { argv: argv(&params)?, tty: params.flag("tty", false)?, ..ExecRequest::default() };
-    let permit = agent.acquire_reader_permit()?;
-    let task = agent.allocs.task(alloc_id(&id)?, params.get("task").map(str::to_owned)).await?;
-    let streams = task.exec(&request).await.map_err(|error| match error {
-        HandleError::Refused(reason) => HttpError::bad_request(reason),
-        error => HttpError::internal(usertext::one_line(&error)),
-    })?;
-    Ok(upgrade.max_message_size(FRAME_BYTES_MAX).on_upgrade(async move |socket| {
+    Ok(())
+}
+
+/// Runs a session, and holds `permit`, until it ends or the caller's token is revoked.
+pub(super) fn serve<F: Future<Output = ()> + Send + 'static>(
+    upgrade: WebSocketUpgrade,
+    until: Option<Extension<Revocation>>,
+    permit: impl Send + 'static,
+    session: impl FnOnce(WebSocket) -> F + Send + 'static,
+) -> Response {
+    upgrade.max_message_size(FRAME_BYTES_MAX).on_upgrade(async move |socket| {
         let Extension(until) = until.unwrap_or_else(|| Extension(Revocation::never()));
         tokio::select! {
-            () = relay(socket, streams) => {}
+            () = session(socket) => {}
             () = until => {}
         }
         drop(permit);
-    }))
+    })
+}
+
+fn exec_failed(error: &HandleError, advice: &str) -> HttpError {
+    match error {
+        HandleError::Refused(reason) => HttpError::bad_request(reason.clone()),
+        error => HttpError::internal(usertext::one_line(error) + advice),
+    }
 }
 
 /// Parses the command line, which Nomad's clients send as JSON.

@@ -1,6 +1,6 @@
 //! Routes for the images of the built-in container runtime.
 
-use super::params::{HttpResult, json};
+use super::params::{self, HttpResult, json};
 use crate::ApiState;
 use agent_core::node::driver_set;
 use axum::body::Bytes;
@@ -17,11 +17,52 @@ use usertext::one_line;
 
 /// A pull also ends when its client disconnects.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct PullBody {
     image: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ResolveBody {
+    name: String,
+    /// Asks for the node's own copy instead of the registry's image.
+    local: bool,
+    /// Prefers the copy that this allocation runs.
+    #[serde(rename = "AllocID")]
+    alloc_id: Option<String>,
+}
+
+/// Uses the node's credentials and mirrors, as a task of the built-in runtime would.
+pub(super) async fn resolve(State(agent): State<ApiState>, body: Bytes) -> HttpResult {
+    let ResolveBody { name, local, alloc_id } = read_body(&body)?;
+    let unusable = |text: String| HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, text);
+    let driver = driver_set::builtin(&agent.config, Plugin::Docker);
+    let request =
+        driver.ok_or_else(|| unusable("the node has no built-in runtime".to_owned()))?.request(&name, RESOLVE_TIMEOUT);
+    let store = driver_set::image_store(&agent.config);
+    if !local {
+        let digest = store.resolve(request).await.map_err(|error| {
+            tracing::warn!(error = one_line(&error), "failed to resolve an image's tag");
+            unusable(one_line(&error))
+        })?;
+        return json(&digest);
+    }
+
+    let task = match alloc_id {
+        Some(id) => agent.allocs.task(params::alloc_id(&id)?, None).await.ok(),
+        None => None,
+    };
+    let find = move || {
+        let spec = task.and_then(|task| task.spec().ok().flatten());
+        let running = spec.and_then(|spec| Store::read_image(&spec.image()?.fetched.as_ref()?.dir));
+        running.map(|image| image.digest).or_else(|| store.last_digest(&request.name))
+    };
+    let found = tokio::task::spawn_blocking(find).await.map_err(|error| HttpError::internal(error.to_string()))?;
+    json(&found.ok_or_else(|| unusable(format!("no node has a copy of {name}")))?)
 }
 
 pub(super) async fn list(State(agent): State<ApiState>) -> HttpResult {

@@ -22,6 +22,7 @@ mod merged;
 mod metrics;
 mod params;
 mod peer;
+mod port_forward;
 #[cfg(test)]
 mod reference;
 mod routes;

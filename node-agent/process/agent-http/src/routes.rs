@@ -3,7 +3,7 @@
 
 use super::{
     ApiState, acl_tokens, client, consul, datapath, diagnostics, exec, fs, host_volumes, image_blobs, image_store,
-    metrics, status,
+    metrics, port_forward, status,
 };
 use axum::Router;
 use axum::extract::Request;
@@ -99,6 +99,8 @@ pub(super) fn nomad_client() -> Vec<Route> {
         ),
         route(WRITE, "/v1/client/allocation/{id}/check/{service}/{check}", client::set_check, "Updates a TTL check."),
         route(GET, "/v1/client/allocation/{id}/exec", exec::open, "Runs a command in a task, over a websocket."),
+        route(GET, "/v1/client/allocation/{id}/exec-as", exec::open_as, "The same with `user`, `dir` and `env`."),
+        route(GET, "/v1/client/allocation/{id}/port-forward", port_forward::open, "Connects to `port`, likewise."),
         route(GET, "/v1/client/stats", client::host_stats, "CPU, memory and disk usage of the node."),
         route(GET, "/v1/client/routes", datapath::routes, "The same as `/v1/mesh/routes`."),
         route(GET, "/v1/client/addresses", datapath::addresses, "The addresses of pools, as this node sees them."),
@@ -141,6 +143,7 @@ pub(super) fn tunnel_only() -> Vec<Route> {
             host_volumes::call,
             "Measures, backs up, restores or moves host volumes.",
         ),
+        route(POST, "/v1/client/image-digest", image_store::resolve, "The digest that an image's tag has."),
         route(POST, "/v1/client/image-blobs", image_blobs::call, "Lists and removes the blobs of pushed images."),
         route(GET, "/v1/client/image-blobs/{namespace}/{id}", image_blobs::read, "Reads such a blob."),
         route(PUT, "/v1/client/image-blobs/{namespace}/{id}/{limit}", image_blobs::write, "Stores such a blob."),

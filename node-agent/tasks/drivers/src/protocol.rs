@@ -49,6 +49,15 @@ pub enum Request {
     Forget,
     /// Runs an additional command in the task. After `Done`, the connection carries its streams.
     Exec(ExecRequest),
+    /// The same in a container of the built-in runtime. Supervisors before 0.5.0 close the connection.
+    ExecAs(ExecRequest, ExecOverrides),
+}
+
+/// What replaces the container's own settings for one command.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExecOverrides {
+    pub user: Option<String>,
+    pub work_dir: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

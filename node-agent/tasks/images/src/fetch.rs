@@ -3,9 +3,9 @@
 use crate::blob::sha256;
 use crate::budget::{Budget, Progress};
 use crate::error::{Error, FetchError};
-use crate::image::{Image, now_ns};
+use crate::image::{Image, RunConfig, now_ns};
 use crate::load::load;
-use crate::pull::{Destination, Staged, pull, resolve};
+use crate::pull::{Destination, Staged, digest, pull, resolve};
 use crate::pushed::{self, Origin};
 use crate::registry::{Repository, host_of, url_of};
 use crate::store::{Lease, PULLS, Store};
@@ -68,11 +68,32 @@ struct Fetch {
     caller: oneshot::Sender<()>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    Image,
+    /// Nothing is staged but the digest.
+    Digest,
+}
+
 impl Store {
     /// Returns the image, which is pulled or loaded if necessary. Dropping the future cancels that.
     ///
     /// The work has a thread of its own, because decrypting and hashing would delay the caller's other tasks.
     pub async fn fetch(&self, request: Request, progress: Arc<Progress>) -> Result<Fetched, FetchError> {
+        self.on_own_thread(request, progress, Fetch::run).await
+    }
+
+    /// Asks the mirrors and the registry for the digest that the name has now, and pulls nothing.
+    pub async fn resolve(&self, request: Request) -> Result<String, FetchError> {
+        self.on_own_thread(request, Arc::default(), |mut fetch| Ok(fetch.stage(Goal::Digest)?.0.digest)).await
+    }
+
+    async fn on_own_thread<T: Send + 'static>(
+        &self,
+        request: Request,
+        progress: Arc<Progress>,
+        run: fn(Fetch) -> Result<T, Error>,
+    ) -> Result<T, FetchError> {
         let image = request.name.clone();
         let store = self.clone();
         let (caller, _is_waiting) = oneshot::channel();
@@ -80,7 +101,7 @@ impl Store {
         let span = tracing::Span::current();
         let work = move || {
             let _entered = span.enter();
-            let fetched = Fetch::new(store, request, progress, caller).and_then(Fetch::run);
+            let fetched = Fetch::new(store, request, progress, caller).and_then(run);
             // The caller may be gone.
             let _ = reply.send(fetched);
         };
@@ -169,7 +190,9 @@ impl Fetch {
     }
 
     fn find_local(&self) -> Option<Lease> {
-        let found = self.store.find(&self.stored_name(), self.request.namespace.as_deref());
+        let namespace = self.request.namespace.as_deref();
+        let by_digest = || self.store.find_by_digest(self.name.digest()?, namespace);
+        let found = self.store.find(&self.stored_name(), namespace).or_else(by_digest);
         found.filter(|lease| self.pushed_id().is_none_or(|id| lease.image.digest.ends_with(id)))
     }
 
@@ -247,6 +270,16 @@ impl Fetch {
     }
 
     fn fetch_and_commit(&mut self) -> Result<Lease, Error> {
+        let (Staged { digest, layers, config, sources }, to) = self.stage(Goal::Image)?;
+        let Destination { namespace, staging, .. } = to;
+        let image = Image { name: self.stored_name(), namespace, digest, layers, config, fetched_at_ns: now_ns() };
+        let committed = self.store.commit(image, &staging);
+        drop(sources);
+        committed
+    }
+
+    /// The destination has a namespace only if the image is for no other.
+    fn stage(&mut self, goal: Goal) -> Result<(Staged, Destination), Error> {
         let root = &self.store.settings().root;
         let to = Destination {
             store: self.store.clone(),
@@ -259,9 +292,9 @@ impl Fetch {
         let runtime = runtime.map_err(Error::io("start a runtime for", root))?;
         // A task that can start with the local image does not wait for a registry that refuses.
         let has_fallback = self.local.is_some() && !self.request.force;
-        let retry_until = if has_fallback { Instant::now() } else { self.deadline };
+        let retry_until = if has_fallback || goal == Goal::Digest { Instant::now() } else { self.deadline };
         let source =
-            Source { request: &self.request, name: &self.name, local: self.local.as_ref(), retry_until, to: &to };
+            Source { request: &self.request, name: &self.name, local: self.local.as_ref(), retry_until, to: &to, goal };
         let staged = runtime.block_on(async {
             tokio::select! {
                 staged = source.stage() => staged,
@@ -273,12 +306,8 @@ impl Fetch {
         to.budget.cancel();
         drop(runtime);
 
-        let (Staged { digest, layers, config, sources }, is_private) = staged?;
-        let namespace = self.request.namespace.clone().filter(|_| is_private);
-        let image = Image { name: self.stored_name(), namespace, digest, layers, config, fetched_at_ns: now_ns() };
-        let committed = self.store.commit(image, &to.staging);
-        drop(sources);
-        committed
+        let (staged, is_private) = staged?;
+        Ok((staged, Destination { namespace: self.request.namespace.clone().filter(|_| is_private), ..to }))
     }
 }
 
@@ -289,6 +318,7 @@ struct Source<'a> {
     local: Option<&'a Image>,
     retry_until: Instant,
     to: &'a Destination,
+    goal: Goal,
 }
 
 impl Source<'_> {
@@ -360,6 +390,10 @@ impl Source<'_> {
     ) -> Result<Staged, Error> {
         let registries = &self.to.store.settings().registries;
         let repository = Repository::new(url, self.name.repository(), auth, registries, retry_until)?;
+        if self.goal == Goal::Digest {
+            let digest = digest(&repository, self.name).await?;
+            return Ok(Staged { digest, layers: Vec::new(), config: RunConfig::default(), sources: Vec::new() });
+        }
         let to = Destination { namespace: self.to.namespace.clone().filter(|_| is_private), ..self.to.clone() };
         if let Some(local) = self.local.filter(|local| local.is_available_to(to.namespace.as_deref()))
             && self.resolve(&repository).await?.as_ref() == Some(&local.digest)

@@ -100,6 +100,14 @@ pub(crate) async fn resolve(repository: &Repository<'_>, name: &Reference) -> Re
     repository.digest_of(&format!("manifests/{}", tag_or_digest(name)), MANIFEST_TYPES).await
 }
 
+/// As [`resolve`], but reads the manifest if that is the only way.
+pub(crate) async fn digest(repository: &Repository<'_>, name: &Reference) -> Result<String, Error> {
+    match resolve(repository, name).await? {
+        Some(digest) if hex_of(&digest).is_ok() => Ok(digest),
+        _ => Ok(find_manifest(repository, name).await?.digest),
+    }
+}
+
 fn tag_or_digest(name: &Reference) -> &str {
     name.digest().or(name.tag()).unwrap_or("latest")
 }

@@ -117,7 +117,7 @@ impl Store {
     }
 
     /// The image in a directory of `images`, if its record can be read.
-    pub(crate) fn read_image(dir: &Path) -> Option<Image> {
+    pub fn read_image(dir: &Path) -> Option<Image> {
         read_json(&dir.join(IMAGE_FILE))
     }
 
@@ -143,6 +143,20 @@ impl Store {
     pub(crate) fn find(&self, name: &str, namespace: Option<&str>) -> Option<Lease> {
         let (dir, image) = self.newest(name, namespace)?;
         self.lease(dir, image)
+    }
+
+    /// An image with this digest, whatever it was called when it was fetched.
+    pub(crate) fn find_by_digest(&self, digest: &str, namespace: Option<&str>) -> Option<Lease> {
+        let (dir, image) = self.available_to(namespace).into_iter().find(|(_, image)| image.digest == digest)?;
+        self.lease(dir, image)
+    }
+
+    /// The digest that a name with a tag had when the node last fetched it, with or without that digest in the name.
+    pub fn last_digest(&self, name: &str) -> Option<String> {
+        let name = name.parse::<oci_spec::distribution::Reference>().ok()?.whole();
+        let images = self.available_to(None).into_iter().map(|(_, image)| image);
+        let named = images.filter(|image| image.name.split('@').next() == Some(&name));
+        named.max_by_key(|image| image.fetched_at_ns).map(|image| image.digest)
     }
 
     /// For how long no task has used the image that [`Self::find`] returns.

@@ -39,6 +39,8 @@ pub enum Requirement {
     /// Permission to run programs in the allocation. If a task runs without isolation, permission to run
     /// them on the node.
     Exec,
+    /// That, and permission to submit jobs: only who could run the task as another user may do so for a command.
+    ExecAs,
     /// Whatever the agent's own route requires, to which the request is forwarded.
     AgentRoute,
     Management,

@@ -1,8 +1,8 @@
 //! The routes under `/v1/mesh/`, which neither Nomad nor Consul has.
 
 use crate::{
-    addresses, audit_log, autoscaling, cluster_routes, external_services, health, images, imports, job_routes,
-    join_tokens, lists, mtls, nodes, placement, recovery, regions, traffic,
+    addresses, audit_log, autoscaling, cluster_routes, external_services, health, image_tags, images, imports,
+    job_routes, join_tokens, lists, mtls, nodes, placement, recovery, regions, traffic,
 };
 use acl::Capability::{ListJobs, ReadJob, ReadLogs, RegisterJob};
 use acl::Kind;
@@ -44,6 +44,11 @@ pub static SECTIONS: &[Section] = sections! {
         DELETE "/v1/mesh/images" => images::remove, Namespace(RegisterJob), "Removes the pushed images `?name`.";
         WRITE "/v1/mesh/image-blob/{id}" => images::upload, Namespace(RegisterJob),
             "Uploads an image's layer or configuration, which may be compressed. Its ID is the SHA-256 of its content.";
+        WRITE "/v1/mesh/image-digest" => image_tags::resolve, Namespace(RegisterJob),
+            "Has a node ask the registry for the digest of the image `Name`. With `Local` it is that of a node's copy, and \
+             with `AllocID` too that of the copy which this allocation runs.";
+        GET "/v1/mesh/image-platforms" => image_tags::platforms, Namespace(ReadJob),
+            "Lists the platforms of the nodes that can run pushed images, such as `linux/amd64`.";
         GET "/v1/mesh/rebalance" => placement::rebalance, All(Kind::Operator, Read),
             "Lists the moves that a rebalance would make, at most `?max` (100). Each has `AllocID`, `Name`, \
              `FromNodeID`, `FromNodeName`, `ToNodeID`, `ToNodeName`, `Score` and `ScoreThere`.";

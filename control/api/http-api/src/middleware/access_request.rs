@@ -1,7 +1,7 @@
 //! Turns a route's [`Requirement`] and a request's parameters into the permissions that the caller must have.
 
 use crate::routes::requirement_of;
-use acl::Capability::{AllocExec, AllocLifecycle, AllocNodeExec, ReadJob};
+use acl::Capability::{AllocExec, AllocLifecycle, AllocNodeExec, ReadJob, RegisterJob};
 use acl::Verb::{Read, Write};
 use acl::{Kind, Permission};
 use api_core::lookup::{find_alloc, find_deployment, find_eval, find_node};
@@ -10,7 +10,8 @@ use api_core::request::origin::FromRegion;
 use api_core::request::params::ALL_NAMESPACES;
 use api_core::routes::Requirement::{
     self, AgentRoute, All, Alloc, AnyOf, BodyNamespace, Bootstrap, Cluster, ClusterManagement, Deployment, Eval, Exec,
-    Key, KeyPrefix, Management, Named, Namespace, Node, Open, OwnCheck, Service, ServiceList, Unsupported, Variable,
+    ExecAs, Key, KeyPrefix, Management, Named, Namespace, Node, Open, OwnCheck, Service, ServiceList, Unsupported,
+    Variable,
 };
 use api_nomad::jobs::actions;
 use axum::extract::{FromRequestParts, Query, RawPathParams};
@@ -121,7 +122,7 @@ impl AccessRequest {
     /// Whether the request is about an allocation, an evaluation or a deployment, whose namespace is that
     /// of its job.
     pub fn has_owning_job(&self) -> bool {
-        matches!(self.requirement, Alloc(_) | Eval(_) | Deployment(_) | Exec | OwnCheck)
+        matches!(self.requirement, Alloc(_) | Eval(_) | Deployment(_) | Exec | ExecAs | OwnCheck)
     }
 
     /// The job that the object in the path belongs to, if this server knows it.
@@ -190,10 +191,11 @@ impl AccessRequest {
             ServiceList => in_namespace(requested, ReadJob)
                 .and_then(|_| lacks(Permission::AnyResource { kind: Kind::Service, verb: Read })),
             Variable(verb) => lacks(Permission::Variable { namespace: requested, path: self.first(), verb }),
-            Exec if self.alloc(catalog).is_some_and(|alloc| has_raw_exec_task(alloc)) => {
+            Exec | ExecAs if self.alloc(catalog).is_some_and(|alloc| has_raw_exec_task(alloc)) => {
                 in_job_namespace(AllocNodeExec)
             }
             Exec => in_job_namespace(AllocExec),
+            ExecAs => in_job_namespace(AllocExec).or_else(|| in_job_namespace(RegisterJob)),
             ClusterManagement if api == Api::Consul => {
                 lacks(Permission::Resource { kind: Kind::Acl, name: "", verb: Write })
             }
@@ -256,6 +258,8 @@ mod tests {
         let files = "/v1/client/fs/{verb}/{id}";
         assert_eq!(requirement(&Method::POST, allocation, &["a1", "restart"]), "Alloc(AllocLifecycle)");
         assert_eq!(requirement(&Method::GET, allocation, &["a1", "exec"]), "Exec");
+        assert_eq!(requirement(&Method::GET, allocation, &["a1", "port-forward"]), "Exec");
+        assert_eq!(requirement(&Method::GET, allocation, &["a1", "exec-as"]), "ExecAs");
         assert_eq!(requirement(&Method::PUT, allocation, &["a1", "check/web/alive"]), "OwnCheck");
         assert_eq!(requirement(&Method::PUT, allocation, &["a1", "{*rest}"]), "AgentRoute");
         assert_eq!(requirement(&Method::GET, allocation, &["a1", "else"]), "Management");

@@ -3,7 +3,7 @@
 use acl::Capability::{AllocLifecycle, CollectAllocation, ReadFs, ReadJob, ReadLogs};
 use acl::Kind;
 use acl::Verb::{Read, Write};
-use api_core::routes::Requirement::{All, Alloc, Cluster, Exec, Open, OwnCheck, Service, ServiceList};
+use api_core::routes::Requirement::{All, Alloc, Cluster, Exec, ExecAs, Open, OwnCheck, Service, ServiceList};
 use api_core::routes::Section;
 use api_core::sections;
 
@@ -18,6 +18,10 @@ pub(super) static SECTIONS: &[Section] = sections! {
         GET "/v1/client/allocation/{id}/gc", Alloc(CollectAllocation), "Garbage collects a terminal allocation.";
         WRITE "/v1/client/allocation/{id}/gc", Alloc(CollectAllocation), "The same.";
         GET "/v1/client/allocation/{id}/exec", Exec, "Runs a command in a task, over a WebSocket.";
+        GET "/v1/client/allocation/{id}/exec-as", ExecAs,
+            "The same in a container of the built-in runtime, with `?user`, `?dir` and the JSON object `?env`.";
+        GET "/v1/client/allocation/{id}/port-forward", Exec,
+            "Connects to the allocation's TCP `?port`, over a WebSocket. An empty binary frame ends its direction.";
         WRITE "/v1/client/allocation/{id}/check/{service}/{check}", OwnCheck,
             "Updates a TTL check. The agent needs no token from the allocation itself.";
         GET "/v1/client/fs/ls/{id}", Alloc(ReadFs), "Lists a directory.";

@@ -88,6 +88,7 @@ fn describe_requirement(requirement: Requirement) -> String {
         Requirement::Variable(verb) => rule(Kind::Variable, verb, " on the path"),
         Requirement::ServiceList => "`read-job`, or `service:read` on any".to_owned(),
         Requirement::OwnCheck => "the allocation's identity, or `alloc-lifecycle`".to_owned(),
+        Requirement::ExecAs => "`alloc-exec` and `submit-job`".to_owned(),
         Requirement::Exec => "`alloc-exec`; `alloc-node-exec` with `raw_exec`".to_owned(),
         Requirement::AgentRoute => "as the [agent's route](#permissions-of-agent-routes)".to_owned(),
         Requirement::Management => "a management token".to_owned(),

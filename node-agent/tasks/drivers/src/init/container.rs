@@ -70,6 +70,9 @@ pub(super) fn run(
     // Changing the user has cleared this.
     system("set the parent-death signal", prctl::set_pdeathsig(Signal::SIGKILL))?;
     command.stdin(stdin);
+    if image.is_held {
+        return hold(supervisor);
+    }
     if !image.has_init {
         return Err(exec_failure(spec, &command.exec(), &command));
     }
@@ -84,6 +87,19 @@ pub(super) fn run(
     // If the supervisor is gone, the report is not needed.
     let _ = write_frame(supervisor, &end);
     Ok(exit_code(&end))
+}
+
+/// Keeps the container for the commands of clients, until it is told to stop.
+fn hold(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
+    let signals = SigSet::all();
+    system("block signals", signals.thread_block())?;
+    system_io("report the start to the supervisor", write_frame(supervisor, &Report::Started))?;
+    while signals.wait() == Ok(Signal::SIGCHLD) {
+        reap(Pid::this());
+    }
+    // If the supervisor is gone, the report is not needed.
+    let _ = write_frame(supervisor, &Report::Exited(0));
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Becomes an additional command in a running container. The caller has entered its namespaces.

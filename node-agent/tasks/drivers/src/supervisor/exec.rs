@@ -2,7 +2,7 @@
 //! containers, the engine runs it.
 
 use crate::init::{JOIN, JoinRequest};
-use crate::protocol::ExecRequest;
+use crate::protocol::{ExecOverrides, ExecRequest};
 use crate::supervisor::container::{self, Running};
 use crate::supervisor::shared_state::{STACK, SharedState, Target};
 use crate::supervisor::{identity, init_program};
@@ -58,6 +58,8 @@ pub(crate) enum ExecError {
     NoCommand,
     #[error("the task is not running")]
     NotRunning,
+    #[error("only a container of the built-in runtime runs a command as another user or in another directory")]
+    NotContainer,
     #[error("task not found")]
     TaskNotFound,
     #[error("the task already has {0} exec sessions; close one first")]
@@ -69,12 +71,25 @@ pub(crate) enum ExecError {
 }
 
 /// Starts a command.
-pub(crate) fn start(shared: &SharedState, request: &ExecRequest) -> Result<StartedExec, ExecError> {
+pub(crate) fn start(
+    shared: &SharedState,
+    request: &ExecRequest,
+    overrides: Option<&ExecOverrides>,
+) -> Result<StartedExec, ExecError> {
+    let target = shared.lock().main.clone().ok_or(ExecError::NotRunning)?;
+    let mut spec = TaskSpec::read(&shared.control)?.ok_or(ExecError::TaskNotFound)?;
+    let mut request = request.clone();
+    if let Some(ExecOverrides { user, work_dir }) = overrides.cloned() {
+        // Outside a container, the node decides which users a task may have.
+        if spec.image().ok_or(ExecError::NotContainer)?.is_held && request.argv.is_empty() {
+            request.argv.clone_from(&spec.argv);
+        }
+        spec.user = user.or(spec.user);
+        spec.work_dir = work_dir.or(spec.work_dir);
+    }
     if request.argv.first().is_none_or(String::is_empty) {
         return Err(ExecError::NoCommand);
     }
-    let target = shared.lock().main.clone().ok_or(ExecError::NotRunning)?;
-    let spec = TaskSpec::read(&shared.control)?.ok_or(ExecError::TaskNotFound)?;
     match target {
         Target::Container(Running { container, .. }) => {
             let env = request.env.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -82,7 +97,7 @@ pub(crate) fn start(shared: &SharedState, request: &ExecRequest) -> Result<Start
                 ExecOptions { argv: request.argv.clone(), env, user: spec.user.clone(), tty: request.tty };
             Ok(StartedExec::Container { container, wanted: input_frame, tty: request.tty })
         }
-        Target::Process(pid) => start_process(shared, spec, pid, request).map_err(ExecError::Start),
+        Target::Process(pid) => start_process(shared, spec, pid, &request).map_err(ExecError::Start),
     }
 }
 

@@ -480,11 +480,16 @@ fn serve_client(stream: &UnixStream, shared: &Arc<SharedState>) -> io::Result<()
     }
     loop {
         let request = read_frame(stream)?;
-        if let Request::Exec(requested) = &request {
+        let command = match &request {
+            Request::Exec(requested) => Some((requested, None)),
+            Request::ExecAs(requested, overrides) => Some((requested, Some(overrides))),
+            _ => None,
+        };
+        if let Some((requested, overrides)) = command {
             let slot = shared.claim_exec(EXECS_MAX);
             let started = match slot {
                 None => Err(exec::ExecError::TooManySessions(EXECS_MAX)),
-                Some(_) => exec::start(shared, requested),
+                Some(_) => exec::start(shared, requested, overrides),
             };
             let reply =
                 started.as_ref().map_or_else(|error| Reply::Refused { reason: one_line(error) }, |_| Reply::Done);
@@ -519,7 +524,9 @@ fn handle_request(request: &Request, shared: &Arc<SharedState>) -> Reply {
             let inner = shared.wait_until(LONG_POLL_TIMEOUT, |inner| inner.ended().is_some());
             inner.ended().cloned().map_or(Reply::StillRunning, Reply::Exited)
         }
-        Request::Exec(_) => Reply::Refused { reason: "exec is not supported on this connection".to_owned() },
+        Request::Exec(_) | Request::ExecAs(..) => {
+            Reply::Refused { reason: "exec is not supported on this connection".to_owned() }
+        }
         Request::Forget if shared.lock().ended().is_some() => Reply::Done,
         Request::Forget => Reply::Refused { reason: "the task is still running; kill it first".to_owned() },
     }

@@ -3,7 +3,7 @@
 //! After the supervisor's `Done`, the connection carries packets instead of requests: a 32-bit
 //! big-endian length, a kind, and that many bytes. Closing the connection kills the command.
 
-use crate::protocol::{ExecRequest, Request};
+use crate::protocol::{ExecOverrides, ExecRequest, Request};
 use crate::task::handle::{HandleError, TaskHandle};
 use std::io::{self, Read, Write};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -49,8 +49,16 @@ pub struct ExecReceiver(OwnedReadHalf);
 impl TaskHandle {
     /// Starts a command inside the running task.
     pub async fn exec(&self, request: &ExecRequest) -> Result<ExecStreams, HandleError> {
-        let stream = self.upgrade(&Request::Exec(request.clone())).await?;
-        let (from, to) = stream.into_split();
+        self.open_streams(&Request::Exec(request.clone())).await
+    }
+
+    /// As [`Self::exec`], in a container of the built-in runtime. Without a command, a held container's own runs.
+    pub async fn exec_as(&self, request: &ExecRequest, overrides: ExecOverrides) -> Result<ExecStreams, HandleError> {
+        self.open_streams(&Request::ExecAs(request.clone(), overrides)).await
+    }
+
+    async fn open_streams(&self, request: &Request) -> Result<ExecStreams, HandleError> {
+        let (from, to) = self.upgrade(request).await?.into_split();
         Ok(ExecStreams { sender: ExecSender(to), receiver: ExecReceiver(from) })
     }
 }

@@ -51,6 +51,9 @@ pub struct ImageRoot {
     /// Host volumes, each with the directory of the task whose files it gets.
     #[serde(default)]
     pub seeded_volumes: Vec<(PathBuf, PathBuf)>,
+    /// The program does not start by itself. A client runs it, connected to its own terminal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
 }
 
 /// The default is the most confined.

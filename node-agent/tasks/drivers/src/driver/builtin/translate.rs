@@ -29,6 +29,9 @@ const NAMESPACED_SYSCTLS: [&str; 10] = [
     "kernel.shmmni",
 ];
 
+/// The key of a task's meta for [`ImageRoot::is_held`].
+const HOLD_META: &str = "meshctl_hold";
+
 /// Podman mounts a tmpfs at each of these if the root is read-only.
 const WRITABLE_UNDER_PODMAN: [&str; 3] = ["/run", "/tmp", "/var/tmp"];
 const ENGINE_SOCKETS: [&str; 2] = ["docker.sock", "podman.sock"];
@@ -65,6 +68,7 @@ pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<
     spec.rlimits = rlimits(reader, &container)?;
     let mut mounts = mounts(reader, &container, &options.volumes)?;
     let seeded_volumes = fill_volumes(reader, &mut mounts)?;
+    let is_held = launch.task.meta.get(HOLD_META).is_some_and(|value| value == "true");
     let image = ImageRoot {
         name: container.image.clone(),
         namespace: launch.alloc.job_id().namespace().to_owned(),
@@ -76,7 +80,8 @@ pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<
         seeded_volumes,
         devices: devices(reader, &container.devices)?,
         is_read_only: container.readonly_rootfs,
-        has_init: container.init,
+        has_init: container.init || is_held,
+        is_held,
         shm_bytes: container.shm_bytes,
         sysctls: sysctls(reader, &container, of_node)?,
         network,
