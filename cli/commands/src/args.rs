@@ -38,6 +38,9 @@ const FLAGS_WITH_VALUE: [&str; 28] = [
     "state",
 ];
 
+/// The same before a subcommand of `compose`.
+const COMPOSE_FLAGS_WITH_VALUE: [&str; 6] = ["f", "file", "p", "project-name", "env-file", "profile"];
+
 /// Nomad's short names for frequent commands, with the command group that each belongs to.
 pub const SHORTCUTS: [(&str, &str); 10] = [
     ("action", "job"),
@@ -141,7 +144,11 @@ pub fn normalize(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
             return vec!["--json".to_owned(), format!("--template{rest}")];
         }
         match argument.strip_prefix('-') {
-            Some(_) => is_value = takes_value(&argument),
+            Some(name) => {
+                let is_before_compose_verb = matches!(&words[..], [_, group] if group == "compose");
+                is_value = takes_value(&argument)
+                    || is_before_compose_verb && COMPOSE_FLAGS_WITH_VALUE.contains(&name.trim_start_matches('-'));
+            }
             None if !std::mem::take(&mut is_value) => words.push(argument.clone()),
             None => {}
         }
@@ -175,16 +182,21 @@ fn switch_value(argument: &str, words: &[String]) -> Option<bool> {
     }
 }
 
-/// The template given by `-t`. `None` if `-t` is the flag for a terminal of `alloc exec` and `job action`.
+/// The template given by `-t`. `None` if `-t` is the flag for a terminal of `alloc exec` and `job action`, or one of Docker's.
 fn template<'a>(argument: &'a str, words: &[String]) -> Option<&'a str> {
     let command = words.get(1).zip(words.get(2)).map(|(group, verb)| (group.as_str(), verb.as_str()));
-    let is_for_terminal = matches!(command, Some(("alloc", "exec") | ("job", "action")));
-    argument.strip_prefix("-t").filter(|rest| !is_for_terminal && (rest.is_empty() || rest.starts_with('=')))
+    let is_taken = matches!(
+        command,
+        Some(("alloc", "exec") | ("job", "action") | ("compose", "down" | "logs" | "restart" | "stop"))
+    );
+    argument.strip_prefix("-t").filter(|rest| !is_taken && (rest.is_empty() || rest.starts_with('=')))
 }
 
 fn is_program_next(words: &[String]) -> bool {
     match words {
         [_, group, verb, _] => matches!((group.as_str(), verb.as_str()), ("alloc", "exec") | ("var", "lock")),
+        // Docker's flags can be joined, as in `-it`, so long ones need two dashes there.
+        [_, group, verb] if group == "compose" => verb == "exec" || verb == "run",
         [_, verb, _] => verb == "lock" || verb == "watch",
         _ => false,
     }

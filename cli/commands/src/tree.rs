@@ -1,7 +1,8 @@
 //! The command tree under the names `meshctl` and `nomad`, and its dispatch.
 
+use crate::compat;
 use crate::groups::{config, migrate, operator, server};
-use crate::{compat, help, version};
+use crate::{help, version};
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use cli_access::{acl, audit_log, namespace, quota, sso};
@@ -135,6 +136,8 @@ pub enum Command {
     Image(image::Command),
     /// Run the application of a Compose file
     Compose(compose::Options),
+    /// Let programs on this machine reach a port of one instance
+    PortForward(alloc::port_forward::Options),
     /// Run garbage collection
     #[command(subcommand)]
     System(system::Command),
@@ -240,7 +243,8 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Token(command) => success(token::run(&endpoint, &command)),
         Command::Operator(command) => success(operator::run(&endpoint, command)),
         Command::Monitor(options) => success(monitor::run(&endpoint, &options)),
-        Command::Compose(options) => success(compose::run(&endpoint, options)),
+        Command::Compose(options) => compose::run(&endpoint, options),
+        Command::PortForward(options) => success(alloc::port_forward::run(&endpoint, &options)),
         Command::Image(command) => success(image::run(&endpoint, &command)),
         Command::System(command) => success(system::run(&endpoint, &command)),
         Command::Server(command) => success(server::run(&endpoint, command)),
@@ -365,6 +369,12 @@ mod tests {
             "meshctl var lock -ttl 20s -shell=false app/leader ls -lah",
             "meshctl operator debug -duration=5s -interval=5s -log-level=TRACE -stale=true -event-topic=all",
             "meshctl var put -out=none app/db a=b",
+            "meshctl compose -f run -p shop exec -it -u root -e A=1 db psql -U postgres -tA --help",
+            "meshctl compose run --rm -T --entrypoint sh web -c ls",
+            "meshctl compose up -d --no-deps --force-recreate --pull always --separate-networks=false web",
+            "meshctl compose stop -t 5 web",
+            "meshctl compose build --no-cache --build-arg A=1",
+            "meshctl port-forward db 15432:5432",
             "meshctl var put -out=go-template -template {{.Path}} app/db a=b",
         ] {
             let arguments = args::normalize(line.split(' ').map(str::to_owned));

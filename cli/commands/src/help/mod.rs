@@ -26,7 +26,7 @@ const OFFLINE: [&str; 7] = ["agent", "compat", "completion", "dev", "doctor", "f
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "doctor", "compat", "status", "ui"]),
-    ("Jobs", &["job", "compose", "alloc", "deployment", "eval", "scaling", "volume", "plugin"]),
+    ("Jobs", &["job", "compose", "alloc", "port-forward", "deployment", "eval", "scaling", "volume", "plugin"]),
     (
         "Services and traffic",
         &["service", "catalog", "route", "address", "dns", "mesh", "intention", "config", "maint"],

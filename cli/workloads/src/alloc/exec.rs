@@ -3,12 +3,13 @@
 //! Nomad's websocket carries JSON frames in both directions. Reading and writing run concurrently: a program
 //! that is blocked on its output reads no input.
 
+use super::websocket::{Socket, connect};
 use super::{Access, resolve_alloc_or_job, single_task};
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use cli_base::client::{Endpoint, connect_error_text, encode, socket};
+use cli_base::client::{Endpoint, encode};
 use cli_base::host::runtime;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
@@ -19,17 +20,11 @@ use std::io::{Read, Write, stdin, stdout};
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tokio_tungstenite::tungstenite::Message;
 
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::client::IntoClientRequest;
-use tokio_tungstenite::tungstenite::{Error, Message};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the connection may be silent before it counts as lost. The node sends something every ten
 /// seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -89,18 +84,36 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
 impl Terminal {
     /// Attaches to the exec session at `path`, which has a query string. Exits with the command's exit code.
     pub fn attach(&self, endpoint: &Endpoint, path: &str) -> Result<ExitCode> {
-        let has_terminal = isatty(stdin()) && isatty(stdout());
-        let tty = self.t.unwrap_or(has_terminal);
-        ensure!(!tty || has_terminal, "-t requires a terminal; omit it to use pipes");
-        let escape = parse_escape(&self.e)?;
-        let code = runtime()?.block_on(async {
-            let socket = connect(endpoint, &format!("{path}&tty={tty}")).await?;
-            let _raw = tty.then(RawTerminal::enter).transpose()?;
-            run_session(socket, self.i.unwrap_or(true), tty.then_some(escape).flatten(), tty).await
-        })?;
+        let tty = self.t.unwrap_or_else(has_terminal);
+        ensure!(!tty || has_terminal(), "-t requires a terminal; omit it to use pipes");
+        let escape = parse_escape(&self.e)?.filter(|_| tty);
+        let code = Streams { is_interactive: self.i.unwrap_or(true), tty, escape }.attach(endpoint, path)?;
         // Exit at once: the thread that reads standard input cannot be woken.
         std::process::exit(code)
     }
+}
+
+/// A [`Terminal`] without its defaults.
+pub(crate) struct Streams {
+    pub is_interactive: bool,
+    pub tty: bool,
+    pub escape: Option<u8>,
+}
+
+impl Streams {
+    /// Returns the command's exit code.
+    pub fn attach(self, endpoint: &Endpoint, path: &str) -> Result<i32> {
+        let Self { is_interactive, tty, escape } = self;
+        runtime()?.block_on(async {
+            let socket = connect(endpoint, &format!("{path}&tty={tty}")).await?;
+            let _raw = tty.then(RawTerminal::enter).transpose()?;
+            run_session(socket, is_interactive, escape, tty).await
+        })
+    }
+}
+
+pub(crate) fn has_terminal() -> bool {
+    isatty(stdin()) && isatty(stdout())
 }
 
 fn parse_escape(text: &str) -> Result<Option<u8>> {
@@ -108,51 +121,6 @@ fn parse_escape(text: &str) -> Result<Option<u8>> {
         _ if text == "none" => Ok(None),
         [one] if one.is_ascii() => Ok(Some(*one)),
         _ => bail!("invalid -e `{text}`: expected a single character or `none`"),
-    }
-}
-
-/// A connection over TCP or a unix socket.
-trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
-
-type Socket = WebSocketStream<Box<dyn Connection>>;
-
-/// Returns the connection and the host for its requests.
-async fn open_connection<'a>(endpoint: &Endpoint, url: &'a str) -> Result<(Box<dyn Connection>, &'a str)> {
-    if let Some(path) = socket::of(url) {
-        let stream = UnixStream::connect(path).await.with_context(|| connect_error_text(url))?;
-        return Ok((Box::new(stream), "localhost"));
-    }
-    let tls = endpoint.tls()?;
-    let (_, authority) = url.split_once("://").with_context(|| connect_error_text(url))?;
-    let unreachable = || connect_error_text(url);
-    let host = if authority.rsplit(']').next().is_some_and(|rest| rest.contains(':')) {
-        authority.to_owned()
-    } else {
-        format!("{authority}:{}", if tls.is_some() { 443 } else { 80 })
-    };
-    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(&host)).await.with_context(unreachable)?;
-    let tcp = tcp.with_context(unreachable)?;
-    tcp.set_nodelay(true)?;
-    let Some(tls) = tls else { return Ok((Box::new(tcp), authority)) };
-    let stream = http_client::handshake(tcp, &tls, &host).await.with_context(unreachable)?;
-    Ok((Box::new(stream), authority))
-}
-
-async fn connect(endpoint: &Endpoint, path: &str) -> Result<Socket> {
-    let url = endpoint.url();
-    let (stream, authority) = open_connection(endpoint, &url).await?;
-    let mut request = format!("ws://{authority}{}", endpoint.with_scope(path)).into_client_request()?;
-    if let Some(token) = endpoint.token() {
-        request.headers_mut().insert("X-Nomad-Token", token.parse()?);
-    }
-    match tokio_tungstenite::client_async(request, stream).await {
-        Ok((socket, _)) => Ok(socket),
-        Err(Error::Http(response)) => {
-            let reason = response.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default().trim().to_owned();
-            bail!("{reason} ({})", response.status())
-        }
-        Err(error) => Err(error).context("failed to open the exec session"),
     }
 }
 

@@ -2,7 +2,9 @@
 
 pub(crate) mod exec;
 mod fs;
+pub mod port_forward;
 pub mod status;
+mod websocket;
 
 use super::eval;
 use anyhow::{Context, Result, bail};

@@ -3,7 +3,7 @@
 use super::source;
 use anyhow::{Context, Result};
 use cli_base::client::saved_login::write_private;
-use compose::{Plan, Project, dns_label};
+use compose::{Plan, Project, Settings, dns_label};
 use serde_json::json;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -17,7 +17,8 @@ struct Output {
 }
 
 pub(super) fn run(project: &Project, directory: Option<&Path>) -> Result<()> {
-    let plan = source::check(project)?;
+    let plan = source::translate(project, &Settings::default())?;
+    source::print_warnings(&plan);
     let namespace = dns_label(&project.name);
     let variables = variable_files(&plan, &namespace);
     let Some(directory) = directory else {

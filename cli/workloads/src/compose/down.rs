@@ -1,5 +1,6 @@
 //! `meshctl compose down`.
 
+use super::networks;
 use super::record::job_url;
 use super::source::Source;
 use crate::host_volume;
@@ -48,7 +49,8 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
     for (_, job) in removed {
         by_rank.entry(record.ranks.get(&job.id)).or_default().push(&job.id);
     }
-    for jobs in by_rank.values().rev() {
+    let one_offs: Vec<&str> = deployed.one_offs().collect();
+    for jobs in [&one_offs].into_iter().filter(|jobs| !jobs.is_empty()).chain(by_rank.values().rev()) {
         deployed.remove(jobs)?;
         println!("Removed {}", jobs.join(", "));
     }
@@ -56,8 +58,11 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
         println!("Project `{}` has no services in the cluster", deployed.name);
     }
     // The servers forget a job that has ended, but not its variables.
-    for job in record.ranks.keys() {
-        deployed.prune_variables(job)?;
+    for job in deployed.jobs_with_variables()? {
+        deployed.prune_variables(&job)?;
+    }
+    if record.networks.is_some() {
+        networks::prune(&deployed, None, |name| !kept.iter().any(|(other, _)| *other == name))?;
     }
 
     if !deletes_volumes && !volumes.is_empty() {
@@ -70,6 +75,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
         println!("Deleted volume {}", volume.name);
         record.created_volumes.remove(&volume.id);
         record.backups.remove(&volume.id);
+        record.copies.remove(&volume.name);
     }
     if record.ranks.is_empty() {
         return Ok(());

@@ -1,9 +1,15 @@
 //! `meshctl compose`: runs the application of a Compose file. The crate `compose` translates it.
 
 mod admission;
+mod build;
 mod convert;
+mod copies;
 mod disk;
 mod down;
+mod exec;
+mod images;
+mod lifecycle;
+mod networks;
 mod progress;
 mod record;
 mod rollout;
@@ -15,8 +21,11 @@ mod volumes;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use cli_base::client::Endpoint;
+use cli_base::success;
+use compose::dns_label;
 use source::Source;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 #[derive(Args)]
 pub struct Options {
@@ -45,7 +54,23 @@ enum Command {
         /// Always the case, for compatibility with Docker
         #[arg(long, hide = true)]
         remove_orphans: bool,
+        #[command(flatten)]
+        timeout: lifecycle::StopTimeout,
     },
+    /// Stop services; they keep their jobs
+    Stop(WithSource<lifecycle::Options>),
+    /// Start services that have stopped, and wait until they are ready
+    Start(WithSource<lifecycle::Options>),
+    /// Restart services as they are, one instance at a time, and wait until they are ready
+    Restart(WithSource<lifecycle::Options>),
+    /// Run a command in a service's container
+    Exec(exec::ExecOptions),
+    /// Run a command in a new container of a service, and remove that afterwards
+    Run(exec::RunOptions),
+    /// Choose the images that the tags have now, for the next `up`
+    Pull(WithSource<images::PullOptions>),
+    /// Build the services' images, and push them to the cluster
+    Build(WithSource<build::Options>),
     /// List the project's services
     Ps {
         #[command(flatten)]
@@ -66,12 +91,47 @@ enum Command {
     },
 }
 
-pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> Result<()> {
-    match command {
-        Command::Up { source, options } => up::run(endpoint, &outer.and(source), &options),
-        Command::Down { source, volumes, .. } => down::run(endpoint, &outer.and(source), volumes),
+#[derive(Args)]
+struct WithSource<T: Args> {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    options: T,
+}
+
+pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> Result<ExitCode> {
+    if let Command::Stop(WithSource { options, .. })
+    | Command::Start(WithSource { options, .. })
+    | Command::Restart(WithSource { options, .. }) = &command
+    {
+        options.timeout.warn();
+    }
+    success(match command {
+        Command::Exec(options) => return exec::exec(&outer.open(endpoint)?, &options),
+        Command::Run(options) => return exec::run(endpoint, &outer, &options),
+        Command::Up { source, options } => up::run(endpoint, &outer.and(source), &options).map(drop),
+        Command::Down { source, volumes, timeout, .. } => {
+            timeout.warn();
+            down::run(endpoint, &outer.and(source), volumes)
+        }
+        Command::Stop(WithSource { source, options }) => lifecycle::stop(&outer.and(source).open(endpoint)?, &options),
+        Command::Start(WithSource { source, options }) => {
+            lifecycle::start(&outer.and(source).open(endpoint)?, &options)
+        }
+        Command::Restart(WithSource { source, options }) => {
+            lifecycle::restart(&outer.and(source).open(endpoint)?, &options)
+        }
+        Command::Pull(WithSource { source, options }) => images::pull(endpoint, &outer.and(source), &options),
+        Command::Build(WithSource { source, options }) => build::run(endpoint, &outer.and(source), &options),
         Command::Ps { source, json } => status::list(&outer.and(source).open(endpoint)?, json),
         Command::Logs(options) => status::logs(&outer.named(options.project_name.clone()).open(endpoint)?, &options),
         Command::Convert { source, output } => convert::run(&outer.and(source).load(&[])?, output.as_deref()),
-    }
+    })
+}
+
+/// The namespace and the job of a service of the Compose file here, unless the user has named a namespace.
+pub(crate) fn job_of_service(endpoint: &Endpoint, service: &str) -> Option<(Endpoint, String)> {
+    let project = Source::default().load(&[]).ok().filter(|project| project.has_service(service))?;
+    let is_chosen = endpoint.namespace().is_some();
+    (!is_chosen).then(|| (endpoint.with_namespace(&dns_label(&project.name)), dns_label(service)))
 }

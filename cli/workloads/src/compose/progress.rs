@@ -4,6 +4,7 @@ use super::record::is_live;
 use compose::Progress;
 use nomad_api::replies::JobHealth;
 use nomad_api::{AllocationListStub, Deployment, TaskEvent, TaskState};
+use std::collections::BTreeSet;
 
 /// That takes about a minute, in which a database that the service waits for has started.
 const RESTARTS_MAX: u32 = 16;
@@ -16,7 +17,8 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    pub fn progress(&self, version: u64) -> Progress {
+    /// With `is_provisional`, it is ready while its deployment still watches it.
+    pub fn progress(&self, version: u64, is_provisional: bool) -> Progress {
         let wanted = || self.allocs.iter().filter(|alloc| is_wanted(alloc));
         let current = || wanted().filter(|alloc| alloc.job_version == version);
         let status = self.deployment.as_ref().map_or("successful", |deployment| &deployment.status);
@@ -27,7 +29,8 @@ impl Observation {
             return Progress::Completed;
         }
         let has_old = wanted().any(|alloc| is_live(alloc) && alloc.job_version != version);
-        if status == "successful" && !has_old && self.health.healthy >= self.health.desired {
+        let has_passed = status == "successful" || is_provisional && status == "running";
+        if has_passed && !has_old && self.health.healthy >= self.health.desired {
             return Progress::Ready;
         }
         let keeps_failing = |task: &TaskState| task.restarts >= RESTARTS_MAX && task.state != "running";
@@ -45,6 +48,12 @@ impl Observation {
 /// It has been neither stopped nor replaced.
 pub(super) fn is_wanted(alloc: &AllocationListStub) -> bool {
     alloc.desired_status == "run" && alloc.next_allocation.is_empty()
+}
+
+/// The IDs of the allocations that have ended by themselves, and that nothing replaces.
+pub(super) fn ended_instances(allocs: &[AllocationListStub]) -> BTreeSet<String> {
+    let ended = allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "failed");
+    ended.map(|alloc| alloc.id.clone()).collect()
 }
 
 /// To a service job every exit is a failure, but not to Compose.

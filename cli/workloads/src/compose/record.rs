@@ -1,11 +1,14 @@
 //! What a cluster has of a project: its jobs, and a record in a variable of its namespace.
 
+use super::networks::Networks;
 use anyhow::{Context, Result, ensure};
 use cli_base::client::{Endpoint, encode, encode_path};
 use cli_base::host::random_bytes;
-use compose::{CreatedVolumes, SERVICE_META, dns_label, variable_prefix};
+use compose::{
+    ChosenImages, CreatedVolumes, ONE_OFF_META, SERVICE_META, Service, Settings, dns_label, variable_prefix,
+};
 use nomad_api::replies::JobHealth;
-use nomad_api::{AllocationListStub, HostVolumeStub, JobListStub};
+use nomad_api::{AllocationListStub, HostVolumeStub, Job, JobListStub, JobRegisterRequest, JobSubmission};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -26,9 +29,28 @@ pub(super) struct Record {
     pub backups: BTreeMap<String, Value>,
     /// By job. A job has a higher rank than those that it depends on.
     pub ranks: BTreeMap<String, usize>,
+    pub images: ChosenImages,
+    /// The services that `stop` has stopped.
+    pub stopped: BTreeSet<String>,
+    /// See [`Settings::generations`].
+    pub generations: BTreeMap<String, u32>,
+    /// `None` until somebody has chosen, in a project that is older than the choice.
+    pub networks: Option<Networks>,
+    /// By the name of a volume, the files that `up` has last copied into it.
+    pub copies: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Record {
+    pub fn settings(&self, image_ids: BTreeMap<String, String>) -> Settings {
+        Settings {
+            salt: Some(self.salt.clone()),
+            image_ids,
+            images: self.images.clone(),
+            generations: self.generations.clone(),
+            separates_networks: self.networks.is_some_and(|networks| networks != Networks::Shared),
+        }
+    }
+
     /// Forgets that `up` has created these volumes, so that `down` never deletes them.
     pub fn disown(&mut self, external: &BTreeSet<String>) {
         self.created_volumes.retain(|_, name| !external.contains(name));
@@ -62,6 +84,81 @@ impl Deployed {
         self.jobs.iter().filter_map(|job| Some((job.meta.as_ref()?.get(SERVICE_META)?, job)))
     }
 
+    /// The named services, or all. Each comes after those that it depends on.
+    pub fn select(&self, named: &[String]) -> Result<Vec<(&String, &JobListStub)>> {
+        for wanted in named {
+            let advice = "`meshctl compose up` creates it";
+            ensure!(
+                self.services().any(|(name, _)| name == wanted),
+                "service `{wanted}` not found in the cluster; {advice}"
+            );
+        }
+        let mut selected: Vec<_> =
+            self.services().filter(|(name, _)| named.is_empty() || named.contains(name)).collect();
+        ensure!(!selected.is_empty(), "project `{}` has no services in the cluster", self.name);
+        if selected.len() > 1 {
+            let ranks = self.record()?.ranks;
+            selected.sort_by_key(|(_, job)| ranks.get(&job.id));
+        }
+        Ok(selected)
+    }
+
+    /// The jobs of `compose run`.
+    pub fn one_offs(&self) -> impl Iterator<Item = &str> {
+        let is_one_off = |job: &&JobListStub| job.meta.as_ref().is_some_and(|meta| meta.contains_key(ONE_OFF_META));
+        self.jobs.iter().filter(is_one_off).map(|job| job.id.as_str())
+    }
+
+    /// The only task of a job; null if there is no such job.
+    pub fn task_of(&self, job: &str) -> Result<Value> {
+        let job: Value = self.endpoint.get_optional(&job_url(job, ""))?.unwrap_or_default();
+        Ok(job["TaskGroups"][0]["Tasks"][0].clone())
+    }
+
+    pub fn has_namespace(&self) -> Result<bool> {
+        Ok(self.endpoint.get_optional::<IgnoredAny>(&self.namespace_url())?.is_some())
+    }
+
+    pub fn ensure_namespace(&self) -> Result<()> {
+        if self.has_namespace()? {
+            return Ok(());
+        }
+        let name = dns_label(&self.name);
+        let keys = json!({ "Allowed": [format!("{name}/*")] });
+        let namespace = json!({ "Name": name, "Description": "Compose project", "Keys": keys });
+        let created = self.endpoint.put::<IgnoredAny>(&self.namespace_url(), &namespace);
+        created
+            .map(drop)
+            .context("failed to create the project's namespace; an operator can, with `meshctl namespace apply`")
+    }
+
+    fn namespace_url(&self) -> String {
+        format!("/v1/namespace/{}", dns_label(&self.name))
+    }
+
+    /// A path names its content, so one that exists needs no write.
+    pub fn put_variables(&self, service: &Service) -> Result<()> {
+        let existing =
+            if service.variables.is_empty() { Vec::new() } else { self.variables_of(service.job.id.name())? };
+        for (path, items) in service.variables.iter().filter(|(path, _)| !existing.contains(path)) {
+            self.put_variable(path, &json!(items))?;
+        }
+        Ok(())
+    }
+
+    pub fn register(&self, service: &Service) -> Result<()> {
+        let source = service.job_file.clone();
+        let submission = Some(JobSubmission { source, format: "hcl2".to_owned(), ..JobSubmission::default() });
+        let request = JobRegisterRequest { job: Some(Job::as_written(&service.job)), submission, ..Default::default() };
+        self.endpoint.put::<IgnoredAny>("/v1/jobs", &request).map(drop)
+    }
+
+    /// Replaces the job's instances that have ended, whatever its `restart` says.
+    pub fn revive(&self, job: &str) -> Result<()> {
+        let request = json!({ "JobID": job, "EvalOptions": { "ForceReschedule": true } });
+        self.endpoint.put::<IgnoredAny>(&job_url(job, "/evaluate"), &request).map(drop)
+    }
+
     /// A new one if there is none.
     pub fn record(&self) -> Result<Record> {
         let Some(variable) = self.endpoint.get_optional::<Value>(&variable_url(RECORD_PATH))? else {
@@ -92,6 +189,14 @@ impl Deployed {
         Ok(listed.iter().filter_map(|variable| variable["Path"].as_str()).map(str::to_owned).collect())
     }
 
+    /// The jobs that have variables, also if the servers have forgotten them.
+    pub fn jobs_with_variables(&self) -> Result<BTreeSet<String>> {
+        let listed: Vec<Value> = self.endpoint.get_optional("/v1/vars?prefix=nomad/jobs/")?.unwrap_or_default();
+        let job_of =
+            |path: &str| Some(path.split('/').nth(2).filter(|job| path.starts_with(&variable_prefix(job)))?.to_owned());
+        Ok(listed.iter().filter_map(|variable| job_of(variable["Path"].as_str()?)).collect())
+    }
+
     /// Deletes those that no stored version of the job reads.
     pub fn prune_variables(&self, job: &str) -> Result<()> {
         let paths = self.variables_of(job)?;
@@ -117,6 +222,16 @@ impl Deployed {
 
     /// Purges the jobs only when their tasks have ended, so that nothing starts on a volume that they still write to.
     pub fn remove(&self, jobs: &[&str]) -> Result<()> {
+        self.stop(jobs)?;
+        for job in jobs {
+            self.endpoint.delete::<IgnoredAny>(&job_url(job, "?purge=true"))?;
+            self.prune_variables(job)?;
+        }
+        Ok(())
+    }
+
+    /// Returns when their tasks have ended.
+    pub fn stop(&self, jobs: &[&str]) -> Result<()> {
         for job in jobs {
             self.endpoint.delete::<IgnoredAny>(&job_url(job, "?no_shutdown_delay=true"))?;
         }
@@ -126,8 +241,6 @@ impl Deployed {
                 ensure!(began.elapsed() < STOP_TIMEOUT, "job `{job}` has not stopped; see `meshctl compose ps`");
                 std::thread::sleep(POLL_INTERVAL);
             }
-            self.endpoint.delete::<IgnoredAny>(&job_url(job, "?purge=true"))?;
-            self.prune_variables(job)?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Submits each service once its dependencies allow it, and follows it until it is ready.
 
-use super::progress::{Observation, events, has_failed, is_wanted};
+use super::progress::{Observation, ended_instances, events, has_failed, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use crate::health;
 use crate::job::outcome;
@@ -8,18 +8,20 @@ use crate::job::plan::render_diff;
 use anyhow::{Context, Result, bail};
 use cli_base::client::{is_forbidden, is_transient};
 use compose::{Kind, NextStep, Progress, Service, ServiceState};
-use nomad_api::{
-    Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse, JobRegisterRequest, JobSubmission,
-};
+use nomad_api::replies::AllocCheckStatus;
+use nomad_api::{AllocationListStub, Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse};
 use serde::de::IgnoredAny;
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Until then, a check that fails is no news.
 const CAUSES_AFTER: Duration = Duration::from_secs(10);
-/// Parts of the task events that `up` repeats. Only the node knows an image's `VOLUME` entries, and a volume's content.
-const NODE_WARNINGS: [&str; 2] = ["mount a volume", "Not updated in the volume"];
+/// Parts of the task events that `up` repeats. Only the node knows an image's `VOLUME` entries, a volume's content, and
+/// its own limits.
+const NODE_WARNINGS: [&str; 3] = ["mount a volume", "Not updated in the volume", "max_kill_timeout"];
+/// Part of the output of a check that passes only because the container runs.
+const WRONG_PORT: &str = "nothing listens at port";
 
 enum Action {
     Keep,
@@ -28,6 +30,8 @@ enum Action {
     Update(String),
     /// The job has failed for good, or has another type.
     Recreate,
+    /// The job is unchanged, but some of its instances have ended.
+    Revive,
 }
 
 pub(super) struct Step<'a> {
@@ -38,25 +42,21 @@ pub(super) struct Step<'a> {
     /// When `progress` last changed.
     since: Instant,
     printed: BTreeSet<String>,
+    /// The allocations that had ended before this run.
+    ended: BTreeSet<String>,
+    /// A new service counts as ready for its dependents before it has stayed healthy for `min_healthy_time`.
+    is_provisional: bool,
 }
 
 /// The jobs in `orphans` are removed if all steps succeed.
 pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, orphans: &[&str], timeout: Duration) -> Result<()> {
     let began = Instant::now();
-    loop {
-        for index in 0..steps.len() {
-            let (earlier, rest) = steps.split_at_mut(index);
-            let step = &mut rest[0];
-            match step.advance(deployed, earlier) {
-                Err(error) if is_transient(&error) => step.print_once(format!("{error:#}; will retry")),
-                result => result.with_context(|| format!("failed to start `{}`", step.service.name))?,
-            }
-        }
-        if !steps.iter().any(Step::is_active) || began.elapsed() > timeout {
-            break;
-        }
-        std::thread::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 5, Duration::from_secs(1)));
+    follow(deployed, &mut steps, began, timeout)?;
+    for step in steps.iter_mut().filter(|step| step.is_provisional && step.progress == Progress::Ready) {
+        step.is_provisional = false;
+        step.progress = Progress::Running;
     }
+    follow(deployed, &mut steps, began, timeout)?;
 
     if steps.iter().all(|step| matches!(step.progress, Progress::Ready | Progress::Completed)) {
         deployed.remove(orphans)?;
@@ -85,11 +85,31 @@ pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, orphans: &[&str
     Ok(())
 }
 
+/// Returns when no step can advance any more.
+fn follow(deployed: &Deployed, steps: &mut [Step<'_>], began: Instant, timeout: Duration) -> Result<()> {
+    loop {
+        for index in 0..steps.len() {
+            let (earlier, rest) = steps.split_at_mut(index);
+            let step = &mut rest[0];
+            match step.advance(deployed, earlier) {
+                Err(error) if is_transient(&error) => step.print_once(format!("{error:#}; will retry")),
+                result => result.with_context(|| format!("failed to start `{}`", step.service.name))?,
+            }
+        }
+        if !steps.iter().any(Step::is_active) || began.elapsed() > timeout {
+            return Ok(());
+        }
+        std::thread::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 5, Duration::from_secs(1)));
+    }
+}
+
 impl<'a> Step<'a> {
     pub fn plan(deployed: &Deployed, service: &'a Service) -> Result<Self> {
         let action = action_for(deployed, service)?;
         Ok(Self {
             service,
+            is_provisional: matches!(action, Action::Create | Action::Recreate),
+            ended: BTreeSet::new(),
             action,
             version: 0,
             progress: Progress::Waiting,
@@ -104,6 +124,7 @@ impl<'a> Step<'a> {
             Action::Keep => println!("service {name}: unchanged"),
             Action::Create => println!("service {name}: create"),
             Action::Recreate => println!("service {name}: create again"),
+            Action::Revive => println!("service {name}: start the instances that have ended"),
             Action::Update(diff) => println!("service {name}: update\n  {}", diff.replace('\n', "\n  ")),
         }
     }
@@ -113,7 +134,7 @@ impl<'a> Step<'a> {
     }
 
     fn is_changed(&self) -> bool {
-        !matches!(self.action, Action::Keep)
+        !matches!(self.action, Action::Keep | Action::Revive)
     }
 
     fn is_active(&self) -> bool {
@@ -154,17 +175,14 @@ impl<'a> Step<'a> {
             }
             deployed.remove(&[self.id()])?;
         }
-        // A path names its content, so one that exists needs no write.
-        let existing = if self.service.variables.is_empty() { Vec::new() } else { deployed.variables_of(self.id())? };
-        for (path, items) in self.service.variables.iter().filter(|(path, _)| !existing.contains(path)) {
-            deployed.put_variable(path, &json!(items))?;
-        }
-        if self.is_changed() {
-            let source = self.service.job_file.clone();
-            let submission = Some(JobSubmission { source, format: "hcl2".to_owned(), ..JobSubmission::default() });
-            let request =
-                JobRegisterRequest { job: Some(Job::as_written(&self.service.job)), submission, ..Default::default() };
-            deployed.endpoint.put::<IgnoredAny>("/v1/jobs", &request)?;
+        deployed.put_variables(self.service)?;
+        match self.action {
+            Action::Keep => {}
+            Action::Revive => {
+                self.ended = ended_instances(&deployed.allocs(self.id())?);
+                deployed.revive(self.id())?;
+            }
+            Action::Create | Action::Update(_) | Action::Recreate => deployed.register(self.service)?,
         }
         self.version = deployed.endpoint.get::<Job>(&job_url(self.id(), ""))?.version.unwrap_or_default();
         self.progress = Progress::Submitted;
@@ -176,12 +194,11 @@ impl<'a> Step<'a> {
         let endpoint = &deployed.endpoint;
         // The allocations are read last, so that they explain a failed deployment.
         let deployment: Option<Deployment> = endpoint.get(&job_url(self.id(), "/deployment"))?;
-        let seen = Observation {
-            deployment: deployment.filter(|deployment| self.is_changed() && deployment.job_version == self.version),
-            health: deployed.health(self.id())?,
-            allocs: deployed.allocs(self.id())?,
-        };
-        let progress = match seen.progress(self.version) {
+        let deployment = deployment.filter(|deployment| self.is_changed() && deployment.job_version == self.version);
+        let mut seen =
+            Observation { deployment, health: deployed.health(self.id())?, allocs: deployed.allocs(self.id())? };
+        seen.allocs.retain(|alloc| !self.ended.contains(&alloc.id));
+        let progress = match seen.progress(self.version, self.is_provisional) {
             Progress::Ready if self.service.kind == Kind::OneShot && self.service.job.groups[0].count > 0 => {
                 Progress::Running
             }
@@ -207,7 +224,12 @@ impl<'a> Step<'a> {
         self.progress = progress;
         self.since = Instant::now();
         match progress {
-            Progress::Ready => self.print_once("ready".to_owned()),
+            Progress::Ready => {
+                self.print_once("ready".to_owned());
+                if self.is_changed() {
+                    self.warn_of_wrong_ports(deployed, &seen.allocs)?;
+                }
+            }
             Progress::Completed => self.print_once("completed".to_owned()),
             Progress::Failed => {
                 self.print_once("failed".to_owned());
@@ -220,6 +242,16 @@ impl<'a> Step<'a> {
                 }
             }
             Progress::Waiting | Progress::Submitted | Progress::Running => {}
+        }
+        Ok(())
+    }
+
+    fn warn_of_wrong_ports(&mut self, deployed: &Deployed, allocs: &[AllocationListStub]) -> Result<()> {
+        let Some(alloc) = allocs.iter().find(|alloc| is_wanted(alloc) && is_live(alloc)) else { return Ok(()) };
+        let checks: BTreeMap<String, AllocCheckStatus> =
+            deployed.endpoint.get(&format!("/v1/allocation/{}/checks", alloc.id))?;
+        for check in checks.values().filter(|check| check.output.contains(WRONG_PORT)) {
+            self.print_once(format!("warning: it is {}; check `ports`", check.output));
         }
         Ok(())
     }
@@ -263,7 +295,10 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     // The image may exist by now.
     let version = deployed.health(id)?.version;
     let is_unfinished = allocs.iter().any(|alloc| is_live(alloc) && is_wanted(alloc) && alloc.job_version != version);
-    Ok(if is_unfinished { Action::Update("the last update is unfinished".to_owned()) } else { Action::Keep })
+    if is_unfinished {
+        return Ok(Action::Update("the last update is unfinished".to_owned()));
+    }
+    Ok(if ended_instances(&allocs).is_empty() { Action::Keep } else { Action::Revive })
 }
 
 /// The templates only name variables, so their many lines say nothing.

@@ -9,7 +9,7 @@ use cli_base::client::Endpoint;
 use compose::{DownScope, Plan, Project, Settings};
 use std::path::PathBuf;
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(super) struct Source {
     /// A Compose file; later ones override earlier ones [default: compose.yaml and compose.override.yaml]
     #[arg(short, long, value_name = "FILE")]
@@ -83,11 +83,8 @@ pub(super) fn translate(project: &Project, settings: &Settings) -> Result<Plan> 
     Ok(plan)
 }
 
-/// Translates without a cluster, and prints the warnings.
-pub(super) fn check(project: &Project) -> Result<Plan> {
-    let plan = translate(project, &Settings::default())?;
+pub(super) fn print_warnings(plan: &Plan) {
     for warning in &plan.warnings {
         eprintln!("Warning: {warning}");
     }
-    Ok(plan)
 }

@@ -25,6 +25,9 @@ pub(super) struct LogOptions {
     /// Start this many lines before the end of each log [default: 10 with -f, or else at the beginning]
     #[arg(short = 'n', long, value_name = "LINES")]
     tail: Option<u64>,
+    /// Not supported
+    #[arg(short, long, hide = true)]
+    timestamps: bool,
     /// The project
     #[arg(short, long, value_name = "NAME")]
     pub project_name: Option<String>,
@@ -71,14 +74,9 @@ pub(super) fn list(deployed: &Deployed, as_json: bool) -> Result<()> {
 }
 
 pub(super) fn logs(deployed: &Deployed, options: &LogOptions) -> Result<()> {
-    ensure!(deployed.services().count() > 0, "project `{}` has no services in the cluster", deployed.name);
-    for wanted in &options.services {
-        ensure!(deployed.services().any(|(name, _)| name == wanted), "service `{wanted}` not found in the cluster");
-    }
+    ensure!(!options.timestamps, "the logs have no timestamps; the logging drivers `journald` and `syslog` add them");
     let (sender, results) = mpsc::channel();
-    for (_, job) in
-        deployed.services().filter(|(name, _)| options.services.is_empty() || options.services.contains(name))
-    {
+    for (_, job) in deployed.select(&options.services)? {
         let of_job = logs::Options::of_job(&job.id, options.follow, options.tail);
         let endpoint = deployed.endpoint.clone();
         let sender = sender.clone();

@@ -1,152 +1,229 @@
 //! `meshctl compose up`: checks, builds, shows the changes, and makes them.
 
-use super::record::Deployed;
+use super::copies::Deletions;
+use super::networks::{self, Networks};
+use super::record::{Deployed, Record};
 use super::rollout::{self, Step};
 use super::source::{self, Source};
-use super::{admission, volumes};
-use crate::image_push::{self, Engine};
-use anyhow::{Context, Result, ensure};
-use clap::Args;
-use cli_base::client::Endpoint;
-use compose::{Plan, Project, Service, Settings, dns_label};
-use nomad_api::pushed_images::{PushedImage, split_reference};
-use serde::de::IgnoredAny;
-use serde_json::json;
-use std::collections::BTreeMap;
+use super::{admission, build, images, volumes};
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, ValueEnum};
+use cli_base::client::{Endpoint, is_forbidden};
+use compose::{Plan, Project, PullPolicy, Service, Settings};
 use std::time::Duration;
 
-#[derive(Args)]
+pub(super) const WAIT_SECONDS: u32 = 900;
+
+#[derive(Args, Default)]
 pub(super) struct Options {
     /// Only these services, and those that they depend on
-    services: Vec<String>,
+    pub services: Vec<String>,
+    /// Leave out the services that they depend on
+    #[arg(long)]
+    pub no_deps: bool,
+    /// Replace the instances even if nothing has changed
+    #[arg(long)]
+    pub force_recreate: bool,
+    /// When to ask the registries for the images of the tags [default: the services' `pull_policy`]
+    #[arg(long, value_name = "POLICY")]
+    pub pull: Option<Pull>,
     /// Show the changes, but build and change nothing
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     /// Use the images that were pushed last
     #[arg(long)]
-    no_build: bool,
+    pub no_build: bool,
     /// Remove the services that are not in the file
     #[arg(long)]
-    remove_orphans: bool,
+    pub remove_orphans: bool,
+    /// From now on, let only the members of its networks reach a service's unpublished ports [default: true for a new project]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
+    pub separate_networks: Option<bool>,
     /// How long to wait for the services
-    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
-    wait_timeout: u32,
+    #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECONDS)]
+    pub wait_timeout: u32,
     /// Always the case, for compatibility with Docker
-    #[arg(short, long, aliases = ["wait", "build"], overrides_with = "detach", hide = true)]
-    detach: bool,
+    #[arg(short, long, aliases = ["wait", "build", "quiet-pull"], overrides_with = "detach", hide = true)]
+    pub detach: bool,
+    /// A service that gets its image and its volumes, but is left as it is.
+    #[arg(skip)]
+    pub only_prepared: Option<String>,
 }
 
-pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Result<()> {
+#[derive(Clone, Copy, ValueEnum)]
+pub(super) enum Pull {
+    Always,
+    Missing,
+    Never,
+}
+
+/// What the project was deployed with.
+pub(super) struct Outcome {
+    pub deployed: Deployed,
+    pub project: Project,
+    pub settings: Settings,
+}
+
+pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Result<Outcome> {
     // Check all that can be checked without a change.
     let project = source.load(&options.services)?;
-    let plan = source::check(&project)?;
+    let draft = source::translate(&project, &Settings { separates_networks: true, ..Settings::default() })?;
+    if options.only_prepared.is_none() {
+        source::print_warnings(&draft);
+    }
     let deployed = Deployed::read(endpoint, &project.name)?;
     let mut record = deployed.record()?;
-    admission::check(&deployed, &plan, &plan.with_dependencies(&options.services))?;
+    let selected = draft.select(&options.services, !options.no_deps);
+    admission::check(&deployed, &draft, &selected)?;
     record.disown(&project.external_volumes()?);
-    let volumes = volumes::plan(&deployed, &plan, &record)?;
+    let volumes = volumes::plan(&deployed, &draft, &record)?;
+    let deletions = Deletions::find(&deployed, &record, &selected)?;
 
-    // Images and the record affect nothing that runs.
-    let namespace_url = format!("/v1/namespace/{}", dns_label(&project.name));
-    let has_namespace = deployed.endpoint.get_optional::<IgnoredAny>(&namespace_url)?.is_some();
-    if !options.dry_run {
-        let built = if options.no_build { Vec::new() } else { build(&plan.with_dependencies(&options.services))? };
-        if !has_namespace {
-            let name = dns_label(&project.name);
-            let keys = json!({ "Allowed": [format!("{name}/*")] });
-            let namespace = json!({ "Name": name, "Description": "Compose project", "Keys": keys });
-            let created = deployed.endpoint.put::<IgnoredAny>(&namespace_url, &namespace);
-            created
-                .context("failed to create the project's namespace; an operator can, with `meshctl namespace apply`")?;
-        }
-        record.ranks.extend(plan.ranks());
-        deployed.save(&record)?;
-        for image in built {
-            image_push::from_engine(&deployed.endpoint, &Engine::find()?, image)?;
-        }
+    // Images affect nothing that runs.
+    let policy = options.pull.map(|pull| match pull {
+        Pull::Always => PullPolicy::Always,
+        Pull::Missing => PullPolicy::Missing,
+        Pull::Never => PullPolicy::Never,
+    });
+    if !options.dry_run && !options.no_build {
+        build::build_and_push(&deployed, &selected, &build::Options::default())?;
     }
-    let pushed = if has_namespace || !options.dry_run { deployed.endpoint.get(image_push::PATH)? } else { Vec::new() };
-    let settings = Settings { salt: Some(record.salt.clone()), image_ids: image_ids(&plan, &pushed) };
-    let plan = source::translate(&project, &settings)?;
+    images::choose(&deployed, &mut record, &draft, &selected, policy)?;
+    record.images.forget_unused(&draft, &project.images_of_inactive_services());
+    choose_networks(&deployed, &mut record, &selected, options)?;
+    for service in draft.select(&options.services, false).iter().filter(|_| options.force_recreate) {
+        *record.generations.entry(service.name.clone()).or_default() += 1;
+    }
 
-    let mut steps = Vec::new();
-    for service in plan.with_dependencies(&options.services) {
+    let settings = record.settings(images::pushed_ids(&deployed, &draft)?);
+    let plan = source::translate(&project, &settings)?;
+    let mut services = plan.select(&options.services, !options.no_deps);
+    for service in services.iter().filter(|service| service.build.is_some() && !options.dry_run) {
         // Otherwise the nodes would ask a registry for a name that anybody may have taken there.
-        let has_image = service.build.is_none() || settings.image_ids.contains_key(&service.image);
-        ensure!(has_image || options.dry_run, "{} has not been pushed; leave out --no-build", service.image);
+        ensure!(
+            settings.image_ids.contains_key(&service.image),
+            "{} has not been pushed; leave out --no-build",
+            service.image
+        );
+    }
+    services.retain(|service| options.only_prepared.as_ref() != Some(&service.name));
+    let mut steps = Vec::new();
+    for service in &services {
         steps.push(Step::plan(&deployed, service).with_context(|| format!("failed to plan `{}`", service.name))?);
     }
+
     for changes in &volumes {
         changes.print();
     }
+    deletions.print();
     for step in &steps {
         step.print();
     }
-    let orphans = orphans(&deployed, &project, &plan, options);
+    let orphans = Orphans::find(&deployed, &project, &plan, options)?;
     if options.dry_run {
-        return Ok(());
+        return Ok(Outcome { deployed, project, settings });
     }
+    deletions.confirm()?;
 
-    // An orphan serves until the other services are ready, unless one of them needs its volume.
-    let mut removed_first = Vec::new();
-    let mut removed_last = Vec::new();
-    for id in orphans {
-        match admission::overlap(&deployed, &plan, id)? {
-            Some((_, heir)) if !options.remove_orphans => {
-                anyhow::bail!("`{id}` still has a port or volume of `{heir}`; add --remove-orphans")
-            }
-            Some((admission::Shared::Volume, heir)) => {
-                println!("{id}: warning: it stops before the image of `{heir}` is pulled, because they share a volume");
-                removed_first.push(id);
-            }
-            _ if options.remove_orphans => removed_last.push(id),
-            _ => {}
-        }
+    record.ranks.extend(plan.ranks());
+    record.stopped.retain(|name| project.has_service(name) && !services.iter().any(|service| service.name == *name));
+    for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
+        record.copies.insert(volume.clone(), copy.paths.clone());
     }
+    deployed.save(&record)?;
+    networks::write(&deployed, &services, record.networks.unwrap_or(Networks::Shared))?;
     for changes in volumes {
         changes.apply(&deployed, &mut record)?;
     }
-    deployed.remove(&removed_first)?;
-    rollout::run(&deployed, steps, &removed_last, Duration::from_secs(options.wait_timeout.into()))
+    deployed.remove(&orphans.removed_first)?;
+    rollout::run(&deployed, steps, &orphans.removed_last, Duration::from_secs(options.wait_timeout.into()))?;
+    finish_networks(&deployed, &mut record, &plan, &services)?;
+    Ok(Outcome { deployed, project, settings })
 }
 
-/// Returns the names of the images.
-fn build<'a>(services: &[&'a Service]) -> Result<Vec<&'a String>> {
-    let mut images = Vec::new();
-    for service in services {
-        let Some(build) = service.build.as_ref().filter(|_| !images.contains(&&service.image)) else { continue };
-        eprintln!("Building {}", service.image);
-        let directory = tempfile::tempdir().context("failed to create a temporary directory")?;
-        let mut arguments = build.arguments.clone();
-        if let Some(text) = &build.inline_dockerfile {
-            let file = directory.path().join("Dockerfile");
-            std::fs::write(&file, text).context("failed to write a temporary file")?;
-            arguments.insert(0, format!("--file={}", file.display()));
-        }
-        Engine::find()?.build(&arguments, &build.env).with_context(|| format!("failed to build `{}`", service.name))?;
-        images.push(&service.image);
+/// Creates the namespace too, because only a write shows whether the token may separate a new project's networks.
+fn choose_networks(deployed: &Deployed, record: &mut Record, services: &[&Service], options: &Options) -> Result<()> {
+    let is_running = deployed.services().next().is_some();
+    let is_new = record.ranks.is_empty() && !is_running;
+    if !options.dry_run {
+        deployed.ensure_namespace()?;
     }
-    Ok(images)
-}
-
-fn image_ids(plan: &Plan, pushed: &[PushedImage]) -> BTreeMap<String, String> {
-    let with_id = |service: &Service| {
-        let mut current = pushed.iter().filter(|image| !image.replaced);
-        let image = current.find(|image| split_reference(&service.image) == (image.name.clone(), None))?;
-        Some((service.image.clone(), image.id.clone()))
+    record.networks = match (options.separate_networks, record.networks) {
+        (Some(false), _) => Some(Networks::Shared),
+        (Some(true), None | Some(Networks::Shared)) if is_running => Some(Networks::Separating),
+        (Some(true), None | Some(Networks::Shared)) => Some(Networks::Separate),
+        (None, None) if is_new && options.dry_run => Some(Networks::Separate),
+        (None, None) if is_new => match networks::write(deployed, services, Networks::Separate) {
+            Err(error) if is_forbidden(&error) => {
+                eprintln!("Warning: {error:#}");
+                None
+            }
+            written => written.map(|()| Some(Networks::Separate))?,
+        },
+        (_, chosen) => chosen,
     };
-    plan.services.iter().filter_map(with_id).collect()
+    if record.networks.is_none() && options.only_prepared.is_none() {
+        eprintln!(
+            "Warning: all jobs of the cluster can reach this project's services, and its `networks` separate nothing. \
+             `meshctl compose up --separate-networks` changes that; with `--separate-networks=false` it stays so."
+        );
+    }
+    Ok(())
 }
 
-/// Prints and returns the jobs whose services the file no longer has.
-fn orphans<'a>(deployed: &'a Deployed, project: &Project, plan: &Plan, options: &Options) -> Vec<&'a str> {
-    let mut orphans = Vec::new();
-    for (name, job) in deployed.services().filter(|(name, _)| !project.inactive.contains(*name)) {
-        if !plan.services.iter().any(|service| service.job.id.name() == job.id) {
+/// Denies and deletes what the instances that have just been replaced still needed.
+fn finish_networks(deployed: &Deployed, record: &mut Record, plan: &Plan, updated: &[&Service]) -> Result<()> {
+    let Some(chosen) = record.networks else { return Ok(()) };
+    let now = Deployed::read(&deployed.endpoint, &deployed.name)?;
+    let is_updated = |name: &str| updated.iter().any(|service| service.name == name);
+    if chosen == Networks::Separating {
+        let others: Vec<&str> =
+            now.services().map(|(name, _)| name.as_str()).filter(|name| !is_updated(name)).collect();
+        if !others.is_empty() {
+            eprintln!("Warning: the networks are separate only after an `up` that also covers {}", others.join(", "));
+            return Ok(());
+        }
+        networks::write(deployed, updated, Networks::Separate)?;
+        record.networks = Some(Networks::Separate);
+        deployed.save(record)?;
+    }
+    let is_settled = |name: &str| is_updated(name) || !now.services().any(|(other, _)| other == name);
+    networks::prune(deployed, (chosen != Networks::Shared).then_some(plan), is_settled)
+}
+
+/// The jobs whose services the file no longer has. One serves until the others are ready, unless they need its volume.
+#[derive(Default)]
+struct Orphans<'a> {
+    removed_first: Vec<&'a str>,
+    removed_last: Vec<&'a str>,
+}
+
+impl<'a> Orphans<'a> {
+    /// Prints them too.
+    fn find(deployed: &'a Deployed, project: &Project, plan: &Plan, options: &Options) -> Result<Self> {
+        let mut orphans = Self::default();
+        for (name, job) in deployed.services().filter(|(name, _)| !project.inactive.contains(*name)) {
+            let id = job.id.as_str();
+            if plan.services.iter().any(|service| service.job.id.name() == id) {
+                continue;
+            }
             let action = if options.remove_orphans { "remove" } else { "not in the file; --remove-orphans removes it" };
             println!("service {name}: {action}");
-            orphans.push(job.id.as_str());
+            match admission::overlap(deployed, plan, id)? {
+                Some((_, heir)) if !options.remove_orphans && !options.dry_run => {
+                    bail!("`{id}` still has a port or volume of `{heir}`; add --remove-orphans")
+                }
+                Some((admission::Shared::Volume, heir)) => {
+                    println!(
+                        "{id}: warning: it stops before the image of `{heir}` is pulled, because they share a volume"
+                    );
+                    orphans.removed_first.push(id);
+                }
+                _ if options.remove_orphans => orphans.removed_last.push(id),
+                _ => {}
+            }
         }
+        Ok(orphans)
     }
-    orphans
 }

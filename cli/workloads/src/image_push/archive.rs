@@ -37,6 +37,8 @@ pub(super) struct Archive {
     /// By ID.
     blobs: BTreeMap<String, Member>,
     pub image: PushedImage,
+    /// Such as `linux/amd64`. `None` if the image names none.
+    pub platform: Option<String>,
 }
 
 impl Archive {
@@ -69,14 +71,20 @@ impl Archive {
         let layers = layers.context("its manifest and its configuration list different layers")?;
         let image = PushedImage { name: name.to_owned(), id, layers, ..PushedImage::default() };
         let paths = saved.layers.iter().chain([&saved.config]);
-        let blobs =
-            image.blobs().zip(paths).map(|(id, path)| Ok((id.clone(), member(path)?))).collect::<Result<_>>()?;
-        Ok(Self { file, blobs, image })
+        // Some engines leave out layers that another image shares. The cluster may have those.
+        let blobs = image.blobs().zip(paths).filter_map(|(id, path)| Some((id.clone(), member(path).ok()?))).collect();
+        let [os, architecture] = ["os", "architecture"].map(|key| config[key].as_str().filter(|text| !text.is_empty()));
+        let platform = architecture.map(|architecture| format!("{}/{architecture}", os.unwrap_or("linux")));
+        Ok(Self { file, blobs, image, platform })
     }
 
     /// A blob in a file of its own.
     pub fn compressed(&self, id: &str) -> Result<File> {
-        let Member { offset, size } = *self.blobs.get(id).context("the server asks for a layer of another image")?;
+        let Member { offset, size } = *self.blobs.get(id).with_context(|| {
+            format!(
+                "the archive lacks the layer {id:.12}; remove the image from the engine, and pull or build it again"
+            )
+        })?;
         (&self.file).seek(SeekFrom::Start(offset))?;
         let mut content = (&self.file).take(size);
         let mut copy = temporary_file()?;

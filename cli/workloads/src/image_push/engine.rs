@@ -23,6 +23,10 @@ impl Engine {
     /// Its output goes to standard error.
     pub fn build(&self, arguments: &[String], env: &[(String, String)]) -> Result<()> {
         let mut command = self.command(&["build"]);
+        // A builder in a container or on another machine would keep the image, and an older one would be pushed.
+        if self.has_flag("build", "--load") {
+            command.arg("--load");
+        }
         // Podman's default format has no place for a `HEALTHCHECK`.
         command.env("BUILDAH_FORMAT", "docker");
         self.run(command.args(arguments).envs(env.iter().cloned()).stdout(std::io::stderr()), "build")
@@ -37,10 +41,18 @@ impl Engine {
         Some(PushedImage { id, layers, ..PushedImage::default() })
     }
 
-    pub(super) fn save(&self, name: &str) -> Result<File> {
+    /// Without a `platform`, an image that has several is saved for this machine's.
+    pub(super) fn save(&self, name: &str, platform: Option<&str>) -> Result<File> {
         let file = super::temporary_file()?;
-        self.run(self.command(&["save", "--", name]).stdout(file.try_clone()?), "save")?;
+        let mut command = self.command(&["save"]);
+        command.args(platform.map(|platform| format!("--platform={platform}"))).args(["--", name]);
+        self.run(command.stdout(file.try_clone()?), "save")?;
         Ok(file)
+    }
+
+    pub(super) fn has_flag(&self, verb: &str, flag: &str) -> bool {
+        let help = self.command(&[verb, "--help"]).output();
+        help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).split_whitespace().any(|word| word == flag))
     }
 
     fn command(&self, words: &[&str]) -> Command {

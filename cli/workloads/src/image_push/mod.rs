@@ -7,7 +7,7 @@ pub use engine::Engine;
 
 use anyhow::{Context, Result, bail, ensure};
 use archive::Archive;
-use cli_base::client::Endpoint;
+use cli_base::client::{Endpoint, status_of};
 use cli_base::output::human_bytes;
 use nomad_api::pushed_images::{PushReply, PushedImage, split_reference};
 use serde::de::IgnoredAny;
@@ -28,7 +28,31 @@ pub fn from_engine(endpoint: &Endpoint, engine: &Engine, reference: &str) -> Res
     {
         return Ok(report(image, 0, 0));
     }
-    push(endpoint, &Archive::open(engine.save(&name)?, &name).context("failed to read what the engine has saved")?)
+    let save = |platform| {
+        Archive::open(engine.save(&name, platform)?, &name).context("failed to read what the engine has saved")
+    };
+    let platforms = platforms(endpoint)?;
+    let mut archive = save(None)?;
+    // The engine may have the image for the nodes too. If not, the push says what is wrong.
+    if !fits(&archive, &platforms)
+        && engine.has_flag("save", "--platform")
+        && let Ok(other) = save(platforms.first().map(String::as_str))
+    {
+        archive = other;
+    }
+    push(endpoint, &archive)
+}
+
+/// Those of the nodes, such as `linux/amd64`. Empty if the server is too old to tell.
+pub fn platforms(endpoint: &Endpoint) -> Result<Vec<String>> {
+    match endpoint.get("/v1/mesh/image-platforms") {
+        Err(error) if matches!(status_of(&error), Some(404 | 501)) => Ok(Vec::new()),
+        listed => listed,
+    }
+}
+
+fn fits(archive: &Archive, platforms: &[String]) -> bool {
+    platforms.is_empty() || archive.platform.as_ref().is_none_or(|own| platforms.contains(own))
 }
 
 pub fn from_archive(endpoint: &Endpoint, path: &Path, reference: &str) -> Result<PushedImage> {
@@ -41,6 +65,14 @@ pub fn from_archive(endpoint: &Endpoint, path: &Path, reference: &str) -> Result
 }
 
 fn push(endpoint: &Endpoint, archive: &Archive) -> Result<PushedImage> {
+    let platforms = platforms(endpoint)?;
+    ensure!(
+        fits(archive, &platforms),
+        "{} is for {}, but the nodes run {}; build it with --platform, or set `platform` in the Compose file",
+        archive.image.name,
+        archive.platform.as_deref().unwrap_or_default(),
+        platforms.join(" and ")
+    );
     let mut layers = 0;
     let mut bytes = 0;
     for _ in 0..=ATTEMPTS {

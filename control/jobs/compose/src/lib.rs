@@ -8,6 +8,7 @@
 //! environment. The crate reads only through [`Files`].
 
 mod files;
+mod images;
 mod load;
 mod node;
 mod order;
@@ -18,10 +19,16 @@ mod recovery;
 mod translate;
 
 pub use files::{Entry, Files, Owner};
+pub use images::ChosenImages;
 pub use load::{Options, Project, load};
 pub use order::{NextStep, Progress, ServiceState};
 pub use ownership::{CreatedVolumes, DownScope, KeepReason};
-pub use plan::{Build, Condition, Dependency, Kind, Plan, Port, Requirement, Service, Variables, Volume};
+pub use plan::{
+    Build, Condition, Copied, Dependency, Intention, Kind, Plan, Port, PullPolicy, Requirement, Service, Variables,
+    Volume,
+};
 pub use problem::{Position, Problem, Problems};
 pub use recovery::RunningInstance;
-pub use translate::{SERVICE_META, Settings, dns_label, translate, variable_prefix};
+pub use translate::{
+    ONE_OFF_META, OneOff, SERVICE_META, Settings, dns_label, translate, translate_one_off, variable_prefix,
+};

@@ -50,6 +50,13 @@ impl Plan {
         self.services.iter().filter(|service| names.is_empty() || names.contains(&service.name)).collect()
     }
 
+    /// The named services, or every service if none is named.
+    pub fn select(&self, named: &[String], with_dependencies: bool) -> Vec<&Service> {
+        let mut selected = self.with_dependencies(named);
+        selected.retain(|service| with_dependencies || named.is_empty() || named.contains(&service.name));
+        selected
+    }
+
     /// For each job, the length of its longest chain of dependencies. Jobs of a higher rank stop first.
     pub fn ranks(&self) -> BTreeMap<String, usize> {
         let mut ranks: BTreeMap<String, usize> = BTreeMap::new();

@@ -30,6 +30,36 @@ pub struct Service {
     /// The names of those that it writes to.
     pub volumes: Vec<String>,
     pub requirements: Vec<Requirement>,
+    pub pull_policy: PullPolicy,
+    /// Who may connect to it, if the project's networks are separate.
+    pub intentions: Vec<Intention>,
+    /// By the name of their volume.
+    pub copies: BTreeMap<String, Copied>,
+}
+
+/// When `up` asks the registry for the image of a tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PullPolicy {
+    Always,
+    Missing,
+    Never,
+}
+
+/// Between services of the catalog, in the project's namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Intention {
+    /// `None` is everybody.
+    pub source: Option<String>,
+    pub destination: String,
+    pub allows: bool,
+}
+
+/// The files that a service puts into a volume. It removes those of an earlier copy that are not among them.
+#[derive(Clone, Debug)]
+pub struct Copied {
+    /// Where the job's templates write them.
+    pub place: String,
+    pub paths: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -87,9 +87,9 @@ fn named(node: &Node, fields: &[(&str, &str)]) -> Result<Value> {
     entries.collect::<Result<_>>().map(Value::Map)
 }
 
-/// Splits a command as Compose does. Unlike a shell, it knows no comments, and drops every backslash outside single
-/// quotes.
-fn words(node: &Node) -> Result<Value> {
+/// Splits a command as Compose does. Unlike a shell, it knows no comments, and outside single quotes drops every
+/// backslash but those of `\n` and `\t`.
+pub(crate) fn words(node: &Node) -> Result<Value> {
     let Some(text) = node.as_text() else { return Ok(node.value.clone()) };
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -98,7 +98,13 @@ fn words(node: &Node) -> Result<Value> {
     while let Some(letter) = letters.next() {
         match (quote, letter) {
             (Some(open), _) if letter == open => quote = None,
-            (None | Some('"'), '\\') => word.get_or_insert_default().extend(letters.next()),
+            (None | Some('"'), '\\') => {
+                word.get_or_insert_default().extend(letters.next().map(|escaped| match escaped {
+                    'n' => '\n',
+                    't' => '\t',
+                    other => other,
+                }))
+            }
             (None, '"' | '\'') => {
                 quote = Some(letter);
                 word.get_or_insert_default();

@@ -49,6 +49,14 @@ pub struct Project {
 }
 
 impl Project {
+    pub fn has_service(&self, name: &str) -> bool {
+        self.root["services"][name].is_set() || self.inactive.contains(name)
+    }
+
+    pub fn images_of_inactive_services(&self) -> Vec<&str> {
+        self.inactive_services.values().filter_map(|service| service["image"].as_text()).collect()
+    }
+
     /// In the long syntax, with all scalars as text.
     pub fn to_json(&self) -> serde_json::Value {
         self.root.to_json()

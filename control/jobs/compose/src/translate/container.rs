@@ -3,6 +3,7 @@
 use super::draft::Draft;
 use super::hcl::{Block, quote};
 use crate::node::{Node, Value};
+use crate::plan::PullPolicy;
 use crate::problem::Result;
 use std::time::Duration;
 
@@ -51,14 +52,20 @@ impl Draft<'_> {
         if let Some(user) = service["user"].non_empty()? {
             self.task.text("user", user);
         }
-        match service["pull_policy"].text()? {
-            "always" => {
-                self.config.raw("force_pull", true);
-            }
-            "" | "missing" | "if_not_present" | "build" => {}
-            _ => self.findings.warn(&service["pull_policy"], "`pull_policy` is left out: nodes pull what they lack"),
-        }
         Ok(())
+    }
+
+    pub fn pull_policy(&mut self) -> Result<PullPolicy> {
+        let node = &self.service["pull_policy"];
+        Ok(match node.text()? {
+            "always" => PullPolicy::Always,
+            "never" => PullPolicy::Never,
+            "" | "missing" | "if_not_present" | "build" => PullPolicy::Missing,
+            _ => {
+                self.findings.warn(node, "`pull_policy` is left out: `compose pull` chooses newer images");
+                PullPolicy::Missing
+            }
+        })
     }
 
     pub fn stopping(&mut self) -> Result<()> {

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// For pulling the image and starting, besides the health check's `start_period`.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a new instance has to stay healthy. Many programs listen before they find that they cannot start.
+const OBSERVED: Duration = Duration::from_secs(5);
 /// Requests that are open when an instance is replaced end before its stop signal.
 const SHUTDOWN_DELAY: Duration = Duration::from_secs(2);
 
@@ -120,7 +122,7 @@ impl Draft<'_> {
             // Only with a stated limit or a volume is the new image pulled before the old instance stops.
             update.raw("max_parallel", 1);
         }
-        let observed = config["monitor"].duration()?.max(config["delay"].duration()?).unwrap_or_default();
+        let observed = config["monitor"].duration()?.max(config["delay"].duration()?).unwrap_or(OBSERVED);
         let start_period = self.service["healthcheck"]["start_period"].duration()?.unwrap_or_default();
         let deadline = START_TIMEOUT.saturating_add(start_period).saturating_add(observed);
         update

@@ -1,17 +1,30 @@
 //! A service's job while it is being written.
 
+use super::Settings;
 use super::hcl::Block;
 use super::keys::Findings;
 use super::store::Store;
 use crate::files::Files;
 use crate::load::Project;
 use crate::node::{Node, Value};
-use crate::plan::{Kind, Port, Requirement};
+use crate::plan::{Copied, Intention, Kind, Port, Requirement};
 use crate::problem::Result;
+use model::Plugin;
+use model::job::driver::builtin;
+use std::collections::BTreeMap;
+
+/// What all services are translated from.
+#[derive(Clone, Copy)]
+pub(super) struct Input<'a> {
+    pub project: &'a Project,
+    pub files: &'a dyn Files,
+    pub settings: &'a Settings,
+}
 
 pub(super) struct Draft<'a> {
     pub project: &'a Project,
     pub files: &'a dyn Files,
+    pub settings: &'a Settings,
     pub findings: &'a mut Findings,
     pub name: &'a str,
     pub service: &'a Node,
@@ -30,9 +43,49 @@ pub(super) struct Draft<'a> {
     pub node_paths: Vec<String>,
     /// Two versions must not run at once.
     pub has_data: bool,
+    pub intentions: Vec<Intention>,
+    pub copies: BTreeMap<String, Copied>,
 }
 
-impl Draft<'_> {
+impl<'a> Draft<'a> {
+    pub fn new(
+        input: Input<'a>,
+        findings: &'a mut Findings,
+        name: &'a str,
+        service: &'a Node,
+        kind: Kind,
+        id: String,
+    ) -> Self {
+        let Input { project, files, settings } = input;
+        let revision = format!("attr.{}", builtin::revision_attribute(Plugin::Docker));
+        Self {
+            project,
+            files,
+            settings,
+            findings,
+            name,
+            service,
+            kind,
+            group: Block::named("group", &id),
+            task: Block::named("task", &id),
+            config: Block::new("config"),
+            id,
+            store: Store::default(),
+            constraints: vec![Block::constraint(&revision, ">=", &builtin::REVISION_FOR_COMPOSE.to_string())],
+            requirements: Vec::new(),
+            ports: Vec::new(),
+            node_paths: Vec::new(),
+            has_data: false,
+            intentions: Vec::new(),
+            copies: BTreeMap::new(),
+        }
+    }
+
+    /// It is a container of `compose run`, and not the service itself.
+    pub fn is_one_off(&self) -> bool {
+        self.id != dns_label(self.name)
+    }
+
     /// Runs the service only on nodes that allow what `node` asks for.
     pub fn require(&mut self, node: &Node, attribute: &'static str, what: &str, setting: &str) {
         let place = "in the `config` block of its `plugin \"docker\"`";

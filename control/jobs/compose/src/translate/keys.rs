@@ -13,7 +13,7 @@ enum Support {
 
 use Support::{LeftOut, Refused, Translated};
 
-const ONE_NETWORK: Support = LeftOut("all services are in the cluster's one network");
+const ONE_NETWORK: Support = LeftOut("all services have an address of the cluster's one network");
 const NO_EFFECT: Support = LeftOut("nothing reads it here");
 const NO_TUNING: Support = LeftOut("tasks have no such setting");
 const NO_GPUS: Support = Refused("remove the key, run `compose convert`, and add a `device` block to the job");
@@ -104,7 +104,7 @@ const KEYS: &[(&str, &str, Support)] = &[
     ("volumes.*", "driver_opts", Refused("use `meshctl volume register` for a node's directory, and `external: true`")),
     ("networks.*", "driver internal name", Translated),
     ("networks.*", "attachable driver_opts enable_ipv4 enable_ipv6 ipam labels", ONE_NETWORK),
-    ("networks.*", "external", LeftOut("another project's service is called SERVICE.PROJECT.ns.cluster")),
+    ("networks.*", "external", LeftOut("all jobs can reach its services, each as SERVICE.PROJECT.ns.cluster")),
     ("secrets.*", "environment file name", Translated),
     ("secrets.*", "labels", NO_EFFECT),
     ("secrets.*", "driver driver_opts external template_driver", Refused("use `file` or `environment`")),

@@ -10,28 +10,33 @@ mod hcl;
 mod keys;
 mod mounts;
 mod network;
+mod networks;
+mod one_off;
 mod store;
 mod volume_names;
 mod volumes;
 
 pub use draft::dns_label;
+pub use one_off::{OneOff, translate_one_off};
 pub use store::variable_prefix;
 
 use crate::files::Files;
+use crate::images::ChosenImages;
 use crate::load::Project;
-use crate::plan::{Condition, Dependency, Kind, Plan, Service};
+use crate::plan::{Condition, Dependency, Kind, Plan, PullPolicy, Service};
 use crate::problem::{Problems, Result};
-use draft::Draft;
+use draft::{Draft, Input};
 use hcl::{Block, quote};
 use keys::Findings;
+use model::TaskDriver;
 use model::job::driver::builtin;
-use model::{Plugin, TaskDriver};
 use std::collections::BTreeMap;
-use store::Store;
 use volumes::Volumes;
 
 /// The key of a job's `meta` that has the name of its service.
 pub const SERVICE_META: &str = "compose_service";
+/// The same for a job of `compose run`.
+pub const ONE_OFF_META: &str = "compose_run";
 
 /// What only a cluster knows. The default gives files that can be run by hand.
 #[derive(Default)]
@@ -40,13 +45,19 @@ pub struct Settings {
     pub salt: Option<String>,
     /// The IDs of pushed images, by [`Service::image`].
     pub image_ids: BTreeMap<String, String>,
+    /// Those of registries.
+    pub images: ChosenImages,
+    /// By service, how often it was recreated on request. Another number replaces its instances.
+    pub generations: BTreeMap<String, u32>,
+    /// Whether the jobs enforce [`Service::intentions`].
+    pub separates_networks: bool,
 }
 
 /// Reports all problems at once.
 pub fn translate(project: &Project, files: &dyn Files, settings: &Settings) -> Result<Plan, Problems> {
     let mut findings = Findings { warnings: project.warnings.clone(), ..Findings::default() };
     findings.check_keys(&project.root, "");
-    network::check_networks(&project.root, &mut findings);
+    networks::check(&project.root, settings, &mut findings);
     let order = findings.keep(dependencies::order(project)).unwrap_or_default();
 
     let mut volumes = Volumes::default();
@@ -54,27 +65,8 @@ pub fn translate(project: &Project, files: &dyn Files, settings: &Settings) -> R
     for (name, dependencies) in &order {
         let service = &project.root["services"][name];
         let Some(kind) = findings.keep(dependencies::kind_of(name, service, &order)) else { continue };
-        let id = dns_label(name);
-        let revision = format!("attr.{}", builtin::revision_attribute(Plugin::Docker));
-        let draft = Draft {
-            project,
-            files,
-            findings: &mut findings,
-            name,
-            service,
-            kind,
-            group: Block::named("group", &id),
-            task: Block::named("task", &id),
-            config: Block::new("config"),
-            id,
-            store: Store::default(),
-            constraints: vec![Block::constraint(&revision, ">=", &builtin::REVISION_FOR_COMPOSE.to_string())],
-            requirements: Vec::new(),
-            ports: Vec::new(),
-            node_paths: Vec::new(),
-            has_data: false,
-        };
-        let translated = translate_service(draft, dependencies, settings, &mut volumes);
+        let draft = Draft::new(Input { project, files, settings }, &mut findings, name, service, kind, dns_label(name));
+        let translated = translate_service(draft, dependencies, &mut volumes);
         services.extend(findings.keep(translated));
     }
     check_conflicts(project, &services, &mut findings);
@@ -85,22 +77,26 @@ pub fn translate(project: &Project, files: &dyn Files, settings: &Settings) -> R
     }
 }
 
-fn translate_service(
-    mut draft: Draft<'_>,
-    dependencies: &[Dependency],
-    settings: &Settings,
-    volumes: &mut Volumes,
-) -> Result<Service> {
-    let Draft { project, service, name, kind, .. } = draft;
+fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes: &mut Volumes) -> Result<Service> {
+    let Draft { project, settings, service, name, kind, .. } = draft;
     let image = match service["image"].non_empty()? {
         Some(image) => image.to_owned(),
         None if service["build"].is_set() => format!("{}-{}", project.name, name.to_lowercase()),
         None => return Err(service.problem(format!("service `{name}` needs `image` or `build`"))),
     };
     // With its ID, a new image is a new version of the job, and a revert gets the old one.
-    let reference = settings.image_ids.get(&image).map_or_else(|| image.clone(), |id| format!("{image}@sha256:{id}"));
+    let pushed = settings.image_ids.get(&image).map(|id| format!("sha256:{id}"));
+    let digest = pushed.or_else(|| settings.images.of(name, &image).cloned());
+    let reference = digest.as_ref().map_or_else(|| image.clone(), |digest| format!("{image}@{digest}"));
     draft.task.text("driver", "docker");
     draft.config.text("image", &reference).text("runtime", builtin::NAME);
+    let pull_policy = draft.pull_policy()?;
+    if pull_policy == PullPolicy::Always && digest.is_none() {
+        draft.config.raw("force_pull", true);
+    }
+    if let Some(generation) = settings.generations.get(name).filter(|_| !draft.is_one_off()) {
+        draft.task.map("meta", &[("compose_generation", quote(&generation.to_string()))]);
+    }
 
     let uses = draft.mounts();
     let written = uses.iter().filter(|used| used.writes).map(|used| used.name.clone()).collect();
@@ -138,7 +134,7 @@ fn translate_service(
             service.problem(format!("the built-in runtime does not support this service's {option}; remove it"))
         );
     }
-    let Draft { ports, requirements, .. } = draft;
+    let Draft { ports, requirements, intentions, copies, .. } = draft;
     let dependencies = dependencies.to_vec();
     Ok(Service {
         name: name.to_owned(),
@@ -152,6 +148,9 @@ fn translate_service(
         ports,
         volumes: written,
         requirements,
+        pull_policy,
+        intentions,
+        copies,
     })
 }
 
@@ -163,7 +162,7 @@ fn job_block(draft: &Draft<'_>) -> Block {
     };
     let mut job = Block::named("job", &draft.id);
     job.text("namespace", &dns_label(&draft.project.name)).text("type", kind);
-    job.map("meta", &[(SERVICE_META, quote(draft.name))]);
+    job.map("meta", &[(if draft.is_one_off() { ONE_OFF_META } else { SERVICE_META }, quote(draft.name))]);
     for constraint in &draft.constraints {
         job.add(constraint);
     }
@@ -193,9 +192,10 @@ fn check_conflicts(project: &Project, services: &[Service], findings: &mut Findi
         }
     }
     let registered = services.iter().flat_map(|service| &service.job.groups).flat_map(|group| &group.services);
-    for of_port in registered.filter(|entry| entry.tags.iter().any(|tag| tag.starts_with("urlprefix-"))) {
+    // Only the service of a name has the tag for UDP.
+    for of_port in registered.filter(|entry| !entry.tags.iter().any(|tag| tag == "proto=udp")) {
         if let Some(name) = jobs.get(of_port.name.as_str()) {
-            let message = "another service needs this name for its port or routes; rename this one";
+            let message = "another service needs this name for its port, routes or network; rename this one";
             findings.errors.insert(project.root["services"][name].problem(message));
         }
     }

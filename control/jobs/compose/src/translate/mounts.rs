@@ -8,7 +8,7 @@ use super::store::digest;
 use super::volumes::{ACCESS_MODE, VolumeUse, external_name};
 use crate::files::{Entry, Owner, relative};
 use crate::node::Node;
-use crate::plan::Kind;
+use crate::plan::{Copied, Kind};
 use crate::problem::Result;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -138,13 +138,15 @@ impl Draft<'_> {
         }
 
         let place = format!("local/{name}");
+        let volume = self.project.volume_name(self.name, mount.node)?;
         if !files.is_empty() && !mount.is_read_only {
             for file in &files {
                 self.send(&place, file);
             }
             self.config.add(Block::new("fill_volume").text("target", mount.target).text("source", &place));
+            let paths = files.iter().map(|file| file.path.display().to_string()).collect();
+            self.copies.insert(volume.clone(), Copied { place, paths });
         }
-        let volume = self.project.volume_name(self.name, mount.node)?;
         let content = if files.is_empty() { "starts empty" } else { "gets a copy of its files" };
         self.findings.warn(mount.node, format!("{shown} becomes the volume {volume}, which {content}"));
         let owner = if let Entry::Directory(owner, _) = entry { owner } else { ROOT };

@@ -5,7 +5,7 @@
 
 use super::draft::{Draft, dns_label};
 use super::hcl::{Block, quote};
-use super::keys::Findings;
+use super::networks::Audience;
 use crate::load::long_syntax::port_range;
 use crate::node::Node;
 use crate::plan::{Kind, Port};
@@ -25,16 +25,24 @@ const CHECKED_PORTS_MAX: usize = 8;
 impl Draft<'_> {
     pub fn network(&mut self) -> Result<()> {
         let service = self.service;
-        let names = self.names()?;
+        // A one-off container calls its service by name, as in `compose run db psql -h db`.
+        let names = if self.is_one_off() { BTreeSet::new() } else { self.names()? };
         let check = self.check()?;
         let main_port = self.main_port()?;
         let mut hosts: Vec<_> = service["extra_hosts"].texts()?.iter().map(|host| host.replacen('=', ":", 1)).collect();
         let mut meta = Vec::new();
+        let mut has_address = false;
 
         match service["network_mode"].text()? {
             "" | "bridge" | "default" => {
                 self.publish(&check)?;
+                self.join_networks();
+                has_address = true;
                 meta.push(("vip_port", quote("any")));
+                if main_port.is_none() {
+                    // No port shows at which addresses it listens, and Docker's networks have only IPv4.
+                    meta.push(("mesh.families", quote("ipv4")));
+                }
                 // Programs bind to their own name, and checks call it before the virtual address has an instance.
                 hosts.extend(names.iter().map(|name| format!("{name}:own-address")));
             }
@@ -53,8 +61,13 @@ impl Draft<'_> {
 
         let labels = names.iter().filter(|name| !name.contains('.')).map(|name| dns_label(name));
         let labels: BTreeSet<String> = labels.chain([self.id.clone()]).collect();
-        for label in labels.iter().filter(|_| self.kind != Kind::OneShot) {
+        let is_named = self.kind != Kind::OneShot;
+        for label in labels.iter().filter(|_| is_named) {
             let mut block = catalog_service(label, main_port.unwrap_or(NO_PORT), &["proto=udp"]);
+            let mut meta = meta.clone();
+            if has_address {
+                meta.extend(self.admit(label, Audience::OwnNetworks));
+            }
             self.group.add(block.map("meta", &meta).add(&check));
         }
         let routes = &service["x-meshctl"]["routes"];
@@ -62,7 +75,9 @@ impl Draft<'_> {
             let port =
                 main_port.ok_or_else(|| routes.problem("`routes` needs `port`, at which the container listens"))?;
             let tags: Vec<String> = routes.texts()?.into_iter().map(route_tag).collect();
-            self.group.add(catalog_service(&format!("{}-http", self.id), port, &tags).add(&check));
+            let name = format!("{}-http", self.id);
+            let meta = if has_address { self.admit(&name, Audience::Everybody) } else { None };
+            self.group.add(catalog_service(&name, port, &tags).map("meta", meta.as_slice()).add(&check));
         }
         Ok(())
     }
@@ -123,6 +138,11 @@ impl Draft<'_> {
         let mut services = Vec::new();
         for item in self.service["ports"].items() {
             let port = port_of(item)?;
+            if item["published"].parse("a port", port_range)?.is_some_and(|range| range.len() > 1) {
+                let first = port.published;
+                self.findings
+                    .warn(item, format!("only port {first} of the range is opened, and it leads to all instances"));
+            }
             let is_local = port.address.is_some_and(|address| address.is_loopback());
             let is_same = |other: &Port| other.tag() == port.tag() && other.target == port.target;
             match port.published {
@@ -136,10 +156,11 @@ impl Draft<'_> {
                 published => {
                     let earlier = self.ports.iter().filter(|other| other.published == published).count();
                     let suffix = if earlier == 0 { String::new() } else { format!("-{earlier}") };
-                    let mut block =
-                        catalog_service(&format!("{}-{published}{suffix}", self.id), port.target, &[port.tag()]);
+                    let name = format!("{}-{published}{suffix}", self.id);
+                    let mut block = catalog_service(&name, port.target, &[port.tag()]);
                     let mut meta = Vec::from_iter(is_local.then(|| ("mesh.allow", quote("127.0.0.1"))));
                     meta.extend((item["app_protocol"].text()? == "http").then(|| ("mesh.app_protocol", quote("http"))));
+                    meta.extend(self.admit(&name, if is_local { Audience::OwnNetworks } else { Audience::Everybody }));
                     block.map("meta", &meta);
                     if port.protocol == "tcp" && services.len() < CHECKED_PORTS_MAX {
                         block.add(check);
@@ -150,43 +171,20 @@ impl Draft<'_> {
             }
         }
         for target in dynamic {
-            network.add(Block::named("port", &format!("port_{target}")).raw("to", target));
+            let label = format!("port_{target}");
+            network.add(Block::named("port", &label).raw("to", target));
+            // Intentions and a strict mesh close a host port to the clients that no service lists.
+            let name = format!("{}-port-{target}", self.id);
+            let mut meta = vec![("mesh.allow", quote("0.0.0.0/0, ::/0"))];
+            meta.extend(self.admit(&name, Audience::Everybody));
+            let mut block = Block::new("service");
+            block.text("name", &name).text("port", &label).map("meta", &meta);
+            services.push(block);
         }
         for block in [&network].into_iter().chain(&services) {
             self.group.add(block);
         }
         Ok(())
-    }
-}
-
-/// Says so if the file's networks would keep anything apart.
-pub(super) fn check_networks(root: &Node, findings: &mut Findings) {
-    for (name, network) in root["networks"].entries() {
-        if network["internal"].flag(false) != Ok(false) {
-            findings
-                .warn(network, format!("network `{name}` is not internal here: its services can reach the outside"));
-        }
-        if network["driver"].as_text().is_some_and(|driver| !["bridge", "overlay"].contains(&driver)) {
-            findings.errors.insert(network["driver"].invalid("bridge or overlay"));
-        }
-    }
-    let mut earlier: Vec<(&String, BTreeSet<&str>)> = Vec::new();
-    let mut apart = None;
-    for (name, service) in root["services"].entries().iter().filter(|(_, service)| !service["network_mode"].is_set()) {
-        let mut joined: BTreeSet<&str> = service["networks"].entries().keys().map(String::as_str).collect();
-        for unknown in
-            joined.iter().filter(|name| **name != "default" && !root["networks"].entries().contains_key(**name))
-        {
-            findings.errors.insert(service["networks"].problem(format!("network `{unknown}` is not in `networks`")));
-        }
-        if joined.is_empty() {
-            joined.insert("default");
-        }
-        apart = apart.or(earlier.iter().find(|(_, other)| other.is_disjoint(&joined)).map(|(other, _)| (*other, name)));
-        earlier.push((name, joined));
-    }
-    if let Some((first, second)) = apart {
-        findings.warn(&root["networks"], format!("the networks do not stay separate: `{first}` can reach `{second}`"));
     }
 }
 

@@ -10,7 +10,7 @@ const SHELL: [(&str, &str); 3] = [("SET", "shell"), ("EMPTY", ""), ("HOME", "/ho
 /// Two ways to set each key. They are merged in both orders, and by each means.
 const SETTINGS: [(&str, &str, &str); 17] = [
     ("environment", "[A=1, B=2, SET, C=a=b]", "{B: 1.10, D: True, E: 010, F: yes, A: null, G: 1_0, H: '1.10'}"),
-    ("command", r#""a 'b c' \"d\\\"e\" f\\ g #h ''""#, "[x, x]"),
+    ("command", r#""a 'b c' \"d\\\"e\" f\\ g #h '' \"i\\nj\" k\\tl\\r '\\n'""#, "[x, x]"),
     ("entrypoint", "[a]", "b c"),
     ("ports", "[80, '1-2:3-4/udp', '[::1]:5:6', '7-9:7']", "['80', '127.0.0.1::9', {target: 1, published: 2}]"),
     ("volumes", "['./a:/a:ro', 'data:/b/', /c]", "['~/d:/a', '/e:/e:rshared', {type: bind, source: ../f, target: /f}]"),

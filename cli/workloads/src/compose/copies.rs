@@ -1,0 +1,60 @@
+//! Finds the files that a new copy of a directory would delete from its volume, and asks first.
+
+use super::record::{Deployed, Record};
+use anyhow::{Result, ensure};
+use cli_base::prompt;
+use compose::{Copied, Service};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// By the name of their volume. `None`: it is not known which files an earlier copy had.
+pub(super) struct Deletions(BTreeMap<String, Option<Vec<String>>>);
+
+impl Deletions {
+    pub fn find(deployed: &Deployed, record: &Record, services: &[&Service]) -> Result<Self> {
+        let mut deletions = BTreeMap::new();
+        let has_copies = services.iter().any(|service| !service.copies.is_empty());
+        let existing = if has_copies { deployed.volumes()? } else { Vec::new() };
+        for service in services {
+            for (volume, copy) in
+                service.copies.iter().filter(|(name, _)| existing.iter().any(|one| one.name == **name))
+            {
+                let mut earlier = record.copies.get(volume).cloned();
+                // The job may be of 0.4.0, which kept no record, or somebody may have reverted it.
+                if let Some(in_job) = copied_by_job(deployed, service, copy)? {
+                    earlier.get_or_insert_default().extend(in_job);
+                }
+                let deleted = earlier.map(|earlier| earlier.difference(&copy.paths).cloned().collect::<Vec<_>>());
+                if deleted.as_ref().is_none_or(|deleted| !deleted.is_empty()) {
+                    deletions.insert(volume.clone(), deleted);
+                }
+            }
+        }
+        Ok(Self(deletions))
+    }
+
+    pub fn print(&self) {
+        for (volume, paths) in &self.0 {
+            match paths {
+                Some(paths) => {
+                    println!("volume {volume}: delete, unless a service has changed them\n  {}", paths.join("\n  "))
+                }
+                None => println!("volume {volume}: delete what an earlier `up` has copied, and your directory lacks"),
+            }
+        }
+    }
+
+    pub fn confirm(&self) -> Result<()> {
+        let question = "Your directory lacks these files. Delete them from the volume?";
+        ensure!(self.0.is_empty() || prompt::confirm(question)?, "nothing was changed");
+        Ok(())
+    }
+}
+
+/// `None` if the service has no job.
+fn copied_by_job(deployed: &Deployed, service: &Service, copy: &Copied) -> Result<Option<BTreeSet<String>>> {
+    let task = deployed.task_of(service.job.id.name())?;
+    let directory = format!("{}/", copy.place);
+    let templates = task["Templates"].as_array().into_iter().flatten();
+    let paths = templates.filter_map(|template| template["DestPath"].as_str()?.strip_prefix(&directory));
+    Ok((!task.is_null()).then(|| paths.map(str::to_owned).collect()))
+}

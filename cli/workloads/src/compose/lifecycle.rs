@@ -1,0 +1,137 @@
+//! `meshctl compose stop`, `start` and `restart`. They act on the jobs as they are, and apply no change of the file.
+
+use super::progress::{Observation, ended_instances, events, is_wanted};
+use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
+use super::up::WAIT_SECONDS;
+use crate::health;
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use compose::Progress;
+use nomad_api::{AllocationListStub, Job, JobListStub, JobRegisterRequest};
+use serde::de::IgnoredAny;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+const TIMEOUT: Duration = Duration::from_secs(WAIT_SECONDS as u64);
+
+#[derive(Args)]
+pub(super) struct Options {
+    /// Only these services
+    services: Vec<String>,
+    #[command(flatten)]
+    pub timeout: StopTimeout,
+    /// Always the case, for compatibility with Docker
+    #[arg(long, aliases = ["wait"], overrides_with = "no_deps", hide = true)]
+    no_deps: bool,
+}
+
+#[derive(Args)]
+pub(super) struct StopTimeout {
+    /// Has no effect: each service has its `stop_grace_period`
+    #[arg(short, long, value_name = "SECONDS", hide = true)]
+    timeout: Option<u32>,
+}
+
+impl StopTimeout {
+    pub fn warn(&self) {
+        if self.timeout.is_some() {
+            eprintln!("Warning: --timeout has no effect; each service has its `stop_grace_period`");
+        }
+    }
+}
+
+pub(super) fn stop(deployed: &Deployed, options: &Options) -> Result<()> {
+    let selected = deployed.select(&options.services)?;
+    let mut record = deployed.record()?;
+    record.stopped.extend(selected.iter().map(|(name, _)| (*name).clone()));
+    deployed.save(&record)?;
+    for (name, job) in selected.into_iter().rev() {
+        deployed.stop(&[&job.id])?;
+        println!("{name}: stopped");
+    }
+    Ok(())
+}
+
+pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
+    // The servers collect a job some hours after it has stopped.
+    let mut record = deployed.record()?;
+    let is_collected =
+        |name: &&String| options.services.is_empty() && !deployed.services().any(|(other, _)| other == *name);
+    if let Some(name) = record.stopped.iter().find(is_collected) {
+        bail!("the servers have removed the stopped job of `{name}`; `meshctl compose up` starts it from the file");
+    }
+    let selected = deployed.select(&options.services)?;
+    record.stopped.retain(|name| !selected.iter().any(|(other, _)| *other == name));
+    deployed.save(&record)?;
+    for (name, job) in selected {
+        let ended = resume(deployed, job)?;
+        await_ready(deployed, name, &job.id, &ended)?;
+    }
+    Ok(())
+}
+
+/// One instance after the other.
+pub(super) fn restart(deployed: &Deployed, options: &Options) -> Result<()> {
+    for (name, job) in deployed.select(&options.services)? {
+        let allocs = deployed.allocs(&job.id)?;
+        let ended = resume(deployed, job)?;
+        for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {
+            deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
+            await_start(deployed, alloc)?;
+            wait(deployed, name, &job.id, &ended)?;
+        }
+        await_ready(deployed, name, &job.id, &ended)?;
+    }
+    Ok(())
+}
+
+/// Starts what does not run. Returns the allocations that had ended.
+fn resume(deployed: &Deployed, job: &JobListStub) -> Result<BTreeSet<String>> {
+    let ended = ended_instances(&deployed.allocs(&job.id)?);
+    if job.stop {
+        let stopped: Job = deployed.endpoint.get(&job_url(&job.id, ""))?;
+        let request = JobRegisterRequest { job: Some(Job { stop: Some(false), ..stopped }), ..Default::default() };
+        deployed.endpoint.put::<IgnoredAny>("/v1/jobs", &request)?;
+    } else if !ended.is_empty() {
+        deployed.revive(&job.id)?;
+    }
+    Ok(ended)
+}
+
+/// Returns when the allocation's task has started again, or has ended.
+fn await_start(deployed: &Deployed, before: &AllocationListStub) -> Result<()> {
+    let earlier = events(before).filter(|event| event.kind == "Started").map(|event| event.time).max();
+    let began = Instant::now();
+    loop {
+        let allocs = deployed.allocs(&before.job_id)?;
+        let now = allocs.iter().find(|alloc| alloc.id == before.id && is_live(alloc));
+        if now.is_none_or(|now| events(now).any(|event| event.kind == "Started" && Some(event.time) > earlier)) {
+            return Ok(());
+        }
+        ensure!(began.elapsed() < TIMEOUT, "`{}` has not restarted; see `meshctl compose ps`", before.job_id);
+        std::thread::sleep(4 * POLL_INTERVAL);
+    }
+}
+
+fn await_ready(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) -> Result<()> {
+    let progress = wait(deployed, name, job, ended)?;
+    println!("{name}: {}", if progress == Progress::Completed { "completed" } else { "ready" });
+    Ok(())
+}
+
+fn wait(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) -> Result<Progress> {
+    let began = Instant::now();
+    loop {
+        let mut seen = Observation { deployment: None, health: deployed.health(job)?, allocs: deployed.allocs(job)? };
+        seen.allocs.retain(|alloc| !ended.contains(&alloc.id));
+        match seen.progress(seen.health.version, false) {
+            progress @ (Progress::Ready | Progress::Completed) => return Ok(progress),
+            progress if progress == Progress::Failed || began.elapsed() > TIMEOUT => {
+                health::print(&health::sections(&deployed.endpoint, &seen.health.causes, 0, &[]));
+                bail!("`{name}` is not ready; see `meshctl compose logs {name}`");
+            }
+            _ => std::thread::sleep(4 * POLL_INTERVAL),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Keeps a project's `networks` apart, and other jobs out of them, by intentions.
+//!
+//! Each network is a service of the catalog that all its members register, which gives them its identity. So a name needs
+//! one intention for each network of its service, however many services there are.
+
+use super::Settings;
+use super::draft::{Draft, dns_label};
+use super::hcl::{Block, quote};
+use super::keys::Findings;
+use crate::node::Node;
+use crate::plan::Intention;
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Audience {
+    OwnNetworks,
+    /// It is published.
+    Everybody,
+}
+
+impl Draft<'_> {
+    pub fn join_networks(&mut self) {
+        let identities: BTreeSet<String> = joined(self.service).into_iter().map(identity_of).collect();
+        for identity in identities {
+            let mut block = Block::new("service");
+            self.group.add(block.text("name", &identity).map("meta", &[("meshctl_short_names", quote("true"))]));
+        }
+    }
+
+    /// Records who may connect to this service of the catalog. Returns the entry of its meta that enforces that.
+    pub fn admit(&mut self, destination: &str, audience: Audience) -> Option<(&'static str, String)> {
+        let networks = joined(self.service);
+        // The members of an external network are those of other projects, too.
+        let is_external = |name: &&str| self.project.root["networks"][*name]["external"].flag(false) != Ok(false);
+        let is_open = audience == Audience::Everybody || networks.iter().any(is_external);
+        for network in networks.into_iter().filter(|_| !is_open) {
+            self.intentions.push(Intention {
+                source: Some(identity_of(network)),
+                destination: destination.to_owned(),
+                allows: true,
+            });
+        }
+        self.intentions.push(Intention { source: None, destination: destination.to_owned(), allows: is_open });
+        self.settings.separates_networks.then(|| ("mesh.intentions", quote("enforce")))
+    }
+}
+
+pub(super) fn check(root: &Node, settings: &Settings, findings: &mut Findings) {
+    let mut identities = BTreeSet::new();
+    for (name, network) in root["networks"].entries() {
+        if network["internal"].flag(false) != Ok(false) {
+            findings
+                .warn(network, format!("network `{name}` is not internal here: its services can reach the outside"));
+        }
+        if network["driver"].as_text().is_some_and(|driver| !["bridge", "overlay"].contains(&driver)) {
+            findings.errors.insert(network["driver"].invalid("bridge or overlay"));
+        }
+        if !identities.insert(identity_of(name)) {
+            findings.errors.insert(network.problem("its DNS name is also that of another network; rename one of them"));
+        }
+    }
+
+    let mut earlier: Vec<(&String, BTreeSet<&str>)> = Vec::new();
+    let mut apart = None;
+    for (name, service) in root["services"].entries().iter().filter(|(_, service)| !service["network_mode"].is_set()) {
+        let joined = joined(service);
+        for unknown in
+            joined.iter().filter(|name| **name != "default" && !root["networks"].entries().contains_key(**name))
+        {
+            findings.errors.insert(service["networks"].problem(format!("network `{unknown}` is not in `networks`")));
+        }
+        apart = apart.or(earlier.iter().find(|(_, other)| other.is_disjoint(&joined)).map(|(other, _)| (*other, name)));
+        earlier.push((name, joined));
+    }
+    if let Some((first, second)) = apart.filter(|_| !settings.separates_networks) {
+        findings.warn(&root["networks"], format!("the networks do not stay separate: `{first}` can reach `{second}`"));
+    }
+}
+
+fn joined(service: &Node) -> BTreeSet<&str> {
+    let named: BTreeSet<&str> = service["networks"].entries().keys().map(String::as_str).collect();
+    if named.is_empty() { ["default"].into() } else { named }
+}
+
+fn identity_of(network: &str) -> String {
+    format!("compose-network-{}", dns_label(network))
+}
