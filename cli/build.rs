@@ -16,6 +16,10 @@ fn main() {
     let suffix = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     println!("cargo::rustc-env=MESHCTL_VERSION_SUFFIX={suffix}");
 
+    if env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system != "linux") {
+        return;
+    }
+
     // `cargo install --git` ignores `.cargo/config.toml`, which asks for the static C runtime.
     if env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|features| features.split(',').any(|name| name == "crt-static")) {
         println!("cargo::rustc-link-arg-bins=-static");

@@ -25,6 +25,14 @@ pub fn meshctl() -> Result<PathBuf> {
     Ok(binary(Arch::HOST, "debug"))
 }
 
+/// Builds the client commands alone. The other packages are named only so that libraries get the features that they have
+/// in the whole binary, and are not compiled again.
+pub fn client() -> Result<()> {
+    let packages = ["meshctl", "features", "cli-daemon", "cli-consul"].map(|name| ["--package", name]);
+    let features = ["--no-default-features", "--features", "meshctl/client"];
+    run(cargo().args(["build", "--locked", "--bin", "meshctl-client"]).args(features).args(packages.concat()))
+}
+
 /// Builds the programs that tests start, with the same features of libraries as the tests have: the application of
 /// `netns::alb`, and the CSI plugin.
 pub fn lab_programs() -> Result<()> {

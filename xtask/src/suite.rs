@@ -78,7 +78,11 @@ pub fn run(selection: &Selection, speed: Speed) -> Result<()> {
             (skips, installed_after)
         });
 
-        let binaries = if needs_binaries { build::meshctl().and_then(|_| build::lab_programs()) } else { Ok(()) };
+        let binaries = if needs_binaries {
+            build::meshctl().and_then(|_| build::client()).and_then(|()| build::lab_programs())
+        } else {
+            Ok(())
+        };
         phases.push(("building the binaries", began.elapsed()));
         // A send fails only if the dispatcher has panicked, which joining it reports.
         let built = binaries

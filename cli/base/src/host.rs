@@ -4,9 +4,8 @@ use anyhow::{Context, Result};
 use std::io::{self, Read};
 
 pub fn hostname() -> Result<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .context("name: failed to read the host name; set -name")?;
-    Ok(name.trim().to_owned())
+    let name = nix::unistd::gethostname().context("name: failed to read the host name; set -name")?;
+    Ok(name.to_string_lossy().into_owned())
 }
 
 /// The async runtime. Its tasks are many, small, and mostly wait: one thread per core, at most four.

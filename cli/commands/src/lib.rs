@@ -7,14 +7,17 @@
 //!                          +-> cli-consul -> cli-services, cli-access --------+
 //! ```
 //!
-//! The client commands depend on neither the server nor the agent, so they compile beside them.
+//! The client commands depend on neither the server nor the agent, so they compile beside them. Without the feature
+//! `daemons`, they are all there is.
 
 // Replaces `println!` and `eprintln!` by versions that escape control characters.
 #[macro_use]
 extern crate cli_base;
 
 mod args;
+#[cfg(feature = "daemons")]
 mod compat;
+#[cfg(feature = "daemons")]
 mod consul;
 #[cfg(test)]
 mod docs_tests;
@@ -24,7 +27,6 @@ mod tree;
 mod unsupported;
 
 use clap::Parser;
-use cli_base::program::Program;
 use std::process::ExitCode;
 use std::sync::OnceLock;
 use tree::Cli;
@@ -36,22 +38,18 @@ static VERSION_SUFFIX: OnceLock<&str> = OnceLock::new();
 pub fn main(version_suffix: &'static str) -> ExitCode {
     VERSION_SUFFIX.get_or_init(|| version_suffix);
 
-    // Supervisors, task inits, a node's DNS server and its ingress run this same binary. They come first, because some
-    // enter namespaces, which must happen before any thread exists.
-    let hidden = drivers::hidden_main(std::env::args_os())
-        .or_else(|| agent::hidden_main(std::env::args_os().collect::<Vec<_>>()))
-        .or_else(help::completion::complete_if_requested);
-    if let Some(code) = hidden {
+    #[cfg(feature = "daemons")]
+    if let Some(code) = run_daemon() {
         return code;
     }
-    let program = Program::current();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if let Some(code) = cli_daemon::drop_in::run(program, &words) {
+    #[cfg(not(feature = "daemons"))]
+    if let Some(code) = help::completion::complete_if_requested() {
         return code;
     }
     exit_quietly_on_broken_pipe();
-    if program == Program::Consul {
-        return consul::run(&words);
+    #[cfg(feature = "daemons")]
+    if cli_base::program::Program::current() == cli_base::program::Program::Consul {
+        return consul::run(&std::env::args().skip(1).collect::<Vec<_>>());
     }
     let arguments = args::normalize(std::env::args());
     if let Some(message) = unsupported::command_error(&arguments) {
@@ -65,6 +63,19 @@ pub fn main(version_suffix: &'static str) -> ExitCode {
         }),
         Err(error) => print_usage(error, &arguments),
     }
+}
+
+/// Supervisors, task inits, a node's DNS server and its ingress run this same binary. They come first, because some enter
+/// namespaces, which must happen before any thread exists.
+#[cfg(feature = "daemons")]
+fn run_daemon() -> Option<ExitCode> {
+    drivers::hidden_main(std::env::args_os())
+        .or_else(|| agent::hidden_main(std::env::args_os().collect::<Vec<_>>()))
+        .or_else(help::completion::complete_if_requested)
+        .or_else(|| {
+            let words: Vec<String> = std::env::args().skip(1).collect();
+            cli_daemon::drop_in::run(cli_base::program::Program::current(), &words)
+        })
 }
 
 /// The version, followed by the commit if the build knew it.

@@ -1,5 +1,6 @@
 //! The command tree under the names `meshctl` and `nomad`, and its dispatch.
 
+#[cfg(feature = "daemons")]
 use crate::compat;
 use crate::groups::{config, migrate, operator, server};
 use crate::{help, version};
@@ -9,7 +10,9 @@ use cli_access::{acl, audit_log, namespace, quota, sso};
 use cli_base::client::Endpoint;
 use cli_base::{output, prompt, success};
 use cli_cluster::{agent_info, image, monitor, node, status, system, token, top, ui};
+#[cfg(feature = "daemons")]
 use cli_daemon::dev;
+#[cfg(feature = "daemons")]
 use cli_daemon::tools::doctor;
 use cli_services::store::{event, kv, lock, var, watch};
 use cli_services::{address, catalog, dns, intention, maint, mesh, region, route, service};
@@ -145,6 +148,7 @@ pub enum Command {
     #[command(subcommand)]
     Server(server::Command),
     /// Run a node's agent, or clean up after one
+    #[cfg(feature = "daemons")]
     #[command(subcommand)]
     Agent(cli_daemon::AgentCommand),
     /// Show the statistics of a server or agent
@@ -172,10 +176,13 @@ pub enum Command {
     /// Format job files and configuration files
     Fmt(fmt::Options),
     /// Show which Nomad, Consul and fabio features are supported, or check files
+    #[cfg(feature = "daemons")]
     Compat(compat::Options),
     /// Check whether this machine can be a node, and recommend fixes
+    #[cfg(feature = "daemons")]
     Doctor(doctor::Options),
     /// Run a single-machine development cluster
+    #[cfg(feature = "daemons")]
     Dev(dev::Options),
     /// Print a shell completion script
     #[command(after_help = "To use it in the current shell:\n  \
@@ -194,6 +201,7 @@ pub enum Command {
         directory: PathBuf,
     },
     /// Run the web server of the example jobs
+    #[cfg(feature = "daemons")]
     #[command(hide = true)]
     ExampleServer(dev::example_server::Options),
 }
@@ -207,6 +215,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         prompt::assume_yes();
     }
     cli.template.as_deref().map_or(Ok(()), output::go_template::set_template)?;
+    #[cfg(feature = "daemons")]
     if matches!(cli.command, Command::Agent(_) | Command::Dev(_)) {
         cli_daemon::umask::reset();
     }
@@ -248,6 +257,7 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Image(command) => success(image::run(&endpoint, &command)),
         Command::System(command) => success(system::run(&endpoint, &command)),
         Command::Server(command) => success(server::run(&endpoint, command)),
+        #[cfg(feature = "daemons")]
         Command::Agent(command) => success(cli_daemon::agent(command)),
         Command::AgentInfo { json } => success(agent_info::run(&endpoint, json)),
         Command::Status { json, id } => success(status::run(&endpoint, id, json)),
@@ -255,9 +265,13 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Config(command) => success(config::run(&endpoint, command)),
         Command::Migrate(command) => migrate::run(&endpoint, &command),
         Command::Fmt(options) => fmt::run(&options),
+        #[cfg(feature = "daemons")]
         Command::Compat(options) => compat::run(&options),
+        #[cfg(feature = "daemons")]
         Command::Doctor(options) => doctor::run(&options),
+        #[cfg(feature = "daemons")]
         Command::Dev(options) => success(dev::run(&options)),
+        #[cfg(feature = "daemons")]
         Command::ExampleServer(options) => success(dev::example_server::run(options)),
         Command::Completion { shell } => success(help::completion::print_script(shell)),
         Command::Man { directory } => success(help::man::run(&directory)),

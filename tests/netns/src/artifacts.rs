@@ -31,6 +31,11 @@ pub fn binary() -> String {
     built(&format!("{}/{profile}/meshctl", platform()))
 }
 
+/// The build with the client commands alone.
+pub fn client_binary() -> String {
+    built(&format!("{}/debug/meshctl-client", platform()))
+}
+
 /// Makes [`binary`] return the optimised build of `cargo xtask bench` from now on.
 pub fn measure_optimised() {
     OPTIMISED.get_or_init(|| ());

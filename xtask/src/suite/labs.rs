@@ -20,7 +20,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("causes", "job-health traffic agent-traffic agent-net cli-services cli-workloads"),
     ("changes", "scheduler agent-allocs agent-net api-mesh cli-workloads cli-cluster liveness"),
     ("chaos", "consensus scheduler broker liveness agent-allocs drivers template cron-schedule pki agent-volumes"),
-    ("compose", "compose jobspec images drivers dns resolver cli-workloads api-mesh"),
+    ("compose", "compose jobspec images drivers dns resolver cli-workloads api-mesh agent-http bpf-loader"),
     ("connect", "connect mesh-config agent-daemons api-consul cli-consul"),
     ("connected_udp", "agent-net dataplane bpf-loader"),
     ("containers", "images drivers cgroups agent-allocs http-client"),

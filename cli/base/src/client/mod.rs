@@ -209,7 +209,7 @@ impl Endpoint {
     pub fn token(&self) -> Option<String> {
         let from_environment = TOKEN_ENV_VARS.into_iter().filter_map(env_var);
         let explicit = self.token.clone().into_iter().chain(from_environment).find(|token| !token.is_empty());
-        let root_key = || http_util::root_key(loopback_address(&self.url())?);
+        let root_key = || root_key(loopback_address(&self.url())?);
         // An expired login is sent as the last resort, so that the error says what has happened.
         explicit.or_else(|| match SavedLogin::load(&self.url()) {
             Some(login) if login.has_expired() => root_key().or(Some(login.secret)),
@@ -493,6 +493,15 @@ pub fn is_transient(error: &anyhow::Error) -> bool {
 /// The status of an error response.
 pub fn status_of(error: &anyhow::Error) -> Option<u16> {
     error.downcast_ref::<ApiError>().map(|api_error| api_error.status)
+}
+
+#[cfg(target_os = "linux")]
+use http_util::root_key;
+
+/// Servers and agents run only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn root_key(_: SocketAddr) -> Option<String> {
+    None
 }
 
 /// The address, if the URL points to this machine.

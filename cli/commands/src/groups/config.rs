@@ -1,15 +1,18 @@
 //! `meshctl config`: validates configuration files, and manages the config entries of the service mesh.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Subcommand;
 use cli_base::client::Endpoint;
+#[cfg(feature = "daemons")]
 use cli_daemon::config_files::{read, validate};
 use cli_services::config_entry;
+#[cfg(feature = "daemons")]
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Command {
     /// Validate configuration files, also Nomad's, Consul's and fabio's, without starting anything
+    #[cfg(feature = "daemons")]
     Validate {
         /// Files, or directories whose .hcl and .json files are read in the order of their names
         #[arg(required = true)]
@@ -21,11 +24,13 @@ pub enum Command {
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
+        #[cfg(feature = "daemons")]
         Command::Validate { paths } => validate_files(&paths),
         Command::Entry(command) => config_entry::run(endpoint, command),
     }
 }
 
+#[cfg(feature = "daemons")]
 fn validate_files(paths: &[PathBuf]) -> Result<()> {
     let settings = read(paths)?;
     validate(&settings)?;
@@ -37,7 +42,7 @@ fn validate_files(paths: &[PathBuf]) -> Result<()> {
         ("ingress", settings.ingress.enabled == Some(true) && settings.client.is_none()),
     ];
     let roles: Vec<&str> = roles.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect();
-    ensure!(!roles.is_empty(), "the configuration has neither a `client` nor a `server` block");
+    anyhow::ensure!(!roles.is_empty(), "the configuration has neither a `client` nor a `server` block");
     println!("Configuration is valid! It has settings for: {}", roles.join(", "));
     Ok(())
 }

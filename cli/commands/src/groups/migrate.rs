@@ -4,12 +4,14 @@ use anyhow::Result;
 use clap::Subcommand;
 use cli_base::client::Endpoint;
 use cli_cluster::import;
+#[cfg(feature = "daemons")]
 use cli_daemon::tools::migrate_config;
 use std::process::ExitCode;
 
 #[derive(Subcommand)]
 pub enum Command {
     /// Print one configuration file made from this machine's files of Nomad, Consul and fabio
+    #[cfg(feature = "daemons")]
     Config(migrate_config::Options),
     /// Copy jobs, variables, keys, policies, tokens and more from a running Nomad and Consul
     Import(Box<import::Options>),
@@ -17,6 +19,7 @@ pub enum Command {
 
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<ExitCode> {
     match command {
+        #[cfg(feature = "daemons")]
         Command::Config(options) => migrate_config::run(options).map(|()| ExitCode::SUCCESS),
         Command::Import(options) => import::run(endpoint, options),
     }

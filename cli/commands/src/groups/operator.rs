@@ -4,6 +4,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use cli_base::client::Endpoint;
 use cli_cluster::operator::{self, MetricsFormat, api, autopilot, ca, debug, keyring, raft, scheduler};
+#[cfg(feature = "daemons")]
 use cli_daemon::tools::snapshot;
 
 #[derive(Subcommand)]
@@ -28,6 +29,7 @@ pub enum Command {
         pretty: bool,
     },
     /// Save, inspect and restore snapshots of the servers' state
+    #[cfg(feature = "daemons")]
     #[command(subcommand)]
     Snapshot(snapshot::Command),
     /// List and remove Raft peers, and transfer leadership
@@ -71,6 +73,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Metrics { format, .. } => operator::print_metrics(endpoint, format),
         Command::Debug(options) => debug::run(endpoint, &options),
         Command::Gossip(_) => keyring::generate(),
+        #[cfg(feature = "daemons")]
         Command::Snapshot(command) => snapshot::run(endpoint, command),
         Command::Raft(command) => raft::run(endpoint, &command),
         Command::Ca(command) => ca::run(endpoint, &command),

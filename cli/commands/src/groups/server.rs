@@ -6,6 +6,7 @@ use cli_base::client::Endpoint;
 
 #[derive(Subcommand)]
 pub enum Command {
+    #[cfg(feature = "daemons")]
     #[command(flatten)]
     Daemon(Box<cli_daemon::ServerCommand>),
     #[command(flatten)]
@@ -14,6 +15,7 @@ pub enum Command {
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
+        #[cfg(feature = "daemons")]
         Command::Daemon(command) => cli_daemon::server(*command),
         Command::Client(command) => cli_cluster::server::run(endpoint, command),
     }
