@@ -18,8 +18,10 @@ pub const IMAGE: &str = "localhost/lab:1";
 const APPLETS: [&str; 6] = ["sh", "httpd", "sleep", "cat", "echo", "mkdir"];
 
 /// A shell that supervises the engine. The kernel signals it when this process ends; it then stops the engine
-/// and cleans up.
-const WATCHDOG: &str = "dir=$1; shift; trap : TERM; \"$@\" >$dir/log 2>&1 & pid=$!; wait $pid; kill $pid; wait $pid; \
+/// and cleans up. If the file `again` exists when the engine ends, it starts another.
+const WATCHDOG: &str = "dir=$1; shift; trap : TERM; \
+                      while :; do \"$@\" >>$dir/log 2>&1 & pid=$!; wait $pid; rm $dir/again || break; done; \
+                      kill $pid; wait $pid; \
                       for m in $(grep -o \"$dir[^ ]*\" /proc/self/mounts | sort -r); do umount -l $m; done; rm -rf \"$dir\"";
 
 pub struct Engine {
@@ -72,6 +74,15 @@ impl Engine {
         let archive = self.dir.join("image.tar");
         run(Command::new("tar").arg("-C").arg(&root).arg("-cf").arg(&archive).arg("."))?;
         self.docker(&["import", &archive.to_string_lossy(), IMAGE]).map(drop)
+    }
+
+    /// The engine stops its containers, and then starts those whose restart policy asks for it.
+    pub fn restart(&self) -> Result<()> {
+        let again = self.dir.join("again");
+        fs::write(&again, "")?;
+        kill(Pid::from_raw(fs::read_to_string(self.dir.join("pid"))?.trim().parse()?), Signal::SIGTERM)?;
+        wait_for("dockerd to end", START_TIMEOUT, || Ok((!again.exists()).then_some(())))?;
+        wait_for("the new dockerd", START_TIMEOUT, || self.docker(&["ps"]).map(|_| Some(())))
     }
 
     /// Number of containers on a node, running or not.

@@ -1,5 +1,9 @@
 //! A Compose project through its life on three nodes with a strict mesh, with images that no registry has.
 
+mod daily;
+mod docker;
+mod project;
+
 use anyhow::{Context, Result, ensure};
 use netns::cluster::START_TIMEOUT;
 use netns::compose::{PASSWORD, Shop};
@@ -145,7 +149,10 @@ fn files_and_directories_replace_each_other(cluster: &Cluster, shop: &Shop) -> R
     shop.run(cluster, &format!("{exec} cp /files/c/old /files/c/own"))?;
 
     replace_files(shop, &["a", "b/new", "c"])?;
-    let output = shop.run(cluster, UP)?;
+    let refusal = shop.run(cluster, UP).err().context("files were deleted without an answer")?.to_string();
+    ensure!(refusal.contains("\n  a/old\n  b\n  c/old\n"), "{refusal}");
+    shop.run(cluster, &format!("{exec} test -e /files/a/old"))?;
+    let output = shop.run(cluster, &format!("{UP} -yes"))?;
     ensure!(output.contains("warning: Not updated in the volume: `c`, where"), "{output}");
     let contents = shop.run(cluster, &format!("{exec} cat /files/a /files/b/new /files/c/own"))?;
     ensure!(contents.trim() == "a;b/new;c/old;", "{contents}");

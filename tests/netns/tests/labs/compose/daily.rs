@@ -1,0 +1,129 @@
+//! What people do with a project that runs: its commands, its networks and names, and its images.
+
+use super::project::{Project, REGISTRY, get};
+use anyhow::{Context, Result, ensure};
+use netns::cluster::START_TIMEOUT;
+use netns::mesh::{api, set_mode};
+use netns::{artifacts, wait_for};
+use std::fs;
+
+const FILE: &str = "
+x-app: &app { image: 'REGISTRY/app:latest', init: true, restart: always, command: httpd -f -h /www }
+services:
+  proxy: { <<: *app, ports: ['8080:80'], networks: [front] }
+  api: { <<: *app, ports: ['80'], networks: [front, back], depends_on: [db], environment: [OWN=1] }
+  db: { <<: *app, expose: [80], networks: [back], volumes: ['data:/www/data'], stop_grace_period: 2m }
+networks: { front: {}, back: {} }
+volumes: { data: {} }
+";
+const STRANGER: &str = "services: { tool: { image: 'REGISTRY/app:latest', init: true, command: httpd -f } }";
+const UP: &str = "meshctl compose up --wait-timeout 120";
+
+#[test]
+#[ignore = "needs lab, registry"]
+fn a_running_project_takes_dockers_commands_and_keeps_its_networks_apart() -> Result<()> {
+    let mut project = Project::start("daily", 2)?;
+    project.push("latest", "one");
+    fs::write(project.directory.join("other.yaml"), STRANGER.replace("REGISTRY", REGISTRY))?;
+    project.write(FILE)?;
+    start_as_release_0_4(&project)?;
+
+    // The first `up` leaves the images and the networks as they are.
+    project.push("latest", "two");
+    let output = project.expect(0, UP)?;
+    ensure!(output.contains("--separate-networks") && output.contains("30s to stop instead of 120s"), "{output}");
+    project.expect(0, "meshctl compose -p other -f other.yaml up")?;
+    project.check("meshctl compose -p other exec tool timeout 3 wget -qO- db.shop.ns.cluster/image", "one")?;
+
+    project.expect(0, &format!("{UP} --separate-networks"))?;
+    networks_are_separate(&project)?;
+    set_mode(&project.cluster, None, "strict")?;
+    networks_are_separate(&project)?;
+    names_need_no_search_list(&project)?;
+    commands_run_as_under_docker(&project)?;
+    a_port_is_forwarded(&project)?;
+
+    // A version that listens for a moment is no success.
+    project.write(&FILE.replace(
+        "networks: [front] }",
+        "networks: [front], command: sh -c 'httpd; sleep 2; exit 3', restart: 'no' }",
+    ))?;
+    project.expect(1, UP)?;
+    let url = format!("{}:8080/image", project.cluster.nodes[0].address);
+    wait_for("the old version", START_TIMEOUT, || Ok((get(&project.cluster.client, &url)? == "one").then_some(())))?;
+
+    project.expect(0, "meshctl compose run -d --no-deps api sleep 300; meshctl compose down -v -yes")?;
+    let intentions = api(&project.cluster, "/v1/connect/intentions")?.to_string();
+    ensure!(!intentions.contains("shop"), "{intentions}");
+    for path in ["/v1/jobs?namespace=shop", "/v1/vars?namespace=shop"] {
+        ensure!(api(&project.cluster, path)? == serde_json::json!([]), "{path} is not empty");
+    }
+    project.cluster.lab.passed();
+    Ok(())
+}
+
+/// Converted jobs name only tags, and have no record.
+fn start_as_release_0_4(project: &Project) -> Result<()> {
+    project.expect(0, "meshctl compose convert -o jobs > submit.sh && . ./submit.sh").map(drop)
+}
+
+fn networks_are_separate(project: &Project) -> Result<()> {
+    for (caller, url, is_allowed) in [
+        ("exec proxy", "api", true),
+        ("exec api", "db", true),
+        ("run --no-deps api", "db", true),
+        ("exec proxy", "db", false),
+        ("-p other exec tool", "db.shop.ns.cluster", false),
+        ("-p other exec tool", "db.service.shop.ns.consul", false),
+        ("-p other exec tool", "proxy-8080.shop.ns.cluster", true),
+    ] {
+        let line = format!("meshctl compose {caller} timeout 3 wget -qO- {url}/image");
+        wait_for(&line, START_TIMEOUT, || project.expect(if is_allowed { 0 } else { 1 }, &line).map(Some))?;
+    }
+    let listed: serde_json::Value = serde_json::from_str(&project.expect(0, "meshctl compose ps --json")?)?;
+    let dynamic =
+        listed[0]["Ports"][0].as_str().and_then(|port| port.strip_suffix("->80")).context("no dynamic port")?;
+    for address in [dynamic, &format!("{}:8080", project.cluster.nodes[1].address)] {
+        ensure!(get(&project.cluster.client, &format!("{address}/image"))? == "one");
+    }
+    Ok(())
+}
+
+fn names_need_no_search_list(project: &Project) -> Result<()> {
+    for name in ["api.", "shop-api-1."] {
+        let answer = project.expect(0, &format!("meshctl compose exec proxy nslookup -type=a {name} 127.0.0.11"))?;
+        ensure!(answer.contains("Address: 10."), "{answer}");
+    }
+    Ok(())
+}
+
+fn commands_run_as_under_docker(project: &Project) -> Result<()> {
+    let show = "sh -c 'echo $(id -u) $PWD $OWN $A; cat'";
+    for verb in ["exec", "run --rm"] {
+        project.check(&format!("echo in | meshctl compose {verb} -u 7 -w /tmp -e A=2 api {show}"), "7 /tmp 1 2\nin")?;
+        project.expect(7, &format!("meshctl compose {verb} api sh -c 'exit 7'"))?;
+    }
+    project.expect(0, "meshctl compose run db sh -c 'echo row > /www/data/row'")?;
+    project.check("meshctl compose run db timeout 3 wget -qO- db/data/row", "row")?;
+    project.check("meshctl compose run --entrypoint 'echo a' db b", "a b")?;
+    ensure!(project.expect(1, "meshctl compose run db nonsense")?.contains("`nonsense` not found"));
+    ensure!(!project.expect(0, "meshctl job status -namespace shop")?.contains("-run-"));
+    Ok(())
+}
+
+fn a_port_is_forwarded(project: &Project) -> Result<()> {
+    let machine = &project.cluster.servers[0].machine;
+    let line = format!("cd {:?} && exec {:?} port-forward db 18080:80", project.directory, artifacts::client_binary());
+    let _forwarder = project.cluster.lab.spawn(machine, "port-forward", &["sh", "-c", &line])?;
+    wait_for("the forwarded port", START_TIMEOUT, || get(machine, "127.0.0.1:18080/image").map(Some))?;
+    ensure!(machine.sh("ss -Hltn sport = :18080")?.contains("127.0.0.1:18080"));
+    let written = project
+        .expect(0, "meshctl compose exec db sh -c 'head -c 9000000 /dev/urandom | tee /www/data/large | md5sum'")?;
+    project.check("curl -s --noproxy '*' 127.0.0.1:18080/data/large | md5sum", written.trim())?;
+
+    // It follows the service, and reaches nothing that only the node has.
+    project.expect(0, &format!("{UP} --no-deps --force-recreate db"))?;
+    ensure!(get(machine, "127.0.0.1:18080/data/row")? == "row");
+    ensure!(project.expect(1, "meshctl port-forward db 0:5000")?.contains("refused"));
+    Ok(())
+}
