@@ -61,7 +61,8 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
     for job in deployed.jobs_with_variables()? {
         deployed.prune_variables(&job)?;
     }
-    if record.networks.is_some() {
+    // A first `up` that has failed leaves intentions, but no record.
+    if record.networks.is_some() || record.ranks.is_empty() {
         networks::prune(&deployed, None, |name| !kept.iter().any(|(other, _)| *other == name))?;
     }
 

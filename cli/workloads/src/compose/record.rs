@@ -2,7 +2,7 @@
 
 use super::networks::Networks;
 use anyhow::{Context, Result, ensure};
-use cli_base::client::{Endpoint, encode, encode_path};
+use cli_base::client::{Endpoint, encode, encode_path, is_forbidden};
 use cli_base::host::random_bytes;
 use compose::{
     ChosenImages, CreatedVolumes, ONE_OFF_META, SERVICE_META, Service, Settings, dns_label, variable_prefix,
@@ -97,7 +97,11 @@ impl Deployed {
             self.services().filter(|(name, _)| named.is_empty() || named.contains(name)).collect();
         ensure!(!selected.is_empty(), "project `{}` has no services in the cluster", self.name);
         if selected.len() > 1 {
-            let ranks = self.record()?.ranks;
+            // A token that only reads logs needs no order.
+            let ranks = match self.record() {
+                Err(error) if is_forbidden(&error) => BTreeMap::new(),
+                record => record?.ranks,
+            };
             selected.sort_by_key(|(_, job)| ranks.get(&job.id));
         }
         Ok(selected)

@@ -208,6 +208,7 @@ fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
     cluster.servers[0].process.take().context("no server")?.stop()?;
     cluster.client.sh(&format!("cp -a {directory} {directory}.old"))?;
     cluster.resume_server(0)?;
+    wait_for_status(&cluster, "shop", "running")?;
     ensure_unharmed(&cluster, "newer")?;
     let newer = app::instance(&cluster, "newer")?.alloc_id;
     cluster.nodes[0].agent.take().context("no agent")?.stop()?;

@@ -148,3 +148,30 @@ fn a_service_starts_when_its_dependency_allows_it() {
         assert_eq!(["db", "web"].map(|name| plan.with_dependencies(&[name.to_owned()]).len()), [1, 2]);
     }
 }
+
+#[test]
+fn a_name_admits_its_own_networks_and_a_published_port_everybody() {
+    let text = "networks: {back: {}, shared: {external: true}}\nservices:
+          a: {image: a, networks: [back, default], ports: ['1:2', '127.0.0.1:3:4']}
+          b: {image: a, networks: [shared]}
+          c: {image: a, network_mode: host}";
+    let plan = plan(text).unwrap();
+    let intentions = plan.services.iter().flat_map(|service| &service.intentions);
+    let shown = intentions.map(|one| {
+        let source = one.source.as_deref().unwrap_or("*").trim_start_matches("compose-network-");
+        format!("{source}{}{}", if one.allows { ">" } else { "|" }, one.destination)
+    });
+    assert_eq!(shown.collect::<Vec<_>>().join(" "), "*>a-1 back>a-3 default>a-3 *|a-3 back>a default>a *|a *>b");
+}
+
+#[test]
+fn services_keep_the_images_that_they_run_until_their_tag_is_pulled() {
+    let Plan { services, .. } = plan("services: {a: {image: x}, b: {image: x}}").unwrap();
+    let mut images = compose::ChosenImages::default();
+    images.adopt(&services[0], "old".to_owned());
+    images.adopt(&services[1], "newer".to_owned());
+    assert_eq!(["a", "b", "c"].map(|name| images.of(name, "x").unwrap().clone()), ["old", "newer", "old"]);
+    assert_eq!(images.of("b", "y"), None);
+    images.set("x", "pulled".to_owned());
+    assert_eq!(["a", "b"].map(|name| images.of(name, "x").unwrap().clone()), ["pulled", "pulled"]);
+}

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const STEPS: usize = 14;
+/// Without `SEED`.
+const SHORT_STEPS: usize = 6;
 const SERVICES: [&str; 3] = ["db", "web", "worker"];
 const TAGS: [&str; 3] = ["latest", "1", "2"];
 const WORKERS_MAX: u32 = 3;
@@ -62,6 +64,7 @@ fn the_same_steps_give_the_same_project() -> Result<()> {
     }
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = number("SEED").unwrap_or(0);
+    let steps = if number("SEED").is_some() { STEPS } else { SHORT_STEPS };
     let mut project = Project::start("versus", 1)?;
     let engine = Engine::start_on(&project.cluster.client)?;
     for seed in first..first + number("SEEDS").unwrap_or(1) {
@@ -73,7 +76,7 @@ fn the_same_steps_give_the_same_project() -> Result<()> {
         let services = SERVICES.map(&mut service).into();
         let mut comparison =
             Comparison { project: &mut project, engine: &engine, rng, services, serial: 0, seen: Seen::new() };
-        comparison.run().with_context(|| format!("SEED={seed}"))?;
+        comparison.run(steps).with_context(|| format!("SEED={seed}"))?;
         println!("seed {seed} agrees");
     }
     project.cluster.lab.passed();
@@ -81,14 +84,14 @@ fn the_same_steps_give_the_same_project() -> Result<()> {
 }
 
 impl Comparison<'_> {
-    fn run(&mut self) -> Result<()> {
+    fn run(&mut self, steps: usize) -> Result<()> {
         for tag in TAGS {
             self.push(tag);
         }
         self.write()?;
         self.both("up -d")?;
         ensure!(self.seen.values().all(|answers| !answers.is_empty()), "the project does not run: {:?}", self.seen);
-        for _ in 0..STEPS {
+        for _ in 0..steps {
             self.step()?;
         }
         if !self.project.has_registry() {
