@@ -243,8 +243,10 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     fn stop_removed_groups(&mut self, running: &[&Allocation]) {
-        for alloc in running {
-            if self.job.group(&alloc.group).is_none()
+        let removed: Vec<_> = running.iter().copied().filter(|alloc| self.job.group(&alloc.group).is_none()).collect();
+        let kept = self.without_room_for_heirs(&removed, running);
+        for alloc in removed {
+            if !kept.contains(&alloc.id)
                 && let Some(permit) = self.ask_gate(alloc, Disruption::Update)
                 && self.is_heir_prepared(alloc)
             {

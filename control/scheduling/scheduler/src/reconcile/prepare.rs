@@ -11,8 +11,8 @@ use crate::gate::{Availability, heir_of};
 use crate::placement::PlacementRequest;
 use cluster_state::{PlacementFailure, PlannedPreparation};
 use model::alloc::preparation::{Preparation, PreparationState, Replacement};
-use model::{Allocation, Job, NodeId, TaskGroup};
-use std::collections::BTreeMap;
+use model::{AllocId, Allocation, Job, NodeId, TaskGroup};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The plan as it was before a replacement was placed.
 #[must_use]
@@ -60,6 +60,49 @@ impl<'a> Reconciler<'_, 'a> {
             Some(_) => {}
         }
         state == PreparationState::Pending
+    }
+
+    /// The healthy allocations of `removed` groups whose heirs would find no node even after all of those have ended.
+    pub(super) fn without_room_for_heirs(
+        &mut self,
+        removed: &[&Allocation],
+        running: &[&Allocation],
+    ) -> BTreeSet<AllocId> {
+        let mut kept = BTreeSet::new();
+        let job = self.spec;
+        if removed.is_empty() || job.kind.is_batch() {
+            return kept;
+        }
+        for old in removed {
+            self.proposed.release_slot(old);
+            self.proposed.free_resources(old);
+        }
+
+        let filled: BTreeSet<_> = running.iter().map(|alloc| (alloc.group.as_str(), alloc.slot)).collect();
+        let mut requests = BTreeMap::new();
+        for old in removed.iter().filter(|old| old.is_healthy()) {
+            let Some((heir, slot)) = heir_of(job, old, &|group| self.regional.slots(group)) else { continue };
+            let request = requests.entry(&heir.name).or_insert_with(|| self.request(job, heir));
+            let has_room = if job.kind.is_system() {
+                let is_wanted = self.proposed.node(old.node_id).is_some_and(|node| may_run(job, heir, node));
+                let is_there = |other: &&Allocation| other.node_id == old.node_id && other.group == heir.name;
+                !is_wanted || running.iter().any(is_there) || request.accepts(&self.proposed, old.node_id)
+            } else {
+                let empty = EmptySlot { slot, last: None, reschedules: 0, avoid: None, pinned_node: None };
+                slot >= self.regional.slots(heir)
+                    || filled.contains(&(heir.name.as_str(), slot))
+                    || request.find(&self.proposed, &empty, &mut self.random(heir, slot.into())).is_ok()
+            };
+            if !has_room && !self.is_past_drain_deadline(old) {
+                kept.insert(old.id);
+            }
+        }
+
+        for old in removed {
+            self.proposed.reclaim_resources(old);
+            self.proposed.hold_slot(old);
+        }
+        kept
     }
 
     /// Whether an allocation of a renamed group may stop. Its own node tries the group that takes over.

@@ -60,3 +60,28 @@ fn nothing_stops_while_its_replacement_cannot_be_fetched() {
         }
     }
 }
+
+#[test]
+fn a_renamed_group_runs_on_while_its_heir_fits_nowhere() {
+    let (first, count) = seeds(60);
+    for seed in first..first + count {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut job = job(&mut rng);
+        let mut cluster = Cluster::new(job.id.clone(), rng);
+        cluster.register(&job).unwrap();
+        settle(&mut cluster);
+        let count_of = |cluster: &Cluster, group: &str| cluster.running().filter(|alloc| alloc.group == group).count();
+        let before = count_of(&cluster, "api");
+
+        job.groups[0].name = "renamed".to_owned();
+        let mut too_large = job.clone();
+        too_large.groups[0].tasks[0].resources.memory_mb = 640_000;
+        cluster.register(&too_large).unwrap();
+        (0..STEPS_MAX).for_each(|_| cluster.step());
+        assert_eq!(count_of(&cluster, "api"), before, "SEED={seed}");
+
+        cluster.register(&job).unwrap();
+        (0..STEPS_MAX).for_each(|_| cluster.step());
+        assert_eq!((count_of(&cluster, "api"), count_of(&cluster, "renamed")), (0, before), "SEED={seed}");
+    }
+}
