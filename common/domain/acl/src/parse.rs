@@ -169,6 +169,8 @@ fn resources(rule: &Rule, top: &mut Section, reader: &mut Reader<'_>, rules: &mu
         let scope = match rule.label {
             LabelKind::Prefix => Scope::Prefix(name),
             LabelKind::Glob => Scope::Glob(name),
+            // All services of a namespace, which no prefix selects.
+            LabelKind::Exact if rule.kind == Some(Kind::Service) && name.starts_with("*@") => Scope::Glob(name),
             LabelKind::Exact | LabelKind::Optional | LabelKind::None => Scope::Exact(name),
         };
         let acl = rules.part(rule.label == LabelKind::Glob, section.at, rule.keyword);

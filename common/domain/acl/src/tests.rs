@@ -307,3 +307,19 @@ fn the_mesh_rule_defaults_to_the_operator_rule() {
         assert_eq!(acl.may(resource(Kind::Mesh, "", Verb::Write)), may_write, "{rules}");
     }
 }
+
+#[test]
+fn one_rule_covers_the_services_of_a_namespace() {
+    let policy = r#"
+service "*@shop" {
+  policy     = "write"
+  intentions = "write"
+}
+service "vault@shop" { policy = "read" }
+"#;
+    let names = [("db@shop", true), ("db", false), ("db@shop2", false), ("vault@shop", false)];
+    for kind in [Kind::Service, Kind::Intention] {
+        check(&[policy], &names.map(|(name, allowed)| (resource(kind, name, Verb::Write), allowed)));
+        check(&[policy], &[(Permission::Prefix { kind, prefix: "", verb: Verb::Write }, false)]);
+    }
+}
