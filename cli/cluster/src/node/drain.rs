@@ -112,6 +112,7 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
     let mut volume_waits = Vec::new();
     let mut placement_waits = BTreeSet::new();
     let mut failure = None;
+    let mut checks_without_cause = 0;
     let mut checked_at = Instant::now();
     loop {
         print_volume_waits(endpoint, id, &mut volume_waits);
@@ -135,6 +136,16 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
             let causes = causes_of_remaining_jobs(endpoint, &allocs);
             print_placement_waits(&causes, &mut placement_waits);
             failure = failed_replacement(&node, &causes);
+            // One check may fall between the end of the last allocation and that of the drain.
+            let is_live = |alloc: &Allocation| ["pending", "running"].contains(&alloc.client_status.as_str());
+            let has_cause = !volume_waits.is_empty() || allocs.iter().any(is_live);
+            checks_without_cause = if has_cause { 0 } else { checks_without_cause + 1 };
+            if checks_without_cause == 2 {
+                eprintln!(
+                    "warning: the drain waits for jobs or volumes that this token may not read, so no failure to move \
+                     them is reported; the drain's deadline stops such jobs"
+                );
+            }
             checked_at = Instant::now();
             if let Some(cause) = &failure {
                 let text = format!(
