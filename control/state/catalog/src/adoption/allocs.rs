@@ -4,7 +4,7 @@ use crate::jobs::validation::check_job;
 use crate::jobs::versions::{first_registration, with_version};
 use crate::snapshot::restored_allocs::{ENDED_SINCE, is_same_version};
 use crate::{ApplyContext, Catalog};
-use cluster_state::{JobRecord, Namespace, Predecessor, RecoveryHold, Refusal};
+use cluster_state::{JobRecord, Namespace, Predecessor, RecoveryHold, Refusal, features};
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, Job, JobId, NodeId};
 use std::sync::Arc;
 
@@ -108,7 +108,8 @@ impl Catalog {
     ) -> Result<Arc<Job>, NotAdopted> {
         let existing = self.jobs.record(&job.id).cloned();
         let versions = self.jobs.versions(&job.id);
-        if let Some(same) = versions.iter().find(|known| is_same_version(known, job)) {
+        let is_restarted = existing.as_ref().is_some_and(|record| self.is_submitted_after_stop(record, job));
+        if !is_restarted && let Some(same) = versions.iter().find(|known| is_same_version(known, job)) {
             return Ok(Arc::clone(same));
         }
 
@@ -161,6 +162,11 @@ impl Catalog {
             return Ok(record);
         }
 
+        if self.is_submitted_after_stop(existing, &job) && !existing.purge && job.version == newest.version {
+            record.versions[0] = Arc::new(job);
+            return Ok(record);
+        }
+
         // A job that was purged and registered again counts its versions from the start.
         if job.submitted_at > newest.submitted_at {
             record = first_registration(&job, at.index);
@@ -176,6 +182,12 @@ impl Catalog {
                 Ok(record)
             }
         }
+    }
+
+    /// The same file keeps its version's number after a stop, and may get it again after a purge.
+    fn is_submitted_after_stop(&self, record: &JobRecord, job: &Job) -> bool {
+        let newest = record.newest();
+        self.feature_level >= features::ADOPTING_RECOVERY && newest.stopped && job.submitted_at > newest.submitted_at
     }
 
     /// Raises the count of a group that has scaled itself up since the snapshot.

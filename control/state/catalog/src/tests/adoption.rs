@@ -200,3 +200,22 @@ fn a_stale_server_that_is_recovered_takes_over_what_it_has_missed() {
     assert_eq!(reachable(&stale.state.routing()), reachable(&lost.state.routing()));
     assert_eq!(live(&stale), live(&lost));
 }
+
+#[test]
+fn a_job_that_was_submitted_again_after_its_stop_keeps_running() {
+    for purge in [false, true] {
+        let mut lost = Log::running();
+        lost.deregister("web", purge);
+        let snapshot = restore(&lost);
+        lost.report(1, ClientStatus::Complete);
+        let web = job("web", 1);
+        lost.register(Job { submitted_at: Timestamp(web.submitted_at.0 + 1), ..web.clone() });
+        run(&mut lost, "web", 0, 2, 1);
+
+        let mut heir = recovered(snapshot);
+        join(&mut heir, &records(&lost, 1), 1);
+        assert_eq!(live(&heir), live(&lost));
+        let record = heir.state.jobs().record(&web.id).unwrap();
+        assert!(!record.purge && !record.newest().stopped, "purge: {purge}");
+    }
+}
