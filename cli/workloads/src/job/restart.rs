@@ -264,7 +264,7 @@ impl Restart<'_> {
         }
     }
 
-    /// Whether the job may limit the group's disruptions. The node has the last word.
+    /// Whether the job may limit the group's disruptions, or a replacement has to be prepared. The node has the last word.
     fn is_gated(&self, group: &str) -> bool {
         let group = self.job.task_groups.iter().flatten().find(|other| other.name.as_deref() == Some(group));
         let sets_limit = group.and_then(|group| group.update.as_ref()).is_some_and(|update| {
@@ -272,7 +272,8 @@ impl Restart<'_> {
                 || update.max_parallel > Some(1)
                 || update.order.as_deref() == Some("start-first")
         });
-        sets_limit || self.job.disruption.is_some()
+        let has_volumes = group.is_some_and(|group| group.volumes.is_some());
+        sets_limit || self.job.disruption.is_some() || (self.options.reschedule && has_volumes)
     }
 
     /// Polls until `is_done`. For a queued restart it says what that waits for, and fails if restarts have halted.

@@ -90,8 +90,11 @@ impl Runner {
     }
 
     async fn queue_restart(&mut self, task: Option<String>, kind: RestartKind) -> Result<bool, HttpError> {
+        let alloc = self.machine.alloc();
+        let has_volumes = alloc.task_group().is_some_and(|group| !group.volumes.is_empty());
+        let waits = alloc.is_gated() || (kind == RestartKind::Reschedule && has_volumes);
         // An allocation without a running task serves nothing, so it has nothing to wait for.
-        if !self.machine.alloc().is_gated() || self.running_tasks(task.as_deref()).is_empty() {
+        if !waits || self.running_tasks(task.as_deref()).is_empty() {
             return Ok(false);
         }
         let scope = task.map_or(RestartScope::Running, RestartScope::Task);
