@@ -75,8 +75,15 @@ impl VolumeData {
         let mut run = Run { data: self, volume, policy, operation, worker, undo };
         // The record also tells the next agent that this backup has not ended.
         run.save_undo();
-        let copied = operation.unless_canceled(run.copy()).await;
+        let at_start = self.writers(&volume.name).await;
+        let copied = operation.unless_canceled(run.copy(&at_start)).await;
         let undone = self.undo(&volume.key(), &run.undo).await;
+        if undone.is_err()
+            && !policy.after.is_empty()
+            && let Err(error) = operation.unless_canceled(self.run_after_in_successors(volume, policy, &at_start)).await
+        {
+            tracing::warn!(volume = volume.name, error = one_line(&error), "failed to run `after` in a restarted task");
+        }
         let consistency = copied?;
         undone?;
         operation.unless_canceled(run.finish(consistency)).await
@@ -114,11 +121,15 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn copy(&mut self) -> Result<Consistency> {
-        let Self { data, volume, policy, .. } = *self;
-        let at_start = data.writers(&volume.name).await;
+    async fn copy(&mut self, at_start: &Writers) -> Result<Consistency> {
+        let Self { data, volume, policy, operation, .. } = *self;
+        if !policy.before.is_empty() && !at_start.any_runs() {
+            let notice = "No task writes to the volume, so `before` has not run, and what it writes may be outdated";
+            tracing::warn!(volume = volume.name, "skipping `before`, because no task writes to the volume");
+            operation.update(|state| state.notice = notice.to_owned());
+        }
         if policy.has_commands() {
-            for task in data.command_tasks(&at_start, policy, volume.id.is_none())? {
+            for task in data.command_tasks(at_start, policy, volume.id.is_none())? {
                 self.undo.prepared.push(task.clone());
                 self.save_undo();
                 data.run_command("before", &policy.before, &task, policy.command_timeout).await?;
@@ -129,7 +140,7 @@ impl Run<'_> {
         }
         self.worker.request(&Request::Pass).await?;
 
-        let is_undisturbed = !data.has_writer_started_since(&volume.name, &at_start).await;
+        let is_undisturbed = !data.has_writer_started_since(&volume.name, at_start).await;
         if is_undisturbed && !at_start.any_runs() {
             Ok(Consistency::Unused)
         } else if policy.pause {

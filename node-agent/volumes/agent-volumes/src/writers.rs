@@ -1,5 +1,6 @@
 //! The tasks that write to a volume: who they are, whether any has started since, and commands inside them.
 
+use crate::local::LocalVolume;
 use crate::records::Record;
 use crate::{Result, VolumeData, VolumeError};
 use agent_allocs::AllocSnapshot;
@@ -9,11 +10,13 @@ use drivers::TaskHandle;
 use model::{AllocId, Allocation, BackupPolicy, Task, TaskDriver, TaskPhase, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use usertext::one_line;
 
 /// A task's start takes a moment to appear in its allocation's report.
 pub(crate) const REPORT_DELAY: Duration = Duration::from_millis(250);
+/// How long `after` waits for a task that restarts.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Writer {
@@ -173,6 +176,34 @@ impl VolumeData {
             result = result.and(self.run_command("after", &undo.after, task, undo.timeout).await);
         }
         result.and(self.records.remove::<Undo>(key))
+    }
+
+    /// Runs `after` in the tasks that take the place of those `earlier` writers that have ended.
+    pub(crate) async fn run_after_in_successors(
+        &self,
+        volume: &LocalVolume,
+        policy: &BackupPolicy,
+        earlier: &Writers,
+    ) -> Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < SUCCESSOR_TIMEOUT {
+            tokio::time::sleep(REPORT_DELAY).await;
+            let now = self.writers(&volume.name).await;
+            if earlier.running().all(|writer| now.0.contains(writer)) {
+                return Ok(());
+            }
+            let is_successor = |writer: &&Writer| {
+                !earlier.0.contains(writer) && (policy.task.is_empty() || writer.task == policy.task)
+            };
+            let successors = Writers(now.running().filter(is_successor).cloned().collect());
+            if successors.any_runs() {
+                for task in self.command_tasks(&successors, policy, volume.id.is_none())? {
+                    self.run_command("after", &policy.after, &task, policy.command_timeout).await?;
+                }
+                return Ok(());
+            }
+        }
+        Err(VolumeError::Failed(format!("no writer has started within {SUCCESSOR_TIMEOUT:?}")))
     }
 
     async fn handle(&self, alloc: AllocId, task: &str) -> Result<TaskHandle> {

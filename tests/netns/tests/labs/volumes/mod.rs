@@ -91,6 +91,28 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs lab"]
+fn a_backups_commands_are_not_skipped_in_silence() -> Result<()> {
+    let mut cluster = start()?;
+    let data = create(&cluster, "data", "n1", &COMMANDS.replace("touch /data/locked", "touch /data/locked; sleep 60"))?;
+    let output = cluster.servers[0].machine.sh(&format!("{:?} volume backup data 2>&1", netns::artifacts::binary()))?;
+    ensure!(output.contains("`before` has not run"), "{output}");
+
+    cluster.meshctl(&["job", "run", &write(&cluster, "db.nomad.hcl", JOB)?])?;
+    cluster.meshctl(&["volume", "backup", "-detach", "data"])?;
+    wait_for("`before`", TIMEOUT, || Ok(data.join("locked").exists().then_some(())))?;
+    cluster.meshctl(&["job", "restart", "db"])?;
+    wait_for("`after`", TIMEOUT, || Ok((!data.join("locked").exists()).then_some(())))?;
+
+    // Without any limit on disruptions, the volume alone makes a replacement wait for its preparation.
+    let output = cluster.meshctl(&["job", "restart", "-reschedule", "-yes", "db"])?;
+    let allocs = api(&cluster, "/v1/job/db/allocations")?.to_string();
+    ensure!(output.contains("replaced by") && allocs.contains("Restart Queued"), "{output}\n{allocs}");
+    cluster.lab.passed();
+    Ok(())
+}
+
 fn a_lost_node_is_replaced_as_the_manual_says(cluster: &Cluster) -> Result<()> {
     let empty = api(cluster, &format!("/v1/volumes/status?volume=data&node_id={}", node_id(cluster, "n2")?))?;
     cluster.meshctl(&["volume", "delete", "-type", "host", empty[0]["ID"].as_str().unwrap_or_default()])?;
