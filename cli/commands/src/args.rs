@@ -187,7 +187,7 @@ fn template<'a>(argument: &'a str, words: &[String]) -> Option<&'a str> {
     let command = words.get(1).zip(words.get(2)).map(|(group, verb)| (group.as_str(), verb.as_str()));
     let is_taken = matches!(
         command,
-        Some(("alloc", "exec") | ("job", "action") | ("compose", "down" | "logs" | "restart" | "stop"))
+        Some(("alloc", "exec") | ("job", "action") | ("compose", "down" | "logs" | "restart" | "stop" | "up"))
     );
     argument.strip_prefix("-t").filter(|rest| !is_taken && (rest.is_empty() || rest.starts_with('=')))
 }

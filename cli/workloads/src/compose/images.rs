@@ -50,7 +50,9 @@ pub(super) fn pull(endpoint: &Endpoint, source: &Source, options: &PullOptions) 
     let mut record = deployed.record()?;
     let pushed = pushed_ids(&deployed, &plan)?;
     let mut services = plan.select(&options.services, options.include_deps);
-    services.retain(|service| has_tag(service, &pushed) && service.pull_policy != PullPolicy::Never);
+    services.retain(|service| service.pull_policy != PullPolicy::Never);
+    warn_of_hidden_tags(&services, &pushed, &deployed.name);
+    services.retain(|service| has_tag(service, &pushed));
 
     let mut failed = Vec::new();
     let tags = services.iter().map(|service| service.image.as_str()).collect();
@@ -86,6 +88,9 @@ pub(super) fn choose(
 ) -> Result<()> {
     let pushed = pushed_ids(deployed, plan)?;
     adopt_running(deployed, record, plan, &pushed)?;
+
+    let asks = |service: &&Service| policy.unwrap_or(service.pull_policy) == PullPolicy::Always;
+    warn_of_hidden_tags(&Vec::from_iter(selected.iter().copied().filter(asks)), &pushed, &deployed.name);
 
     let mut open: BTreeMap<&str, PullPolicy> = BTreeMap::new();
     for service in selected.iter().filter(|service| has_tag(service, &pushed)) {
@@ -164,6 +169,17 @@ fn running_digest(deployed: &Deployed, service: &Service) -> Result<Option<Strin
         }
         // It has never started, or its node is gone.
         resolved => Ok(resolved.ok().flatten()),
+    }
+}
+
+fn warn_of_hidden_tags(services: &[&Service], pushed: &BTreeMap<String, String>, project: &str) {
+    let namespace = compose::dns_label(project);
+    let images: BTreeSet<&String> = services.iter().map(|service| &service.image).collect();
+    for image in images.into_iter().filter(|image| pushed.contains_key(*image)) {
+        eprintln!(
+            "Warning: {image} is not pulled, because it was built or pushed here; \
+             `meshctl image remove -namespace {namespace} {image}` makes the name a registry's again"
+        );
     }
 }
 

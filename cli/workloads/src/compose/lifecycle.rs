@@ -21,12 +21,15 @@ pub(super) struct Options {
     services: Vec<String>,
     #[command(flatten)]
     pub timeout: StopTimeout,
-    /// Always the case, for compatibility with Docker
-    #[arg(long, aliases = ["wait"], overrides_with = "no_deps", hide = true)]
+    /// Do not restart the services that depend on them with `restart: true`
+    #[arg(long)]
     no_deps: bool,
+    /// Always the case, for compatibility with Docker
+    #[arg(long, hide = true)]
+    wait: bool,
 }
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(super) struct StopTimeout {
     /// Has no effect: each service has its `stop_grace_period`
     #[arg(short, long, value_name = "SECONDS", hide = true)]
@@ -73,7 +76,12 @@ pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
 
 /// One instance after the other.
 pub(super) fn restart(deployed: &Deployed, options: &Options) -> Result<()> {
-    for (name, job) in deployed.select(&options.services)? {
+    let mut named = options.services.clone();
+    if !options.no_deps {
+        named = deployed.record()?.with_restarting_dependents(&named);
+        named.retain(|name| options.services.contains(name) || deployed.services().any(|(other, _)| other == name));
+    }
+    for (name, job) in deployed.select(&named)? {
         let allocs = deployed.allocs(&job.id)?;
         let ended = resume(deployed, job)?;
         for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {

@@ -75,9 +75,14 @@ enum Command {
     Ps {
         #[command(flatten)]
         source: Source,
+        /// Only these services
+        services: Vec<String>,
         /// Print JSON
         #[arg(long)]
         json: bool,
+        /// Always the case, for compatibility with Docker
+        #[arg(short, long, hide = true)]
+        all: bool,
     },
     /// Print the services' output
     Logs(status::LogOptions),
@@ -109,7 +114,10 @@ pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> 
     success(match command {
         Command::Exec(options) => return exec::exec(&outer.open(endpoint)?, &options),
         Command::Run(options) => return exec::run(endpoint, &outer, &options),
-        Command::Up { source, options } => up::run(endpoint, &outer.and(source), &options).map(drop),
+        Command::Up { source, options } => {
+            options.timeout.warn();
+            up::run(endpoint, &outer.and(source), &options).map(drop)
+        }
         Command::Down { source, volumes, timeout, .. } => {
             timeout.warn();
             down::run(endpoint, &outer.and(source), volumes)
@@ -123,7 +131,7 @@ pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> 
         }
         Command::Pull(WithSource { source, options }) => images::pull(endpoint, &outer.and(source), &options),
         Command::Build(WithSource { source, options }) => build::run(endpoint, &outer.and(source), &options),
-        Command::Ps { source, json } => status::list(&outer.and(source).open(endpoint)?, json),
+        Command::Ps { source, services, json, .. } => status::list(&outer.and(source).open(endpoint)?, &services, json),
         Command::Logs(options) => status::logs(&outer.named(options.project_name.clone()).open(endpoint)?, &options),
         Command::Convert { source, output } => convert::run(&outer.and(source).load(&[])?, output.as_deref()),
     })

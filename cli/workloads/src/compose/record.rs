@@ -29,6 +29,8 @@ pub(super) struct Record {
     pub backups: BTreeMap<String, Value>,
     /// By job. A job has a higher rank than those that it depends on.
     pub ranks: BTreeMap<String, usize>,
+    /// By service, the dependencies with which it restarts.
+    pub restarts_with: BTreeMap<String, BTreeSet<String>>,
     pub images: ChosenImages,
     /// The services that `stop` has stopped.
     pub stopped: BTreeSet<String>,
@@ -49,6 +51,17 @@ impl Record {
             generations: self.generations.clone(),
             separates_networks: self.networks.is_some_and(|networks| networks != Networks::Shared),
         }
+    }
+
+    /// Adds the services that restart with the `named` ones.
+    pub fn with_restarting_dependents(&self, named: &[String]) -> Vec<String> {
+        let mut all = named.to_vec();
+        while let Some((dependent, _)) = self.restarts_with.iter().find(|(dependent, dependencies)| {
+            !all.contains(dependent) && all.iter().any(|name| dependencies.contains(name))
+        }) {
+            all.push(dependent.clone());
+        }
+        all
     }
 
     /// Forgets that `up` has created these volumes, so that `down` never deletes them.

@@ -298,7 +298,13 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     if is_unfinished {
         return Ok(Action::Update("the last update is unfinished".to_owned()));
     }
-    Ok(if ended_instances(&allocs).is_empty() { Action::Keep } else { Action::Revive })
+    // The instance of a failed update has ended beside the one that still runs.
+    let ended = ended_instances(&allocs);
+    let is_missing = |alloc: &AllocationListStub| {
+        ended.contains(&alloc.id)
+            && !allocs.iter().any(|other| other.name == alloc.name && is_live(other) && is_wanted(other))
+    };
+    Ok(if allocs.iter().any(is_missing) { Action::Revive } else { Action::Keep })
 }
 
 /// The templates only name variables, so their many lines say nothing.

@@ -33,11 +33,12 @@ pub(super) struct LogOptions {
     pub project_name: Option<String>,
 }
 
-pub(super) fn list(deployed: &Deployed, as_json: bool) -> Result<()> {
+pub(super) fn list(deployed: &Deployed, named: &[String], as_json: bool) -> Result<()> {
     let mut objects = Vec::new();
     let mut rows = Vec::new();
     let mut causes = Vec::new();
-    for (name, job) in deployed.services() {
+    let selected = if named.is_empty() { deployed.services().collect() } else { deployed.select(named)? };
+    for (name, job) in selected {
         let mut health = deployed.health(&job.id)?;
         let allocs: Vec<_> = deployed.allocs(&job.id)?.into_iter().filter(is_wanted).collect();
         if !allocs.is_empty() && allocs.iter().all(has_succeeded) {

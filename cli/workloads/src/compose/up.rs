@@ -1,6 +1,7 @@
 //! `meshctl compose up`: checks, builds, shows the changes, and makes them.
 
 use super::copies::Deletions;
+use super::lifecycle::StopTimeout;
 use super::networks::{self, Networks};
 use super::record::{Deployed, Record};
 use super::rollout::{self, Step};
@@ -10,6 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use cli_base::client::{Endpoint, is_forbidden};
 use compose::{Plan, Project, PullPolicy, Service, Settings};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub(super) const WAIT_SECONDS: u32 = 900;
@@ -43,6 +45,8 @@ pub(super) struct Options {
     /// How long to wait for the services
     #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECONDS)]
     pub wait_timeout: u32,
+    #[command(flatten)]
+    pub timeout: StopTimeout,
     /// Always the case, for compatibility with Docker
     #[arg(short, long, aliases = ["wait", "build", "quiet-pull"], overrides_with = "detach", hide = true)]
     pub detach: bool,
@@ -107,6 +111,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
             service.image
         );
     }
+    warn_of_unsent_copies(&plan, &services);
     services.retain(|service| options.only_prepared.as_ref() != Some(&service.name));
     let mut steps = Vec::new();
     for service in &services {
@@ -127,6 +132,11 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     deletions.confirm()?;
 
     record.ranks.extend(plan.ranks());
+    for service in &plan.services {
+        let restarting = service.dependencies.iter().filter(|dependency| dependency.restarts);
+        record.restarts_with.insert(service.name.clone(), restarting.map(|other| other.service.clone()).collect());
+    }
+    record.restarts_with.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
     record.stopped.retain(|name| project.has_service(name) && !services.iter().any(|service| service.name == *name));
     for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
         record.copies.insert(volume.clone(), copy.paths.clone());
@@ -140,6 +150,18 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     rollout::run(&deployed, steps, &orphans.removed_last, Duration::from_secs(options.wait_timeout.into()))?;
     finish_networks(&deployed, &mut record, &plan, &services)?;
     Ok(Outcome { deployed, project, settings })
+}
+
+/// Only the services that may write to a copied directory bring its files.
+fn warn_of_unsent_copies(plan: &Plan, selected: &[&Service]) {
+    let groups = selected.iter().flat_map(|service| &service.job.groups);
+    let mounted: BTreeSet<&String> = groups.flat_map(|group| &group.volumes).map(|volume| &volume.source).collect();
+    for volume in mounted {
+        let copies = |service: &&Service| service.copies.contains_key(volume);
+        if let Some(writer) = plan.services.iter().find(copies).filter(|_| !selected.iter().any(copies)) {
+            eprintln!("Warning: changed files reach the volume {volume} only with an `up` of `{}`", writer.name);
+        }
+    }
 }
 
 /// Creates the namespace too, because only a write shows whether the token may separate a new project's networks.

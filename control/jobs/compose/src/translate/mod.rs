@@ -70,6 +70,7 @@ pub fn translate(project: &Project, files: &dyn Files, settings: &Settings) -> R
         services.extend(findings.keep(translated));
     }
     check_conflicts(project, &services, &mut findings);
+    networks::check_shared_names(&project.root, &services, &mut findings);
 
     match findings.keep(volumes.finish(&dns_label(&project.name))) {
         Some(volumes) if findings.errors.is_empty() => Ok(Plan { services, volumes, warnings: findings.warnings }),

@@ -8,8 +8,8 @@ use super::draft::{Draft, dns_label};
 use super::hcl::{Block, quote};
 use super::keys::Findings;
 use crate::node::Node;
-use crate::plan::Intention;
-use std::collections::BTreeSet;
+use crate::plan::{Intention, Service};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Audience {
@@ -74,6 +74,26 @@ pub(super) fn check(root: &Node, settings: &Settings, findings: &mut Findings) {
     }
     if let Some((first, second)) = apart.filter(|_| !settings.separates_networks) {
         findings.warn(&root["networks"], format!("the networks do not stay separate: `{first}` can reach `{second}`"));
+    }
+}
+
+/// A name is one service of the catalog in all networks, whereas Docker has it once in each.
+pub(super) fn check_shared_names(root: &Node, services: &[Service], findings: &mut Findings) {
+    let mut first_users: BTreeMap<&str, &str> = BTreeMap::new();
+    for service in services {
+        let node = &root["services"][&service.name];
+        for name in service.intentions.iter().map(|intention| intention.destination.as_str()) {
+            let other = *first_users.entry(name).or_insert(&service.name);
+            let own_networks = joined(node);
+            let other_networks = joined(&root["services"][other]);
+            if own_networks != other_networks {
+                let is_apart = own_networks.is_disjoint(&other_networks);
+                let list = if is_apart { &mut findings.errors } else { &mut findings.warnings };
+                list.insert(node.problem(format!(
+                    "`{other}` is also called `{name}`, so the networks of either reach both; rename one of them"
+                )));
+            }
+        }
     }
 }
 

@@ -165,6 +165,15 @@ fn a_name_admits_its_own_networks_and_a_published_port_everybody() {
 }
 
 #[test]
+fn only_services_that_share_a_network_may_share_a_name() {
+    let text = "networks: {live: {}, test: {}}\nservices:
+          a: {image: a, networks: {live: {aliases: [db]}}}
+          b: {image: a, networks: {test: {aliases: [db]}}}";
+    assert!(plan(text).err().unwrap().contains("`a` is also called `db`"));
+    assert!(plan(&text.replace("{test: {aliases", "{live: {aliases")).is_ok());
+}
+
+#[test]
 fn services_keep_the_images_that_they_run_until_their_tag_is_pulled() {
     let Plan { services, .. } = plan("services: {a: {image: x}, b: {image: x}}").unwrap();
     let mut images = compose::ChosenImages::default();

@@ -11,7 +11,12 @@ const FILE: &str = "
 x-app: &app { image: 'REGISTRY/app:latest', init: true, restart: always, command: httpd -f -h /www }
 services:
   proxy: { <<: *app, ports: ['8080:80'], networks: [front] }
-  api: { <<: *app, ports: ['80'], networks: [front, back], depends_on: [db], environment: [OWN=1] }
+  api:
+    <<: *app
+    ports: ['80']
+    networks: [front, back]
+    depends_on: { db: { condition: service_started, restart: true } }
+    environment: [OWN=1]
   db: { <<: *app, expose: [80], networks: [back], volumes: ['data:/www/data'], stop_grace_period: 2m }
 networks: { front: {}, back: {} }
 volumes: { data: {} }
@@ -108,6 +113,8 @@ fn commands_run_as_under_docker(project: &Project) -> Result<()> {
     project.check("meshctl compose run --entrypoint 'echo a' db b", "a b")?;
     ensure!(project.expect(1, "meshctl compose run db nonsense")?.contains("`nonsense` not found"));
     ensure!(!project.expect(0, "meshctl job status -namespace shop")?.contains("-run-"));
+    let restarted = project.expect(0, "meshctl compose restart db")?;
+    ensure!(restarted.contains("api:") && !restarted.contains("proxy:"), "{restarted}");
     Ok(())
 }
 
