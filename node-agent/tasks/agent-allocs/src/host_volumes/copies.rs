@@ -139,6 +139,24 @@ impl HostVolumes {
         ignore_missing(fs::remove_file(&file)).map_err(io_error("remove", &file))
     }
 
+    /// The generation and the directory of a volume whose record is damaged or lost. Every other copy has a role.
+    pub(super) fn unrecorded_copy(&self, id: HostVolumeId) -> Result<Option<(u64, PathBuf)>> {
+        let dir = &self.0.volumes_dir;
+        let entries = match fs::read_dir(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(io_error("list", dir))?,
+        };
+        let others = self.copies(id)?;
+        let of_volume = |entry: &fs::DirEntry| {
+            let generation = match entry.file_name().to_str()?.strip_prefix(&id.to_string())? {
+                "" => 0,
+                suffix => suffix.strip_prefix('.')?.parse().ok()?,
+            };
+            others.iter().all(|(other, _)| *other != generation).then(|| (generation, entry.path()))
+        };
+        Ok(entries.iter().filter_map(of_volume).max())
+    }
+
     fn role_of(&self, id: HostVolumeId, generation: u64) -> Result<Option<Role>> {
         Ok(self.copies(id)?.into_iter().find(|(other, _)| *other == generation).map(|(_, role)| role))
     }

@@ -228,9 +228,11 @@ impl HostVolumes {
 
     pub async fn put_locked(&self, _lock: &NameLock, id: HostVolumeId, mut volume: NodeVolume) -> Result<NodeVolume> {
         let known = self.record(id);
-        let is_new = known.is_none();
+        let unrecorded = if known.is_none() { self.unrecorded_copy(id)? } else { None };
+        let is_new = known.is_none() && unrecorded.is_none();
         // Servers that were restored from an old snapshot may not know of a move. An update must not undo that.
-        volume.generation = known.map_or(volume.generation, |known| known.generation);
+        let generation = known.map(|known| known.generation).or(unrecorded.map(|(generation, _)| generation));
+        volume.generation = generation.unwrap_or(volume.generation);
         if self.successor_of(id)?.is_some() {
             return Err(HostVolumeError::Copy { name: volume.name, reason: "the volume has moved to another node" });
         }
@@ -266,7 +268,7 @@ impl HostVolumes {
                 let create = move |dir: &Path| {
                     if is_unchanged && dir.is_dir() { Ok(dir.to_owned()) } else { mkdir::create(dir, options) }
                 };
-                blocking(self.mkdir_path(id), create).await?
+                blocking(self.mkdir_path(id)?, create).await?
             }
             _ => {
                 create_private_dir(&self.0.volumes_dir)?;
@@ -282,15 +284,17 @@ impl HostVolumes {
     async fn destroy(&self, id: HostVolumeId, volume: &NodeVolume) -> Result<()> {
         match volume.plugin.as_str() {
             "" => Ok(()),
-            MKDIR_PLUGIN => blocking(self.mkdir_path(id), mkdir::delete).await,
+            MKDIR_PLUGIN => blocking(self.mkdir_path(id)?, mkdir::delete).await,
             _ => self.0.plugins.delete(id, volume).await,
         }
     }
 
     /// A volume stays where it was created, even if `host_volumes_dir` has changed since.
-    fn mkdir_path(&self, id: HostVolumeId) -> PathBuf {
-        let known = self.0.state.lock().records.get(&id).map(|volume| PathBuf::from(&volume.path));
-        known.unwrap_or_else(|| self.0.volumes_dir.join(id.to_string()))
+    fn mkdir_path(&self, id: HostVolumeId) -> Result<PathBuf> {
+        if let Some(known) = self.record(id) {
+            return Ok(known.path.into());
+        }
+        Ok(self.unrecorded_copy(id)?.map_or_else(|| self.0.volumes_dir.join(id.to_string()), |(_, dir)| dir))
     }
 
     async fn resolve_registered(&self, id: HostVolumeId, path: &str) -> Result<PathBuf> {

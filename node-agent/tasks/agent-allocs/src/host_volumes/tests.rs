@@ -171,4 +171,10 @@ async fn each_step_of_a_handover_holds_after_a_restart() {
     start(&old).await.discard_copy(id(1), 0).unwrap();
     assert_eq!(offered(&start(&new).await), ["data"]);
     assert!(copy.exists() && !Path::new(&original.path).exists());
+
+    // A damaged record is repaired by creating the volume again, and a mistake in that costs no data.
+    fs::write(start(&new).await.record_file(id(1)), "").unwrap();
+    start(&new).await.put(id(1), volume("data", "mkdir", &[("mode", "wrong")])).await.unwrap_err();
+    let repaired = start(&new).await.put(id(1), volume("data", "mkdir", &[])).await.unwrap();
+    assert_eq!((Path::new(&repaired.path), repaired.generation), (copy.as_path(), 7));
 }
