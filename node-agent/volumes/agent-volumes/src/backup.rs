@@ -5,10 +5,11 @@ use crate::operations::Operation;
 use crate::stores::{Worker, backup_of, tag_of};
 use crate::writers::{Undo, Writers};
 use crate::{Result, VolumeData, VolumeError};
+use cgroups::Cgroup;
 use model::BackupPolicy;
 use nomad_api::{Consistency, VolumeOperation};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 use usertext::one_line;
@@ -19,6 +20,8 @@ use volume_backup::worker::{Reply, Request};
 const LAST_PASSES_MAX: usize = 3;
 /// The worker may not have frozen the writers yet when they have to be thawed.
 const THAW_INTERVAL: Duration = Duration::from_millis(10);
+/// The worker enforces `pause_timeout`. If it hangs, the agent does so this much later.
+const WORKER_GRACE: Duration = Duration::from_secs(2);
 
 struct Run<'a> {
     data: &'a VolumeData,
@@ -188,6 +191,9 @@ impl Run<'_> {
         let undisturbed = tokio::select! {
             reply = &mut reply => Some(reply?),
             () = paused.interrupted() => None,
+            () = frozen_for(&cgroups, policy.pause_timeout.saturating_add(WORKER_GRACE)) => {
+                return Err(VolumeError::Failed("the backup's worker has not ended the pause in time".to_owned()));
+            }
         };
         if let Some(Reply::Resumed { paused_for }) = undisturbed {
             operation.update(|state| state.paused_for += paused_for.as_nanos() as u64);
@@ -217,6 +223,17 @@ impl Run<'_> {
                 error = one_line(&error),
                 "failed to record the writers of a backup"
             );
+        }
+    }
+}
+
+/// Returns once one of the cgroups has been frozen for so long.
+async fn frozen_for(cgroups: &[Cgroup], limit: Duration) {
+    let mut thawed_at = Instant::now();
+    while thawed_at.elapsed() <= limit {
+        tokio::time::sleep(WORKER_GRACE / 4).await;
+        if !cgroups.iter().any(Cgroup::is_frozen) {
+            thawed_at = Instant::now();
         }
     }
 }

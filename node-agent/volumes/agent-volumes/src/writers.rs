@@ -69,7 +69,11 @@ impl Writers {
 impl VolumeData {
     pub(crate) async fn writers(&self, volume: &str) -> Writers {
         let mut writers = Vec::new();
-        for AllocSnapshot { alloc, report } in self.allocs.list().await {
+        let mut allocs = self.allocs.list().await;
+        let has_ended =
+            |one: &AllocSnapshot| one.report.task_states.values().all(|task| task.phase != TaskPhase::Running);
+        allocs.extend(self.holds.last_removed_writer(volume).filter(has_ended));
+        for AllocSnapshot { alloc, report } in allocs {
             let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
             for task in tasks.filter(|task| writes_to(&alloc, task, volume)) {
                 let Some(state) =

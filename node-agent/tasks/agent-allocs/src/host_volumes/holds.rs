@@ -16,6 +16,8 @@ struct State {
     held: BTreeMap<String, String>,
     /// The allocations with host volumes that have got past [`VolumeHolds::admit`].
     admitted: BTreeSet<AllocId>,
+    /// By volume, the writer that has started last among those that were removed from the node.
+    removed_writers: BTreeMap<String, AllocSnapshot>,
 }
 
 impl VolumeHolds {
@@ -34,6 +36,11 @@ impl VolumeHolds {
 
     pub fn reason(&self, name: &str) -> Option<String> {
         self.0.borrow().held.get(name).cloned()
+    }
+
+    /// A short task may start and be removed while a backup reads the volume.
+    pub fn last_removed_writer(&self, name: &str) -> Option<AllocSnapshot> {
+        self.0.borrow().removed_writers.get(name).cloned()
     }
 
     /// The allocations that have the volume and have not ended. While it is held, no others are added.
@@ -77,10 +84,18 @@ impl VolumeHolds {
     }
 
     /// To be called when an allocation is removed from the node.
-    pub(crate) fn forget(&self, alloc: AllocId) {
-        self.1.forget(alloc);
+    pub(crate) fn forget(&self, removed: &AllocSnapshot) {
+        let alloc = &removed.alloc;
+        let last_start = |one: &AllocSnapshot| one.report.task_states.values().map(|task| task.started_at).max();
+        self.1.forget(alloc.id);
         self.0.send_if_modified(|state| {
-            state.admitted.remove(&alloc);
+            state.admitted.remove(&alloc.id);
+            let requests = alloc.task_group().into_iter().flat_map(|group| group.host_volumes());
+            for name in requests.filter(|request| request.writes()).map(|request| request.source_of(alloc.slot)) {
+                if state.removed_writers.get(&name).is_none_or(|known| last_start(known) < last_start(removed)) {
+                    state.removed_writers.insert(name, removed.clone());
+                }
+            }
             false
         });
     }

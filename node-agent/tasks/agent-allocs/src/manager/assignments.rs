@@ -156,8 +156,9 @@ impl Manager {
         self.sticky_disks.retain(|_, since| since.elapsed() < STICKY_DISK_RETENTION);
         for id in ids {
             let Some(entry) = self.entries.remove(id) else { continue };
-            self.context.volume_holds.forget(*id);
-            self.recently_removed.add(entry.snapshot());
+            let snapshot = entry.snapshot();
+            self.context.volume_holds.forget(&snapshot);
+            self.recently_removed.add(snapshot);
             if disk_migration::is_sticky(&entry.alloc) {
                 self.sticky_disks.insert(*id, Instant::now());
             }
