@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(130);
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+const FURTHER_READERS_MAX: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const CHOOSE_NODE: &str = "choose one with -node";
 
@@ -269,8 +270,8 @@ pub(super) async fn listing(
 
     // A store may be a directory that only one node has, so the volume's own node is asked if it can be.
     let on_node = |volume: &&Volume<'_>| node.is_empty() || node_name(catalog, volume.node_id()) == node;
-    let own_nodes = volumes.iter().filter(on_node).map(|volume| volume.node_id());
-    let reader = node_with_store(catalog, own_nodes, store)?;
+    let own_nodes: Vec<NodeId> = volumes.iter().filter(on_node).map(|volume| volume.node_id()).collect();
+    let (mut reader, others) = nodes_with_store(catalog, &own_nodes, store)?;
 
     // The backups of static volumes belong to no namespace, and need a permission of their own. If no volume of this
     // name exists any more, it may have been of either kind.
@@ -280,11 +281,20 @@ pub(super) async fn listing(
     if !may_be_dynamic {
         options.require(static_permission(name))?;
     }
-    let mut backups: Vec<ListedBackup> = Vec::new();
-    for namespace in [may_be_dynamic.then(|| options.namespace()), may_be_static.then_some("")].into_iter().flatten() {
-        let store = store.unwrap_or_default().to_owned();
-        let request = VolumeCall::ListBackups { store, namespace: namespace.to_owned(), name: name.to_owned() };
-        backups.extend(call::<Vec<ListedBackup>>(state, reader, &request, LIST_TIMEOUT).await?);
+    let namespaces = [may_be_dynamic.then(|| options.namespace()), may_be_static.then_some("")];
+    let store = store.unwrap_or_default();
+    let mut backups = list_on(state, reader, store, &namespaces, name).await?;
+
+    // A node whose share is not mounted sees no backups.
+    for other in others.into_iter().take(FURTHER_READERS_MAX) {
+        if !backups.is_empty() || own_nodes.contains(&reader) {
+            break;
+        }
+        match list_on(state, other, store, &namespaces, name).await {
+            Ok(listed) if listed.is_empty() => {}
+            Ok(listed) => (reader, backups) = (other, listed),
+            Err(error) => tracing::warn!(node = %other, error = error.text(), "failed to list backups"),
+        }
     }
 
     // If `text` is an ID, keep only the backups of that volume.
@@ -302,26 +312,43 @@ pub(super) async fn listing(
     Ok(Listing { name: name.to_owned(), backups, reader, existing: sources })
 }
 
-/// Finds a ready node that has the backup store or, if none is named, any store.
-fn node_with_store(
+async fn list_on(
+    state: &ServerState,
+    node: NodeId,
+    store: &str,
+    namespaces: &[Option<&str>],
+    name: &str,
+) -> Result<Vec<ListedBackup>, HttpError> {
+    let mut backups = Vec::new();
+    for &namespace in namespaces.iter().flatten() {
+        let request =
+            VolumeCall::ListBackups { store: store.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() };
+        backups.extend(call::<Vec<ListedBackup>>(state, node, &request, LIST_TIMEOUT).await?);
+    }
+    Ok(backups)
+}
+
+/// The first ready node that has the backup store or, if none is named, any store; and the others that do.
+fn nodes_with_store(
     catalog: &Catalog,
-    preferred: impl Iterator<Item = NodeId>,
+    preferred: &[NodeId],
     store: Option<&str>,
-) -> Result<NodeId, HttpError> {
-    for id in preferred.chain(catalog.nodes().iter().map(|node| node.id)) {
-        let Ok(node) = check_node(catalog, id) else { continue };
-        let has_store = match store {
+) -> Result<(NodeId, Vec<NodeId>), HttpError> {
+    let has_store = |id: &NodeId| {
+        check_node(catalog, *id).is_ok_and(|node| match store {
             Some(store) => node.attributes.contains_key(&store_attribute(store)),
             None => node.attributes.keys().any(|key| key.starts_with(&store_attribute(""))),
-        };
-        if has_store {
-            return Ok(id);
-        }
-    }
-    let store = store.unwrap_or(DEFAULT_STORE);
-    Err(HttpError::bad_request(format!(
-        "no ready node has the backup store {store:?}; add `backup_store` to the nodes' configuration"
-    )))
+        })
+    };
+    let others = catalog.nodes().iter().map(|node| node.id).filter(|id| !preferred.contains(id));
+    let mut nodes = preferred.iter().copied().chain(others).filter(has_store);
+    let first = nodes.next().ok_or_else(|| {
+        let store = store.unwrap_or(DEFAULT_STORE);
+        HttpError::bad_request(format!(
+            "no ready node has the backup store {store:?}; add `backup_store` to the nodes' configuration"
+        ))
+    })?;
+    Ok((first, nodes.collect()))
 }
 
 impl Listing {
