@@ -231,7 +231,7 @@ fn specific<'a>(route: &'a str, path: &str) -> Cow<'a, str> {
     match route {
         ALLOC_PROXY => match &*segment(5) {
             "check" => "/v1/client/allocation/{id}/check/{service}/{check}".into(),
-            verb @ ("exec" | "gc" | "queue-restart" | "restart" | "signal" | "stats") => {
+            verb @ ("exec" | "exec-as" | "gc" | "port-forward" | "queue-restart" | "restart" | "signal" | "stats") => {
                 format!("/v1/client/allocation/{{id}}/{verb}").into()
             }
             _ => route.into(),
@@ -273,6 +273,13 @@ fn decode(text: &str) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_way_into_a_task_counts_as_exec_when_a_server_passes_it_on() {
+        for verb in ["exec", "exec-as", "port-forward"] {
+            assert_eq!(kind("GET", ALLOC_PROXY, &format!("/v1/client/allocation/a1/{verb}")), Kind::Exec, "{verb}");
+        }
+    }
 
     #[test]
     fn a_change_of_the_mesh_names_its_scope_and_its_value() {
