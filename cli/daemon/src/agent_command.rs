@@ -107,11 +107,15 @@ pub fn agent(command: AgentCommand) -> Result<()> {
         AgentCommand::Purge { remains, node: None } => {
             let config = remains.existing_config()?;
             runtime()?.block_on(agent::purge(&config))?;
-            println!(
-                "Purged the node's allocations and data path. Its key and certificate remain in {} and still authenticate as the \
+            if let Some(hint) = agent::unknown_node_hint(&config) {
+                eprintln!("warning: {hint}");
+            } else {
+                println!(
+                    "Purged the node's allocations and data path. Its key and certificate remain in {} and still authenticate as the \
                  node; delete the directory to retire this machine.",
-                config.data_dir.display()
-            );
+                    config.data_dir.display()
+                );
+            }
             if let Some(volumes) = list_volumes_in(&config.data_dir) {
                 println!(
                     "\nThat directory also holds these volumes. Move them or back them up before you delete it:\n{volumes}"

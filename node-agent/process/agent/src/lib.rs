@@ -53,5 +53,5 @@ pub use ingress::{
     ClientCertificates, ExternalAuth, Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy,
     Tracing as IngressTracing, UpstreamLimits,
 };
-pub use purge::{PurgeError, check_data, detach, purge, purge_node};
+pub use purge::{PurgeError, check_data, detach, purge, purge_node, unknown_node_hint};
 pub use runtime::{Agent, AgentError, Ended, Stop, hidden_main, run};

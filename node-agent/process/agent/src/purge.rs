@@ -68,6 +68,14 @@ pub fn other_nodes_hint(pin_root: &Path, own: Option<NodeId>) -> String {
     nodes.map(text).collect()
 }
 
+/// What [`purge`] may have left because the data directory no longer tells which node it belongs to.
+pub fn unknown_node_hint(config: &AgentConfig) -> Option<String> {
+    let data = DataDir::inspect(&config.data_dir).ok().filter(|data| node_id(data).is_none())?;
+    let hint = other_nodes_hint(&config.data_path.pin_root, None);
+    let directory = data.root().display();
+    (!hint.is_empty()).then(|| format!("the data path was not removed, because {directory} has no node ID{hint}"))
+}
+
 /// Removes everything. Needs `data_dir` and `pin_root` of the configuration; the agent must not be
 /// running. A failed step does not prevent the following ones.
 pub fn purge(config: &AgentConfig) -> LocalBoxFuture<'_, Result<(), PurgeError>> {
