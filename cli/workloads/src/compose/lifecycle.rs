@@ -83,6 +83,13 @@ pub(super) fn restart(deployed: &Deployed, options: &Options) -> Result<()> {
     }
     for (name, job) in deployed.select(&named)? {
         let allocs = deployed.allocs(&job.id)?;
+        let mut wanted = allocs.iter().filter(|alloc| is_wanted(alloc)).peekable();
+        if !job.stop && wanted.peek().is_some() && wanted.all(|alloc| alloc.client_status == "complete") {
+            let text = format!("`{name}` has completed; `meshctl compose up --force-recreate {name}` runs it again");
+            ensure!(!options.services.contains(name), text);
+            eprintln!("Warning: {text}");
+            continue;
+        }
         let ended = resume(deployed, job)?;
         for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {
             deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
