@@ -170,7 +170,7 @@ pub enum Command {
     /// Manage the service mesh's config entries, and check configuration files
     #[command(subcommand)]
     Config(config::Command),
-    /// Move from Nomad, Consul and fabio: translate their configuration, and copy their data
+    /// Move from Nomad, Consul and fabio: translate their configuration and copy their data
     #[command(subcommand)]
     Migrate(migrate::Command),
     /// Format job files and configuration files
