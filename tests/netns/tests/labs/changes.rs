@@ -208,12 +208,13 @@ fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
     cluster.servers[0].process.take().context("no server")?.stop()?;
     cluster.client.sh(&format!("cp -a {directory} {directory}.old"))?;
     cluster.resume_server(0)?;
-    wait_for_status(&cluster, "shop", "running")?;
+    app::instance(&cluster, "shop")?;
     ensure_unharmed(&cluster, "newer")?;
     let newer = app::instance(&cluster, "newer")?.alloc_id;
     cluster.nodes[0].agent.take().context("no agent")?.stop()?;
     cluster.servers[0].process.take().context("no server")?.kill()?;
-    cluster.client.sh(&format!("rm -r {directory} && mv {directory}.old {directory}"))?;
+    fs::remove_dir_all(&directory)?;
+    fs::rename(format!("{directory}.old"), &directory)?;
     cluster.resume_server(0)?;
     cluster.start_agent(0, None)?;
     ensure!(app::instance(&cluster, "newer")?.alloc_id == newer, "the newer job was replaced");

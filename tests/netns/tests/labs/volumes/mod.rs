@@ -93,15 +93,33 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
 
 #[test]
 #[ignore = "needs lab"]
-fn a_backups_commands_are_not_skipped_in_silence() -> Result<()> {
+fn a_backup_follows_writers_that_are_missing_start_or_restart() -> Result<()> {
     let mut cluster = start()?;
-    let data = create(&cluster, "data", "n1", &COMMANDS.replace("touch /data/locked", "touch /data/locked; sleep 60"))?;
-    let output = cluster.servers[0].machine.sh(&format!("{:?} volume backup data 2>&1", netns::artifacts::binary()))?;
+    let held =
+        COMMANDS.replace("touch /data/locked", "touch /data/locked; while [ -e /data/hold ]; do sleep 0.1; done");
+    let data = create(&cluster, "data", "n1", &held)?;
+    let line = format!("{:?} volume backup data 2>&1", netns::artifacts::binary());
+    let output = cluster.servers[0].machine.run(&["sh", "-c", &line])?;
     ensure!(output.contains("`before` has not run"), "{output}");
 
     cluster.meshctl(&["job", "run", &write(&cluster, "db.nomad.hcl", JOB)?])?;
-    cluster.meshctl(&["volume", "backup", "-detach", "data"])?;
-    wait_for("`before`", TIMEOUT, || Ok(data.join("locked").exists().then_some(())))?;
+    let begin_backup = || {
+        fs::write(data.join("hold"), "")?;
+        cluster.meshctl(&["volume", "backup", "-detach", "data"])?;
+        wait_for("`before`", TIMEOUT, || Ok(data.join("locked").exists().then_some(())))
+    };
+    begin_backup()?;
+    let short = JOB.replace("job \"db\" {", "job \"short\" {\ntype = \"batch\"").replace("exec sleep 600", "true");
+    let short = short.replace("update { min_healthy_time = \"1s\" }", "");
+    cluster.meshctl(&["job", "run", "-detach", &write(&cluster, "short.nomad.hcl", &short)?])?;
+    wait_for("the short job", TIMEOUT, || {
+        Ok((api(&cluster, "/v1/job/short/allocations")?[0]["ClientStatus"] == "complete").then_some(()))
+    })?;
+    cluster.meshctl(&["job", "stop", "-purge", "short"])?;
+    fs::remove_file(data.join("hold"))?;
+    shows(&cluster, &["operator", "api", "/v1/volumes/status"], "was started, stopped or signaled")?;
+
+    begin_backup()?;
     cluster.meshctl(&["job", "restart", "db"])?;
     wait_for("`after`", TIMEOUT, || Ok((!data.join("locked").exists()).then_some(())))?;
 
