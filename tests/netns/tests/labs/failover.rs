@@ -165,6 +165,8 @@ fn a_stale_node_reaches_no_other_service_and_leaves_the_balancer() -> Result<()>
     exposed.submit(&cluster)?;
     mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9999)?, "/", 200)?;
     cluster.nodes[1].agent.take().unwrap().stop()?;
+    // The agent looks for listeners every two seconds, and must not remember this one as another program's.
+    std::thread::sleep(Duration::from_secs(3));
     cluster.meshctl(&["job", "stop", "-purge", "exposed"])?;
     let shared = port(&cluster, 0, 7001)?;
     wait_for("the job to stop", TIMEOUT, || Ok(mesh::get(&cluster.client, shared, "/").err().map(drop)))?;

@@ -71,16 +71,34 @@ impl NodePorts {
     }
 
     /// Checks on which ports programs listen now, and returns those that became free. `served` are the node's addresses
-    /// at which services and allocations may have ports, and `image` says which ones do.
-    pub fn refresh(&mut self, served: &[IpAddr], image: &MapImage) -> BTreeSet<KernelPort> {
+    /// at which services and allocations may have ports, and `image` says which ones do. It also keeps the backends
+    /// of instances that have left, so the `listed` ones come from the catalog.
+    pub fn refresh(
+        &mut self,
+        served: &[IpAddr],
+        image: &MapImage,
+        listed: impl Iterator<Item = (IpAddr, u16)>,
+    ) -> BTreeSet<KernelPort> {
         let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
         let now = Instant::now();
         let listening = dataplane::instance_ports(image);
         let mut free = self.held.refresh(now, Listeners::read(), served, is_frontend);
-        free.extend(self.held.release_after_instances(now, &listening));
+        let listed = self.own_ports(listed);
+        free.extend(self.held.release_after_instances(now, &listed));
         let shadowed = self.held.shadowed.iter().filter(|(address, _)| *address == self.address).map(|(_, port)| port);
         self.shadowed_problem.set(explain(shadowed.filter(|port| !listening.contains(*port))));
         free
+    }
+
+    /// Those at the node's address will free their ports as soon as they have ended.
+    pub fn note_instances(&mut self, listed: impl Iterator<Item = (IpAddr, u16)>) {
+        let ports = self.own_ports(listed);
+        self.held.of_instances.extend(ports);
+    }
+
+    fn own_ports(&self, listed: impl Iterator<Item = (IpAddr, u16)>) -> BTreeSet<KernelPort> {
+        let own = listed.filter(|(address, _)| *address == self.address);
+        own.flat_map(|(_, port)| [Proto::Tcp, Proto::Udp].map(|proto| KernelPort { port, proto })).collect()
     }
 
     /// A message for the operator.
@@ -208,6 +226,19 @@ mod tests {
         assert!(is_held(1, &[], &[80]), "it restarts");
         assert!(is_held(2, &[80], &[]), "it is stopping");
         assert!(!is_held(3, &[], &[]));
+    }
+
+    #[test]
+    fn an_instance_that_no_check_has_seen_listed_frees_its_port_too() {
+        let mut ports = NodePorts::new(OWN.into(), None, &[]);
+        ports.note_instances([(OWN.into(), 80), ([192, 0, 2, 1].into(), 81)].into_iter());
+        let start = Instant::now();
+        for (secs, listened_on) in [(0, &[80, 81][..]), (1, &[])] {
+            let now = start + Duration::from_secs(secs);
+            ports.held.refresh(now, at(OWN, set(Proto::Tcp, listened_on)), &[OWN.into()], |_, _| false);
+            ports.held.release_after_instances(now, &BTreeSet::new());
+        }
+        assert!(ports.held().iter().map(|(_, held)| held.port).eq([81]));
     }
 
     #[test]

@@ -727,7 +727,9 @@ impl Stack {
         let edges = dataplane::kernel_ports(self.publisher.image());
         let before = self.ports.held_ipv6();
         let served = self.served_addresses();
-        let free = self.ports.refresh(&served, self.publisher.image());
+        let services = self.routing.iter().flat_map(|routing| routing.services.values());
+        let listed = services.flat_map(|service| &service.instances).map(|instance| (instance.address, instance.port));
+        let free = self.ports.refresh(&served, self.publisher.image(), listed);
         let waits = |problem: &RouteProblem| match &problem.kind {
             RouteProblemKind::PortHeld(port) => free.contains(port),
             RouteProblemKind::PortHeldAt(at) => free.iter().any(|free| free.port == at.port()),

@@ -39,6 +39,11 @@ impl Stack {
         let has_new_ports = self.routing.as_ref().is_some_and(|current| {
             current.services_changed(&routing).any(|(old, new)| !port_tags(new).is_subset(&port_tags(old)))
         });
+        // An instance may be listed only between two looks at the node's ports.
+        for (old, _) in self.routing.iter().flat_map(|current| current.services_changed(&routing)) {
+            let instances = old.iter().flat_map(|service| &service.instances);
+            self.ports.note_instances(instances.map(|instance| (instance.address, instance.port)));
+        }
         if has_new_ports {
             // A program of the node may have opened the port since the last look.
             self.check_ports_in_use();
