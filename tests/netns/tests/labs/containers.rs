@@ -395,6 +395,9 @@ impl Fleet {
         client.sh("nft delete table ip stall")?;
         wait_for("the new version", TIMEOUT, || Ok((get(client, &site)? != old_answer).then_some(())))?;
 
+        // A container answers before the servers hear that it runs.
+        wait_for("its report", TIMEOUT, || Ok((self.alloc("site")?["JobVersion"] == 1).then_some(())))?;
+
         // A restart does not depend on the registry either.
         fs::remove_dir_all(
             self.cluster.lab.dir().join("registry/docker/registry/v2/repositories/nginx/_manifests/tags/next"),
