@@ -197,7 +197,7 @@ impl Detector {
                 let recovered = self.reports.on_answer(&self.context, from, asked_at, instances);
                 self.put_on_probation(&recovered);
             }
-            Body::GenerationQuery | Body::Generation(_) | Body::Source(_) => {}
+            Body::GenerationQuery | Body::Generation(_) | Body::Sources(_) => {}
         }
     }
 

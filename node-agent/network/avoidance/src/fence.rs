@@ -42,8 +42,8 @@ pub struct History {
     confirmed: BTreeMap<String, u64>,
     /// The node's first generation, while a node that is away may know an earlier machine at its address.
     joined: Option<u64>,
-    /// See [`Body::Source`].
-    sources: BTreeMap<String, Ipv4Addr>,
+    /// See [`Body::Sources`].
+    sources: BTreeMap<String, Vec<Ipv4Addr>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -213,8 +213,12 @@ impl Fencer {
         }
     }
 
-    pub fn on_source(&mut self, node: NodeId, source: Ipv4Addr) {
-        self.has_changed |= self.history.sources.insert(node.to_string(), source) != Some(source);
+    pub fn on_sources(&mut self, node: NodeId, sources: Vec<Ipv4Addr>) {
+        let id = node.to_string();
+        self.has_changed |= self.history.sources.remove(&id).unwrap_or_default() != sources;
+        if !sources.is_empty() {
+            self.history.sources.insert(id, sources);
+        }
     }
 
     /// Without a session, this node would not hear that another has lost its own.
@@ -291,10 +295,12 @@ impl Fencer {
         let behind = self.behind(overdue.map(|(generation, _)| *generation));
         let mut stale = BTreeMap::new();
         if !behind.is_empty() {
-            // Another machine may have taken over the address of a dead one, so the living come last.
-            let (living, dead): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|node| node.status.is_reachable());
-            for node in dead.into_iter().chain(living) {
-                let other = self.history.sources.get(&node.id.to_string()).copied();
+            // Another machine may have taken over the address of a dead one, or a floating address of a stale one. So
+            // the living come last, and among them those that are up to date.
+            let mut nodes = Vec::from_iter(self.nodes.iter());
+            nodes.sort_by_key(|node| (node.status.is_reachable(), !behind.contains_key(&node.id)));
+            for node in nodes {
+                let other = self.history.sources.get(&node.id.to_string()).into_iter().flatten().copied();
                 for source in Fences::sources_of(node).chain(other) {
                     match behind.get(&node.id) {
                         Some(known) => stale.insert(source, *known),

@@ -34,8 +34,8 @@ pub enum Body {
     GenerationQuery,
     /// The generation of the routing that the sender forwards by.
     Generation(u64),
-    /// The sender's connections to the receiver come from this address, which is not its advertised one.
-    Source(Ipv4Addr),
+    /// The sender's connections to the receiver may come from these addresses, besides its advertised one.
+    Sources(Vec<Ipv4Addr>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -148,7 +148,8 @@ impl Worker {
         self.status.add_failed(self.detector.take_failed_connections());
 
         let has_session = self.sources.session.borrow().connected_to.is_some();
-        let announcements = self.announcer.on_tick(self.detector.routing(), self.sources.node.borrow().id);
+        let own = self.sources.node.borrow().id;
+        let announcements = self.announcer.on_tick(self.detector.routing(), own, &mut self.fences.fencer);
         for action in self.fences.on_tick(has_session).into_iter().chain(announcements) {
             self.sockets.perform(action, self.detector.routing());
         }
@@ -182,7 +183,7 @@ impl Worker {
                 self.sockets.perform(Action::Send(message.from, answer), self.detector.routing());
             }
             Body::Generation(generation) => self.fences.fencer.on_generation(message.from, generation),
-            Body::Source(source) => self.fences.fencer.on_source(message.from, source),
+            Body::Sources(sources) => self.fences.fencer.on_sources(message.from, sources),
             // The peer may know of an instance that has started since the last review.
             Body::Query { .. } if self.needs_review => {
                 self.review();

@@ -131,12 +131,16 @@ fn an_instance_in_a_strict_mesh_is_probed_without_its_agent() -> Result<()> {
 #[ignore = "needs lab"]
 fn a_stale_node_reaches_no_other_service_and_leaves_the_balancer() -> Result<()> {
     let mut cluster = app::start_cluster("stale", 2)?;
+    cluster.nodes[1].machine.sh("ip address add 10.77.0.99/32 dev lo")?;
     let internal = App { node: Some("n1"), host_port: Some(7000), ..App::named("internal") };
     let shop =
         App { name: "shop", tags: &["urlprefix-/", "urlprefix-:80 proto=tcp", "urlprefix-:80 proto=udp"], ..internal };
     shop.submit(&cluster)?;
     wait_for_backends(&cluster, "shop", PROTOCOLS)?;
     mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9999)?, "/", 200)?;
+
+    let fences = cluster.agent_dir(0).join("fences.json");
+    wait_for("n2's second address", TIMEOUT, || Ok(std::fs::read_to_string(&fences)?.find("10.77.0.99")))?;
 
     // While n2 is away, another service gets the port. n1 has to remember the former one over a restart.
     cluster.nodes[1].agent.take().unwrap().stop()?;
@@ -155,9 +159,13 @@ fn a_stale_node_reaches_no_other_service_and_leaves_the_balancer() -> Result<()>
         callers.into_iter().try_for_each(|caller| caller.join().unwrap())
     })?;
     mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9998)?, "/health", 503)?;
+    let from_second_address = format!("curl -sSf --noproxy * -m 2 --interface 10.77.0.99 {shared}");
+    let from_second_address: Vec<&str> = from_second_address.split(' ').collect();
+    ensure!(cluster.nodes[1].machine.run(&from_second_address).is_err(), "n2's second address is not fenced");
 
     cluster.start_agent(1, None)?;
     mesh::wait_for_status(&cluster.nodes[1].machine, shared, "/", 200)?;
+    wait_for("an answer", TIMEOUT, || cluster.nodes[1].machine.run(&from_second_address).map(Some))?;
     mesh::wait_for_status(&cluster.client, port(&cluster, 1, 9998)?, "/health", 200)?;
 
     // The same holds if the port becomes a kernel port.

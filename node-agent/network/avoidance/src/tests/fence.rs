@@ -177,8 +177,13 @@ fn a_stale_node_is_also_fenced_at_the_source_address_that_it_has_named() {
     routing.nodes.insert(Arc::new(RoutedNode { status: NodeStatus::Suspect, ..node(1) }));
     let mut fencer = Fencer::new(node(0).id, None);
     fencer.on_routing(&routing, [].iter());
-    fencer.on_source(node(1).id, second);
-    assert!(fencer.fences().unwrap().stale.contains_key(&second));
+    let floating = Ipv4Addr::new(10, 0, 1, 78);
+    fencer.on_sources(node(1).id, vec![second, floating]);
+    assert!([second, floating].iter().all(|source| fencer.fences().unwrap().stale.contains_key(source)));
+
+    fencer.on_sources(node(0).id, vec![floating]);
+    let stale = fencer.fences().unwrap().stale;
+    assert!(stale.contains_key(&second) && !stale.contains_key(&floating));
 }
 
 #[test]
