@@ -188,7 +188,7 @@ impl IngressState {
         let takes_tcp = |instance: &&Instance| {
             instance.port != 0
                 && instance.connect_port.is_none()
-                && instance.balancing.families.has_ipv4()
+                && self.listener_of(instance).is_some()
                 && !is_remote_endpoint(instance)
                 && instance.tags.iter().any(|tag| self.can_probe(tag))
         };
@@ -196,7 +196,17 @@ impl IngressState {
             return Vec::new();
         }
         let (own, others): (Vec<&Instance>, Vec<_>) = healthy.iter().partition(|one| one.node_id == self.own.id);
-        own.into_iter().chain(others).take(PORTS_MAX).map(|one| SocketAddr::new(one.address, one.port)).collect()
+        own.into_iter().chain(others).take(PORTS_MAX).filter_map(|one| self.listener_of(one)).collect()
+    }
+
+    /// `None` if the instance listens only on an IPv6 address that the routing does not have.
+    fn listener_of(&self, instance: &Instance) -> Option<SocketAddr> {
+        let address = match instance.network {
+            _ if instance.balancing.families.has_ipv4() || instance.address.is_ipv6() => instance.address,
+            InstanceNetwork::Bridge => self.routing.ipv6_prefix?.map_ip(instance.address)?.into(),
+            InstanceNetwork::Host | InstanceNetwork::External => return None,
+        };
+        Some(SocketAddr::new(address, instance.port))
     }
 
     /// Whether a TCP connection from the ingress tells if this tag's route works.
