@@ -3,7 +3,7 @@
 use crate::{ApplyContext, Catalog};
 use cluster_state::{JobRecord, features};
 use model::node::NO_LONGER_AWAITED;
-use model::{AWAITING_REJOIN, Index, NodeStatus, Timestamp};
+use model::{AWAITING_REJOIN, Drain, Index, Node, NodeStatus, Timestamp};
 
 impl Catalog {
     /// Continues at `index`, and has every node show its records as after a restore.
@@ -26,10 +26,22 @@ impl Catalog {
             _ = self.set_node_status(at, node.id, node.epoch, status, reason);
         }
 
+        self.lift_drain_deadlines(at);
+
         // The lost servers may have made the launches that seem due.
         let periodic = self.jobs.records().filter(|record| record.newest().schedule().is_some());
         for record in periodic.cloned().collect::<Vec<_>>() {
             self.put_job(at, JobRecord { last_launch: time, ..JobRecord::clone(&record) });
+        }
+    }
+
+    /// The lost servers may have canceled the drain of an awaited node. It goes on, but forces nothing to stop.
+    pub(crate) fn lift_drain_deadlines(&mut self, at: ApplyContext) {
+        let awaited = self.nodes.iter().filter(|node| self.nodes.status_reason(node.id) == AWAITING_REJOIN);
+        for node in awaited.cloned().collect::<Vec<_>>() {
+            let Some(drain) = node.drain else { continue };
+            let drain = Some(Drain { deadline: Timestamp::NEVER, ..drain });
+            self.put_node(at, Node { drain, ..Node::clone(&node) });
         }
     }
 }

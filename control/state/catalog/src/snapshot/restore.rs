@@ -107,6 +107,9 @@ impl Catalog {
         restored.rebase_mesh(at, rollout);
         restored.nodes.keep_status_reasons(&self.nodes, awaited);
         restored.invalidate_sessions_of_lost_nodes(at);
+        if self.feature_level >= features::ADOPTING_RECOVERY {
+            restored.lift_drain_deadlines(at);
+        }
 
         // Carry over what a restore cannot change: addresses that clients use, data on disks, and agents' services.
         restored.services.keep_vips(&self.services);

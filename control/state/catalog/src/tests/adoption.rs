@@ -219,3 +219,21 @@ fn a_job_that_was_submitted_again_after_its_stop_keeps_running() {
         assert!(!record.purge && !record.newest().stopped, "purge: {purge}");
     }
 }
+
+#[test]
+fn a_drain_that_lost_servers_may_have_canceled_forces_nothing() {
+    let mut lost = Log::running();
+    let drain = model::Drain { started_at: Timestamp(1), deadline: Timestamp::from_secs(50), ignore_system: false };
+    lost.must(Command::SetNodeDrain {
+        node_id: node_id(1),
+        drain: Some(drain),
+        eligibility: model::Eligibility::Ineligible,
+        meta: Default::default(),
+        evals: Vec::new(),
+    });
+    let restored = recovered(restore(&lost));
+    lost.state.recover_at(model::Index(1000), Timestamp::from_secs(100));
+    for log in [restored, lost] {
+        assert_eq!(log.state.nodes().get(node_id(1)).unwrap().drain.unwrap().deadline, Timestamp::NEVER);
+    }
+}
