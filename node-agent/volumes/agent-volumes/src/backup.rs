@@ -112,7 +112,7 @@ impl Run<'_> {
                 .await
                 .map_err(but("not verified"))?;
         }
-        let kept = self.worker.snapshots(&Request::RemoveOld(retention_of(policy))).await;
+        let kept = self.worker.snapshots(&Request::RemoveOld(retention_of(policy, consistency))).await;
         let kept = kept.map_err(but("old ones were not removed"))?;
         data.record_health(volume, &kept);
         if kept.iter().any(|one| one.id == made.id && !one.problem.is_empty()) {
@@ -244,7 +244,26 @@ fn writer_started() -> VolumeError {
     )
 }
 
-fn retention_of(policy: &BackupPolicy) -> Retention {
+fn retention_of(policy: &BackupPolicy, newest: Consistency) -> Retention {
+    // Copies of an outdated dump must not push out the backups from when the database worked.
+    if newest == Consistency::Unused && !policy.before.is_empty() {
+        return Retention::default();
+    }
     let model::BackupRetention { last, hourly, daily, weekly, monthly } = policy.keep;
     Retention { last, hourly, daily, weekly, monthly, inferior_tag: tag_of(Consistency::None) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_without_its_before_command_expires_no_other() {
+        let mut policy = BackupPolicy::default();
+        policy.keep.last = 2;
+        assert_eq!(retention_of(&policy, Consistency::Unused).last, 2);
+        policy.before = vec!["pg_dump".to_owned()];
+        assert_eq!(retention_of(&policy, Consistency::Commands).last, 2);
+        assert_eq!(retention_of(&policy, Consistency::Unused), Retention::default());
+    }
 }

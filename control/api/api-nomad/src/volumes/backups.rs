@@ -106,7 +106,9 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
     // from.
     if request.to.is_empty() && request.node.is_empty() && found.len() > 1 {
         found.retain(|volume| source_id(*volume) == chosen.backup.source_id);
-        if found.is_empty() {
+        // That only one of them has backups is no reason to overwrite it.
+        let is_guess = request.backup.is_empty() && request.from_node.is_empty() && request.volume == listing.name;
+        if found.is_empty() || (request.force && is_guess) {
             return Err(HttpError::bad_request(format!("several volumes are named {to:?}; {CHOOSE_NODE}")));
         }
     }
