@@ -109,9 +109,20 @@ pub(crate) async fn check(State(state): AppState, options: QueryOptions) -> ApiR
     IntentionAccess::new(&state, &options).require(service, Verb::Read)?;
     blocking_query(&state, &options, &[Table::Cluster, Table::Services], |catalog| {
         let rules = rules_of_service(state.callers(), catalog, &destination);
-        Ok(IntentionCheck { allowed: rules.allow(&source, &destination) })
+        Ok(IntentionCheck { allowed: rules.allow_caller(&with_networks(catalog, &source), &destination) })
     })
     .await
+}
+
+/// The service, and the Compose networks that it is in.
+fn with_networks<'a>(catalog: &'a catalog::Catalog, service: &'a str) -> Vec<&'a str> {
+    let mut identities = vec![service];
+    if let Some(instance) = catalog.services().instances_of(service).next() {
+        let siblings = catalog.services().instances_of_alloc(instance.alloc_id);
+        let names = siblings.iter().map(|sibling| sibling.service.as_str());
+        identities.extend(names.filter(|name| name.starts_with(model::mesh::identity::NETWORK_PREFIX)));
+    }
+    identities
 }
 
 pub(crate) async fn create(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {

@@ -193,7 +193,10 @@ fn may_wake<'r>(catalog: &Catalog, job: &JobId, wake: &Wake, rules: impl FnOnce(
     let has_permissions = |source: &str| {
         catalog.mesh().intention(source, &wake.service).is_some_and(|intention| intention.permissions().is_some())
     };
-    identities.iter().any(|source| rules.allow(source, &wake.service) || has_permissions(source))
+    rules
+        .judged(&identities, &wake.service)
+        .iter()
+        .any(|source| rules.allow(source, &wake.service) || has_permissions(source))
 }
 
 /// An allocation may connect if any of its services may.

@@ -282,12 +282,13 @@ impl Intentions {
 
     /// Evaluates a port: a client is allowed if one of the client's services may connect to one of the port's.
     fn evaluate(&self, services: &BTreeSet<&str>, is_known: bool) -> PortVerdicts {
-        let may = |source: &str| {
-            self.rules.as_ref().is_some_and(|rules| services.iter().any(|service| rules.allow(source, service)))
+        let may = |sources: &[String]| {
+            self.rules.as_ref().is_some_and(|rules| services.iter().any(|service| rules.allow_caller(sources, service)))
         };
-        let plain = is_known && may(ANY);
+        let anybody_may = may(&[ANY.to_owned()]);
+        let plain = is_known && anybody_may;
         let others = self.identities.iter().filter(|(sources, _)| {
-            let is_allowed = if sources.is_empty() { may(ANY) } else { sources.iter().any(|source| may(source)) };
+            let is_allowed = if sources.is_empty() { anybody_may } else { may(sources) };
             is_allowed != plain
         });
         let others = others.map(|(_, (identity, _))| *identity).collect();

@@ -7,10 +7,13 @@ use crate::job::{Job, TaskGroup};
 use crate::namespace::{DEFAULT, key, split};
 use crate::node::Node;
 use crate::service::Service;
+use crate::service::connect::ANY;
 use std::fmt::Write;
 
 /// The HTTP ingress of any node.
 pub const INGRESS_IDENTITY: &str = "_ingress";
+/// Begins the name of the service that all members of a Compose network register.
+pub const NETWORK_PREFIX: &str = "compose-network-";
 const NODE_PREFIX: &str = "_node.";
 const JOB_PREFIX: &str = "_job.";
 const GATEWAY_SUFFIX: &str = ".gateway";
@@ -67,6 +70,28 @@ pub fn is_infrastructure(identity: &str) -> bool {
 /// Whether no service may get a certificate for this name or key.
 pub fn is_reserved(name: &str) -> bool {
     [INGRESS_IDENTITY, NODE_PREFIX, JOB_PREFIX].iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// The identities by which a caller is judged. It may connect if one of them may.
+///
+/// These are all that it has, except for a Compose container that an intention denies by name: its networks and its other
+/// names must not let it in. `intention` tells whether the intention with exactly this source and destination allows.
+pub fn judged<'a, T: AsRef<str>>(
+    identities: &'a [T],
+    destination: &str,
+    intention: impl Fn(&str, &str) -> Option<bool>,
+) -> &'a [T] {
+    if !identities.iter().any(|identity| identity.as_ref().starts_with(NETWORK_PREFIX)) {
+        return identities;
+    }
+    for identity in identities {
+        let name = identity.as_ref();
+        let allows = intention(name, destination).or_else(|| intention(name, ANY));
+        if allows == Some(false) && !name.starts_with(NETWORK_PREFIX) {
+            return std::slice::from_ref(identity);
+        }
+    }
+    identities
 }
 
 impl Allocation {

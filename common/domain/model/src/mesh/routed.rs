@@ -149,6 +149,13 @@ impl RoutedMesh {
         deciding(source, destination, find, |intention| intention.allow)
     }
 
+    /// The identities that count for a caller of this destination; see [`super::identity::judged`].
+    pub fn judged<'a, T: AsRef<str>>(&self, identities: &'a [T], destination: &str) -> &'a [T] {
+        super::identity::judged(identities, destination, |from, to| {
+            self.intentions.get(&(from.to_owned(), to.to_owned())).map(|intention| intention.allow)
+        })
+    }
+
     pub fn delta_to(&self, newer: &RoutedMesh) -> MeshDelta {
         let mut delta = MeshDelta {
             policy: (self.policy != newer.policy).then(|| Arc::clone(&newer.policy)),

@@ -1,6 +1,7 @@
 //! Intentions in the form that authorizes connections.
 
 use crate::federation::caller::deciding;
+use crate::mesh::identity::judged;
 use crate::service::connect::ANY;
 use std::collections::BTreeMap;
 
@@ -32,6 +33,16 @@ impl ConnectRules {
             Some(((from, to), false)) => Some((from, to)),
             None => Some((ANY, ANY)),
         }
+    }
+
+    /// The identities that count for a caller of this destination; see [`judged`].
+    pub fn judged<'a, T: AsRef<str>>(&self, identities: &'a [T], destination: &str) -> &'a [T] {
+        judged(identities, destination, |from, to| self.0.get(&(from.to_owned(), to.to_owned())).copied())
+    }
+
+    /// Whether a caller with these identities may connect.
+    pub fn allow_caller<T: AsRef<str>>(&self, identities: &[T], destination: &str) -> bool {
+        self.judged(identities, destination).iter().any(|source| self.allow(source.as_ref(), destination))
     }
 
     /// Whether one service may connect to another; see [`deciding`].

@@ -62,10 +62,12 @@ pub fn identity<'a>(tables: &Tables, identities: &'a [Arc<str>], destination: &s
     if let [only] = identities {
         return Some(only);
     }
-    identities.iter().min_by_key(|source| match tables.intentions.of(source, destination) {
-        Some(true) => 0,
-        _ if tables.has_path_intention(source, destination) => 1,
-        None => 2,
-        Some(false) => 3,
+    tables.intentions.judged(identities, destination).iter().min_by_key(|source| {
+        match tables.intentions.of(source, destination) {
+            Some(true) => 0,
+            _ if tables.has_path_intention(source, destination) => 1,
+            None => 2,
+            Some(false) => 3,
+        }
     })
 }

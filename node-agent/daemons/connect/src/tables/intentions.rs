@@ -50,6 +50,13 @@ impl Intentions {
         candidates.find_map(|sources| sources.get(source).or_else(|| sources.get(ANY))).copied()
     }
 
+    /// The identities that count for a caller of this destination.
+    pub fn judged<'a, T: AsRef<str>>(&self, identities: &'a [T], destination: &str) -> &'a [T] {
+        model::mesh::identity::judged(identities, destination, |from, to| {
+            self.by_destination.get(to)?.get(from).copied()
+        })
+    }
+
     /// Nothing is allowed before the intentions are known.
     pub fn allows_unmatched(&self, enforce: bool) -> bool {
         self.default.is_some_and(|default| default || !enforce)

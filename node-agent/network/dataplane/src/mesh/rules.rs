@@ -45,7 +45,7 @@ pub(super) fn compile(input: &MeshInput<'_>, claims: &Claims) -> Option<BTreeMap
         }
 
         // Without an entry a caller may connect, so a port that can deny nobody needs no more rules.
-        let default = verdict(input, [ANY], &services);
+        let default = verdict(input, &[ANY], &services);
         let may_deny = denying.contains(ANY) || services.iter().any(|service| denying.contains(service.name.as_str()));
         if default == IntentionVerdict::Allow && !may_deny {
             continue;
@@ -55,7 +55,7 @@ pub(super) fn compile(input: &MeshInput<'_>, claims: &Claims) -> Option<BTreeMap
         add(RULE_RESTRICTED, [0; 4], 0, VERDICT_ALLOW);
         add(RULE_CALLER, [0; 4], 0, default.word());
         for (address, identities) in &callers {
-            let own = verdict(input, identities.iter().copied(), &services);
+            let own = verdict(input, identities, &services);
             if own != default {
                 add(RULE_CALLER, [address.raw(), 0, 0, 0], 32, own.word());
             }
@@ -78,11 +78,7 @@ fn local_callers<'a>(input: &MeshInput<'a>) -> BTreeMap<Be32, Vec<&'a str>> {
 }
 
 /// A caller may connect if one of its identities may connect to one of the port's services.
-fn verdict<'a>(
-    input: &MeshInput<'_>,
-    sources: impl IntoIterator<Item = &'a str>,
-    services: &[&LocalService],
-) -> IntentionVerdict {
+fn verdict(input: &MeshInput<'_>, sources: &[&str], services: &[&LocalService]) -> IntentionVerdict {
     let mesh = &input.routing.mesh;
     let of_pair = |source: &str, service: &str| {
         let is_audited = mesh.policy.audits(service);
@@ -98,8 +94,13 @@ fn verdict<'a>(
             _ => IntentionVerdict::Deny,
         }
     };
-    let pairs = sources.into_iter().flat_map(|source| services.iter().map(move |service| (source, &service.name)));
-    pairs.map(|(source, service)| of_pair(source, service)).min().unwrap_or(IntentionVerdict::Deny)
+    let mut best = IntentionVerdict::Deny;
+    for service in services {
+        for source in mesh.judged(sources, &service.name) {
+            best = best.min(of_pair(source, &service.name));
+        }
+    }
+    best
 }
 
 fn subject_of(range: &IpNet) -> ([u32; 4], u8) {

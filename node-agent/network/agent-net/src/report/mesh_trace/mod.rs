@@ -171,7 +171,7 @@ impl<'a> Connection<'a> {
             _ if !(is_enforced || (is_meshed && self.is_tcp())) => {
                 return (true, "allowed: intentions do not apply to this traffic".to_owned());
             }
-            Caller::Allocation { identities, .. } => identities,
+            Caller::Allocation { identities, .. } => self.tables.routing.mesh.judged(identities, self.service),
         };
         let has_default = is_enforced || self.instance.is_some_and(|one| one.connect_port.is_some());
         let mut decisions = identities.iter().map(|source| self.decision_for(source, has_default));
