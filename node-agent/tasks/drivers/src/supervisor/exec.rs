@@ -101,6 +101,14 @@ pub(crate) fn start(
     }
 }
 
+/// A held container ends with its own command, also if the client was killed.
+pub(crate) fn end_held_container(shared: &SharedState) {
+    if let Some(Target::Process(init)) = shared.lock().main {
+        // It may have been stopped meanwhile.
+        let _ = kill(init, Signal::SIGTERM);
+    }
+}
+
 /// Starts the command on a separate thread, whose children are created in the task's pid namespace.
 fn start_process(shared: &SharedState, spec: TaskSpec, main: Pid, request: &ExecRequest) -> io::Result<StartedExec> {
     let isolated = matches!(spec.isolation, Isolation::Exec(_));

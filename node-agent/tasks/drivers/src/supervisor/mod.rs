@@ -496,7 +496,11 @@ fn serve_client(stream: &UnixStream, shared: &Arc<SharedState>) -> io::Result<()
             let reported = write_frame(stream, &reply);
             let Ok(started) = started else { return reported };
             // If the client has already gone, this ends the command.
-            return reported.and(exec::relay(started, stream));
+            let relayed = exec::relay(started, stream);
+            if requested.argv.is_empty() {
+                exec::end_held_container(shared);
+            }
+            return reported.and(relayed);
         }
         let reply = handle_request(&request, shared);
         write_frame(stream, &reply)?;

@@ -348,10 +348,18 @@ impl ConfigReader<'_> {
             bind(dirs.local, MOUNT_POINTS[1], false),
             bind(dirs.secrets, MOUNT_POINTS[2], false),
         ];
-        mounts.extend(resources::volumes(self.launch, &|text| self.resolve(text))?.into_iter().map(host_volume));
+        let volumes = resources::volumes(self.launch, &|text| self.resolve(text))?;
+        let mut requested: Vec<Mount> = volumes.into_iter().map(host_volume).collect();
         for block in self.blocks("mount").into_iter().chain(self.blocks("mounts")) {
-            mounts.push(self.mount(block)?);
+            requested.push(self.mount(block)?);
         }
+        // An image that knows nothing of Nomad may keep its data at `/local` or `/secrets`.
+        for point in &MOUNT_POINTS[1..] {
+            if requested.iter().any(|mount| Path::new(&mount.target) == Path::new(point)) {
+                mounts.retain(|mount| mount.target != *point);
+            }
+        }
+        mounts.extend(requested);
         Ok(mounts)
     }
 
