@@ -1,9 +1,9 @@
-//! Finds the files that a new copy of a directory would delete from its volume, and asks first.
+//! Checks a new copy of a directory: which files it would delete from its volume, and who would undo it.
 
 use super::record::{Deployed, Record};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use cli_base::prompt;
-use compose::{Copied, Service};
+use compose::{Copied, Plan, Service};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// By the name of their volume. `None`: it is not known which files an earlier copy had.
@@ -48,6 +48,36 @@ impl Deletions {
         ensure!(self.0.is_empty() || prompt::confirm(question)?, "nothing was changed");
         Ok(())
     }
+}
+
+/// Each service brings its own version of a directory when it starts. So new files may go into a volume only if all its
+/// services are `updated`.
+pub(super) fn check_shared(
+    deployed: &Deployed,
+    record: &Record,
+    plan: &Plan,
+    selected: &[&Service],
+    updated: &[&Service],
+) -> Result<()> {
+    for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
+        if record.copy_digests.get(volume).is_none_or(|digest| *digest == copy.digest) {
+            continue;
+        }
+        let mut users: Vec<&str> = Vec::new();
+        for service in plan.services.iter().filter(|service| service.copies.contains_key(volume)) {
+            if deployed.has_service(&service.name) {
+                users.push(&service.name);
+            }
+        }
+        if let Some(left_out) = users.iter().find(|name| !updated.iter().any(|service| service.name == **name)) {
+            bail!(
+                "the files for the volume {volume} have changed, and `{left_out}` would put the old ones back when it \
+                 restarts; run `meshctl compose up {}` first",
+                users.join(" ")
+            );
+        }
+    }
+    Ok(())
 }
 
 /// `None` if the service has no job.

@@ -77,6 +77,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
         record.created_volumes.remove(&volume.id);
         record.backups.remove(&volume.id);
         record.copies.remove(&volume.name);
+        record.copy_digests.remove(&volume.name);
     }
     if record.ranks.is_empty() {
         return Ok(());

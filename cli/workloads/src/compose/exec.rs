@@ -1,25 +1,19 @@
 //! `meshctl compose exec` and `run`: a command in a service's container, or in a new one like it.
 
-use super::disk::Disk;
-use super::progress::{events, is_wanted, tasks};
-use super::record::{Deployed, POLL_INTERVAL, is_live};
+use super::one_off;
+use super::progress::{is_wanted, tasks};
+use super::record::{Deployed, is_live};
 use super::source::Source;
 use super::up::{self, WAIT_SECONDS};
 use crate::alloc::exec::{Streams, has_terminal};
-use crate::health;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cli_base::client::{Endpoint, env_var, with_query};
-use cli_base::host::random_bytes;
-use compose::{OneOff, dns_label};
+use compose::OneOff;
 use nomad_api::AllocationListStub;
 use std::collections::BTreeMap;
 use std::io::{Write, stderr, stdout};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-
-/// A job that finds no node for so long will not find one soon.
-const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flags that both commands have.
 #[derive(Args)]
@@ -131,21 +125,19 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &RunOptions) ->
 
     let one_off = OneOff {
         service: service[0].clone(),
-        job_id: format!("{}-run-{}", dns_label(&service[0]), hex::encode(random_bytes::<4>()?)),
+        job_id: one_off::job_id(&service[0])?,
         command: command.to_vec(),
         entrypoint: options.entrypoint.clone(),
         environment: options.process.environment(),
         user: options.process.user.clone(),
         working_dir: options.process.workdir.clone(),
         is_held: !options.detach,
+        is_rehearsal: false,
     };
-    let translated = compose::translate_one_off(&project, &Disk, &settings, &one_off);
-    let translated = translated.map_err(|problems| anyhow!("invalid container:\n{problems}"))?;
     let id = one_off.job_id.as_str();
-    deployed.put_variables(&translated)?;
-    deployed.register(&translated)?;
+    one_off::submit(&deployed, &project, &settings, &one_off)?;
 
-    let started = printing_to_stderr(|| await_start(&deployed, id));
+    let started = printing_to_stderr(|| one_off::await_start(&deployed, id));
     if options.detach && started.is_ok() {
         println!("{id}");
         return Ok(ExitCode::SUCCESS);
@@ -154,9 +146,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &RunOptions) ->
         let path = format!("/v1/client/allocation/{alloc}/exec-as?task={id}");
         options.process.streams().attach(&deployed.endpoint, &path)
     });
-    if let Err(error) = deployed.remove(&[id]) {
-        eprintln!("Warning: failed to remove the job {id}, which `meshctl compose down` does too: {error:#}");
-    }
+    one_off::remove(&deployed, id);
     exit(code?)
 }
 
@@ -171,27 +161,6 @@ impl Process {
 
     fn streams(&self) -> Streams {
         Streams { is_interactive: self.interactive.unwrap_or(true), tty: !self.no_tty && has_terminal(), escape: None }
-    }
-}
-
-/// Returns the ID of the job's allocation.
-fn await_start(deployed: &Deployed, job: &str) -> Result<String> {
-    let began = Instant::now();
-    loop {
-        let alloc = deployed.allocs(job)?.pop();
-        let limit = if alloc.is_some() { Duration::from_secs(WAIT_SECONDS.into()) } else { PLACEMENT_TIMEOUT };
-        match alloc {
-            Some(alloc) if tasks(&alloc).any(|task| task.started_at.is_some()) => return Ok(alloc.id),
-            Some(alloc) if !is_live(&alloc) => {
-                let messages: Vec<&str> = events(&alloc).skip(1).map(|event| event.display_message.as_str()).collect();
-                bail!("the container has not started:\n  {}", messages.join("\n  "));
-            }
-            _ if began.elapsed() > limit => {
-                health::print(&health::sections(&deployed.endpoint, &deployed.health(job)?.causes, 0, &[]));
-                bail!("the container has not started within {}s", limit.as_secs());
-            }
-            _ => std::thread::sleep(POLL_INTERVAL),
-        }
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) struct Options {
     services: Vec<String>,
     #[command(flatten)]
     pub timeout: StopTimeout,
-    /// Do not restart the services that depend on them with `restart: true`
+    /// Do not start their dependencies, nor restart the services that depend on them with `restart: true`
     #[arg(long)]
     no_deps: bool,
     /// Always the case, for compatibility with Docker
@@ -59,12 +59,18 @@ pub(super) fn stop(deployed: &Deployed, options: &Options) -> Result<()> {
 pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
     // The servers collect a job some hours after it has stopped.
     let mut record = deployed.record()?;
-    let is_collected =
-        |name: &&String| options.services.is_empty() && !deployed.services().any(|(other, _)| other == *name);
+    let mut named = options.services.clone();
+    for name in options.services.iter().filter(|_| !options.no_deps) {
+        let dependencies = record.dependencies.get(name).into_iter().flatten();
+        named.extend(
+            dependencies.filter(|other| deployed.has_service(other) || record.stopped.contains(*other)).cloned(),
+        );
+    }
+    let is_collected = |name: &&String| (named.is_empty() || named.contains(name)) && !deployed.has_service(name);
     if let Some(name) = record.stopped.iter().find(is_collected) {
         bail!("the servers have removed the stopped job of `{name}`; `meshctl compose up` starts it from the file");
     }
-    let selected = deployed.select(&options.services)?;
+    let selected = deployed.select(&named)?;
     record.stopped.retain(|name| !selected.iter().any(|(other, _)| *other == name));
     deployed.save(&record)?;
     for (name, job) in selected {
@@ -79,7 +85,7 @@ pub(super) fn restart(deployed: &Deployed, options: &Options) -> Result<()> {
     let mut named = options.services.clone();
     if !options.no_deps {
         named = deployed.record()?.with_restarting_dependents(&named);
-        named.retain(|name| options.services.contains(name) || deployed.services().any(|(other, _)| other == name));
+        named.retain(|name| options.services.contains(name) || deployed.has_service(name));
     }
     for (name, job) in deployed.select(&named)? {
         let allocs = deployed.allocs(&job.id)?;

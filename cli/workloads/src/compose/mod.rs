@@ -10,6 +10,7 @@ mod exec;
 mod images;
 mod lifecycle;
 mod networks;
+mod one_off;
 mod progress;
 mod record;
 mod rollout;

@@ -29,6 +29,8 @@ pub(super) struct Record {
     pub backups: BTreeMap<String, Value>,
     /// By job. A job has a higher rank than those that it depends on.
     pub ranks: BTreeMap<String, usize>,
+    /// By service, all that it depends on, directly or not.
+    pub dependencies: BTreeMap<String, BTreeSet<String>>,
     /// By service, the dependencies with which it restarts.
     pub restarts_with: BTreeMap<String, BTreeSet<String>>,
     pub images: ChosenImages,
@@ -40,6 +42,8 @@ pub(super) struct Record {
     pub networks: Option<Networks>,
     /// By the name of a volume, the files that `up` has last copied into it.
     pub copies: BTreeMap<String, BTreeSet<String>>,
+    /// By the name of a volume, the digest of those files.
+    pub copy_digests: BTreeMap<String, String>,
 }
 
 impl Record {
@@ -95,6 +99,10 @@ impl Deployed {
     /// The project's jobs, with the names of their services.
     pub fn services(&self) -> impl Iterator<Item = (&String, &JobListStub)> {
         self.jobs.iter().filter_map(|job| Some((job.meta.as_ref()?.get(SERVICE_META)?, job)))
+    }
+
+    pub fn has_service(&self, wanted: &str) -> bool {
+        self.services().any(|(name, _)| name == wanted)
     }
 
     /// The named services, or all. Each comes after those that it depends on.

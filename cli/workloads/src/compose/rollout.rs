@@ -129,6 +129,11 @@ impl<'a> Step<'a> {
         }
     }
 
+    /// A job cannot change its type, so it is removed first.
+    pub fn replaces_running_job(&self, deployed: &Deployed) -> Result<bool> {
+        Ok(matches!(self.action, Action::Recreate) && deployed.allocs(self.id())?.iter().any(is_live))
+    }
+
     fn id(&self) -> &'a str {
         self.service.job.id.name()
     }
@@ -170,9 +175,6 @@ impl<'a> Step<'a> {
 
     fn submit(&mut self, deployed: &Deployed) -> Result<()> {
         if matches!(self.action, Action::Recreate) {
-            if deployed.allocs(self.id())?.iter().any(is_live) {
-                self.print_once("warning: its type changes, so it stops before its image is pulled".to_owned());
-            }
             deployed.remove(&[self.id()])?;
         }
         deployed.put_variables(self.service)?;

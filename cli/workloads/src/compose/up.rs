@@ -1,12 +1,12 @@
 //! `meshctl compose up`: checks, builds, shows the changes, and makes them.
 
-use super::copies::Deletions;
+use super::copies::{self, Deletions};
 use super::lifecycle::StopTimeout;
 use super::networks::{self, Networks};
 use super::record::{Deployed, Record};
 use super::rollout::{self, Step};
 use super::source::{self, Source};
-use super::{admission, build, images, volumes};
+use super::{admission, build, images, one_off, volumes};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use cli_base::client::{Endpoint, is_forbidden};
@@ -113,6 +113,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     }
     warn_of_unsent_copies(&plan, &services);
     services.retain(|service| options.only_prepared.as_ref() != Some(&service.name));
+    copies::check_shared(&deployed, &record, &plan, &selected, &services)?;
     let mut steps = Vec::new();
     for service in &services {
         steps.push(Step::plan(&deployed, service).with_context(|| format!("failed to plan `{}`", service.name))?);
@@ -131,25 +132,43 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     }
     deletions.confirm()?;
 
-    record.ranks.extend(plan.ranks());
-    for service in &plan.services {
-        let restarting = service.dependencies.iter().filter(|dependency| dependency.restarts);
-        record.restarts_with.insert(service.name.clone(), restarting.map(|other| other.service.clone()).collect());
-    }
-    record.restarts_with.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
-    record.stopped.retain(|name| project.has_service(name) && !services.iter().any(|service| service.name == *name));
-    for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
-        record.copies.insert(volume.clone(), copy.paths.clone());
-    }
+    update_record(&mut record, &project, &plan, &selected, &services);
     deployed.save(&record)?;
     networks::write(&deployed, &services, record.networks.unwrap_or(Networks::Shared))?;
     for changes in volumes {
         changes.apply(&deployed, &mut record)?;
     }
+
+    // The servers prepare a new version of a job, but know nothing of a job that takes another's place.
+    for (service, step) in services.iter().zip(&steps) {
+        if orphans.heirs.contains(&service.name) || step.replaces_running_job(&deployed)? {
+            println!("{}: fetching its image before the old containers stop", service.name);
+            let prepared = one_off::rehearse(&deployed, &project, &settings, &service.name);
+            prepared.with_context(|| format!("failed to prepare `{}`, so nothing was stopped", service.name))?;
+        }
+    }
     deployed.remove(&orphans.removed_first)?;
     rollout::run(&deployed, steps, &orphans.removed_last, Duration::from_secs(options.wait_timeout.into()))?;
     finish_networks(&deployed, &mut record, &plan, &services)?;
     Ok(Outcome { deployed, project, settings })
+}
+
+fn update_record(record: &mut Record, project: &Project, plan: &Plan, selected: &[&Service], updated: &[&Service]) {
+    record.ranks.extend(plan.ranks());
+    for service in &plan.services {
+        let restarting = service.dependencies.iter().filter(|dependency| dependency.restarts);
+        record.restarts_with.insert(service.name.clone(), restarting.map(|other| other.service.clone()).collect());
+        let needed = plan.with_dependencies(std::slice::from_ref(&service.name));
+        let others = needed.iter().map(|other| other.name.clone()).filter(|name| *name != service.name);
+        record.dependencies.insert(service.name.clone(), others.collect());
+    }
+    record.dependencies.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
+    record.restarts_with.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
+    record.stopped.retain(|name| project.has_service(name) && !updated.iter().any(|service| service.name == *name));
+    for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
+        record.copies.insert(volume.clone(), copy.paths.clone());
+        record.copy_digests.insert(volume.clone(), copy.digest.clone());
+    }
 }
 
 /// Only the services that may write to a copied directory bring its files.
@@ -219,6 +238,8 @@ fn finish_networks(deployed: &Deployed, record: &mut Record, plan: &Plan, update
 struct Orphans<'a> {
     removed_first: Vec<&'a str>,
     removed_last: Vec<&'a str>,
+    /// The services that take over the volumes of `removed_first`.
+    heirs: Vec<String>,
 }
 
 impl<'a> Orphans<'a> {
@@ -237,9 +258,7 @@ impl<'a> Orphans<'a> {
                     bail!("`{id}` still has a port or volume of `{heir}`; add --remove-orphans")
                 }
                 Some((admission::Shared::Volume, heir)) => {
-                    println!(
-                        "{id}: warning: it stops before the image of `{heir}` is pulled, because they share a volume"
-                    );
+                    orphans.heirs.push(heir.to_owned());
                     orphans.removed_first.push(id);
                 }
                 _ if options.remove_orphans => orphans.removed_last.push(id),

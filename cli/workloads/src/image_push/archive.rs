@@ -52,9 +52,12 @@ impl Archive {
             file = plain;
         }
         let members = index(&file)?;
-        let member = |path: &str| {
-            members.get(path.trim_start_matches("./")).copied().with_context(|| format!("it has no {path}"))
-        };
+        let member =
+            |path: &str| {
+                members.get(path.trim_start_matches("./")).copied().with_context(|| {
+ // Some versions with containerd's store leave out the layers that images share.
+ format!("it has no {path}; if an engine has saved it so, remove the image there, and pull or build it again") })
+            };
         let read = |path: &str| -> Result<Vec<u8>> {
             let Member { offset, size } = member(path)?;
             ensure!(size <= DOCUMENT_BYTES_MAX, "{path} is too large");

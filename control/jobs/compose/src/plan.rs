@@ -19,6 +19,8 @@ pub struct Plan {
 #[derive(Debug)]
 pub struct Service {
     pub name: String,
+    /// All that other services may call it, as the file spells them.
+    pub names: BTreeSet<String>,
     pub kind: Kind,
     pub image: String,
     pub build: Option<Build>,
@@ -60,6 +62,8 @@ pub struct Copied {
     /// Where the job's templates write them.
     pub place: String,
     pub paths: BTreeSet<String>,
+    /// Of the paths and their contents.
+    pub digest: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

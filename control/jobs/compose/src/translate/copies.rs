@@ -5,6 +5,7 @@ use super::hcl::Block;
 use crate::files::{Entry, Files, Owner, join};
 use crate::node::Node;
 use crate::problem::Result;
+use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
 /// For one mount. The servers keep all copies in memory.
@@ -45,6 +46,15 @@ pub(super) fn read_tree(files: &dyn Files, root: &Path) -> Result<Vec<LocalFile>
     }
     found.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(found)
+}
+
+pub(super) fn tree_digest(files: &[LocalFile]) -> String {
+    let mut all = Sha256::new();
+    for file in files {
+        all.update(Sha256::digest(file.path.as_os_str().as_encoded_bytes()));
+        all.update(Sha256::digest(&file.content));
+    }
+    hex::encode(all.finalize())
 }
 
 impl Draft<'_> {

@@ -11,7 +11,7 @@ use crate::plan::{Copied, Intention, Kind, Port, Requirement};
 use crate::problem::Result;
 use model::Plugin;
 use model::job::driver::builtin;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What all services are translated from.
 #[derive(Clone, Copy)]
@@ -38,6 +38,7 @@ pub(super) struct Draft<'a> {
     /// They also choose the node of its volumes.
     pub constraints: Vec<Block>,
     pub requirements: Vec<Requirement>,
+    pub names: BTreeSet<String>,
     pub ports: Vec<Port>,
     /// The items of `volumes` in `config`.
     pub node_paths: Vec<String>,
@@ -73,6 +74,7 @@ impl<'a> Draft<'a> {
             store: Store::default(),
             constraints: vec![Block::constraint(&revision, ">=", &builtin::REVISION_FOR_COMPOSE.to_string())],
             requirements: Vec::new(),
+            names: BTreeSet::new(),
             ports: Vec::new(),
             node_paths: Vec::new(),
             has_data: false,

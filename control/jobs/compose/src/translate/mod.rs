@@ -71,6 +71,7 @@ pub fn translate(project: &Project, files: &dyn Files, settings: &Settings) -> R
     }
     check_conflicts(project, &services, &mut findings);
     networks::check_shared_names(&project.root, &services, &mut findings);
+    networks::check_spellings(&project.root, &services, &mut findings);
 
     match findings.keep(volumes.finish(&dns_label(&project.name))) {
         Some(volumes) if findings.errors.is_empty() => Ok(Plan { services, volumes, warnings: findings.warnings }),
@@ -135,10 +136,11 @@ fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes:
             service.problem(format!("the built-in runtime does not support this service's {option}; remove it"))
         );
     }
-    let Draft { ports, requirements, intentions, copies, .. } = draft;
+    let Draft { names, ports, requirements, intentions, copies, .. } = draft;
     let dependencies = dependencies.to_vec();
     Ok(Service {
         name: name.to_owned(),
+        names,
         kind,
         image,
         build,

@@ -1,6 +1,6 @@
 //! A service's `volumes` and `tmpfs`. Whatever it can write to is a host volume, or a path of one fixed node.
 
-use super::copies::{bind, read_tree};
+use super::copies::{bind, read_tree, tree_digest};
 use super::deploy::count_of;
 use super::draft::Draft;
 use super::hcl::Block;
@@ -145,7 +145,7 @@ impl Draft<'_> {
             }
             self.config.add(Block::new("fill_volume").text("target", mount.target).text("source", &place));
             let paths = files.iter().map(|file| file.path.display().to_string()).collect();
-            self.copies.insert(volume.clone(), Copied { place, paths });
+            self.copies.insert(volume.clone(), Copied { place, paths, digest: tree_digest(&files) });
         }
         let content = if files.is_empty() { "starts empty" } else { "gets a copy of its files" };
         self.findings.warn(mount.node, format!("{shown} becomes the volume {volume}, which {content}"));

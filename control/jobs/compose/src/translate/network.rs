@@ -35,8 +35,6 @@ impl Draft<'_> {
 
         match service["network_mode"].text()? {
             "" | "bridge" | "default" => {
-                self.publish(&check)?;
-                self.join_networks();
                 has_address = true;
                 meta.push(("vip_port", quote("any")));
                 if main_port.is_none() {
@@ -60,7 +58,9 @@ impl Draft<'_> {
         self.config.texts("dns_options", &service["dns_opt"].texts()?).texts("extra_hosts", &hosts);
 
         let labels = names.iter().filter(|name| !name.contains('.')).map(|name| dns_label(name));
-        let labels: BTreeSet<String> = labels.chain([self.id.clone()]).collect();
+        let aliases: BTreeSet<String> = labels.filter(|label| *label != self.id).collect();
+        // Metrics name a caller by its first service.
+        let labels: Vec<String> = [self.id.clone()].into_iter().chain(aliases).collect();
         let is_named = self.kind != Kind::OneShot;
         for label in labels.iter().filter(|_| is_named) {
             let mut block = catalog_service(label, main_port.unwrap_or(NO_PORT), &["proto=udp"]);
@@ -69,6 +69,11 @@ impl Draft<'_> {
                 meta.extend(self.admit(label, Audience::OwnNetworks));
             }
             self.group.add(block.map("meta", &meta).add(&check));
+        }
+        self.names = names;
+        if has_address {
+            self.publish(&check)?;
+            self.join_networks();
         }
         let routes = &service["x-meshctl"]["routes"];
         if routes.is_set() {

@@ -9,6 +9,7 @@ use super::hcl::{Block, quote};
 use super::keys::Findings;
 use crate::node::Node;
 use crate::plan::{Intention, Service};
+use model::mesh::identity::NETWORK_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,11 +98,27 @@ pub(super) fn check_shared_names(root: &Node, services: &[Service], findings: &m
     }
 }
 
+/// Docker keeps `a_b` and `a-b` apart, whereas here both services would get the calls for either.
+pub(super) fn check_spellings(root: &Node, services: &[Service], findings: &mut Findings) {
+    let mut first_uses: BTreeMap<String, (&String, &String)> = BTreeMap::new();
+    for service in services {
+        for name in service.names.iter().filter(|name| !name.contains('.')) {
+            let (other, spelling) = *first_uses.entry(dns_label(name)).or_insert((&service.name, name));
+            let is_shared = service.names.iter().any(|own| own.eq_ignore_ascii_case(spelling));
+            if *other != service.name && !is_shared {
+                let message =
+                    format!("`{name}` has the same DNS name as `{spelling}` of `{other}`; rename one of them");
+                findings.errors.insert(root["services"][&service.name].problem(message));
+            }
+        }
+    }
+}
+
 fn joined(service: &Node) -> BTreeSet<&str> {
     let named: BTreeSet<&str> = service["networks"].entries().keys().map(String::as_str).collect();
     if named.is_empty() { ["default"].into() } else { named }
 }
 
 fn identity_of(network: &str) -> String {
-    format!("compose-network-{}", dns_label(network))
+    format!("{NETWORK_PREFIX}{}", dns_label(network))
 }

@@ -30,6 +30,8 @@ pub struct OneOff {
     pub working_dir: Option<String>,
     /// The container waits until a client starts its command.
     pub is_held: bool,
+    /// No command will run, so it reserves only the default resources, and fits beside the instances.
+    pub is_rehearsal: bool,
 }
 
 pub fn translate_one_off(
@@ -63,6 +65,13 @@ impl OneOff {
         if let Some(deploy) = changed.get_mut("deploy") {
             for key in LEFT_OUT_OF_DEPLOY {
                 deploy.take(key);
+            }
+        }
+
+        if self.is_rehearsal {
+            changed.take("mem_reservation");
+            if let Some(deploy) = changed.get_mut("deploy") {
+                deploy.take("resources");
             }
         }
 

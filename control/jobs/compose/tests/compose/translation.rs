@@ -161,7 +161,7 @@ fn a_name_admits_its_own_networks_and_a_published_port_everybody() {
         let source = one.source.as_deref().unwrap_or("*").trim_start_matches("compose-network-");
         format!("{source}{}{}", if one.allows { ">" } else { "|" }, one.destination)
     });
-    assert_eq!(shown.collect::<Vec<_>>().join(" "), "*>a-1 back>a-3 default>a-3 *|a-3 back>a default>a *|a *>b");
+    assert_eq!(shown.collect::<Vec<_>>().join(" "), "back>a default>a *|a *>a-1 back>a-3 default>a-3 *|a-3 *>b");
 }
 
 #[test]
@@ -183,4 +183,11 @@ fn services_keep_the_images_that_they_run_until_their_tag_is_pulled() {
     assert_eq!(images.of("b", "y"), None);
     images.set("x", "pulled".to_owned());
     assert_eq!(["a", "b"].map(|name| images.of(name, "x").unwrap().clone()), ["pulled", "pulled"]);
+}
+
+#[test]
+fn names_that_only_docker_keeps_apart_are_refused() {
+    let error = plan("services: {a_b: {image: x}, c: {image: x, container_name: a-b}}").unwrap_err();
+    assert!(error.contains("`a-b` has the same DNS name as `a_b`"), "{error}");
+    assert!(plan("services: {a_b: {image: x, container_name: a-b}}").is_ok());
 }

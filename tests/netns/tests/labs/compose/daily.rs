@@ -85,6 +85,12 @@ fn networks_are_separate(project: &Project) -> Result<()> {
         let line = format!("meshctl compose {caller} timeout 3 wget -qO- {url}/image");
         wait_for(&line, START_TIMEOUT, || project.expect(if is_allowed { 0 } else { 1 }, &line).map(Some))?;
     }
+    for (change, verdict, code) in [("create -deny", "Denied", 1), ("delete", "Allowed", 0)] {
+        project.expect(0, &format!("meshctl intention {change} shop/api shop/db"))?;
+        project.expect(0, &format!("meshctl intention check shop/api shop/db | grep {verdict}"))?;
+        let line = "meshctl compose exec api timeout 3 wget -qO- db/image";
+        wait_for(verdict, START_TIMEOUT, || project.expect(code, line).map(Some))?;
+    }
     let listed: serde_json::Value = serde_json::from_str(&project.expect(0, "meshctl compose ps --json")?)?;
     let dynamic =
         listed[0]["Ports"][0].as_str().and_then(|port| port.strip_suffix("->80")).context("no dynamic port")?;
@@ -115,6 +121,41 @@ fn commands_run_as_under_docker(project: &Project) -> Result<()> {
     ensure!(!project.expect(0, "meshctl job status -namespace shop")?.contains("-run-"));
     let restarted = project.expect(0, "meshctl compose restart db")?;
     ensure!(restarted.contains("api:") && !restarted.contains("proxy:"), "{restarted}");
+    project.expect(0, "meshctl compose stop api db && meshctl compose start api && meshctl compose exec db true")?;
+
+    // The container of a client that is killed ends too.
+    let client = artifacts::client_binary();
+    let run = format!("{client:?} compose run --no-deps api sh -c 'echo started; sleep 300' > started");
+    project.expect(
+        0,
+        &format!("{run} & while ! grep -qs started started && kill -0 $!; do sleep 0.1; done; kill -9 $!"),
+    )?;
+    let ended = "meshctl job status -namespace shop | grep 'api-run-.*dead'";
+    wait_for("the container to end", START_TIMEOUT, || project.expect(0, ended).map(Some)).map(drop)
+}
+
+#[test]
+#[ignore = "needs lab, registry"]
+fn a_service_keeps_its_files_and_serves_until_its_heir_can_start() -> Result<()> {
+    let mut project = Project::start("heir", 1)?;
+    project.push("latest", "one");
+    let file =
+        "services: { db: { image: 'REGISTRY/app:latest', init: true, command: httpd -f, volumes: ['./src:/local'] } }";
+    project.write(file)?;
+    project.expect(0, &format!("mkdir src && echo old > src/page && {UP}"))?;
+
+    let refusal = project.expect(1, "echo new > src/page && meshctl compose run db true")?;
+    ensure!(refusal.contains("`meshctl compose up db` first"), "{refusal}");
+    project.check("echo old > src/page && meshctl compose run db cat /local/page", "old")?;
+
+    let renamed = file.replace("db:", "store:");
+    project.write(&renamed.replace("httpd", "htppd"))?;
+    ensure!(project.expect(1, &format!("{UP} -yes --remove-orphans"))?.contains("nothing was stopped"));
+    project.check("meshctl compose -p shop exec db cat /local/page", "old")?;
+    project.write(&renamed)?;
+    project.expect(0, &format!("{UP} -yes --remove-orphans"))?;
+    project.check("meshctl compose exec store cat /local/page", "old")?;
+    project.cluster.lab.passed();
     Ok(())
 }
 
