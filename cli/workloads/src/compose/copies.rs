@@ -3,7 +3,7 @@
 use super::record::{Deployed, Record};
 use anyhow::{Result, bail, ensure};
 use cli_base::prompt;
-use compose::{Copied, Plan, Service};
+use compose::{Copied, Plan, Project, Service};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// By the name of their volume. `None`: it is not known which files an earlier copy had.
@@ -51,11 +51,11 @@ impl Deletions {
 }
 
 /// Each service brings its own version of a directory when it starts. So new files may go into a volume only if all its
-/// services are `updated`.
+/// running services are `updated`.
 pub(super) fn check_shared(
     deployed: &Deployed,
     record: &Record,
-    plan: &Plan,
+    project: &Project,
     selected: &[&Service],
     updated: &[&Service],
 ) -> Result<()> {
@@ -64,9 +64,9 @@ pub(super) fn check_shared(
             continue;
         }
         let mut users: Vec<&str> = Vec::new();
-        for service in plan.services.iter().filter(|service| service.copies.contains_key(volume)) {
-            if deployed.has_service(&service.name) {
-                users.push(&service.name);
+        for (name, job) in deployed.services().filter(|(name, _)| project.has_service(name)) {
+            if job.status != "dead" && record.sent_copies.get(name).is_some_and(|sent| sent.contains_key(volume)) {
+                users.push(name);
             }
         }
         if let Some(left_out) = users.iter().find(|name| !updated.iter().any(|service| service.name == **name)) {
@@ -78,6 +78,35 @@ pub(super) fn check_shared(
         }
     }
     Ok(())
+}
+
+/// The services that only read a volume with new files, each with a service that brings those but may start later.
+pub(super) fn early_readers<'a>(record: &Record, selected: &[&'a Service]) -> Vec<(&'a Service, &'a Service)> {
+    let mut pairs = Vec::new();
+    for reader in selected {
+        for volume in mounted_by(reader).filter(|volume| !reader.copies.contains_key(*volume)) {
+            let brings_new = |writer: &&&Service| {
+                writer.copies.get(volume).is_some_and(|copy| record.copy_digests.get(volume) != Some(&copy.digest))
+            };
+            pairs.extend(selected.iter().find(brings_new).map(|writer| (*reader, *writer)));
+        }
+    }
+    pairs
+}
+
+/// Only the services that may write to a copied directory bring its files.
+pub(super) fn warn_of_unsent(plan: &Plan, selected: &[&Service]) {
+    let mounted: BTreeSet<&String> = selected.iter().flat_map(|service| mounted_by(service)).collect();
+    for volume in mounted {
+        let copies = |service: &&Service| service.copies.contains_key(volume);
+        if let Some(writer) = plan.services.iter().find(copies).filter(|_| !selected.iter().any(copies)) {
+            eprintln!("Warning: changed files reach the volume {volume} only with an `up` of `{}`", writer.name);
+        }
+    }
+}
+
+fn mounted_by(service: &Service) -> impl Iterator<Item = &String> {
+    service.job.groups.iter().flat_map(|group| &group.volumes).map(|volume| &volume.source)
 }
 
 /// `None` if the service has no job.

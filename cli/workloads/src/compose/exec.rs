@@ -14,6 +14,7 @@ use nomad_api::AllocationListStub;
 use std::collections::BTreeMap;
 use std::io::{Write, stderr, stdout};
 use std::process::ExitCode;
+use std::time::Duration;
 
 /// The flags that both commands have.
 #[derive(Args)]
@@ -137,7 +138,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &RunOptions) ->
     let id = one_off.job_id.as_str();
     one_off::submit(&deployed, &project, &settings, &one_off)?;
 
-    let started = printing_to_stderr(|| one_off::await_start(&deployed, id));
+    let started = printing_to_stderr(|| one_off::await_start(&deployed, id, Duration::from_secs(WAIT_SECONDS.into())));
     if options.detach && started.is_ok() {
         println!("{id}");
         return Ok(ExitCode::SUCCESS);

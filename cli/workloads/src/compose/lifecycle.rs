@@ -1,6 +1,6 @@
 //! `meshctl compose stop`, `start` and `restart`. They act on the jobs as they are, and apply no change of the file.
 
-use super::progress::{Observation, ended_instances, events, is_wanted};
+use super::progress::{CAUSES_AFTER, Observation, ended_instances, events, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use super::up::WAIT_SECONDS;
 use crate::health;
@@ -74,7 +74,7 @@ pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
     record.stopped.retain(|name| !selected.iter().any(|(other, _)| *other == name));
     deployed.save(&record)?;
     for (name, job) in selected {
-        let ended = resume(deployed, job)?;
+        let ended = resume(deployed, name, job)?;
         await_ready(deployed, name, &job.id, &ended)?;
     }
     Ok(())
@@ -96,20 +96,40 @@ pub(super) fn restart(deployed: &Deployed, options: &Options) -> Result<()> {
             eprintln!("Warning: {text}");
             continue;
         }
-        let ended = resume(deployed, job)?;
-        for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {
-            deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
-            await_start(deployed, alloc)?;
-            wait(deployed, name, &job.id, &ended)?;
-        }
+        let ended = resume(deployed, name, job)?;
+        restart_running(deployed, name, &job.id, &allocs, &ended)?;
         await_ready(deployed, name, &job.id, &ended)?;
     }
     Ok(())
 }
 
+/// Each instance is ready again before the next one stops.
+pub(super) fn restart_running(
+    deployed: &Deployed,
+    name: &str,
+    job: &str,
+    allocs: &[AllocationListStub],
+    ended: &BTreeSet<String>,
+) -> Result<()> {
+    let version = deployed.health(job)?.version;
+    let is_unfinished = allocs.iter().any(|alloc| is_wanted(alloc) && is_live(alloc) && alloc.job_version != version);
+    ensure!(!is_unfinished, "the last update of `{name}` is unfinished; run `meshctl compose up {name}` first");
+    for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {
+        deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
+        await_start(deployed, alloc)?;
+        wait(deployed, name, job, ended)?;
+    }
+    Ok(())
+}
+
 /// Starts what does not run. Returns the allocations that had ended.
-fn resume(deployed: &Deployed, job: &JobListStub) -> Result<BTreeSet<String>> {
+fn resume(deployed: &Deployed, name: &str, job: &JobListStub) -> Result<BTreeSet<String>> {
     let ended = ended_instances(&deployed.allocs(&job.id)?);
+    if (job.stop || !ended.is_empty())
+        && let Some(volume) = deployed.record()?.outdated_copy_of(name)
+    {
+        bail!("`{name}` would put older files into the volume {volume}; start it with `meshctl compose up {name}`");
+    }
     if job.stop {
         let stopped: Job = deployed.endpoint.get(&job_url(&job.id, ""))?;
         let request = JobRegisterRequest { job: Some(Job { stop: Some(false), ..stopped }), ..Default::default() };
@@ -143,6 +163,7 @@ fn await_ready(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<Stri
 
 fn wait(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) -> Result<Progress> {
     let began = Instant::now();
+    let mut printed = BTreeSet::new();
     loop {
         let mut seen = Observation { deployment: None, health: deployed.health(job)?, allocs: deployed.allocs(job)? };
         seen.allocs.retain(|alloc| !ended.contains(&alloc.id));
@@ -153,6 +174,11 @@ fn wait(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) ->
                 bail!("`{name}` is not ready; see `meshctl compose logs {name}`");
             }
             _ => std::thread::sleep(4 * POLL_INTERVAL),
+        }
+        for cause in seen.health.causes.iter().filter(|_| began.elapsed() > CAUSES_AFTER) {
+            if printed.insert(cause.message.clone()) {
+                println!("{name}: {}", cause.message);
+            }
         }
     }
 }

@@ -13,6 +13,7 @@ mod networks;
 mod one_off;
 mod progress;
 mod record;
+mod rollback;
 mod rollout;
 mod source;
 mod status;

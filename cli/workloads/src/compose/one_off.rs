@@ -3,7 +3,6 @@
 use super::disk::Disk;
 use super::progress::{events, tasks};
 use super::record::{Deployed, POLL_INTERVAL, is_live};
-use super::up::WAIT_SECONDS;
 use crate::health;
 use anyhow::{Result, anyhow, bail};
 use cli_base::host::random_bytes;
@@ -14,7 +13,13 @@ use std::time::{Duration, Instant};
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Has a node fetch the service's image and set up a container, in which nothing runs.
-pub(super) fn rehearse(deployed: &Deployed, project: &Project, settings: &Settings, service: &str) -> Result<()> {
+pub(super) fn rehearse(
+    deployed: &Deployed,
+    project: &Project,
+    settings: &Settings,
+    service: &str,
+    timeout: Duration,
+) -> Result<()> {
     let one_off = OneOff {
         service: service.to_owned(),
         job_id: job_id(service)?,
@@ -23,7 +28,7 @@ pub(super) fn rehearse(deployed: &Deployed, project: &Project, settings: &Settin
         ..OneOff::default()
     };
     submit(deployed, project, settings, &one_off)?;
-    let started = await_start(deployed, &one_off.job_id);
+    let started = await_start(deployed, &one_off.job_id, timeout);
     remove(deployed, &one_off.job_id);
     started.map(drop)
 }
@@ -40,11 +45,11 @@ pub(super) fn submit(deployed: &Deployed, project: &Project, settings: &Settings
 }
 
 /// Returns the ID of the job's allocation.
-pub(super) fn await_start(deployed: &Deployed, job: &str) -> Result<String> {
+pub(super) fn await_start(deployed: &Deployed, job: &str, timeout: Duration) -> Result<String> {
     let began = Instant::now();
     loop {
         let alloc = deployed.allocs(job)?.pop();
-        let limit = if alloc.is_some() { Duration::from_secs(WAIT_SECONDS.into()) } else { PLACEMENT_TIMEOUT };
+        let limit = if alloc.is_some() { timeout } else { timeout.min(PLACEMENT_TIMEOUT) };
         match alloc {
             Some(alloc) if tasks(&alloc).any(|task| task.started_at.is_some()) => return Ok(alloc.id),
             Some(alloc) if !is_live(&alloc) => {

@@ -5,7 +5,10 @@ use compose::Progress;
 use nomad_api::replies::JobHealth;
 use nomad_api::{AllocationListStub, Deployment, TaskEvent, TaskState};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+/// Until then, a check that fails is no news.
+pub(super) const CAUSES_AFTER: Duration = Duration::from_secs(10);
 /// That takes about a minute, in which a database that the service waits for has started.
 const RESTARTS_MAX: u32 = 16;
 

@@ -44,6 +44,8 @@ pub(super) struct Record {
     pub copies: BTreeMap<String, BTreeSet<String>>,
     /// By the name of a volume, the digest of those files.
     pub copy_digests: BTreeMap<String, String>,
+    /// By service, the same for the files that its job has.
+    pub sent_copies: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl Record {
@@ -55,6 +57,12 @@ impl Record {
             generations: self.generations.clone(),
             separates_networks: self.networks.is_some_and(|networks| networks != Networks::Shared),
         }
+    }
+
+    /// A volume that has got newer files than the service's job has.
+    pub fn outdated_copy_of(&self, service: &str) -> Option<&String> {
+        let mut sent = self.sent_copies.get(service)?.iter();
+        sent.find(|(volume, digest)| self.copy_digests.get(*volume) != Some(digest)).map(|(volume, _)| volume)
     }
 
     /// Adds the services that restart with the `named` ones.
@@ -245,12 +253,17 @@ impl Deployed {
         Ok(self.endpoint.get_optional(&job_url(job, "/allocations"))?.unwrap_or_default())
     }
 
-    /// Purges the jobs only when their tasks have ended, so that nothing starts on a volume that they still write to.
+    /// Removes the jobs with their variables.
     pub fn remove(&self, jobs: &[&str]) -> Result<()> {
+        self.purge(jobs)?;
+        jobs.iter().try_for_each(|job| self.prune_variables(job))
+    }
+
+    /// Purges the jobs only when their tasks have ended, so that nothing starts on a volume that they still write to.
+    pub fn purge(&self, jobs: &[&str]) -> Result<()> {
         self.stop(jobs)?;
         for job in jobs {
             self.endpoint.delete::<IgnoredAny>(&job_url(job, "?purge=true"))?;
-            self.prune_variables(job)?;
         }
         Ok(())
     }

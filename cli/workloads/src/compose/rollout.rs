@@ -1,7 +1,9 @@
 //! Submits each service once its dependencies allow it, and follows it until it is ready.
 
-use super::progress::{Observation, ended_instances, events, has_failed, is_wanted};
+use super::lifecycle;
+use super::progress::{CAUSES_AFTER, Observation, ended_instances, events, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
+use super::rollback::{self, Fallback};
 use crate::health;
 use crate::job::outcome;
 use crate::job::plan::render_diff;
@@ -10,13 +12,9 @@ use cli_base::client::{is_forbidden, is_transient};
 use compose::{Kind, NextStep, Progress, Service, ServiceState};
 use nomad_api::replies::AllocCheckStatus;
 use nomad_api::{AllocationListStub, Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse};
-use serde::de::IgnoredAny;
-use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Until then, a check that fails is no news.
-const CAUSES_AFTER: Duration = Duration::from_secs(10);
 /// Parts of the task events that `up` repeats. Only the node knows an image's `VOLUME` entries, a volume's content, and
 /// its own limits.
 const NODE_WARNINGS: [&str; 3] = ["mount a volume", "Not updated in the volume", "max_kill_timeout"];
@@ -46,6 +44,7 @@ pub(super) struct Step<'a> {
     ended: BTreeSet<String>,
     /// A new service counts as ready for its dependents before it has stayed healthy for `min_healthy_time`.
     is_provisional: bool,
+    fallback: Option<Fallback>,
 }
 
 /// The jobs in `orphans` are removed if all steps succeed.
@@ -112,6 +111,7 @@ impl<'a> Step<'a> {
             ended: BTreeSet::new(),
             action,
             version: 0,
+            fallback: None,
             progress: Progress::Waiting,
             since: Instant::now(),
             printed: BTreeSet::new(),
@@ -126,6 +126,14 @@ impl<'a> Step<'a> {
             Action::Recreate => println!("service {name}: create again"),
             Action::Revive => println!("service {name}: start the instances that have ended"),
             Action::Update(diff) => println!("service {name}: update\n  {}", diff.replace('\n', "\n  ")),
+        }
+    }
+
+    pub fn may_change_image(&self) -> bool {
+        match &self.action {
+            Action::Create => true,
+            Action::Update(diff) => diff.lines().any(|line| line.trim_start().starts_with("+/- image:")),
+            Action::Keep | Action::Recreate | Action::Revive => false,
         }
     }
 
@@ -167,15 +175,20 @@ impl<'a> Step<'a> {
 
     fn restart(&mut self, deployed: &Deployed) -> Result<()> {
         self.print_once("restarting, as `depends_on` asks".to_owned());
-        for alloc in deployed.allocs(self.id())?.iter().filter(|alloc| alloc.client_status == "running") {
-            deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
+        let allocs = deployed.allocs(self.id())?;
+        let ended = ended_instances(&allocs);
+        if !ended.is_empty() {
+            deployed.revive(self.id())?;
         }
-        Ok(())
+        lifecycle::restart_running(deployed, &self.service.name, self.id(), &allocs, &ended)
     }
 
     fn submit(&mut self, deployed: &Deployed) -> Result<()> {
+        if self.is_changed() && self.fallback.is_none() {
+            self.fallback = Fallback::of_running(deployed, self.id())?;
+        }
         if matches!(self.action, Action::Recreate) {
-            deployed.remove(&[self.id()])?;
+            deployed.purge(&[self.id()])?;
         }
         deployed.put_variables(self.service)?;
         match self.action {
@@ -236,11 +249,11 @@ impl<'a> Step<'a> {
             Progress::Failed => {
                 self.print_once("failed".to_owned());
                 health::print(&health::sections(endpoint, &deployed.health(self.id())?.causes, 0, &[]));
-                // A restarting task would keep the deployment, and its revert, waiting until the deadline.
-                if let Some(deployment) = seen.deployment.filter(|deployment| deployment.status == "running")
-                    && !seen.allocs.iter().any(|alloc| alloc.job_version == self.version && has_failed(alloc))
+                rollback::fail_deployment(deployed, self.id(), &seen)?;
+                if let Some(fallback) = self.fallback.take()
+                    && fallback.restore(deployed, self.service, self.version, &seen)?
                 {
-                    endpoint.put::<IgnoredAny>(&format!("/v1/deployment/fail/{}", deployment.id), &json!({}))?;
+                    self.print_once("rolling back to the version that ran before".to_owned());
                 }
             }
             Progress::Waiting | Progress::Submitted | Progress::Running => {}

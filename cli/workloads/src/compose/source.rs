@@ -5,7 +5,7 @@ use super::record::Deployed;
 use crate::job::file::invalid_route_tags;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use cli_base::client::Endpoint;
+use cli_base::client::{Endpoint, is_forbidden};
 use compose::{DownScope, Plan, Project, Settings};
 use std::path::PathBuf;
 
@@ -58,7 +58,12 @@ impl Source {
             Some(name) => name.clone(),
             None => self.load(&[]).context("failed to find the project's name, which -p can give")?.name,
         };
-        Deployed::read(endpoint, &name)
+        let deployed = Deployed::read(endpoint, &name)?;
+        // The record tells `my_app` from `my-app`, which have the same namespace.
+        match deployed.record() {
+            Err(error) if !is_forbidden(&error) => Err(error),
+            _ => Ok(deployed),
+        }
     }
 
     /// As with Docker, -p without -f means the whole project, because the file here may be that of another one.

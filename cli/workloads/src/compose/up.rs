@@ -10,7 +10,7 @@ use super::{admission, build, images, one_off, volumes};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use cli_base::client::{Endpoint, is_forbidden};
-use compose::{Plan, Project, PullPolicy, Service, Settings};
+use compose::{Kind, Plan, Project, PullPolicy, Service, Settings};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -100,6 +100,11 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         *record.generations.entry(service.name.clone()).or_default() += 1;
     }
 
+    let early_readers = copies::early_readers(&record, &selected);
+    for (reader, _) in early_readers.iter().filter(|(reader, _)| reader.kind == Kind::OneShot) {
+        *record.generations.entry(reader.name.clone()).or_default() += 1;
+    }
+
     let settings = record.settings(images::pushed_ids(&deployed, &draft)?);
     let plan = source::translate(&project, &settings)?;
     let mut services = plan.select(&options.services, !options.no_deps);
@@ -111,9 +116,9 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
             service.image
         );
     }
-    warn_of_unsent_copies(&plan, &services);
+    copies::warn_of_unsent(&plan, &services);
     services.retain(|service| options.only_prepared.as_ref() != Some(&service.name));
-    copies::check_shared(&deployed, &record, &plan, &selected, &services)?;
+    copies::check_shared(&deployed, &record, &project, &selected, &services)?;
     let mut steps = Vec::new();
     for service in &services {
         steps.push(Step::plan(&deployed, service).with_context(|| format!("failed to plan `{}`", service.name))?);
@@ -123,8 +128,11 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         changes.print();
     }
     deletions.print();
-    for step in &steps {
+    for (service, step) in services.iter().zip(&steps) {
         step.print();
+        if step.may_change_image() {
+            volumes::warn_of_kept_files(&record, service);
+        }
     }
     let orphans = Orphans::find(&deployed, &project, &plan, options)?;
     if options.dry_run {
@@ -139,16 +147,28 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         changes.apply(&deployed, &mut record)?;
     }
 
+    let timeout = Duration::from_secs(options.wait_timeout.into());
+
+    // A container of the writer brings the files, even if nothing runs in it.
+    for writer in BTreeSet::from_iter(early_readers.iter().map(|(_, writer)| &writer.name)) {
+        one_off::rehearse(&deployed, &project, &settings, writer, timeout)
+            .with_context(|| format!("failed to send the files of `{writer}`"))?;
+    }
+    record.copy_digests.extend(
+        selected.iter().flat_map(|service| &service.copies).map(|(volume, copy)| (volume.clone(), copy.digest.clone())),
+    );
+    deployed.save(&record)?;
+
     // The servers prepare a new version of a job, but know nothing of a job that takes another's place.
     for (service, step) in services.iter().zip(&steps) {
         if orphans.heirs.contains(&service.name) || step.replaces_running_job(&deployed)? {
             println!("{}: fetching its image before the old containers stop", service.name);
-            let prepared = one_off::rehearse(&deployed, &project, &settings, &service.name);
+            let prepared = one_off::rehearse(&deployed, &project, &settings, &service.name, timeout);
             prepared.with_context(|| format!("failed to prepare `{}`, so nothing was stopped", service.name))?;
         }
     }
     deployed.remove(&orphans.removed_first)?;
-    rollout::run(&deployed, steps, &orphans.removed_last, Duration::from_secs(options.wait_timeout.into()))?;
+    rollout::run(&deployed, steps, &orphans.removed_last, timeout)?;
     finish_networks(&deployed, &mut record, &plan, &services)?;
     Ok(Outcome { deployed, project, settings })
 }
@@ -165,21 +185,13 @@ fn update_record(record: &mut Record, project: &Project, plan: &Plan, selected: 
     record.dependencies.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
     record.restarts_with.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
     record.stopped.retain(|name| project.has_service(name) && !updated.iter().any(|service| service.name == *name));
+    for service in updated {
+        let digests = service.copies.iter().map(|(volume, copy)| (volume.clone(), copy.digest.clone()));
+        record.sent_copies.insert(service.name.clone(), digests.collect());
+    }
+    record.sent_copies.retain(|name, sent| project.has_service(name) && !sent.is_empty());
     for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
         record.copies.insert(volume.clone(), copy.paths.clone());
-        record.copy_digests.insert(volume.clone(), copy.digest.clone());
-    }
-}
-
-/// Only the services that may write to a copied directory bring its files.
-fn warn_of_unsent_copies(plan: &Plan, selected: &[&Service]) {
-    let groups = selected.iter().flat_map(|service| &service.job.groups);
-    let mounted: BTreeSet<&String> = groups.flat_map(|group| &group.volumes).map(|volume| &volume.source).collect();
-    for volume in mounted {
-        let copies = |service: &&Service| service.copies.contains_key(volume);
-        if let Some(writer) = plan.services.iter().find(copies).filter(|_| !selected.iter().any(copies)) {
-            eprintln!("Warning: changed files reach the volume {volume} only with an `up` of `{}`", writer.name);
-        }
     }
 }
 

@@ -5,7 +5,7 @@ use super::record::{Deployed, Record};
 use crate::host_volume;
 use anyhow::{Context, Result, bail, ensure};
 use cli_base::client::encode;
-use compose::{KeepReason, Plan};
+use compose::{KeepReason, Plan, Service};
 use jobspec::VolumeFile;
 use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub};
 use serde_json::json;
@@ -55,6 +55,19 @@ pub(super) fn plan(deployed: &Deployed, plan: &Plan, record: &Record) -> Result<
         changes.push(Changes { node_id: nodes.pop_first(), volumes });
     }
     Ok(changes)
+}
+
+/// Docker would fill a new anonymous volume from the image after `down`, and people rely on that for `node_modules`.
+pub(super) fn warn_of_kept_files(record: &Record, service: &Service) {
+    for (id, volume) in &record.created_volumes {
+        let Some(target) = service.anonymous_volumes.get(volume) else { continue };
+        let name = &service.name;
+        eprintln!(
+            "Warning: {target} of `{name}` keeps its files, and does not get the image's. To discard them: `meshctl compose stop {name}`, \
+             `meshctl volume delete -type host -namespace {} {id}`, and `up`",
+            service.job.id.namespace()
+        );
+    }
 }
 
 /// A namespace that has a volume of this name, as far as the token may see.

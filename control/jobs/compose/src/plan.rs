@@ -31,6 +31,8 @@ pub struct Service {
     pub ports: Vec<Port>,
     /// The names of those that it writes to.
     pub volumes: Vec<String>,
+    /// The target of each, by its name.
+    pub anonymous_volumes: BTreeMap<String, String>,
     pub requirements: Vec<Requirement>,
     pub pull_policy: PullPolicy,
     /// Who may connect to it, if the project's networks are separate.

@@ -38,6 +38,7 @@ pub(super) struct Draft<'a> {
     /// They also choose the node of its volumes.
     pub constraints: Vec<Block>,
     pub requirements: Vec<Requirement>,
+    pub anonymous_volumes: BTreeMap<String, String>,
     pub names: BTreeSet<String>,
     pub ports: Vec<Port>,
     /// The items of `volumes` in `config`.
@@ -74,6 +75,7 @@ impl<'a> Draft<'a> {
             store: Store::default(),
             constraints: vec![Block::constraint(&revision, ">=", &builtin::REVISION_FOR_COMPOSE.to_string())],
             requirements: Vec::new(),
+            anonymous_volumes: BTreeMap::new(),
             names: BTreeSet::new(),
             ports: Vec::new(),
             node_paths: Vec::new(),

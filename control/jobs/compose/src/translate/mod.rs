@@ -136,7 +136,7 @@ fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes:
             service.problem(format!("the built-in runtime does not support this service's {option}; remove it"))
         );
     }
-    let Draft { names, ports, requirements, intentions, copies, .. } = draft;
+    let Draft { names, anonymous_volumes, ports, requirements, intentions, copies, .. } = draft;
     let dependencies = dependencies.to_vec();
     Ok(Service {
         name: name.to_owned(),
@@ -150,6 +150,7 @@ fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes:
         dependencies,
         ports,
         volumes: written,
+        anonymous_volumes,
         requirements,
         pull_policy,
         intentions,

@@ -83,6 +83,7 @@ impl Draft<'_> {
             if count_of(self.service)?.is_none_or(|count| count > 1) {
                 self.findings.warn(mount.node, "all instances share this volume, and therefore one node");
             }
+            self.anonymous_volumes.insert(name.clone(), mount.target.to_owned());
             return self.attach(mount, name, Some(ROOT));
         }
         let undefined = || {
@@ -147,7 +148,11 @@ impl Draft<'_> {
             let paths = files.iter().map(|file| file.path.display().to_string()).collect();
             self.copies.insert(volume.clone(), Copied { place, paths, digest: tree_digest(&files) });
         }
-        let content = if files.is_empty() { "starts empty" } else { "gets a copy of its files" };
+        let content = if files.is_empty() {
+            "starts empty"
+        } else {
+            "gets a copy of its files, but no later chmod or chown other than +x"
+        };
         self.findings.warn(mount.node, format!("{shown} becomes the volume {volume}, which {content}"));
         let owner = if let Entry::Directory(owner, _) = entry { owner } else { ROOT };
         self.attach(mount, volume, Some(owner)).map(Some)

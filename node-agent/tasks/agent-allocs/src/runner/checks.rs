@@ -34,6 +34,12 @@ impl Runner {
         }
     }
 
+    /// Runs the containers' tests now, because their intervals are often minutes.
+    pub(super) fn repeat_healthchecks(&mut self) {
+        self.checks.retain(|_, running| !running.plan.check.kind.is_healthcheck());
+        self.sync_checks();
+    }
+
     /// The desired checks that can run now, by ID, completed with what only the node knows.
     fn runnable_checks(&self) -> BTreeMap<String, CheckPlan> {
         let ipv6_prefix = self.context.sources.routing.borrow().as_ref().and_then(|routing| routing.ipv6_prefix);

@@ -253,7 +253,12 @@ impl Runner {
                 }
             }
             RunnerCommand::Update(alloc) => {
+                let awaits_probes =
+                    alloc.has_unconfirmed_update && alloc.job.version != self.machine.alloc().job.version;
                 self.apply(Event::Updated(alloc)).await;
+                if awaits_probes {
+                    self.repeat_healthchecks();
+                }
                 // During the teardown, a change of the job must not bring the allocation back into the service mesh.
                 if self.network_state == NetworkState::Ready {
                     self.context.service_mesh.update(self.machine.alloc(), &self.network);

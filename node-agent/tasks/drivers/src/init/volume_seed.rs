@@ -115,6 +115,9 @@ fn plan(source: &impl AsFd, volume: &File, timeout: Duration) -> io::Result<Chan
         let copied = before.get(path);
         let mut wanted = if files.contains(path) { Some(digest(&read(source, path)?.0)) } else { None };
         match decide(copied, wanted.as_ref(), &inspect(volume, path, &changes.removals)) {
+            Action::Keep if wanted.is_some() && has_become_program(source, volume, path) => {
+                changes.writes.push(path.clone())
+            }
             Action::Keep => {}
             Action::Write => changes.writes.push(path.clone()),
             Action::Remove => {
@@ -132,6 +135,13 @@ fn plan(source: &impl AsFd, volume: &File, timeout: Duration) -> io::Result<Chan
     }
     changes.record = (after != before).then_some(after);
     Ok(changes)
+}
+
+/// Other differences of modes and owners stay, because entry points set them.
+fn has_become_program(source: &impl AsFd, volume: &File, path: &Path) -> bool {
+    let Ok((wanted, of_source)) = read(source, path) else { return false };
+    of_source.mode() & 0o100 != 0
+        && read(volume, path).is_ok_and(|(content, of_copy)| content == wanted && of_copy.mode() & 0o100 == 0)
 }
 
 fn inspect(volume: &File, path: &Path, removals: &BTreeSet<PathBuf>) -> Found {

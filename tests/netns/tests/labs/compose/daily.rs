@@ -148,6 +148,12 @@ fn a_service_keeps_its_files_and_serves_until_its_heir_can_start() -> Result<()>
     ensure!(refusal.contains("`meshctl compose up db` first"), "{refusal}");
     project.check("echo old > src/page && meshctl compose run db cat /local/page", "old")?;
 
+    // A version that has never started cannot have converted the data.
+    project.write(&file.replace("init: true", "init: true, user: nobdy"))?;
+    ensure!(project.expect(1, UP)?.contains("rolling back"));
+    let again = "meshctl compose stop && meshctl compose start && meshctl compose exec db true";
+    project.expect(0, again)?;
+
     let renamed = file.replace("db:", "store:");
     project.write(&renamed.replace("httpd", "htppd"))?;
     ensure!(project.expect(1, &format!("{UP} -yes --remove-orphans"))?.contains("nothing was stopped"));
@@ -155,6 +161,14 @@ fn a_service_keeps_its_files_and_serves_until_its_heir_can_start() -> Result<()>
     project.write(&renamed)?;
     project.expect(0, &format!("{UP} -yes --remove-orphans"))?;
     project.check("meshctl compose exec store cat /local/page", "old")?;
+    project.expect(0, &format!("chmod +x src/page && {UP} && meshctl compose exec store test -x /local/page"))?;
+
+    // A reader that runs before the writer finds the new files.
+    let reader =
+        "services: { check: { image: 'REGISTRY/app:latest', command: grep new /src/page, volumes: ['./src:/src:ro'] },";
+    let order = "depends_on: { check: { condition: service_completed_successfully } }, init:";
+    project.write(&renamed.replace("services: {", reader).replace("init:", order))?;
+    project.expect(0, &format!("echo new > src/page && {UP}"))?;
     project.cluster.lab.passed();
     Ok(())
 }
@@ -173,5 +187,36 @@ fn a_port_is_forwarded(project: &Project) -> Result<()> {
     project.expect(0, &format!("{UP} --no-deps --force-recreate db"))?;
     ensure!(get(machine, "127.0.0.1:18080/data/row")? == "row");
     ensure!(project.expect(1, "meshctl port-forward db 0:5000")?.contains("refused"));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab, registry"]
+fn up_returns_when_its_restarts_are_over_and_undoes_a_failed_change_of_type() -> Result<()> {
+    let mut project = Project::start("undo", 1)?;
+    project.push("latest", "one");
+    let file = "
+x-app: &app { image: 'REGISTRY/app:latest', init: true, command: httpd -f, healthcheck: { test: 'true', interval: 1h } }
+services:
+  db: { <<: *app, environment: [A=1], volumes: [/www] }
+  web: { <<: *app, depends_on: { db: { condition: service_healthy, restart: true } } }";
+    project.write(file)?;
+    project.expect(0, UP)?;
+    project.push("latest", "two");
+    ensure!(project.expect(0, &format!("{UP} --pull always db"))?.contains("/www of `db` keeps its files"));
+    project.expect(0, &format!("{UP} && meshctl compose exec web touch /old"))?;
+
+    // An update in place does not wait for the check's interval.
+    let file = file.replace("[A=1]", "[A=1], networks: { default: { aliases: [store] } }, expose: [80]");
+    project.write(&file)?;
+    project.expect(0, &format!("{UP} && meshctl compose exec web test ! -e /old"))?;
+    let file = file.replace("[store] }", "[store] }, back: {}") + "\nnetworks: { back: {} }";
+    project.write(&file)?;
+    project.expect(0, &format!("{UP} db"))?;
+
+    project.write(&file.replace("depends_on", "deploy: { mode: global }, command: sh -c 'exit 3', depends_on"))?;
+    ensure!(project.expect(1, UP)?.contains("rolling back"));
+    wait_for("the old version", START_TIMEOUT, || project.expect(0, "meshctl compose exec web pidof httpd").map(Some))?;
+    project.cluster.lab.passed();
     Ok(())
 }

@@ -1,0 +1,63 @@
+//! Brings back what ran before a failed `up`, where the servers do not do that by themselves.
+
+use super::progress::{Observation, is_wanted, tasks};
+use super::record::{Deployed, job_url};
+use anyhow::Result;
+use compose::Service;
+use nomad_api::{Deployment, Job, JobRegisterRequest};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+/// A job whose instances ran.
+pub(super) struct Fallback {
+    job: Box<Job>,
+    /// That of those instances.
+    version: u64,
+}
+
+impl Fallback {
+    pub fn of_running(deployed: &Deployed, job: &str) -> Result<Option<Self>> {
+        let allocs = deployed.allocs(job)?;
+        let running = allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running");
+        let Some(version) = running.map(|alloc| alloc.job_version).max() else { return Ok(None) };
+        Ok(Some(Self { job: deployed.endpoint.get(&job_url(job, ""))?, version }))
+    }
+
+    /// Returns whether it has submitted the earlier job. It does not if the failed version may have converted a volume's data.
+    pub fn restore(self, deployed: &Deployed, service: &Service, failed: u64, seen: &Observation) -> Result<bool> {
+        let id = service.job.id.name();
+        let mut new_tasks = seen.allocs.iter().filter(|alloc| alloc.job_version == failed).flat_map(tasks);
+        let has_data = !service.volumes.is_empty();
+        if has_data && new_tasks.any(|task| task.started_at.is_some()) {
+            return Ok(false);
+        }
+        // The servers may have reverted it, or somebody else has changed or stopped it.
+        let current: Job = deployed.endpoint.get(&job_url(id, ""))?;
+        if current.version != Some(failed) || current.stop == Some(true) {
+            return Ok(false);
+        }
+        if current.kind != self.job.kind {
+            deployed.purge(&[id])?;
+            let request = JobRegisterRequest { job: Some(*self.job), ..Default::default() };
+            deployed.endpoint.put::<IgnoredAny>("/v1/jobs", &request)?;
+            return Ok(true);
+        }
+        if !has_data || self.version == failed || seen.deployment.is_none() {
+            return Ok(false);
+        }
+        let request = json!({ "JobID": id, "JobVersion": self.version, "EnforcePriorVersion": failed });
+        deployed.endpoint.put::<IgnoredAny>(&job_url(id, "/revert"), &request)?;
+        Ok(true)
+    }
+}
+
+/// A task that restarts, or a failed instance of a system job, would keep the deployment and its revert waiting until the deadline.
+pub(super) fn fail_deployment(deployed: &Deployed, job: &str, seen: &Observation) -> Result<()> {
+    let Some(deployment) = seen.deployment.as_ref().filter(|deployment| deployment.status == "running") else {
+        return Ok(());
+    };
+    let failed = deployed.endpoint.put::<IgnoredAny>(&format!("/v1/deployment/fail/{}", deployment.id), &json!({}));
+    // The servers may have been faster.
+    let now: Option<Deployment> = deployed.endpoint.get(&job_url(job, "/deployment"))?;
+    if now.is_some_and(|now| now.id == deployment.id && now.status == "running") { failed.map(drop) } else { Ok(()) }
+}
