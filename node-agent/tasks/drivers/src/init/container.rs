@@ -3,7 +3,7 @@
 
 use super::seccomp::Profile;
 use super::{
-    DEFAULT_PATH, InitError, InitRequest, Never, Report, added_capabilities, apply_limits, become_user,
+    DEFAULT_PATH, InitError, InitRequest, Never, Report, added_capabilities, apparmor, apply_limits, become_user,
     bound_capabilities, drop_privileges, enter_user_namespace, exit_code, filter_system_calls, give_pipes_to,
     image_root, is_program, kept_capabilities, limit_resources, needs_host_capabilities, reap, reap_until,
     restrict_abstract_sockets, set_capabilities, system, system_io,
@@ -47,6 +47,8 @@ pub(super) fn run(
         let written = fs::write(Path::new("/proc/sys").join(name.replace('.', "/")), value);
         written.map_err(|error| InitError::Reported(format!("failed to set sysctl {name} to `{value}`: {error}")))?;
     }
+
+    apparmor::create_namespace();
 
     // The user is known only inside the image, from where the task's directories may be hidden.
     let own_dirs = [&spec.dirs.local, &spec.dirs.secrets].map(File::open);
@@ -127,6 +129,9 @@ fn confine(spec: &TaskSpec, root: &RootSpec, image: &ImageRoot) -> Result<(), In
         .map_err(|errno| InitError::Reported(format!("failed to change to {}: {errno}", work_dir.display())))?;
     if spec.is_in_nodes_network() && !image.privileges.is_privileged {
         restrict_abstract_sockets()?;
+    }
+    if !image.privileges.is_privileged {
+        apparmor::enter_namespace();
     }
     if !image.privileges.has_no_seccomp_filter {
         filter_system_calls(Profile::Container, root)?;

@@ -11,6 +11,7 @@
 //!
 //! Standard input is a socket for orders and reports; the task's own standard input is `/dev/null`.
 
+mod apparmor;
 mod container;
 mod image_root;
 pub(crate) mod rootfs;
