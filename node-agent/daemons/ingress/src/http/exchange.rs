@@ -287,6 +287,10 @@ impl<'a> Exchange<'a> {
         if let Some(reply) = self.reply_for_server(path) {
             return Err(Box::new(LocalAnswer::Reply(reply)));
         }
+        if super::forwarded::has_looped(headers) {
+            let reply = Reply::text(508, "the route leads back to this ingress; correct its address\n");
+            return Err(Box::new(LocalAnswer::Reply(reply)));
+        }
         let request = RouteRequest { host, path, query, is_secure: self.is_secure, headers };
         let table = self.worker.table.borrow();
         // A browser sends requests for all names of a certificate over one connection. After this status it opens

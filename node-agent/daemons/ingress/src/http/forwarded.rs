@@ -159,6 +159,18 @@ impl Peer {
     }
 }
 
+/// Whether one address has forwarded the request again and again. Each round would hold two more sockets.
+#[inline]
+pub fn has_looped(headers: &Headers) -> bool {
+    const ROUNDS_MAX: usize = 16;
+    if !headers.contains(X_FORWARDED_FOR) {
+        return false;
+    }
+    let mut hops = headers.list(X_FORWARDED_FOR).rev();
+    let last = hops.next();
+    hops.take_while(|hop| Some(*hop) == last).nth(ROUNDS_MAX).is_some()
+}
+
 /// Replaces `hops` by the addresses in `X-Forwarded-For`.
 #[inline]
 pub fn read_hops(headers: &Headers, hops: &mut Vec<IpAddr>) {
