@@ -21,7 +21,7 @@ pub const COMMAND: &str = "backup-worker";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// All tasks together have a CPU weight of 100. While some are frozen, they wait for this process.
-const BACKGROUND_WEIGHT: u64 = 15;
+const BACKGROUND_WEIGHT: u64 = 8;
 const PAUSE_WEIGHT: u64 = 1000;
 /// For a node without cgroups.
 const NICENESS: i32 = 10;
