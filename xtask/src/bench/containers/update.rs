@@ -20,9 +20,9 @@ impl Bench {
     /// Without a limit on disruption, a job follows Nomad's order: stop, pull, start.
     pub(super) fn update(&mut self) -> Result<()> {
         self.image(&["pull", NGINX])?;
-        self.node.sh(THROTTLE)?;
+        self.node.run(&["sh", "-c", THROTTLE])?;
         let samples = alternate(ROUNDS, &["max_parallel = 1", ""], |limit| self.update_one(limit))?;
-        self.node.sh("nft delete table ip slow && tc qdisc del dev lo root")?;
+        self.node.run(&["sh", "-c", "nft delete table ip slow && tc qdisc del dev lo root"])?;
 
         let [prepared, unprepared] = series(["meshctl", "pull after the stop"], samples);
         let row = Row::cost("time without service in an update that pulls 10 MB at 2 MB/s", "s", prepared);
