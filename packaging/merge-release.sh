@@ -1,6 +1,6 @@
 #!/bin/sh
-# Merges the outputs of `cargo xtask dist --arch` into the files to publish: one SHA256SUMS for all architectures, and
-# an install.sh that knows where they will be.
+# Merges the outputs of `cargo xtask dist --arch` and macos-client.sh into the files to publish: one SHA256SUMS for all,
+# and an install.sh that knows where they will be.
 #
 #   merge-release.sh VERSION URL NEW_DIRECTORY DIST_DIRECTORY...
 set -eu
@@ -18,7 +18,7 @@ shift 3
 case $url in *[!A-Za-z0-9:/._+%-]*) fail "invalid URL $url: use only letters, digits and :/._+%-" ;; esac
 for dist; do
 	(cd "$dist" && sha256sum --check --quiet SHA256SUMS) || fail "$dist is damaged: build it again"
-	grep -qF " meshctl-$version-linux-" "$dist/SHA256SUMS" ||
+	grep -qF -e " meshctl-$version-linux-" -e " meshctl-client-$version-macos-" "$dist/SHA256SUMS" ||
 		fail "$dist has no files of $version: the tag must name the version in Cargo.toml"
 done
 

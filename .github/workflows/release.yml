@@ -28,8 +28,24 @@ jobs:
           path: target/dist
           if-no-files-found: error
 
+  macos-client:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup target add aarch64-apple-darwin x86_64-apple-darwin
+      - run: packaging/macos-client.sh target/dist aarch64 x86_64
+      - run: target/aarch64-apple-darwin/release/meshctl-client version
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos
+          path: target/dist
+          if-no-files-found: error
+
   publish:
-    needs: packages
+    needs: [packages, macos-client]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
