@@ -951,6 +951,10 @@ pub mod maps {
         OTHER_TRAFFIC "other_traffic" Array<TrafficCounters> OTHER_TRAFFIC_MAX = 1;
         /// `TrafficKey -> 0`: the callers that wait for a service without a backend. The agent empties it.
         WAKE_REQUESTS "wake_requests" LruHash<TrafficKey, u32> WAKE_REQUESTS_MAX = 4_096;
+        /// `TrafficKey -> calls` to ports that a virtual address lacks. The agent empties it.
+        UNMATCHED "unmatched" LruHash<TrafficKey, u32> UNMATCHED_MAX = 1_024;
+        /// `0 -> the lowest virtual address`, and `1 -> the number of addresses` up to the highest, in host order.
+        VIP_SPAN "vip_span" Array<u32> VIP_SPAN_MAX = 2;
         /// `slot ->` [`super::Attempt`], mmapable.
         ATTEMPTS "attempts" Array<u64> ATTEMPTS_MAX = 2_048;
         /// `FlowKey -> 0`: the connections whose first refusal was dropped.

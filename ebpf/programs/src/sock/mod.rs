@@ -20,3 +20,4 @@ mod socket_lb_ipv6;
 mod stats;
 mod traffic;
 mod tuple;
+mod unmatched;

@@ -23,7 +23,7 @@ use crate::{
     sock::{
         docker_dns, intentions,
         mesh::{self, redirect},
-        traffic,
+        traffic, unmatched,
     },
 };
 use abi::{
@@ -359,7 +359,10 @@ pub fn service_from<N: SockAddr>(ctx: &SockAddrContext, proto: u8, source: Be32,
         return None;
     }
     let key = VipKey { addr: if at_localhost { source } else { addr }, ..original_dst };
-    let vip = lookup::frontend(&key)?;
+    let Some(vip) = lookup::frontend(&key) else {
+        unmatched::on_connect(ctx, source, &original_dst);
+        return None;
+    };
     if at_localhost && !may_translate_localhost(ctx, &original_dst) {
         return None;
     }

@@ -16,6 +16,8 @@ pub struct TrafficTable {
     entries: HashMap<MapData, TrafficKey, TrafficCounters>,
     other: Array<MapData, TrafficCounters>,
     wake_requests: HashMap<MapData, TrafficKey, u32>,
+    unmatched: HashMap<MapData, TrafficKey, u32>,
+    vip_span: Array<MapData, u32>,
     external_backends: HashMap<MapData, Be32, Ip6>,
 }
 
@@ -68,6 +70,8 @@ impl TrafficTable {
         Ok(Self {
             entries: pinned(pins, name::TRAFFIC)?,
             other: pinned(pins, name::OTHER_TRAFFIC)?,
+            unmatched: pinned(pins, name::UNMATCHED)?,
+            vip_span: pinned(pins, name::VIP_SPAN)?,
             wake_requests: pinned(pins, name::WAKE_REQUESTS)?,
             external_backends: pinned(pins, name::EXTERNAL_BACKENDS)?,
         })
@@ -101,6 +105,23 @@ impl TrafficTable {
             removed(name::WAKE_REQUESTS, self.wake_requests.remove(key))?;
         }
         Ok(keys.iter().map(|key| self.ends(key)).collect())
+    }
+
+    /// Has the kernel count the connections to these addresses that find no frontend.
+    pub fn set_vip_span(&mut self, lowest: std::net::Ipv4Addr, highest: std::net::Ipv4Addr) -> Result<(), KernelError> {
+        let length = highest.to_bits().saturating_sub(lowest.to_bits()).saturating_add(1);
+        self.vip_span.set(0, lowest.to_bits(), 0).map_err(on_map(name::VIP_SPAN))?;
+        self.vip_span.set(1, length, 0).map_err(on_map(name::VIP_SPAN))
+    }
+
+    /// Removes and returns those connections, with their numbers.
+    pub fn take_unmatched(&mut self) -> Result<Vec<(TrafficEnds, u32)>, KernelError> {
+        let entries = self.unmatched.iter().take(name::UNMATCHED_MAX as usize);
+        let entries: Vec<(TrafficKey, u32)> = entries.collect::<Result<_, _>>().map_err(on_map(name::UNMATCHED))?;
+        for (key, _) in &entries {
+            removed(name::UNMATCHED, self.unmatched.remove(key))?;
+        }
+        Ok(entries.iter().map(|(key, calls)| (self.ends(key), *calls)).collect())
     }
 
     fn ends(&self, key: &TrafficKey) -> TrafficEnds {
