@@ -49,6 +49,8 @@ pub struct Status {
     pub oom_killed: bool,
     /// Why the container could not be started; empty otherwise.
     pub error: String,
+    /// The file on the node that is its `/etc/resolv.conf`.
+    pub resolv_conf_path: String,
     /// The `STOPSIGNAL` of its image, a name or a number; empty if there is none.
     pub stop_signal: String,
     pub labels: BTreeMap<String, String>,
@@ -297,6 +299,7 @@ fn status(found: ContainerInspectResponse) -> Status {
         exit_code,
         oom_killed: state.oom_killed.unwrap_or(false),
         error: state.error.unwrap_or_default(),
+        resolv_conf_path: found.resolv_conf_path.unwrap_or_default(),
         stop_signal: config.stop_signal.unwrap_or_default(),
         labels: config.labels.unwrap_or_default().into_iter().collect_map(),
     }

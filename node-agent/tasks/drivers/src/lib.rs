@@ -40,9 +40,11 @@ pub use driver::{
 pub use init::landlock_version;
 pub use privileges::{may_chown, may_mount};
 pub use protocol::{ExecOverrides, ExecRequest};
+pub use task::cluster_dns::{ClusterDns, query_source};
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
 pub use task::image::{ContainerNetwork, ImageRoot, NetworkKind, SCRATCH_DIR};
+pub use task::network_view::NetworkView;
 pub use task::session::{Process, Session};
 pub use task::spec::{
     ContainerTask, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, Sharing, SpecError, TaskSpec,

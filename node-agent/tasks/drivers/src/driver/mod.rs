@@ -420,6 +420,7 @@ pub(crate) fn task_spec(
         env,
         limits: limits(launch),
         without_cgroup: false,
+        cluster_dns: None,
         netns: launch.netns.clone(),
         isolation,
         work_dir: None,

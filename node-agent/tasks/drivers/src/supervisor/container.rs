@@ -172,7 +172,7 @@ async fn run_container(
         let status = engine.status(&id).await?;
         Ok((id, user, frames, status.unwrap_or_default()))
     };
-    let (id, user, frames, Status { pid, stop_signal, .. }) = match started.await {
+    let (id, user, frames, status) = match started.await {
         Ok(started) => started,
         Err(error) => {
             remove(&engine, &container.name, ENGINE_OUTAGE_MAX).await;
@@ -180,6 +180,8 @@ async fn run_container(
             return Err(error);
         }
     };
+    let _dns_stubs = super::dns_stub::after_start(spec, &status);
+    let Status { pid, stop_signal, .. } = status;
     drop(pinned);
     container.stop_signal = named_signal(&stop_signal);
     record_running(&engine, &id, pid, container, shared).await?;

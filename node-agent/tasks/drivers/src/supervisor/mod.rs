@@ -6,10 +6,12 @@
 //! task thread    creates the pid namespace, starts task-init, waits for its exit (must live as long as the task:
 //!                the kernel kills task-init when the thread that started it exits)
 //! log threads    pipe -> rotated files
+//! DNS threads    the task's queries -> the node's resolver, or the task's nameservers
 //! clients        one thread for each connection of the agent
 //! ```
 
 pub(crate) mod container;
+mod dns_stub;
 pub(crate) mod exec;
 pub(crate) mod log_forward;
 pub(crate) mod logs;
@@ -107,7 +109,7 @@ fn run(control: &Path) -> Result<(), SuperviseError> {
     act("block SIGTERM", block_sigterm())?;
     let lock = act("lock the control directory", Lock::try_acquire(control))?;
     let _lock = lock.ok_or_else(|| SuperviseError::Locked(control.to_owned()))?;
-    let spec = TaskSpec::read(control)?.ok_or_else(|| SuperviseError::NoTask(control.to_owned()))?;
+    let mut spec = TaskSpec::read(control)?.ok_or_else(|| SuperviseError::NoTask(control.to_owned()))?;
     if act("read the state", State::read(control))?.is_some() {
         return Err(SuperviseError::AlreadyStarted(control.to_owned()));
     }
@@ -116,10 +118,12 @@ fn run(control: &Path) -> Result<(), SuperviseError> {
     }
     let shared = Arc::new(act("write the state", SharedState::open(control))?);
     act("listen on the control socket", serve(&shared))?;
+    let dns_stubs = dns_stub::before_start(&mut spec);
     let status = match &spec.isolation {
         Isolation::Container(task) => container::run(&spec, task, &shared),
         Isolation::Exec(_) | Isolation::Raw => run_task(&spec, &shared),
     };
+    drop(dns_stubs);
     let interrupted = shared.is_kill_requested() || has_sigterm();
     shared.finish(ExitStatus { interrupted, ..status });
     shared.linger();

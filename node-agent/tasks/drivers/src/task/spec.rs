@@ -40,6 +40,9 @@ pub struct TaskSpec {
     pub without_cgroup: bool,
     /// The network namespace to join; `None` for the agent's own.
     pub netns: Option<PathBuf>,
+    /// `None` leaves the task's nameservers as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_dns: Option<super::cluster_dns::ClusterDns>,
     pub isolation: Isolation,
     /// Working directory as the task sees it. `None` means `/` for exec and the task's directory for
     /// raw_exec.
@@ -450,6 +453,7 @@ mod tests {
             user: None,
             limits: Limits { cpu_mhz: 100, memory_bytes: 64 << 20, pids_max: 64, ..Limits::default() },
             without_cgroup: false,
+            cluster_dns: None,
             netns: None,
             isolation: Isolation::Raw,
             work_dir: None,

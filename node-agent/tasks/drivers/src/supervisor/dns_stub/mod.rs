@@ -1,0 +1,123 @@
+//! Lets a task resolve the cluster's names although its nameservers do not know them.
+//!
+//! ```text
+//! task ──> a loopback address for each of its nameservers ──┬─> the node's resolver, for the cluster's domains
+//!                                                           └─> that nameserver, from the task's network
+//! ```
+//!
+//! Each nameserver has its own stub, so the task's library keeps its order, timeouts and search list. The stubs live in the
+//! supervisor, so other names depend on neither the agent nor the resolver.
+
+mod relay;
+mod resolv_conf;
+
+use crate::task::cluster_dns::{ClusterDns, query_source};
+use crate::task::image::NetworkKind;
+use crate::task::spec::{Isolation, TaskSpec};
+use daemon::complain;
+use relay::{Relay, Upstreams};
+use std::fs::{self, File};
+use std::io::{self, PipeWriter, Read};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+const FILE_BYTES_MAX: u64 = 64 << 10;
+const DOCKER_NAMESERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+/// Serves until it is dropped.
+pub(super) struct Stubs {
+    _stop: PipeWriter,
+}
+
+/// Serves a task whose `resolv.conf` we write, and changes that text in its specification.
+pub(super) fn before_start(spec: &mut TaskSpec) -> Option<Stubs> {
+    let cluster = spec.cluster_dns.as_ref()?;
+    if spec.image().is_some_and(|image| image.network == NetworkKind::None) {
+        return None;
+    }
+    let of_node = fs::read_to_string(resolv_conf::PATH).unwrap_or_default();
+    let text = match &spec.isolation {
+        Isolation::Exec(root) => root.resolv_conf.as_ref().unwrap_or(&of_node),
+        Isolation::Container(task) => task.files.get(resolv_conf::PATH)?,
+        Isolation::Raw => return None,
+    };
+    let follows_node = spec.netns.is_none() && *text == of_node;
+    let upstreams = Upstreams { listed: resolv_conf::nameservers(text)?, follows_node };
+    let (stubs, text) = logged(start(spec, cluster, spec.netns.as_deref(), text, upstreams))?;
+    match &mut spec.isolation {
+        Isolation::Exec(root) => root.resolv_conf = Some(text),
+        Isolation::Container(task) => _ = task.files.insert(resolv_conf::PATH.to_owned(), text),
+        Isolation::Raw => {}
+    }
+    Some(stubs)
+}
+
+/// Serves a container whose network and `resolv.conf` its engine has made. Neither exists before the start.
+pub(super) fn after_start(spec: &TaskSpec, container: &docker_client::Status) -> Option<Stubs> {
+    let cluster = spec.cluster_dns.as_ref()?;
+    let Isolation::Container(task) = &spec.isolation else { return None };
+    let process = Path::new("/proc").join(container.pid.to_string());
+    let netns = match task.container.network {
+        docker_client::Network::Host => None,
+        docker_client::Network::Engine(_) | docker_client::Network::Named(..) => Some(process.join("ns/net")),
+        _ => return None,
+    };
+
+    // The file must be the engine's own and not the user's, and a sandbox such as gVisor would not reach the stubs.
+    let path = Path::new(&container.resolv_conf_path);
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    if !container.resolv_conf_path.contains(&container.id)
+        || identity(path)? != identity(&process.join("root/etc/resolv.conf"))?
+    {
+        return None;
+    }
+    logged(start_for_file(spec, cluster, netns.as_deref(), path))
+}
+
+fn start_for_file(
+    spec: &TaskSpec,
+    cluster: &ClusterDns,
+    netns: Option<&Path>,
+    path: &Path,
+) -> io::Result<Option<Stubs>> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut text = String::new();
+    (&file).take(FILE_BYTES_MAX).read_to_string(&mut text)?;
+    let Some(listed) = resolv_conf::nameservers(&text) else { return Ok(None) };
+    let upstreams = Upstreams { listed, follows_node: false };
+    let Some((stubs, changed)) = start(spec, cluster, netns, &text, upstreams)? else { return Ok(None) };
+    // The new text is longer, so a reader never finds the file empty.
+    file.write_all_at(changed.as_bytes(), 0)?;
+    Ok(Some(stubs))
+}
+
+/// Returns the new text too. `None` if the task needs no stubs, or may need port 53 itself.
+fn start(
+    spec: &TaskSpec,
+    cluster: &ClusterDns,
+    netns: Option<&Path>,
+    text: &str,
+    upstreams: Upstreams,
+) -> io::Result<Option<(Stubs, String)>> {
+    let asks_resolver = upstreams.listed.iter().all(|server| cluster.resolver_addresses.contains(&server.ip()));
+    let is_sidecar = |server: &SocketAddr| server.ip().is_loopback() && server.ip() != DOCKER_NAMESERVER;
+    if asks_resolver || (netns.is_some() && upstreams.listed.iter().any(is_sidecar)) {
+        return Ok(None);
+    }
+    let netns = netns.map(File::open).transpose()?;
+    let relay = Relay { cluster: cluster.clone(), source: query_source(&spec.alloc_id), netns, upstreams };
+    let (stopped, stop) = io::pipe()?;
+    let addresses = relay.serve(stopped)?;
+    Ok(Some((Stubs { _stop: stop }, resolv_conf::with_stubs(text, &addresses))))
+}
+
+/// The task runs without the stubs, as it must if a program has port 53 of all addresses.
+fn logged<T>(started: io::Result<Option<T>>) -> Option<T> {
+    started.unwrap_or_else(|error| {
+        complain!(
+            "failed to serve the cluster's names to the task: {error}; run `meshctl host-dns enable` on the node"
+        );
+        None
+    })
+}
