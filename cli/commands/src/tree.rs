@@ -13,7 +13,7 @@ use cli_cluster::{agent_info, image, monitor, node, status, system, token, top, 
 #[cfg(feature = "daemons")]
 use cli_daemon::dev;
 #[cfg(feature = "daemons")]
-use cli_daemon::tools::doctor;
+use cli_daemon::tools::{doctor, host_dns};
 use cli_services::store::{event, kv, lock, var, watch};
 use cli_services::{address, catalog, dns, intention, maint, mesh, region, route, service};
 use cli_workloads::{alloc, compose, deployment, eval, fmt, job, scaling, volume};
@@ -181,6 +181,10 @@ pub enum Command {
     /// Check whether this machine can be a node, and recommend fixes
     #[cfg(feature = "daemons")]
     Doctor(doctor::Options),
+    /// Let this machine's own programs resolve the cluster's names
+    #[cfg(feature = "daemons")]
+    #[command(subcommand)]
+    HostDns(host_dns::Command),
     /// Run a single-machine development cluster
     #[cfg(feature = "daemons")]
     Dev(dev::Options),
@@ -269,6 +273,8 @@ pub fn run(cli: Cli) -> Result<ExitCode> {
         Command::Compat(options) => compat::run(&options),
         #[cfg(feature = "daemons")]
         Command::Doctor(options) => doctor::run(&options),
+        #[cfg(feature = "daemons")]
+        Command::HostDns(command) => success(host_dns::run(&command)),
         #[cfg(feature = "daemons")]
         Command::Dev(options) => success(dev::run(&options)),
         #[cfg(feature = "daemons")]

@@ -22,14 +22,14 @@ short for `job ...`, and logs, exec and fs for `alloc ...`.
 To try it on this machine, run `meshctl dev -example`.";
 
 /// Commands to which the connection options do not apply.
-const OFFLINE: [&str; 7] = ["agent", "compat", "completion", "dev", "doctor", "fmt", "version"];
+const OFFLINE: [&str; 8] = ["agent", "compat", "completion", "dev", "doctor", "fmt", "host-dns", "version"];
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "doctor", "compat", "status", "ui"]),
     ("Jobs", &["job", "compose", "alloc", "port-forward", "deployment", "eval", "scaling", "volume", "plugin"]),
     (
         "Services and traffic",
-        &["service", "catalog", "route", "address", "dns", "mesh", "intention", "config", "maint"],
+        &["service", "catalog", "route", "address", "dns", "host-dns", "mesh", "intention", "config", "maint"],
     ),
     ("Keys, variables and events", &["kv", "var", "lock", "watch", "event"]),
     (

@@ -4,6 +4,7 @@ use crate::AgentOptions;
 use crate::config_files::ConfigFiles;
 use crate::logging::log_to_stderr;
 use agent::doctor::{Finding, Level, evaluate, gather};
+use agent::host_dns::{self, HostDns};
 use anyhow::Result;
 use clap::Args;
 use cli_base::client::{Endpoint, status_of};
@@ -48,6 +49,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         uplink.running_mode = Some((report.uplink_mode.clone(), report.uplink_mode_reason.clone()));
     }
     let mut findings = evaluate(&facts);
+    findings.extend(host_dns::check(&config).map(host_dns_finding));
     findings.extend(agent_findings(routes));
     if options.json {
         print_json(&findings.iter().map(finding_json).collect());
@@ -61,6 +63,23 @@ pub fn run(options: &Options) -> Result<ExitCode> {
 /// Whether an API answers there, if only to ask for TLS or for a token.
 fn is_running(endpoint: &Endpoint) -> bool {
     endpoint.get::<Value>("/v1/agent/self").map_or_else(|error| matches!(status_of(&error), Some(400 | 403)), |_| true)
+}
+
+fn host_dns_finding(state: HostDns) -> Finding {
+    let (level, found, advice) = match state {
+        HostDns::Works => (Level::Good, "this machine resolves the cluster's names", ""),
+        HostDns::NotEnabled => (
+            Level::Unavailable,
+            "this machine's programs and `raw_exec` tasks resolve the cluster's names only after `meshctl host-dns enable`",
+            "",
+        ),
+        HostDns::Broken => (
+            Level::Warning,
+            "this machine no longer resolves the cluster's names",
+            "run `meshctl host-dns enable` again",
+        ),
+    };
+    Finding { check: "names".to_owned(), level, found: found.to_owned(), advice: advice.to_owned() }
 }
 
 /// What the running agent knows about its data path. A server has none.

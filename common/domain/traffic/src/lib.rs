@@ -17,6 +17,7 @@ mod stats;
 mod step;
 mod store;
 mod transport;
+pub mod unmatched;
 mod view;
 
 pub use histogram::Histogram;

@@ -14,9 +14,11 @@
 mod client_limit;
 mod egress;
 mod embedded;
+mod failures;
 mod forwarder;
 mod framing;
 mod listener;
+mod lookup;
 mod process;
 mod protocol;
 mod query_failover;
@@ -30,8 +32,13 @@ mod udp;
 
 pub use egress::ListedNames;
 pub use embedded::{Counters, EmbeddedResolver};
+pub use failures::FailedLookup;
+pub use forwarder::nameservers;
+pub use lookup::lookup;
 pub use process::empty_zone;
-pub use protocol::{BindErrors, EgressNames, GetStats, Recursion, Settings, TtlSettings, names_frame, snapshot_frame};
+pub use protocol::{
+    BindErrors, EgressNames, GetStats, Recursion, Settings, TakeFailures, TtlSettings, names_frame, snapshot_frame,
+};
 pub use stats::Stats;
 
 use daemon::DaemonKind;

@@ -3,7 +3,7 @@
 use crate::forwarder::{Forwarder, nameservers};
 use crate::listener::{Listener, Sockets};
 use crate::protocol::{
-    ADDRESSES, BIND_ERRORS, BindErrors, EGRESS, EgressNames, NAMES, SETTINGS, STATS, Settings, decode_names,
+    ADDRESSES, BIND_ERRORS, BindErrors, EGRESS, EgressNames, FAILURES, NAMES, SETTINGS, STATS, Settings, decode_names,
     snapshot_frame,
 };
 use crate::responder::{ResolverState, Responder};
@@ -18,7 +18,7 @@ use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -28,6 +28,8 @@ use wire::session::ServerMessage;
 const CONSUL_DOMAIN: &str = "consul";
 /// Interval for retrying to listen: an address may be added later, or its port become free.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the machine's own nameserver may take to restart. It would fail if we had taken its port meanwhile.
+const RESTART_GRACE: Duration = Duration::from_secs(10);
 /// How long open connections are still served after another process has taken over.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most UDP threads for one address. Each answers several hundred thousand queries a second, and costs memory.
@@ -56,6 +58,8 @@ pub(crate) struct Process {
     pub responder: Responder,
     has_vips: bool,
     serving: BTreeMap<SocketAddr, Listener>,
+    /// When another program last had port 53 of each address.
+    taken_at: BTreeMap<SocketAddr, Instant>,
     tasks: JoinSet<()>,
 }
 
@@ -71,6 +75,7 @@ impl Process {
             responder: Responder::new(state, Forwarder::new(nameservers), directory),
             has_vips: true,
             serving: BTreeMap::new(),
+            taken_at: BTreeMap::new(),
             tasks: JoinSet::new(),
         }
     }
@@ -141,6 +146,7 @@ impl Process {
                 self.apply_egress(EgressNames::parse(body)?);
                 Some(frame(EGRESS, &[]))
             }
+            FAILURES => json_frame(FAILURES, &self.responder.failures.take()).ok(),
             STATS => json_frame(STATS, &self.responder.stats()).ok(),
             _ => None,
         }
@@ -223,7 +229,12 @@ impl Process {
             if self.serving.contains_key(address) {
                 continue;
             }
-            let bound = Sockets::bind(*address);
+            let mut bound = Sockets::bind(*address);
+            if address.port() == 53 && bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+                self.taken_at.insert(*address, Instant::now());
+            } else if self.taken_at.get(address).is_some_and(|at| at.elapsed() < RESTART_GRACE) {
+                bound = Err(nix::errno::Errno::EADDRINUSE.into());
+            }
             match bound.and_then(|sockets| sockets.serve(self.responder.clone(), threads(), &mut self.tasks)) {
                 Ok(serving) => drop(self.serving.insert(*address, serving)),
                 Err(error) => drop(bind_errors.insert(*address, error.raw_os_error().unwrap_or_default())),

@@ -24,6 +24,8 @@ pub const ADDRESSES: u8 = 6;
 pub const STATS: u8 = 7;
 /// [`EgressNames`] as JSON; answered with an empty frame of this kind.
 pub const EGRESS: u8 = 8;
+/// Empty; answered with the failed lookups since the last such frame, as JSON.
+pub const FAILURES: u8 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
@@ -129,6 +131,23 @@ impl Request for EgressNames {
 
 /// Asks for the counters. A resolver of a release without them closes the connection.
 pub struct GetStats;
+
+pub struct TakeFailures;
+
+impl Request for TakeFailures {
+    type Response = Vec<crate::FailedLookup>;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(frame(FAILURES, &[]))
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response> {
+        if kind != FAILURES {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Ok(serde_json::from_slice(body)?)
+    }
+}
 
 impl Request for GetStats {
     type Response = Stats;

@@ -1,6 +1,7 @@
 //! Decides who answers a query: the newest zone, another nameserver, or the servers.
 
 use crate::egress::Granter;
+use crate::failures::FailedLookups;
 use crate::forwarder::{Forwarded, Forwarder, PendingForward, Upstream};
 use crate::protocol::EgressNames;
 use crate::query_failover::FailoverQuery;
@@ -63,7 +64,9 @@ impl ResolverState {
     fn is_recursive_for(&self, client: IpAddr) -> bool {
         let is_local = client.is_loopback() || self.own_addresses.contains(&client);
         let is_allowed = || is_local || self.recursion_clients.iter().any(|range| range.contains(&client));
-        if self.is_alloc(client) { self.has_names } else { !self.recursors.is_empty() && is_allowed() }
+        // Tasks' supervisors ask from 127.128.0.0/10. They need the addresses of the host names that services may have.
+        let is_task = matches!(client, IpAddr::V4(client) if matches!(client.octets(), [127, 128..192, ..]));
+        if is_task || self.is_alloc(client) { self.has_names } else { !self.recursors.is_empty() && is_allowed() }
     }
 }
 
@@ -73,6 +76,7 @@ pub struct Responder {
     seeds: Arc<Seeds>,
     queries: Arc<AtomicU64>,
     forwarder: Forwarder,
+    pub failures: Arc<FailedLookups>,
     /// The directory with the agent's socket.
     socket_dir: Arc<PathBuf>,
 }
@@ -80,8 +84,8 @@ pub struct Responder {
 /// How to answer a query.
 pub enum Reply {
     Ready(Vec<u8>),
-    /// The query has to be forwarded.
-    Forwarded(PendingForward, Option<Granter>),
+    /// The query of this client has to be forwarded.
+    Forwarded(PendingForward, Option<Granter>, IpAddr),
     /// The servers have to execute a prepared query.
     Failover(Box<FailoverQuery>),
 }
@@ -89,7 +93,7 @@ pub enum Reply {
 impl Responder {
     pub fn new(state: StateWatch, forwarder: Forwarder, socket_dir: &Path) -> Self {
         let socket_dir = Arc::new(socket_dir.to_owned());
-        Self { state, seeds: Arc::default(), queries: Arc::default(), forwarder, socket_dir }
+        Self { state, seeds: Arc::default(), queries: Arc::default(), forwarder, failures: Arc::default(), socket_dir }
     }
 
     /// Counts this many queries, and returns the data to answer them from.
@@ -115,6 +119,16 @@ impl Responder {
         transport: Transport,
     ) -> Option<Reply> {
         let Some(state) = state else { return dns::unavailable(request).map(Reply::Ready) };
+        let reply = self.decide(state, request, client, transport)?;
+        if let Reply::Ready(response) = &reply
+            && state.has_names
+        {
+            self.failures.on_response(client, response);
+        }
+        Some(reply)
+    }
+
+    fn decide(&self, state: &ResolverState, request: &[u8], client: IpAddr, transport: Transport) -> Option<Reply> {
         let zone = &*state.zone;
         let client = client.to_canonical();
         // The cache is behind this check, so nobody else learns what is in it.
@@ -122,7 +136,7 @@ impl Responder {
         let forward = |query, upstream| match self.forwarder.forward(query, upstream, client, transport) {
             Forwarded::Ready(response) => Some(Reply::Ready(granted(response, state.granter(client)))),
             Forwarded::Pending(pending) => {
-                Some(Reply::Forwarded(pending.with_timeout(state.upstream_timeout), state.granter(client)))
+                Some(Reply::Forwarded(pending.with_timeout(state.upstream_timeout), state.granter(client), client))
             }
         };
         if is_recursive && let Some(query) = ForwardedQuery::external(request, zone) {
@@ -159,7 +173,11 @@ impl Responder {
     pub async fn finish(&self, reply: Reply, transport: Transport) -> Vec<u8> {
         match reply {
             Reply::Ready(response) => response,
-            Reply::Forwarded(pending, granter) => granted(pending.answer(transport, self.seed() as u16).await, granter),
+            Reply::Forwarded(pending, granter, client) => {
+                let response = pending.answer(transport, self.seed() as u16).await;
+                self.failures.on_response(client, &response);
+                granted(response, granter)
+            }
             Reply::Failover(pending) => pending.answer(transport, self.seed()).await,
         }
     }

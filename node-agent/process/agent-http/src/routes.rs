@@ -75,6 +75,7 @@ pub(super) fn data_path() -> Vec<Route> {
         route(GET, "/v1/mesh/flows", datapath::flows, "Tracked connections."),
         route(GET, "/v1/mesh/events", datapath::events, "A stream of packet events, one JSON object per line."),
         route(GET, "/v1/mesh/tap", datapath::tap::follow, "A stream of requests and flows, one JSON object per line."),
+        route(GET, "/v1/mesh/unmatched", datapath::unmatched::list, "Recent calls that have matched nothing."),
         route(GET, "/v1/mesh/trace-url", datapath::trace_url::explain, "What the ingress would do with a request."),
     ]
 }
@@ -150,6 +151,8 @@ pub(super) fn tunnel_only() -> Vec<Route> {
         route(GET, "/v1/client/allocation/{id}/snapshot", fs::snapshot, "The ephemeral disk as tar, for migration."),
         route(GET, "/v1/client/usage", client::usage, "Resource usage of the node and of all its allocations."),
         route(GET, "/v1/client/tap", datapath::tap::follow, "The same as `/v1/mesh/tap`."),
+        route(GET, "/v1/client/unmatched", datapath::unmatched::list, "The same as `/v1/mesh/unmatched`."),
+        route(POST, nomad_api::routes::attempt::PROBE_PATH, datapath::probe::run, "One step of `route trace -try`."),
         route(GET, "/v1/client/trace-url", datapath::trace_url::explain, "The same as `/v1/mesh/trace-url`."),
     ]
 }

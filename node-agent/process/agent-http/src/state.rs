@@ -15,7 +15,7 @@ use agent_core::node::description::NodeDescription;
 use agent_daemons::ingress::Ingress;
 use agent_daemons::service_mesh::ServiceMesh;
 use agent_registry::Registry;
-use agent_traffic::{LiveTotals, TrafficTotals};
+use agent_traffic::{LiveTotals, TrafficTotals, Unmatched};
 use axum::http::StatusCode;
 use http_util::HttpError;
 use model::RoutingSnapshot;
@@ -56,6 +56,7 @@ pub struct Subsystems {
     pub telemetry: Telemetry,
     pub traffic: TrafficTotals,
     pub live_traffic: LiveTotals,
+    pub unmatched: Unmatched,
     /// `None` for `meshctl dev`, which has no configuration files.
     pub reloader: Option<Reloader>,
 }

@@ -7,6 +7,7 @@ use super::observation::Observation;
 use super::redirected::Redirected;
 use super::reporter;
 use super::totals::Delivery;
+use super::unmatched::{self, Unmatched};
 use super::usage::UsageMeter;
 use super::workloads::{self, Workloads};
 use super::{LiveTotals, TrafficTotals, proxies, refusals};
@@ -23,12 +24,14 @@ use futures::future::BoxFuture;
 use model::{Node, NodeId, RoutingSnapshot};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::Instrument;
+use traffic::unmatched::Hints;
 use traffic::{REPORT_INTERVAL, Report, Wake};
 use usertext::one_line;
 
@@ -53,6 +56,9 @@ pub struct Collector {
     pub session: watch::Receiver<SessionStatus>,
     pub totals: TrafficTotals,
     pub live: LiveTotals,
+    pub unmatched: Unmatched,
+    pub data_dir: PathBuf,
+    pub dns_domain: String,
 }
 
 /// What the autoscaler gets of each reading.
@@ -67,6 +73,9 @@ struct Kernel {
     traffic: KernelTraffic,
     /// As the data path last listed them.
     kernel_ports: BTreeMap<KernelPort, String>,
+    unmatched: Unmatched,
+    /// That of the routing whose virtual addresses the table watches.
+    watched: Option<model::Generation>,
 }
 
 impl Collector {
@@ -147,7 +156,13 @@ impl Collector {
     async fn open_kernel(&self) -> Option<Kernel> {
         let opened = self.data_path.traffic_table().await.and_then(|table| {
             let traffic = KernelTraffic::new(read(&table)?);
-            Ok(Kernel { table, traffic, kernel_ports: BTreeMap::new() })
+            Ok(Kernel {
+                table,
+                traffic,
+                kernel_ports: BTreeMap::new(),
+                unmatched: self.unmatched.clone(),
+                watched: None,
+            })
         });
         if let Err(error) = &opened
             && !matches!(error, NetError::Unsupported | NetError::Stopped)
@@ -210,16 +225,20 @@ impl Collector {
     }
 
     async fn observe_proxies(&self, workloads: &Workloads) -> Vec<Observation> {
-        let (of_ingress, of_mesh, refused) = tokio::join!(
+        let (of_ingress, of_mesh, refused, lookups) = tokio::join!(
             timeout(SOURCE_TIMEOUT, self.ingress.take_traffic()),
             timeout(SOURCE_TIMEOUT, self.service_mesh.take_traffic()),
             timeout(SOURCE_TIMEOUT, self.service_mesh.take_refusals()),
+            timeout(SOURCE_TIMEOUT, agent_daemons::resolver::take_failures(&self.data_dir)),
         );
         let of_ingress = of_ingress.unwrap_or_default();
         let of_mesh = of_mesh.unwrap_or_default();
         let node = self.node.borrow().id;
         let routing = self.routing();
         let refused = refused.unwrap_or_default();
+        let hints = Hints { routing: &routing, domain: &self.dns_domain, namespaces: None };
+        self.unmatched.add_lookups(lookups.unwrap_or_default(), &hints, &workloads.callers);
+        self.unmatched.add_requests(&of_ingress, &routing, &workloads.callers);
         let mut observations = proxies::observe(of_ingress, of_mesh, &routing, &workloads.callers, node);
         observations.extend(refused.iter().map(|entry| refusals::observation(entry, &routing)));
         self.totals.add_refusals(refused, Instant::now().into_std());
@@ -254,6 +273,12 @@ impl Kernel {
         workloads: &Workloads,
         kernel_ports: impl FnOnce() -> Option<BTreeMap<KernelPort, String>>,
     ) -> Result<Vec<Observation>, KernelError> {
+        if self.watched != Some(routing.generation) {
+            unmatched::watch_vips(&mut self.table, routing)?;
+            self.watched = Some(routing.generation);
+        }
+        self.unmatched.add_connections(&mut self.table, &workloads.callers)?;
+
         let reading = read(&self.table)?;
         if let Some(listed) = reading.has_node_ports().then(kernel_ports).flatten() {
             self.kernel_ports = listed;

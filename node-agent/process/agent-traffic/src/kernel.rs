@@ -204,7 +204,7 @@ fn addresses(ends: &TrafficEnds) -> impl Iterator<Item = IpAddr> + use<> {
     [caller, vip, ends.instance.map(|instance| instance.ip())].into_iter().flatten()
 }
 
-fn caller(seen: KernelCaller, local: &Callers, directory: &Directory<'_>) -> Option<Caller> {
+pub fn caller(seen: KernelCaller, local: &Callers, directory: &Directory<'_>) -> Option<Caller> {
     local.get(&seen).cloned().or_else(|| match seen {
         KernelCaller::Outside => Some(Caller::Outside),
         KernelCaller::Address(address) if directory.is_node(address) => Some(Caller::Node),

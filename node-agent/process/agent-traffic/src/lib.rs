@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `redirected` reconciles the sources' counts of connections that went through the mesh proxy, and `refusals` keeps what
-//! `meshctl route drops` and `trace` say about refused ones.
+//! `meshctl route drops` and `trace` say about refused ones. `unmatched` keeps the calls that have found no service.
 //!
 //! `load` reports to the autoscaler, and wakes services that are scaled to zero.
 //!
@@ -28,6 +28,7 @@ mod redirected;
 mod refusals;
 mod reporter;
 mod totals;
+mod unmatched;
 mod usage;
 mod workloads;
 
@@ -35,3 +36,4 @@ pub use collector::Collector;
 pub use live::LiveTotals;
 pub use refusals::RecentRefusal;
 pub use totals::TrafficTotals;
+pub use unmatched::Unmatched;

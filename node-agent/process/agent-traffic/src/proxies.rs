@@ -96,6 +96,7 @@ mod tests {
         let prefix = MappedIpv6Prefix::from_bytes([0xfd; 12]);
         let mapped = (prefix.map_ip(API.ip()).unwrap(), API.port()).into();
         let entry = |service: &str, instance, caller| ingress::TrafficEntry {
+            unrouted: Default::default(),
             route: service.to_owned(),
             service: service.to_owned(),
             instance,
@@ -130,7 +131,15 @@ mod tests {
             let service = "web".to_owned();
             let caller = ingress::Caller::Outside;
             let stats = Counters { requests: 1, unavailable, bytes_out: 9, ..Counters::default() }.into();
-            let entry = ingress::TrafficEntry { route, service, instance: Some(instance), caller, is_via_mesh, stats };
+            let entry = ingress::TrafficEntry {
+                unrouted: Default::default(),
+                route,
+                service,
+                instance: Some(instance),
+                caller,
+                is_via_mesh,
+                stats,
+            };
             observe(vec![entry], Vec::new(), &routing(), &Callers::new(), here())[0].key.transport
         };
         assert_eq!([transport(WEB, false, 0), transport(API, false, 0)], [Transport::Plain, Transport::SameNode]);

@@ -136,7 +136,11 @@ async fn examine(allocs: &Allocs, id: &RunId) -> Option<RunningTask> {
     let state = allocs.task(id.0, Some(id.1.clone())).await.ok()?.status().await.ok()?;
     let Phase::Running { pid, .. } = state.phase else { return None };
     let id = id.clone();
-    let task = move || RunningTask { id, known_as: known_as(pid, &state), state };
+    let task = move || {
+        let mut known_as = known_as(pid, &state);
+        known_as.push(KernelCaller::Address(drivers::query_source(&id.0.to_string()).into()));
+        RunningTask { id, known_as, state }
+    };
     tokio::task::spawn_blocking(task).await.ok()
 }
 

@@ -35,6 +35,7 @@
 
 pub mod doctor;
 pub mod handover;
+pub mod host_dns;
 mod lifecycle;
 pub mod preflight;
 mod purge;

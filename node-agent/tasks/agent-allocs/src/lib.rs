@@ -67,6 +67,8 @@ pub struct AllocContext {
     pub drivers: Vec<Box<dyn Driver>>,
     /// Capabilities that isolated tasks may have, by driver, replacing the default set.
     pub allow_caps: BTreeMap<String, BTreeSet<String>>,
+    /// `None` if the resolver listens only for allocations with a network of their own.
+    pub cluster_dns: Option<drivers::ClusterDns>,
     pub data_path: Arc<dyn DataPath>,
     pub drain_grace: Duration,
     /// Upper limit for the time between a task's kill signal and SIGKILL, whatever its job asks for.

@@ -2,6 +2,7 @@
 //! the whole [`cluster`], and the live [`tap`].
 
 pub mod addresses;
+pub mod attempt;
 pub mod cluster;
 mod node;
 pub mod tap;

@@ -13,10 +13,10 @@ mod handle;
 mod tests;
 
 pub use handle::Resolver;
-pub use resolver::{DAEMON, Settings, empty_zone};
+pub use resolver::{DAEMON, FailedLookup, Settings, empty_zone, lookup, nameservers};
 
 use daemon::{DaemonClient, DaemonDir};
-use resolver::{GetStats, Stats};
+use resolver::{GetStats, Stats, TakeFailures};
 use std::path::{Path, PathBuf};
 
 /// The resolver's directory in an agent's data directory.
@@ -26,7 +26,16 @@ pub fn directory(data: &Path) -> PathBuf {
 
 /// The counters of the resolver that runs for this data directory. `None` if none answers.
 pub async fn stats(data: &Path) -> Option<Stats> {
+    client(data).query(&GetStats).await
+}
+
+/// The lookups that have failed since the last call.
+pub async fn take_failures(data: &Path) -> Vec<FailedLookup> {
+    client(data).query(&TakeFailures).await.unwrap_or_default()
+}
+
+fn client(data: &Path) -> DaemonClient {
     // Asking starts no process, so neither node nor program matter.
     let dir = DaemonDir { directory: directory(data), node: String::new(), program: None, crashes: Default::default() };
-    DaemonClient::new(DAEMON, dir).query(&GetStats).await
+    DaemonClient::new(DAEMON, dir)
 }

@@ -1,6 +1,7 @@
 //! The traffic of all workers: what the agent has yet to take, and the last half minute or more for the routes page.
 
 use crate::telemetry::traffic::{Caller, TrafficEntry};
+use crate::telemetry::unrouted::Unrouted;
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::SocketAddr;
@@ -21,7 +22,7 @@ pub type StatsByInstance = BTreeMap<String, BTreeMap<Option<SocketAddr>, Stats>>
 type Key = (String, String, Option<SocketAddr>, Caller, bool);
 
 pub struct Ledger {
-    pending: BTreeMap<Key, Stats>,
+    pending: BTreeMap<Key, (Stats, Unrouted)>,
     taken_at: Instant,
     held_until: Instant,
     /// The previous period and the current one.
@@ -52,12 +53,14 @@ impl Ledger {
         if now.saturating_duration_since(self.taken_at) > UNTAKEN_MAX {
             self.pending.clear();
         }
-        for TrafficEntry { route, service, instance, caller, is_via_mesh, stats } in entries {
+        for TrafficEntry { route, service, instance, caller, is_via_mesh, stats, unrouted } in entries {
             self.periods[1].add(&route, instance, &stats);
             let key = Some((route, service, instance, caller, is_via_mesh));
             let key = key.filter(|key| self.pending.len() < 2 * FLOWS_MAX || self.pending.contains_key(key));
             let key = key.unwrap_or_else(|| (OTHER.to_owned(), OTHER.to_owned(), None, Caller::Other, false));
-            self.pending.entry(key).or_default().add(&stats);
+            let (all_stats, all_unrouted) = self.pending.entry(key).or_default();
+            all_stats.add(&stats);
+            all_unrouted.add(unrouted);
         }
         if now.saturating_duration_since(self.periods[1].began) >= PERIOD {
             self.periods[0] = std::mem::replace(&mut self.periods[1], Period::new(now));
@@ -74,7 +77,8 @@ impl Ledger {
 
     pub fn take(&mut self, now: Instant) -> Vec<TrafficEntry> {
         self.taken_at = now;
-        let entry = |((route, service, instance, caller, is_via_mesh), stats)| TrafficEntry {
+        let entry = |((route, service, instance, caller, is_via_mesh), (stats, unrouted))| TrafficEntry {
+            unrouted,
             route,
             service,
             instance,
@@ -121,6 +125,7 @@ mod tests {
     fn entry(route: &str, requests: u64) -> TrafficEntry {
         let stats = Counters { requests, ..Counters::default() }.into();
         TrafficEntry {
+            unrouted: Unrouted::default(),
             route: route.to_owned(),
             service: "web".to_owned(),
             instance: None,

@@ -16,6 +16,7 @@ pub(crate) mod tap;
 pub(crate) mod trace_context;
 pub(crate) mod traffic;
 pub(crate) mod tunnel;
+pub mod unrouted;
 
 /// The most that taps and spans keep of a text from a client.
 const EXCERPT_BYTES_MAX: usize = 512;

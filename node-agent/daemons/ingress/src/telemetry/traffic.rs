@@ -5,6 +5,7 @@
 
 use crate::telemetry::record::{Cause, Edge, Record};
 use crate::telemetry::stats::Event;
+use crate::telemetry::unrouted::Unrouted;
 use foldhash::HashMap;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,8 @@ pub struct TrafficEntry {
     #[serde(default, rename = "is_steered")]
     pub is_via_mesh: bool,
     pub stats: traffic::Stats,
+    #[serde(default, skip_serializing_if = "Unrouted::is_empty")]
+    pub unrouted: Unrouted,
 }
 
 #[derive(Debug)]
@@ -71,6 +74,7 @@ pub struct Slot {
     caller: Caller,
     is_via_mesh: bool,
     pub counters: Counters,
+    unrouted: Unrouted,
     latency: [u32; Histogram::BUCKETS],
 }
 
@@ -91,6 +95,13 @@ impl Traffic {
     pub fn record(&mut self, record: &Record<'_>) {
         let slot = self.slot(record.edge);
         slot.add_request(record.took);
+        // Status 421 asks for another connection, on which there is a route.
+        if matches!(record.cause, Some(Cause::NoRoute))
+            && record.status != 421
+            && let Some(request) = record.request
+        {
+            slot.unrouted.record(&request.host, request.path());
+        }
         let counters = &mut slot.counters;
         counters.bytes_in += record.request_bytes;
         counters.bytes_out += record.response_bytes;
@@ -152,6 +163,7 @@ impl Traffic {
                 caller: key.caller,
                 is_via_mesh: key.is_via_mesh,
                 counters: Counters::default(),
+                unrouted: Unrouted::default(),
                 latency: [0; Histogram::BUCKETS],
             });
             self.slots.len() - 1
@@ -196,9 +208,17 @@ impl Slot {
     }
 
     pub fn into_entry(self) -> TrafficEntry {
-        let Self { route, service, instance, caller, is_via_mesh, counters, latency } = self;
+        let Self { route, service, instance, caller, is_via_mesh, counters, unrouted, latency } = self;
         let stats = traffic::Stats { counters, latency: latency.into_iter().map(u64::from).enumerate().collect() };
-        TrafficEntry { route: route.to_string(), service: service.to_string(), instance, caller, is_via_mesh, stats }
+        TrafficEntry {
+            route: route.to_string(),
+            service: service.to_string(),
+            instance,
+            caller,
+            is_via_mesh,
+            stats,
+            unrouted,
+        }
     }
 }
 

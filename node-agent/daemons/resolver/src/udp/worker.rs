@@ -81,7 +81,13 @@ impl Worker {
         let state = self.responder.state_for(count);
         for (request, endpoints) in self.inbox.datagrams() {
             let prebuilt = |out: &mut Vec<u8>| {
-                state.as_ref().is_some_and(|state| state.respond_prebuilt(&mut self.prebuilt, request, out))
+                let start = out.len();
+                let is_answered =
+                    state.as_ref().is_some_and(|state| state.respond_prebuilt(&mut self.prebuilt, request, out));
+                if is_answered {
+                    self.responder.failures.on_response(endpoints.client.ip(), &out[start..]);
+                }
+                is_answered
             };
             if self.outbox.push_with(endpoints, prebuilt) {
                 continue;

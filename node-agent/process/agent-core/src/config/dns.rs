@@ -1,7 +1,7 @@
 //! The configuration of the node's DNS server.
 
 use resolver::{Recursion, TtlSettings};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The `dns` block, with the addresses that the binary has resolved for it. By default, DNS listens only at port 53 of
 /// the node's overlay address.
@@ -20,6 +20,22 @@ impl DnsServerConfig {
     /// The addresses to listen at, besides the overlay address.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.bind.into_iter().chain(self.more_addresses.iter().copied())
+    }
+
+    /// How the machine's programs reach the resolver.
+    pub fn for_local_clients(&self, data_dir: &std::path::Path) -> Option<drivers::ClusterDns> {
+        let mut resolver = self.bind.filter(|bind| bind.port() != 0)?;
+        match resolver.ip() {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) => resolver.set_ip(Ipv4Addr::LOCALHOST.into()),
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) => resolver.set_ip(Ipv6Addr::LOCALHOST.into()),
+            _ => {}
+        }
+        Some(drivers::ClusterDns {
+            resolver,
+            address_file: data_dir.join("dns-address"),
+            domain: self.options.domain.clone(),
+            resolver_addresses: Vec::new(),
+        })
     }
 
     /// Where names outside the cluster are looked up, and for whom besides allocations.

@@ -3,9 +3,11 @@
 mod directory;
 mod host_only;
 mod mesh;
+pub(crate) mod probe;
 mod reasons;
 pub(super) mod tap;
 pub(super) mod trace_url;
+pub(crate) mod unmatched;
 
 use super::authz::Caller;
 use super::{ApiState, json_body};

@@ -278,6 +278,9 @@ fn port(port: &Port, is_running: bool) -> Finding {
     if is_running && port.is_held_by_agent && !port.is_foreign {
         return Finding::good(&check, format!("{listener} is in use by the running agent or server"));
     }
+    if port.is_held_by_daemon {
+        return Finding::good(&check, format!("{listener} is served by this node, also while its agent is stopped"));
+    }
     let who = format!("find the program with `ss -lntup 'sport = :{number}'` and stop it");
     let found = format!("{listener} is in use");
     match (port.is_needed, port.is_held_by_agent) {
@@ -398,6 +401,7 @@ mod tests {
             is_free: true,
             is_held_by_agent,
             is_foreign: false,
+            is_held_by_daemon: false,
             is_needed,
         }
     }

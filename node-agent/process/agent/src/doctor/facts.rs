@@ -112,6 +112,8 @@ pub struct Port {
     pub is_held_by_agent: bool,
     /// Whether another program is known to hold it.
     pub is_foreign: bool,
+    /// The resolver or the ingress of this data directory has it. They outlive the agent.
+    pub is_held_by_daemon: bool,
     /// Whether a node cannot work at all without the port.
     pub is_needed: bool,
 }
@@ -236,7 +238,13 @@ fn ports(config: &AgentConfig) -> Vec<Port> {
     let udp = |address: SocketAddr| UdpSocket::bind(address).is_ok();
     let needed = |address: SocketAddr, purpose, is_free: bool| {
         let is_foreign = !is_free && port_owner::is_foreign(address.port());
-        Port { address, purpose, is_free, is_held_by_agent: true, is_foreign, is_needed: true }
+        let daemon = match purpose {
+            "DNS" => Some(agent_daemons::resolver::directory(&config.data_dir)),
+            "HTTP routes" => Some(agent_daemons::ingress::directory(&config.data_dir)),
+            _ => None,
+        };
+        let is_held_by_daemon = !is_foreign && daemon.is_some_and(|directory| daemon::is_running(&directory));
+        Port { address, purpose, is_free, is_held_by_agent: true, is_foreign, is_held_by_daemon, is_needed: true }
     };
     let useful = |address, purpose| Port { is_needed: false, ..needed(address, purpose, tcp(address)) };
     let http = config.http_bind.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, 4646)));

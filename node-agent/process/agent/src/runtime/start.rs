@@ -172,6 +172,7 @@ impl Agent {
             registry: registry.clone(),
             telemetry: config.telemetry,
             traffic: TrafficTotals::default(),
+            unmatched: Default::default(),
             live_traffic: LiveTotals::default(),
             reloader,
         });
@@ -615,6 +616,9 @@ fn saved_routing(config: &AgentConfig, node_id: NodeId) -> routing::SavedRouting
 
 fn collector(api: &ApiState, views: &Views) -> Collector {
     Collector {
+        unmatched: api.unmatched.clone(),
+        data_dir: api.data_dir.root().to_owned(),
+        dns_domain: api.config().dns.options.domain.clone(),
         data_path: Arc::clone(&api.data_path),
         ingress: api.ingress.clone(),
         avoidance: api.avoidance.clone(),
@@ -719,6 +723,7 @@ fn alloc_context(
         data_dir: local.data_dir.clone(),
         launcher: Launcher::new(&config.supervisor),
         drivers: driver_set::from_config(config),
+        cluster_dns: crate::host_dns::publish_to_tasks(config),
         allow_caps: config.allow_caps.clone(),
         data_path: Arc::clone(data_path),
         drain_grace: config.drain_grace,

@@ -113,6 +113,7 @@ impl Harness {
             node: watch::Sender::new(Arc::new(agent_core::fixtures::node())).subscribe(),
             launcher: Launcher::new("/nowhere/meshctl"),
             drivers: vec![Box::new(HangingDriver)],
+            cluster_dns: None,
             allow_caps: BTreeMap::new(),
             data_path: Arc::new(HostOnly),
             drain_grace: Duration::ZERO,

@@ -312,7 +312,13 @@ impl TaskLaunch {
             binds: &binds,
             allow_caps: context.allow_caps.get(task.driver.name()),
         };
-        Ok(self.driver()?.prepare(&launch)?)
+        let mut spec = self.driver()?.prepare(&launch)?;
+        if let Some(dns) = context.cluster_dns.clone().filter(|_| drivers::ClusterDns::applies_to(alloc, &task)) {
+            let resolver_addresses =
+                network.resolver.into_iter().chain(container_network.map(|own| own.gateway)).collect();
+            spec.cluster_dns = Some(drivers::ClusterDns { resolver_addresses, ..dns });
+        }
+        Ok(spec)
     }
 
     fn job_task(&self) -> Result<&Task, LaunchFailure> {

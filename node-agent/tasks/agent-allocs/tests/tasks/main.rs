@@ -100,6 +100,7 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
         data_dir: data.clone(),
         launcher: Launcher::new(env!("CARGO_BIN_EXE_test-supervisor")),
         drivers: vec![Box::new(RawExec { enabled: true })],
+        cluster_dns: None,
         allow_caps: Default::default(),
         data_path: Arc::new(HostOnly { netns: "/proc/self/ns/net".into() }),
         drain_grace: Duration::from_millis(100),

@@ -1,0 +1,42 @@
+//! `meshctl host-dns`: lets the machine's own programs resolve the cluster's names.
+
+use crate::AgentOptions;
+use crate::config_files::ConfigFiles;
+use agent::host_dns;
+use anyhow::Result;
+use clap::Subcommand;
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Have systemd-resolved or dnsmasq forward the cluster's domains to this node's agent
+    Enable(ConfigFiles),
+    /// Undo that
+    Disable,
+}
+
+pub fn run(command: &Command) -> Result<()> {
+    match command {
+        Command::Enable(files) => {
+            let config = AgentOptions::doctor_config(&files.read()?, None, Vec::new())?;
+            if let Some(server) = host_dns::enable(&config)? {
+                println!("Wrote {}, and restarted {}", server.file, server.unit);
+                if !server.forwards_consul() {
+                    eprintln!(
+                        "Warning: `.consul` still leads to the Consul that this machine uses; see the migration guide"
+                    );
+                }
+            }
+            println!("This machine resolves the cluster's names");
+        }
+        Command::Disable => {
+            let changed = host_dns::disable()?;
+            for server in &changed {
+                println!("Removed {}", server.file);
+            }
+            if changed.is_empty() {
+                println!("There is nothing to undo");
+            }
+        }
+    }
+    Ok(())
+}
