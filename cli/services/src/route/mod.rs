@@ -1,5 +1,6 @@
 //! `meshctl route`: where traffic goes and how it fares, in the whole cluster or on one node. [`scope`] decides which.
 
+mod attempt;
 mod certificates;
 mod cluster;
 mod drops;
@@ -13,6 +14,7 @@ mod scope;
 mod tap;
 mod trace;
 mod trace_url;
+mod unmatched;
 
 pub(super) use cluster::caller_name;
 pub(super) use scope::{widest, with_upgrade_hint};
@@ -52,13 +54,15 @@ enum Command {
     },
     /// List the calls between services that crossed the network unencrypted, and why
     Plain(plain::Options),
+    /// List the recent calls that matched no name, port or route, each with the nearest that exists
+    Unmatched(ViewOptions),
     /// Show live rates, errors and latency per service
     Watch(rates::Options),
     /// Show live rates, errors and latency per instance, busiest first
     Top(rates::Options),
     /// Follow requests and new flows as they happen
     Tap(tap::Options),
-    /// Explain what happens to a request for a URL, or to a packet
+    /// Explain what happens to a request for a URL, or to a packet; with -try, make the call step by step
     Trace(trace::Options),
     /// List flows to a node's instances and its own TCP connections to services, latest first; or stream packet
     /// events
@@ -107,6 +111,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         Some(Command::List(view)) => list(endpoint, view),
         Some(Command::Show { view, service }) => show(endpoint, view, Some(service)),
         Some(Command::Plain(options)) => plain::run(endpoint, options),
+        Some(Command::Unmatched(view)) => unmatched::run(endpoint, view.scope.resolve(endpoint)?, view.json),
         Some(Command::Watch(options)) => rates::run(endpoint, options, Rows::Services),
         Some(Command::Top(options)) => rates::run(endpoint, options, Rows::Instances),
         Some(Command::Tap(options)) => tap::run(endpoint, options),
@@ -125,12 +130,16 @@ fn show(endpoint: &Endpoint, view: &ViewOptions, service: Option<&str>) -> Resul
     let render = |routes: &ClusterRoutes| cluster::render(routes, service.is_some());
     let fetched = view.fetch(endpoint, &cluster::Query { service, ..cluster::Query::default() })?;
     let shows_regions = service.is_none() && !view.json && !matches!(fetched, View::Node(_));
+    let is_of_node = matches!(fetched, View::Node(_));
     let addresses = if view.json { Vec::new() } else { addresses(endpoint, &fetched, service) };
     match fetched {
         View::Cluster(routes) => routes.print(view.json, |routes| render(&routes))?,
         View::Node(report) if view.json => print_json(&serde_json::to_value(&report)?),
         View::Node(report) => println!("{}", node::render(&report)),
         View::Both(report, routes) => println!("{}\n\n{}", node::render_additions(&report, &routes), render(&routes)),
+    }
+    if service.is_none() && !view.json {
+        unmatched::print_section(endpoint, if is_of_node { view.scope.resolve(endpoint)? } else { None });
     }
     if let Some(addresses) = crate::address::render(&addresses) {
         println!("\n{addresses}");

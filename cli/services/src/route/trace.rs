@@ -2,12 +2,13 @@
 
 use super::node::retain_service;
 use super::scope::{Node, Scope};
-use super::trace_url;
+use super::{attempt, trace_url};
 use crate::service_name::ServiceName;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{columns, or_empty, print_json};
+use nomad_api::routes::attempt::AttemptRequest;
 use nomad_api::routes::{RouteFrontend, TraceReport};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -48,6 +49,10 @@ pub struct Options {
     /// A header of the request for a URL or for -path; may be repeated
     #[arg(long = "header", value_name = "NAME: VALUE")]
     headers: Vec<String>,
+    /// Try each step for real, with GET requests for a URL, and stop at the first that fails. Also takes NAME:PORT, and a
+    /// job for -from
+    #[arg(long = "try", conflicts_with_all = ["dst", "path", "method", "proto", "established"])]
+    tries: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -57,6 +62,16 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let Options { src, from, path, method, proto, established, headers, json, .. } = options;
     ensure!(["tcp", "udp"].contains(&proto.as_str()), "invalid -proto `{proto}`: expected tcp or udp");
     let node = options.scope.resolve(endpoint)?;
+    if options.tries {
+        let request = AttemptRequest {
+            target: options.target.clone().unwrap_or_default(),
+            headers: headers.clone(),
+            from: from.clone(),
+            node: node.and_then(|node| node.id),
+            client: src.map(|src| src.ip()),
+        };
+        return attempt::run(endpoint, &request, *json);
+    }
     if let Some(url) = options.target.as_deref().filter(|target| target.contains('/')) {
         ensure!(proto == "tcp" && !established, "-proto and -established describe a packet; remove them for a URL");
         ensure!(

@@ -1,5 +1,8 @@
 //! Why an instance gets no traffic, and why the calls of an edge fail.
 
+use crate::traffic::access::job_permission;
+use acl::Permission;
+use api_core::request::identifiers::service_key_of;
 use api_core::request::{AppState, offload};
 use api_core::response::ApiResult;
 use api_core::views::instances::failing_checks;
@@ -7,8 +10,10 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use mesh_config::{ChainOptions, ConfigEntries};
 use model::service::connect::ANY;
-use model::{Health, Instance, Timestamp};
+use model::service::egress::EgressRule;
+use model::{Allocation, Health, Instance, Timestamp};
 use nomad_api::routes::FailingChecks;
 use nomad_api::routes::cluster::InstanceState;
 use traffic::MeshRefusal;
@@ -32,6 +37,9 @@ pub(super) struct Destination<'a> {
     /// The instance that has all the errors, if there are others.
     pub only_failing: Option<&'a str>,
     pub denial: Denial<'a>,
+    pub has_allow_list: bool,
+    /// The options of its routes, such as `proto=https`.
+    pub route_options: &'a [&'a str],
     /// The services to which its own calls fail.
     pub failing_dependencies: &'a [&'a str],
 }
@@ -43,6 +51,8 @@ pub(super) enum Denial<'a> {
     #[default]
     Unknown,
     Allowed,
+    /// The caller may not call out to this service.
+    ByEgress,
     /// The source and destination of the intention that keeps the caller out; two `*` for the default.
     ByRule((&'a str, &'a str)),
 }
@@ -100,9 +110,13 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
     let counters = &traffic.counters;
     let was_denied = counters.denied > 0 && counters.connections_failed > 0;
     match destination.denial {
+        Denial::ByEgress => return "`mesh.egress` in the caller's `meta` does not list this service".to_owned(),
         Denial::ByRule((ANY, ANY)) => return NO_INTENTION.to_owned(),
         Denial::ByRule((source, target)) => {
             return format!("intention `{source} => {target}` denies these connections");
+        }
+        _ if was_denied && destination.has_allow_list => {
+            return "`mesh.allow` in the service's `meta` does not list the caller's address".to_owned();
         }
         Denial::Unknown if was_denied => return NO_INTENTION.to_owned(),
         Denial::Allowed if was_denied => return "connections were denied earlier, and are allowed now".to_owned(),
@@ -127,6 +141,17 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
         (counters.status_5xx, "instances answer with 5xx"),
     ];
     let symptom = symptoms.iter().max_by_key(|(count, _)| *count).map_or("", |(_, text)| text);
+    for option in destination.route_options {
+        match option.split_once('=') {
+            Some(("response_timeout", _)) if counters.timeouts > 0 => {
+                return format!("{symptom}; a route has `{option}`");
+            }
+            Some(("proto", "https" | "grpcs")) if counters.unavailable > 0 && destination.only_failing.is_none() => {
+                return format!("{symptom}; a route has `{option}`, so they must speak TLS with a trusted certificate");
+            }
+            _ => {}
+        }
+    }
     match destination {
         Destination { suspicion: Some(suspicion), .. } if counters.status_5xx + counters.timeouts > 0 => {
             format!("{symptom}; {suspicion}")
@@ -138,6 +163,63 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
         Destination { degradation: "", .. } => symptom.to_owned(),
         Destination { degradation, .. } => format!("{symptom}; {degradation}"),
     }
+}
+
+/// Whether the caller's egress policy keeps it from the instance.
+pub(super) fn is_outside_egress(caller: &Allocation, instance: &Instance) -> bool {
+    let admits = |rule: &EgressRule| match rule {
+        EgressRule::Service(key) => key.eq_ignore_ascii_case(&instance.service),
+        EgressRule::Range { range, .. } => range.contains(&instance.address),
+        EgressRule::Name { .. } => false,
+    };
+    let policy = caller.task_group().and_then(|group| group.egress_policy(caller.job_id().namespace()));
+    policy.is_some_and(|policy| !policy.rules.iter().any(admits))
+}
+
+/// Names a target of the service's config entries that has no instance to go to.
+pub(super) fn empty_target(catalog: &Catalog, key: &str) -> Option<String> {
+    let routing = catalog.routing();
+    let chain = ConfigEntries::from_mesh(&routing.mesh)
+        .0
+        .chain(key, &ChainOptions::default())
+        .ok()
+        .filter(|chain| !chain.is_default)?;
+    let is_empty = |target: &&mesh_config::Target| {
+        let active = catalog.services().instances_of(&target.service).filter(|instance| instance.is_active());
+        let is_local = target.region.is_none() && target.datacenter.is_none() && target.failover.is_empty();
+        is_local && target.select(active, |id| Some(&catalog.nodes().get(id)?.meta)).is_empty()
+    };
+    let target = chain.targets.iter().find(is_empty)?;
+    Some(match &target.subset {
+        Some(subset) => format!(
+            "the subset `{}` in the service-resolver of `{}` has no healthy instance; its filter is `{}`",
+            subset.name, target.service, subset.filter
+        ),
+        None => format!("its config entries send calls to `{}`, which has no healthy instance", target.service),
+    })
+}
+
+/// Nodes know only the tags of instances. This finds a job that has a route for `host/path`, but no instance.
+pub(super) fn of_absent_route(catalog: &Catalog, url: &str, may: &dyn Fn(Permission<'_>) -> bool) -> Option<String> {
+    let (host, path) = url.split_at(url.find('/')?);
+    let url = format!("{}{path}", host.split(':').next()?);
+    for job in catalog.jobs().iter().filter(|job| may(job_permission(job.id.namespace()))) {
+        for service in job.groups.iter().flat_map(|group| group.all_services()) {
+            let mut places = service.tags.iter().filter_map(|tag| tag.strip_prefix("urlprefix-")?.split(' ').next());
+            let key = service_key_of(&job.id, service);
+            let matches = |place: &str| {
+                place.contains('/') && (url.starts_with(place) || (path.starts_with(place) && !job.stopped))
+            };
+            if places.any(matches) && catalog.services().instances_of(&key).next().is_none() {
+                let health =
+                    job_health::job_health(catalog, job, &job_health::RecentRequests::new(), server::clock::now());
+                let otherwise = if job.stopped { "its job is stopped" } else { "its job runs none; check its `count`" };
+                let cause = health.causes.first().map_or(otherwise, |cause| &cause.message);
+                return Some(format!("`{key}` has this route, but no instance: {cause}"));
+            }
+        }
+    }
+    None
 }
 
 /// Serves [`nomad_api::routes::FAILING_CHECKS_PATH`] to nodes, whose routing says which instances are critical but not

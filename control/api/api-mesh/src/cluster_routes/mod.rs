@@ -6,8 +6,10 @@
 //! catalog ─────────────► causes ──┘
 //! ```
 //!
-//! [`tap`] and [`trace`] follow and explain single requests.
+//! [`tap`] and [`trace`] follow and explain single requests, and [`attempt`] makes one. [`unmatched`] lists those that
+//! have found no service.
 
+pub(crate) mod attempt;
 pub(crate) mod causes;
 mod encryption;
 pub(crate) mod lag;
@@ -20,6 +22,7 @@ pub(crate) mod tap;
 #[cfg(test)]
 mod tests;
 pub(crate) mod trace;
+pub(crate) mod unmatched;
 
 use self::metrics::Measured;
 use crate::traffic::window;
@@ -36,6 +39,7 @@ use model::NodeId;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use report::{Selection, Sources};
 use route_tags::Overrides;
+use serde::de::DeserializeOwned;
 use server::ServerState;
 use server::auth::connect::rules;
 use server::nodes::tunnels::TunnelError;
@@ -43,6 +47,7 @@ use std::sync::Arc;
 
 /// The key in which, and below which, operators override routes.
 const OVERRIDES_KEY: &str = "fabio/config";
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Why a request to a node's agent has no response.
 #[derive(Debug, thiserror::Error)]
@@ -122,6 +127,24 @@ pub(crate) fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'sta
 pub(crate) async fn ask_node(state: &ServerState, node_id: NodeId, target: &str) -> Result<Response, NodeError> {
     let too_long = |_| NodeError::Request(HttpError::bad_request("the query is too long"));
     let request = Request::get(target).body(Body::empty()).map_err(too_long)?;
+    send_to_node(state, node_id, request).await
+}
+
+/// Reads the JSON of a node's response, or its error.
+async fn read_json<T: DeserializeOwned>(response: Response) -> Result<T, HttpError> {
+    let unreadable =
+        |reason| HttpError::new(StatusCode::BAD_GATEWAY, format!("failed to read the node's response: {reason}"));
+    let status = response.status();
+    let body = axum::body::to_bytes(response.into_body(), RESPONSE_BYTES_MAX)
+        .await
+        .map_err(|error| unreadable(error.to_string()))?;
+    if !status.is_success() {
+        return Err(HttpError::new(status, String::from_utf8_lossy(&body).into_owned()));
+    }
+    serde_json::from_slice(&body).map_err(|error| unreadable(error.to_string()))
+}
+
+async fn send_to_node(state: &ServerState, node_id: NodeId, request: Request) -> Result<Response, NodeError> {
     let response = http_util::forward(state.tunnels().open_tunnel(node_id).await?, request).await;
     let response = response.map_err(NodeError::Request)?;
     if response.status() == StatusCode::NOT_FOUND { Err(NodeError::Outdated) } else { Ok(response) }

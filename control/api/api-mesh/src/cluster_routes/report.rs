@@ -214,11 +214,20 @@ impl<'a> Reporter<'a> {
         problems.extend(outliers::slow_instances(&samples, |alloc| job_health::why_slow(self.sources.catalog, alloc)));
         let allocs = instances.iter().filter_map(|instance| self.readable_alloc(instance));
         problems.extend(allocs.filter_map(|alloc| job_health::why_unanswered(self.sources.catalog, alloc)).take(1));
-        let unreachable = outliers::why_unreachable(&samples);
+        let is_unavailable = self
+            .sources
+            .measured
+            .of_service(key)
+            .is_some_and(|all| all.counters.unavailable + all.counters.connections_failed > 0);
+        let empty_target = is_unavailable.then(|| causes::empty_target(self.sources.catalog, key)).flatten();
+        let unreachable = outliers::why_unreachable(&samples).or(empty_target);
         let only_failing = outliers::only_failing(&samples);
         let suspicion = outliers::suspicion(&samples, |alloc| job_health::why_failing(self.sources.catalog, alloc));
 
         // What is known about the instances explains the failing calls of each caller.
+        let route_tags =
+            instances.iter().take(1).flat_map(|instance| &instance.tags).filter(|tag| tag.starts_with("urlprefix-"));
+        let route_options: Vec<&str> = route_tags.flat_map(|tag| tag.split_whitespace().skip(1)).collect();
         let destination = Destination {
             cause: &cause,
             unreachable: unreachable.as_deref(),
@@ -227,6 +236,8 @@ impl<'a> Reporter<'a> {
             degradation: if out.is_empty() { "" } else { &why_out },
             failing_dependencies: self.failing_dependencies.get(key).map_or(&[], Vec::as_slice),
             denial: Denial::Unknown,
+            has_allow_list: instances.iter().any(|instance| !instance.balancing.allow.is_empty()),
+            route_options: &route_options,
         };
         let callers = self.callers(key, &instances, &destination);
 
@@ -259,6 +270,11 @@ impl<'a> Reporter<'a> {
         alloc.filter(|_| self.may_read_jobs(instance.namespace())).map(AsRef::as_ref)
     }
 
+    fn is_outside_egress(&self, source: &str, instances: &[&Instance]) -> bool {
+        let caller = self.topology.instances_of(source).find_map(|instance| self.readable_alloc(instance));
+        caller.zip(instances.first()).is_some_and(|(caller, instance)| causes::is_outside_egress(caller, instance))
+    }
+
     fn callers(&self, key: &str, instances: &[&Instance], destination: &Destination<'_>) -> Vec<Edge> {
         // The callers that the token may not read are summed into one hidden peer, under the key `None`.
         let mut by_peer: BTreeMap<Option<&traffic::Caller>, Total> = BTreeMap::new();
@@ -273,6 +289,13 @@ impl<'a> Reporter<'a> {
             // Nodes of release 0.1.0 refuse without reporting it.
             let is_refused = traffic.counters.connections_failed > 0 && (is_guarded || traffic.counters.denied > 0);
             let denial = match caller {
+                Some(traffic::Caller::Service(source))
+                    if traffic.counters.connections_failed > 0 && self.is_outside_egress(source, instances) =>
+                {
+                    Denial::ByEgress
+                }
+                // Where intentions do not apply, their default must not take the blame for the list.
+                _ if destination.has_allow_list && !is_guarded && !self.policy.stage(key).encrypts() => Denial::Unknown,
                 Some(traffic::Caller::Service(source)) if is_refused => {
                     self.sources.intentions.denying(source, key).map_or(Denial::Allowed, Denial::ByRule)
                 }

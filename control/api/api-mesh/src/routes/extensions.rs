@@ -191,6 +191,11 @@ pub static SECTIONS: &[Section] = sections! {
              `?service`, `?route`, `?window` (`1m`), `?targets=false` and `?targets_max` (for each route).";
         GET "/v1/mesh/cluster/tap" => cluster_routes::tap::follow, Namespace(ReadLogs),
             "Streams what `/v1/mesh/tap` does, from up to 64 nodes or from `?node_id`. Takes its filters.";
+        GET "/v1/mesh/cluster/unmatched" => cluster_routes::unmatched::list, Namespace(ReadLogs),
+            "Sums `/v1/mesh/unmatched` of up to 64 nodes, or gives that of `?node_id`. `NodesMissing` counts the others.";
+        WRITE "/v1/mesh/cluster/try" => cluster_routes::attempt::run, Namespace(ReadJob),
+            "Tries each step of a call to `Target`, with `Headers`, `From`, `Node` and `Client`, and returns the `Steps`. \
+             `From` needs `alloc-exec`.";
         GET "/v1/mesh/cluster/trace-url" => cluster_routes::trace::explain, Namespace(ReadJob),
             "The same as `/v1/mesh/trace-url`, by the catalog's routes or by those of `?node_id`.";
     }
@@ -200,6 +205,9 @@ pub static SECTIONS: &[Section] = sections! {
              namespaces in which the caller has `read-logs`. Filters: `?namespace`, `?service`, `?only`, `?client`, \
              `?failed`, `?route`, `?status`, `?method`, `?path`, `?min_duration_ms`. `?rate` (100) limits the events \
              per second.";
+        GET "/v1/mesh/unmatched", All(Kind::Node, Read),
+            "The `Calls` of the last minute that have matched no name, port or route, for the namespaces in which the \
+             caller has `read-logs`.";
         GET "/v1/mesh/trace-url", All(Kind::Node, Read),
             "Explains what the ingress does with a request for `?url`, with the lines `?headers`, from `?client`. \
              Returns `Explanation`, and the `AllocID` and `InstanceNode` of the chosen instance.";

@@ -1,0 +1,100 @@
+//! The step `policy`. The rules are evaluated, because a refusal does not say which of them has caused it.
+
+use super::entry::{Plan, Way, joined};
+use super::{Stop, Tracer};
+use crate::cluster_routes::causes::is_outside_egress;
+use model::service::balancing::enforces_intentions;
+use model::service::connect::ANY;
+use model::{Allocation, TaskGroup};
+use server::auth::connect::rules;
+use std::net::IpAddr;
+
+impl Tracer<'_> {
+    /// Removes the entries from which the call cannot be tried.
+    pub(super) fn check_policy(&self, plan: &mut Plan<'_>) -> Result<(), Stop> {
+        let Some(&(instance, _)) = plan.instances.first() else { return Ok(()) };
+        let key = &instance.service;
+        let is_guarded = instance.connect_port.is_some() || enforces_intentions(&instance.meta);
+        let has_intentions = is_guarded || self.routing.mesh.policy.stage(key).encrypts();
+
+        // `mesh.allow` judges the real client's address, which is known only from -from or -src.
+        let allowed = &instance.balancing.allow;
+        let is_listed = |client: IpAddr| allowed.is_empty() || allowed.iter().any(|range| range.contains(&client));
+        let list = format!(
+            "`mesh.allow` in the `meta` of `{key}` admits only {}",
+            joined(allowed.iter().map(ToString::to_string))
+        );
+        let of_caller = self.caller.map(|alloc| alloc.address.unwrap_or(self.nodes[0].0.address));
+        match of_caller.or(self.request.client) {
+            Some(client) if !is_listed(client) => {
+                return Err(Stop::Failed("policy", format!("{list}, and the caller is {client}")));
+            }
+            None if !allowed.is_empty() => self.doubt("policy", format!("{list}; -src or -from checks a client")),
+            _ => {}
+        }
+        plan.entries.retain(|(node, _)| is_listed(of_caller.unwrap_or(node.address)));
+
+        let text = match self.caller.filter(|_| !matches!(plan.way, Way::Ingress(_))) {
+            Some(caller) => {
+                if is_outside_egress(caller, instance) {
+                    return Err(Stop::Failed(
+                        "policy",
+                        format!("`mesh.egress` in the caller's `meta` does not list `{key}`"),
+                    ));
+                }
+                if has_intentions {
+                    self.check_intentions(caller, key, is_guarded)?;
+                }
+                "no rule keeps the caller out"
+            }
+            None if has_intentions && matches!(plan.way, Way::Inside) => {
+                "intentions do not apply to nodes; -from tries it as a job"
+            }
+            None => "intentions do not apply",
+        };
+        self.passed("policy", text.to_owned());
+        Ok(())
+    }
+
+    /// `has_default`: the cluster's default decides where no intention matches.
+    fn check_intentions(&self, caller: &Allocation, key: &str, has_default: bool) -> Result<(), Stop> {
+        let mesh = &self.routing.mesh;
+        if mesh.policy.audits(key) && !mesh.policy.audit_keeps_denials {
+            return Ok(());
+        }
+        let rules = rules(self.state.callers(), self.catalog);
+        let identities = caller.identities(self.nodes[0].0);
+        let judged = rules.judged(&identities, key);
+        let mut cause = None;
+        for source in judged {
+            let Some((from, to)) = rules.denying(source, key) else { return Ok(()) };
+            let intention = self.catalog.mesh().intention(from, to);
+            if intention.is_none() && !has_default {
+                return Ok(());
+            }
+            if intention.is_some_and(|intention| intention.permissions().is_some()) {
+                self.doubt(
+                    "policy",
+                    format!("the intention `{from} => {to}` decides by path, and answers others with 403"),
+                );
+                return Ok(());
+            }
+            let advice = if model::mesh::identity::is_reserved(source) {
+                "give the calling job a service, and allow that".to_owned()
+            } else {
+                format!("`meshctl intention create -replace {source} {key}` allows it")
+            };
+            cause.get_or_insert(match (from, to, intention) {
+                (ANY, ANY, None) => format!("no intention allows this call; {advice}"),
+                _ => format!("the intention `{from} => {to}` denies this call; {advice}"),
+            });
+        }
+        cause.map_or(Ok(()), |cause| Err(Stop::Failed("policy", cause)))
+    }
+
+    pub(super) fn mention_egress(&self, name: &str) {
+        if self.caller.and_then(Allocation::task_group).is_some_and(TaskGroup::has_egress_policy) {
+            self.doubt("policy", format!("`mesh.egress` in the caller's `meta` has to list {name} and its port"));
+        }
+    }
+}
