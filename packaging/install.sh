@@ -11,6 +11,7 @@
 #   MESHCTL_URL               URL or directory with SHA256SUMS and the tarballs
 #                             [default: this script's directory if it has SHA256SUMS, or else RELEASE_URL]
 #   MESHCTL_SKIP_DOWNLOAD=1   configure and start the meshctl that a package has installed
+#   MESHCTL_SKIP_DNS=1        do not make the machine's nameserver forward .cluster and .consul to the agent
 #   MESHCTL_UPGRADE=1         replace the program of an earlier run, keep its configuration, restart its units
 #
 # Every check comes before the first change. A second run with the same settings changes nothing.
@@ -296,6 +297,12 @@ start_agent() {
 	start meshctl
 }
 
+# The node works without this, and the command says what to do instead.
+forward_names() {
+	"$meshctl" host-dns enable -config $CONFIG/agent.hcl ||
+		say "this machine's own programs do not resolve the cluster's names yet; see 'meshctl host-dns enable'"
+}
+
 upgrade() {
 	[ -e $PREFIX/bin/meshctl ] || fail "there is no $PREFIX/bin/meshctl to upgrade: unset MESHCTL_UPGRADE, or upgrade the package"
 	download
@@ -319,9 +326,12 @@ install_and_start() {
 	draft_configuration
 	check_existing_configuration
 	check_ports
+	forwards_names=
+	is_on MESHCTL_SKIP_DNS "${MESHCTL_SKIP_DNS:-}" || [ -e $CONFIG/agent.hcl ] || forwards_names=yes
 	[ ! -d "$work/files" ] || install_files
 	if runs_server; then start_server; fi
 	if runs_agent; then start_agent; fi
+	if runs_agent && [ -n "$forwards_names" ]; then forward_names; fi
 }
 
 # Everything runs from this function, so a download that breaks off does nothing.

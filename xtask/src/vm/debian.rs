@@ -24,7 +24,7 @@ impl Debian {
 
     /// A configured system that boots with systemd.
     pub fn installed(&self) -> Result<PathBuf> {
-        self.bootstrap("essential", "essential", SYSTEMD)
+        self.bootstrap("systemd", "essential", &format!("{SYSTEMD},systemd-resolved,dnsmasq,apparmor,busybox-static"))
     }
 
     /// The same with Docker, and with the programs that the tests' images are made of.

@@ -43,6 +43,55 @@ install_package() {
 	check_traffic $AGENT
 }
 
+resolves() { getent hosts web.cluster && curl -fsS --noproxy '*' -m 10 http://web.cluster/ | grep -i hello; }
+
+# check_names NAMESERVER
+check_names() {
+	patiently "web.cluster through $1" resolves
+	getent hosts other.test >/dev/null || fail "$1 has lost the other names"
+	meshctl doctor -config /etc/meshctl/agent.hcl | grep -q 'machine resolves' || fail "doctor does not see that $1 forwards"
+	meshctl host-dns disable
+	! getent hosts web.cluster || fail "$1 still forwards"
+	getent hosts other.test >/dev/null || fail "$1 has lost the other names"
+	echo "ok the machine resolved web.cluster through $1, and that was undone"
+}
+
+# The client is the network's nameserver, as DHCP would say.
+use_resolved() {
+	systemctl disable --now dnsmasq
+	at_client dnsmasq -C /dev/null -x /run/client-dnsmasq.pid --no-resolv --local=/#/ --host-record=other.test,192.0.2.1
+	ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
+	systemctl restart systemd-resolved
+	resolvectl dns up0 10.5.0.2
+}
+
+use_dnsmasq() {
+	systemctl disable --now systemd-resolved
+	rm /etc/resolv.conf
+	echo 'nameserver 127.0.0.1' >/etc/resolv.conf
+	printf 'no-resolv\nserver=10.5.0.2\nbind-interfaces\nlisten-address=127.0.0.1\n' >/etc/dnsmasq.d/site.conf
+	systemctl start dnsmasq
+	meshctl host-dns enable -config /etc/meshctl/agent.hcl
+}
+
+# The machine has a profile for a path that an image has too.
+check_apparmor() {
+	echo 'profile probe /probe/cat { /probe/cat mr, }' | apparmor_parser --add
+	mkdir /probe image
+	cp /bin/busybox /probe/cat
+	echo readable >/probe/file
+	! /probe/cat /probe/file 2>/dev/null || fail "the profile has no effect on the machine"
+	tar -cf image/layer.tar -C / probe
+	printf '{"os":"linux","architecture":"%s","config":{},"rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+		"$(dpkg --print-architecture)" "$(sha256sum image/layer.tar | cut -d' ' -f1)" >image/config.json
+	echo '[{"Config":"config.json","RepoTags":["probe:latest"],"Layers":["layer.tar"]}]' >image/manifest.json
+	tar -cf image.tar -C image manifest.json config.json layer.tar
+	meshctl image push -archive image.tar
+	echo 'services: { probe: { image: probe } }' >compose.yaml
+	[ "$(meshctl compose -p default run -T probe /probe/cat /probe/file </dev/null)" = readable ] || fail "the profile applies in a container"
+	echo "ok the machine's AppArmor profile does not apply in a container"
+}
+
 upgrade_package() {
 	tasks=$(task_pids) agent=$(main_pid meshctl) server=$(main_pid meshctl-server)
 	[ "$(echo "$tasks" | wc -l)" -ge 3 ] || fail "the job's processes are: $tasks"
@@ -76,7 +125,12 @@ install_tarball() {
 }
 
 if [ ! -e rebooted ]; then
+	use_resolved
 	install_package
+	check_names systemd-resolved
+	use_dnsmasq
+	check_names dnsmasq
+	check_apparmor
 	upgrade_package
 	touch rebooted
 	trap - EXIT
