@@ -7,9 +7,8 @@ use std::process::Command;
 
 const DIRECTORY: &str = "tests/conformance/differential";
 const PYTHON: &str = "/usr/bin/python3";
-/// The last releases on conda-forge that are under the MPL.
-const NOMAD: &str = "1.6.3";
-const CONSUL: &str = "1.7.3";
+use netns::artifacts::{CONSUL, NOMAD};
+
 const OPENTOFU: &str = "1.11.5";
 const CONSUL_PROVIDER: &str = "2.23.0";
 

@@ -3,6 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+/// The last releases on conda-forge that are under the MPL.
+pub const NOMAD: &str = "1.6.3";
+pub const CONSUL: &str = "1.7.3";
+/// What users migrate from, with Traefik in fabio's place.
+pub const OLD_STACK: [(&str, &str); 3] = [("nomad", NOMAD), ("consul", CONSUL), ("traefik", "3.7.1")];
+
 static OPTIMISED: OnceLock<()> = OnceLock::new();
 
 /// Cargo's target directory. It is derived from this program's own path, because cargo has several settings that move it.

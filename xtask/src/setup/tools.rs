@@ -19,6 +19,7 @@ pub enum Download {
     DockerCompose,
     Firewalls,
     OidcProvider,
+    OldStack,
     /// Unlike Debian's, it has Consul's service discovery.
     Prometheus,
     SeaweedFs,
@@ -31,6 +32,7 @@ impl Download {
         match self {
             Self::DockerCompose => "Docker Compose",
             Self::SeaweedFs => "SeaweedFS",
+            Self::OldStack => "Nomad, Consul and Traefik",
             Self::Firewalls => "ufw and firewalld",
             Self::OidcProvider => "oidc-provider",
             Self::Prometheus => "Prometheus with Consul's service discovery",
@@ -44,6 +46,9 @@ impl Download {
         match self {
             Self::DockerCompose => conda_tool("docker-compose", netns::compose::DOCKER_COMPOSE).map(drop),
             Self::SeaweedFs => conda_file("seaweedfs", netns::s3::SEAWEEDFS, "bin/weed").map(drop),
+            Self::OldStack => {
+                artifacts::OLD_STACK.iter().try_for_each(|(name, version)| conda_tool(name, version).map(drop))
+            }
             Self::Firewalls => firewalls(),
             Self::OidcProvider => super::npm::oidc_provider(),
             Self::Prometheus => conda_tool("prometheus", PROMETHEUS).map(drop),

@@ -2,6 +2,7 @@
 
 mod database;
 mod guarantees;
+mod migration;
 mod page;
 mod recovery;
 
