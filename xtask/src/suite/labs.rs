@@ -56,6 +56,7 @@ const SUBJECTS: &[(&str, &str)] = &[
         api-consul api-mesh cli-services cli-consul",
     ),
     ("mtu", "agent-net netlink bpf-loader"),
+    ("names", "drivers docker-client agent-allocs resolver"),
     ("networks", "agent-net netlink dataplane bpf-loader abi packet"),
     ("pushed_images", "images agent-http api-mesh cli-workloads"),
     ("refused_programs", "bpf-loader connect agent-daemons agent-net agent-http"),
@@ -72,6 +73,7 @@ const SUBJECTS: &[(&str, &str)] = &[
         "traffic agent-traffic job-health metrics otlp syslog log-shipper ingress bpf-loader agent-http \
         api-mesh cli-services ui",
     ),
+    ("unmatched", "traffic agent-traffic agent-http api-mesh cli-services resolver ingress"),
     ("vault", "vault template agent-allocs"),
     ("volumes", "agent-volumes volume-files volume-backup cloud http-client scheduler api-mesh cli-workloads"),
     ("zero", "autoscaler scheduler agent-traffic dataplane dns resolver ingress template api-consul"),
