@@ -141,7 +141,7 @@ mod tests {
     /// The hashes are part of the pins' names. Change one only together with the layout of its map.
     #[test]
     fn layout_hashes_are_stable() {
-        let expected: [(&str, u64); 62] = [
+        let expected: [(&str, u64); 64] = [
             ("vips", 0x1835_fc57_5235_a468),
             ("policies", 0x8f6c_4737_1d1a_6bf6),
             ("sources", 0x994a_7c3e_b8be_4c96),
@@ -192,6 +192,8 @@ mod tests {
             ("traffic", 0x91da_70f5_e3f3_d22f),
             ("other_traffic", 0x25e7_2327_e0f5_25cc),
             ("wake_requests", 0x2931_2b2a_8d14_b7ea),
+            ("unmatched", 0x32d7_1f34_92a2_4b0a),
+            ("vip_span", 0x173e_6cc4_927d_a91c),
             ("attempts", 0xd6a2_8e09_edae_0ad4),
             ("refused_flows", 0xa1e2_b4ac_be97_086a),
             ("retired_ports", 0x719a_852d_1506_9e32),
