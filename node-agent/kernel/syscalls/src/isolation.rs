@@ -78,6 +78,17 @@ pub fn set_loopback_up(socket: impl AsFd) -> io::Result<()> {
     )
 }
 
+/// Makes others wait in open(2) until this file is closed, or for `fs.lease-break-time`. Nobody else may have it open.
+pub fn hold_back_readers(file: impl AsFd) -> io::Result<()> {
+    const F_SETSIG: libc::c_int = 10;
+    // The kernel tells of a reader by SIGIO, which would end the process. SIGURG is ignored.
+    for (command, argument) in [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK)] {
+        // SAFETY: no memory is involved.
+        check(unsafe { libc::fcntl(file.as_fd().as_raw_fd(), command, argument) }.into())?;
+    }
+    Ok(())
+}
+
 /// Sends a signal by its number. The libraries have no names for real-time signals.
 pub fn send_signal(pid: i32, signal: i32) -> io::Result<()> {
     // SAFETY: no memory is involved.

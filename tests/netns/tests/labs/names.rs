@@ -15,8 +15,9 @@ const GROUPS: [(&str, &str, Option<&str>); 5] = [
     ("engine-host", "host", Some("network_mode = \"host\"")),
     ("engine-bridge", "bridge", Some("")),
 ];
-/// The last name is that of a Consul behind the nameserver.
-const SCRIPT: &str = "while sleep 1; do for name in web.cluster web.service.consul mail old.service.consul; do \
+/// The file has to be right from the start. The last name is that of a Consul behind the nameserver.
+const SCRIPT: &str = "grep -q 'nameserver 127' /etc/resolv.conf || sleep 600; \
+                      while sleep 1; do for name in web.cluster web.service.consul mail old.service.consul; do \
                       busybox nslookup -type=a $name; done > /local/new; mv /local/new /local/answers; done";
 
 fn group((name, mode, container): (&str, &str, Option<&str>)) -> String {

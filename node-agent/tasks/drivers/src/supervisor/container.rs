@@ -8,6 +8,7 @@
 //! is alive. If that ends as well and no engine returns to report the exit status, the task counts as
 //! lost. Signals reach the container even without the engine.
 
+use super::dns_stub::EngineFile;
 use crate::supervisor::logs::Rotator;
 use crate::supervisor::pinned_mounts::PinnedMounts;
 use crate::supervisor::shared_state::{SharedState, SignalError, Target};
@@ -164,6 +165,8 @@ async fn run_container(
     let engine = Engine::open(&container.socket).await?;
     let mut prepared = unless_killed(shared, prepare(&engine, spec, task)).await?;
     let pinned = step("mount the allocation's directories", PinnedMounts::pin(&mut prepared, &spec.dirs))?;
+    let resolv_conf =
+        unless_killed(shared, async { Ok(EngineFile::prepare(&engine, spec, &mut prepared).await) }).await?;
     let mut created = None;
     let started = async {
         let (id, user) = unless_killed(shared, create(&engine, &prepared, &spec.dirs)).await?;
@@ -180,7 +183,7 @@ async fn run_container(
             return Err(error);
         }
     };
-    let _dns_stubs = super::dns_stub::after_start(spec, &status);
+    let _dns_stubs = resolv_conf.serve(spec, &prepared.network, &status);
     let Status { pid, stop_signal, .. } = status;
     drop(pinned);
     container.stop_signal = named_signal(&stop_signal);

@@ -8,8 +8,11 @@
 //! Each nameserver has its own stub, so the task's library keeps its order, timeouts and search list. The stubs live in the
 //! supervisor, so other names depend on neither the agent nor the resolver.
 
+mod engine;
 mod relay;
 mod resolv_conf;
+
+pub(super) use engine::EngineFile;
 
 use crate::task::cluster_dns::{ClusterDns, query_source};
 use crate::task::image::NetworkKind;
@@ -17,12 +20,10 @@ use crate::task::spec::{Isolation, TaskSpec};
 use daemon::complain;
 use relay::{Relay, Upstreams};
 use std::fs::{self, File};
-use std::io::{self, PipeWriter, Read};
+use std::io::{self, PipeWriter};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-const FILE_BYTES_MAX: u64 = 64 << 10;
 const DOCKER_NAMESERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Serves until it is dropped.
@@ -51,45 +52,6 @@ pub(super) fn before_start(spec: &mut TaskSpec) -> Option<Stubs> {
         Isolation::Raw => {}
     }
     Some(stubs)
-}
-
-/// Serves a container whose network and `resolv.conf` its engine has made. Neither exists before the start.
-pub(super) fn after_start(spec: &TaskSpec, container: &docker_client::Status) -> Option<Stubs> {
-    let cluster = spec.cluster_dns.as_ref()?;
-    let Isolation::Container(task) = &spec.isolation else { return None };
-    let process = Path::new("/proc").join(container.pid.to_string());
-    let netns = match task.container.network {
-        docker_client::Network::Host => None,
-        docker_client::Network::Engine(_) | docker_client::Network::Named(..) => Some(process.join("ns/net")),
-        _ => return None,
-    };
-
-    // The file must be the engine's own and not the user's, and a sandbox such as gVisor would not reach the stubs.
-    let path = Path::new(&container.resolv_conf_path);
-    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    if !container.resolv_conf_path.contains(&container.id)
-        || identity(path)? != identity(&process.join("root/etc/resolv.conf"))?
-    {
-        return None;
-    }
-    logged(start_for_file(spec, cluster, netns.as_deref(), path))
-}
-
-fn start_for_file(
-    spec: &TaskSpec,
-    cluster: &ClusterDns,
-    netns: Option<&Path>,
-    path: &Path,
-) -> io::Result<Option<Stubs>> {
-    let file = File::options().read(true).write(true).open(path)?;
-    let mut text = String::new();
-    (&file).take(FILE_BYTES_MAX).read_to_string(&mut text)?;
-    let Some(listed) = resolv_conf::nameservers(&text) else { return Ok(None) };
-    let upstreams = Upstreams { listed, follows_node: false };
-    let Some((stubs, changed)) = start(spec, cluster, netns, &text, upstreams)? else { return Ok(None) };
-    // The new text is longer, so a reader never finds the file empty.
-    file.write_all_at(changed.as_bytes(), 0)?;
-    Ok(Some(stubs))
 }
 
 /// Returns the new text too. `None` if the task needs no stubs, or may need port 53 itself.
