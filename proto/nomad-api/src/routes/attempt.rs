@@ -56,7 +56,7 @@ pub struct Probe {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProbeAction {
     /// Answered with [`NodeSettings`].
-    Settings,
+    Settings { client: Option<IpAddr> },
     /// Answered with a [`Lookup`].
     Lookup(String),
     /// Answered with a [`CallOutcome`].
@@ -66,6 +66,8 @@ pub enum ProbeAction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSettings {
     pub domain: String,
+    /// Whether `client.vip_clients` lists the client.
+    pub admits_to_vips: bool,
     /// Where the ingress listens.
     pub http: Option<SocketAddr>,
     pub https: Option<SocketAddr>,
@@ -98,6 +100,7 @@ pub enum CallOutcome {
     Connected,
     TlsFailed(String),
     WrongCertificate,
+    ExpiredCertificate,
     /// The peer has closed the connection without a word.
     Closed,
     Silent,

@@ -5,7 +5,10 @@ use netns::app::{self, App};
 use netns::cluster::START_TIMEOUT;
 use netns::{Cluster, artifacts, wait_for};
 
-const WEB_TAGS: [&str; 4] = [
+const WEB_TAGS: [&str; 7] = [
+    "urlprefix-auth.example/ auth=staff",
+    "urlprefix-ping.example/ redirect=301,http://pong.example/",
+    "urlprefix-pong.example/ redirect=301,http://ping.example/",
     "urlprefix-shop.test/",
     "urlprefix-tls.test/ proto=https",
     "urlprefix-https://scheme.example/",
@@ -61,6 +64,9 @@ fn the_step_at_which_a_call_fails_is_named() -> Result<()> {
     for (call, step, cause) in [
         ("http://loop.example/", "answer", "leads back"),
         ("http://nowhere.example/", "route", "`unplaced` has this route"),
+        ("http://auth.example/", "route", "no auth scheme `staff`"),
+        ("http://ping.example/", "route", "in a circle"),
+        ("-src 192.0.2.1 web", "policy", "`client.vip_clients`"),
         ("udp://:7000", "listener", "proto=udp"),
         ("-from caller http://wbe.cluster/", "name", "`web.cluster`"),
         ("web.cluster:81", "listener", "has port 80, not 81"),

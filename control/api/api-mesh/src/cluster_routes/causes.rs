@@ -95,6 +95,9 @@ fn why_unhealthy(catalog: &Catalog, instance: &Instance, job_time: Option<Timest
     match failing_checks(catalog, instance).into_iter().max_by_key(|check| check.status == "critical") {
         // The output of a node's check is not the service's to read.
         Some(worst) if worst.service_id.is_empty() => FailingChecks::describe(&[worst.name]),
+        Some(worst) if worst.name == "Service Maintenance Mode" => {
+            "it is in maintenance; `meshctl maint -disable` ends that".to_owned()
+        }
         Some(worst) => job_health::describe_check(&worst.name, &worst.output),
         None => FailingChecks::describe(&[]),
     }

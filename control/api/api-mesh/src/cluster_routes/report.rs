@@ -183,6 +183,9 @@ impl<'a> Reporter<'a> {
             None if self.topology.service(key).is_some_and(|service| service.scales_to_zero()) => {
                 format!("{absent}: the service is scaled to zero, and the next client wakes it")
             }
+            None if !jobs.is_empty() && jobs.iter().flat_map(|job| &job.groups).all(|group| group.count == 0) => {
+                format!("{absent}: its job's `count` is 0")
+            }
             None => absent,
         }
     }

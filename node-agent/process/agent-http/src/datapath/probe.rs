@@ -16,9 +16,9 @@ use rustls::server::ParsedCertificate;
 use rustls::{ClientConnection, StreamOwned};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::oneshot;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,17 +34,19 @@ pub(crate) async fn run(State(agent): State<ApiState>, Json(probe): Json<Probe>)
         None => None,
     };
     Ok(match probe.action {
-        ProbeAction::Settings => json_body(StatusCode::OK, &settings(&agent)),
+        ProbeAction::Settings { client } => json_body(StatusCode::OK, &settings(&agent, client)),
         ProbeAction::Lookup(name) => json_body(StatusCode::OK, &resolve(&agent, task.as_ref(), name).await?),
         ProbeAction::Call(call) => json_body(StatusCode::OK, &in_network_of(task.as_ref(), move || make(&call)).await?),
     })
 }
 
-fn settings(agent: &ApiState) -> NodeSettings {
+fn settings(agent: &ApiState, client: Option<IpAddr>) -> NodeSettings {
     let config = agent.config();
     let ingress = config.ingress.as_ref().filter(|ingress| !ingress.is_health_only);
     NodeSettings {
         domain: config.dns.options.domain.clone(),
+        admits_to_vips: client
+            .is_some_and(|client| config.data_path.vip_clients.iter().any(|range| range.contains(&client))),
         http: ingress.map(|ingress| ingress.listen),
         https: ingress.and_then(|ingress| Some(ingress.secure.as_ref()?.listen)),
     }
@@ -191,7 +193,7 @@ fn make(call: &Call) -> CallOutcome {
     }
 }
 
-/// Which authorities a client trusts is not known here, so only the name is checked.
+/// Which authorities a client trusts is not known here, so only the name and the dates are checked.
 fn over_tls(mut stream: Bounded, name: &str, call: &Call) -> io::Result<CallOutcome> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     let mut config = pki::external::insecure_client_config();
@@ -202,11 +204,16 @@ fn over_tls(mut stream: Bounded, name: &str, call: &Call) -> io::Result<CallOutc
     }
     if call.checks_name
         && let Some([certificate, ..]) = connection.peer_certificates()
-        && ParsedCertificate::try_from(certificate)
+    {
+        if ParsedCertificate::try_from(certificate)
             .and_then(|parsed| rustls::client::verify_server_name(&parsed, &name))
             .is_err()
-    {
-        return Ok(CallOutcome::WrongCertificate);
+        {
+            return Ok(CallOutcome::WrongCertificate);
+        }
+        if matches!(pki::is_valid_at(certificate, SystemTime::now()), Ok(false)) {
+            return Ok(CallOutcome::ExpiredCertificate);
+        }
     }
     Ok(match &call.request {
         Some(request) => exchange(StreamOwned::new(connection, stream), request),

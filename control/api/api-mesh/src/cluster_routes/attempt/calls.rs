@@ -70,6 +70,18 @@ impl Tracer<'_> {
             {
                 return Err(Stop::Failed("route", cause));
             }
+            // The node may know why it cannot serve the route.
+            if !matches!(plan.way, Way::Inside)
+                && matches!(worst, CallOutcome::Answered { status: 503, .. } | CallOutcome::Refused)
+                && direct.as_ref().is_none_or(is_success)
+                && let Some(problem) = self
+                    .problems_on(node, &plan.services)
+                    .await?
+                    .into_iter()
+                    .find(|problem| problem.contains("urlprefix-"))
+            {
+                return Err(Stop::Failed("route", format!("on {}, {problem}", node.name)));
+            }
             let failing = whole.iter().filter(|(_, outcome)| !is_success(outcome)).count();
             let place = if failing < whole.len() { format!("on {}, ", node.name) } else { String::new() };
             let (step, cause) = verdict::of_whole_call(worst, direct.as_ref(), &plan.way);
@@ -78,7 +90,7 @@ impl Tracer<'_> {
         if self.target.call(plan.entries[0].1).tls_name.is_some() {
             self.passed(
                 "TLS",
-                format!("the certificate is for {}; its issuer and dates are not checked", self.target.host),
+                format!("the certificate is for {}; whether clients trust its issuer is not checked", self.target.host),
             );
         }
         let nodes = joined(whole.iter().map(|(node, _)| node.name.clone()));

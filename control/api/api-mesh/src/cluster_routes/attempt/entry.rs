@@ -1,14 +1,13 @@
 //! The first steps: where a call enters the cluster, and which instances it may reach from there.
 
-use super::target::{Scheme, bare_call};
-use super::{Stop, Tracer, probe, ready_nodes};
-use crate::cluster_routes::{ask_node, causes, read_json, with_query};
+use super::target::Scheme;
+use super::{Stop, Tracer, probe};
+use crate::cluster_routes::{ask_node, read_json, with_query};
 use api_core::response::HttpError;
-use futures::future::try_join_all;
 use model::{EVERY_PORT, Instance, Node, RoutedService};
-use nomad_api::routes::attempt::{CallOutcome, Lookup, ProbeAction};
+use nomad_api::routes::RouteReport;
+use nomad_api::routes::attempt::{Lookup, ProbeAction};
 use nomad_api::routes::cluster::{Route, RouteKind};
-use nomad_api::routes::{RouteReport, UrlTrace};
 use route_tags::{Explanation, RouteOutcome};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -68,7 +67,7 @@ impl Tracer<'_> {
         if is_tcp || (self.target.address().is_some() && !self.target.port_or_default().is_some_and(is_ingress_port)) {
             return Err(self.no_listener());
         }
-        let explanation = self.explain(self.nodes[0].0).await?;
+        let explanation = self.explain(self.nodes[0].0, self.target.url()).await?;
         match kernel_port {
             Some(route) if explanation.outcome == RouteOutcome::NoRoute => {
                 self.doubt(
@@ -122,7 +121,7 @@ impl Tracer<'_> {
         Stop::Failed("listener", cause)
     }
 
-    fn hints(&self) -> Hints<'_> {
+    pub(super) fn hints(&self) -> Hints<'_> {
         Hints { routing: &self.routing, domain: &self.nodes[0].1.domain, namespaces: None }
     }
 
@@ -137,7 +136,10 @@ impl Tracer<'_> {
             };
             if addresses.is_empty() {
                 let cause = named.and_then(|service| self.why_unserved(&service.name));
-                return Err(Stop::Failed("name", cause.unwrap_or_else(|| hints.for_name(name))));
+                return Err(Stop::Failed(
+                    "name",
+                    cause.or_else(|| self.why_stopped(name)).unwrap_or_else(|| hints.for_name(name)),
+                ));
             }
         }
         let Some(service) =
@@ -157,7 +159,7 @@ impl Tracer<'_> {
     fn service_listening_at(&self, addresses: &[IpAddr]) -> Option<&RoutedService> {
         let port = self.target.port_or_default().filter(|_| self.kernel_port().is_none())?;
         let listens = |instance: &Instance| {
-            own_addresses(instance).iter().any(|at| at.port() == port && addresses.contains(&at.ip()))
+            self.own_addresses(instance).iter().any(|at| at.port() == port && addresses.contains(&at.ip()))
         };
         self.routing
             .services
@@ -194,7 +196,7 @@ impl Tracer<'_> {
         } else {
             for instance in active {
                 instances.extend(
-                    own_addresses(instance)
+                    self.own_addresses(instance)
                         .into_iter()
                         .find(|at| addresses.contains(&at.ip()))
                         .map(|at| (instance, at)),
@@ -260,11 +262,8 @@ impl Tracer<'_> {
         let mut entries = Vec::new();
         for (node, _) in &self.nodes {
             // Where the port has not opened, another program would get the call.
-            let target = with_query("/v1/client/routes", [("services", Some(key.to_owned()))]);
-            let report: RouteReport =
-                read_json(ask_node(self.state, node.id, &target).await.map_err(HttpError::from)?).await?;
-            let mut problems = report.services.iter().flat_map(|service| &service.problems);
-            if let Some(problem) = problems.find(|problem| problem.contains(&format!(":{port} proto=tcp"))) {
+            let problems = self.problems_on(node, &route.services).await?;
+            if let Some(problem) = problems.iter().find(|problem| problem.contains(&format!(":{port} proto=tcp"))) {
                 return Err(Stop::Failed("listener", format!("on {}, {problem}", node.name)));
             }
             entries.push((*node, SocketAddr::new(only_address.unwrap_or(node.address), port)));
@@ -279,161 +278,10 @@ impl Tracer<'_> {
         Ok(Plan { way: Way::KernelPort, services: route.services.clone(), entries, instances })
     }
 
-    async fn by_ingress(&self, explanation: Explanation) -> Result<Plan<'_>, Stop> {
-        // A node without any route has no listener, which would hide the cause.
-        let place = format!("{}{}", self.target.host, explanation.path);
-        let problem = self.problem_with(&format!("-{}", self.target.host));
-        let Some(route) = &explanation.route else {
-            let removal = self.report.overrides.iter().find(|line| line.command.contains("route del"));
-            let absent = causes::of_absent_route(self.catalog, &place, &|permission| self.options.may(permission));
-            let mut cause = problem.or(absent).unwrap_or_else(|| self.hints().for_route(&place));
-            cause.extend(
-                of_same_host(&explanation)
-                    .next()
-                    .map(|other| format!("; {} is not used: {}", other.route, other.reason)),
-            );
-            cause.extend(removal.map(|line| format!("; the key {} has `{}`", line.key, line.command)));
-            return Err(Stop::Failed("route", cause));
-        };
-        let entries = self.ingress_listeners(&explanation).await?;
-
-        let services = route.services.join("`, `");
-        let overrides: String =
-            route.overrides.iter().map(|command| format!("; fabio/config has `{command}`")).collect();
-        match explanation.outcome {
-            RouteOutcome::Denied => return Err(Stop::Failed("policy", explanation.summary)),
-            RouteOutcome::Unavailable if !route.services.iter().any(|key| self.is_served_without_instances(key)) => {
-                let cause = route.services.iter().find_map(|key| self.why_unserved(key));
-                return Err(Stop::Failed("route", cause.unwrap_or_else(|| explanation.summary.clone()) + &overrides));
-            }
-            RouteOutcome::Redirect => {
-                let location = explanation.location.as_deref().unwrap_or_default();
-                self.doubt(
-                    "route",
-                    format!("`redirect` in the route {} of `{services}` sends the client to {location}", route.route),
-                );
-            }
-            _ if route.services.len() > 1 => {
-                self.doubt("route", format!("`{services}` share the route {}{overrides}", route.route))
-            }
-            _ => self.passed("route", format!("{} of `{services}`{overrides}", route.route)),
-        }
-        if let Some(problem) = problem {
-            self.doubt("route", problem);
-        }
-        for other in of_same_host(&explanation).take(3) {
-            self.passed("route", format!("{} is not used: {}", other.route, other.reason));
-        }
-        let serving = route.targets.iter().filter(|target| target.share > 0.0 && explanation.chosen.is_some());
-        let instances = serving.filter_map(|target| self.instance_at(&target.service, target.address)).collect();
-        Ok(Plan { services: route.services.clone(), way: Way::Ingress(Box::new(explanation)), entries, instances })
-    }
-
-    /// Connects to the ingress of each node, from the node itself and from another.
-    async fn ingress_listeners(&self, explanation: &Explanation) -> Result<Vec<(&Node, SocketAddr)>, Stop> {
-        let is_https = self.target.scheme == Scheme::Https;
-        let mut entries = Vec::new();
-        for (node, settings) in &self.nodes {
-            let Some(at) = (if is_https { settings.https } else { settings.http }) else {
-                self.doubt(
-                    "listener",
-                    format!(
-                        "{} has no ingress for this scheme; see `ingress` and `ports` in its configuration",
-                        node.name
-                    ),
-                );
-                continue;
-            };
-            let own = self.explain(node).await?;
-            if own.route.as_ref().map(|route| &route.route) != explanation.route.as_ref().map(|route| &route.route) {
-                return Err(Stop::Failed(
-                    "route",
-                    format!("the nodes differ; on {}, {}; compare their `ingress.matcher`", node.name, own.summary),
-                ));
-            }
-            entries.push((
-                *node,
-                SocketAddr::new(if at.ip().is_unspecified() { node.address } else { at.ip() }, at.port()),
-            ));
-        }
-        if entries.is_empty() {
-            return Err(Stop::Failed(
-                "listener",
-                "no node has an ingress for this scheme; if a load balancer ends TLS, try the URL with http://"
-                    .to_owned(),
-            ));
-        }
-        let ports = joined(entries.iter().map(|(_, at)| at.port().to_string()));
-        if let Some(port) = self.target.port.filter(|port| entries.iter().any(|(_, at)| at.port() != *port)) {
-            self.doubt(
-                "listener",
-                format!("the URL has port {port}, but the ingress serves this scheme at port {ports}"),
-            );
-        }
-
-        let reached = try_join_all(entries.iter().map(|(node, at)| self.is_open_to_peer(node, *at))).await?;
-        let closed = joined(
-            entries.iter().zip(&reached).filter(|(_, is_open)| !**is_open).map(|((node, _), _)| node.name.clone()),
-        );
-        let cause = format!(
-            "the ingress runs on {closed}, but another node cannot connect to its port {ports}; open that in the firewall, and check the address that it binds"
-        );
-        match (reached.contains(&true), reached.contains(&false)) {
-            (true, true) => return Err(Stop::Failed("listener", cause)),
-            (false, true) => {
-                self.doubt("listener", format!("{cause}, unless only a load balancer is meant to connect"))
-            }
-            (_, false) => self.passed(
-                "listener",
-                format!("port {ports} of {}", joined(entries.iter().map(|(node, _)| node.name.clone()))),
-            ),
-        }
-        Ok(entries)
-    }
-
-    async fn is_open_to_peer(&self, node: &Node, address: SocketAddr) -> Result<bool, Stop> {
-        let is_open = |outcome| matches!(outcome, CallOutcome::Connected | CallOutcome::Closed);
-        let report = ask_node(self.state, node.id, "/v1/client/routes?services=").await.map_err(HttpError::from)?;
-        let report: RouteReport = read_json(report).await?;
-        let port = address.port().to_string();
-        if let Some(notice) = report.notices.iter().find(|notice| notice.contains(&port) && notice.contains("in use")) {
-            return Err(Stop::Failed("listener", format!("on {}, {notice}", node.name)));
-        }
-        if !is_open(self.call(node, None, bare_call(address)).await?) {
-            let name = &node.name;
-            return Err(Stop::Failed(
-                "listener",
-                format!(
-                    "{name} cannot connect to its own ingress at {address}; open port {port} in its firewall, and see `meshctl route -node {name}`"
-                ),
-            ));
-        }
-        let mut peers = ready_nodes(self.catalog).filter(|peer| peer.id != node.id && peer.network() == node.network());
-        Ok(match peers.next() {
-            Some(_) if address.ip().is_loopback() => false,
-            Some(peer) => self.call(peer, None, bare_call(address)).await.map_or(true, is_open),
-            None => true,
-        })
-    }
-
-    /// By the node's own routes, which the request will meet.
-    async fn explain(&self, node: &Node) -> Result<Explanation, Stop> {
-        let parameters = [
-            ("url", Some(self.target.url())),
-            ("headers", Some(self.request.headers.join("\n"))),
-            ("client", self.request.client.map(|client| client.to_string())),
-            ("namespaces", Some(Vec::from_iter(self.namespaces.iter().cloned()).join(","))),
-        ];
-        let response = ask_node(self.state, node.id, &with_query("/v1/client/trace-url", parameters)).await;
-        let UrlTrace::<Explanation> { explanation, .. } = read_json(response.map_err(HttpError::from)?).await?;
-        let mut services = explanation.route.iter().flat_map(|route| &route.services);
-        if explanation.outcome == RouteOutcome::Hidden || services.any(|key| self.reported(key).is_none()) {
-            return Err(Stop::Failed(
-                "route",
-                "the URL leads to a service that your token cannot read, so it is not called".to_owned(),
-            ));
-        }
-        Ok(explanation)
+    pub(super) async fn problems_on(&self, node: &Node, services: &[String]) -> Result<Vec<String>, HttpError> {
+        let target = with_query("/v1/client/routes", [("services", Some(services.join(",")))]);
+        let report: RouteReport = read_json(ask_node(self.state, node.id, &target).await?).await?;
+        Ok(report.services.into_iter().flat_map(|service| service.problems).collect())
     }
 
     fn check_instances(&self, key: &str, instances: &[(&Instance, SocketAddr)]) -> Result<(), Stop> {
@@ -458,19 +306,33 @@ impl Tracer<'_> {
     }
 
     /// A call wakes it, or goes to another region.
-    fn is_served_without_instances(&self, key: &str) -> bool {
+    pub(super) fn is_served_without_instances(&self, key: &str) -> bool {
         self.routing.services.get(key).is_some_and(|service| service.scales_to_zero())
             || self.reported(key).is_some_and(|service| service.remote.is_some())
     }
 
-    fn why_unserved(&self, key: &str) -> Option<String> {
+    pub(super) fn why_unserved(&self, key: &str) -> Option<String> {
         self.reported(key)
             .filter(|service| !service.cause.is_empty())
             .map(|service| format!("`{key}`: {}", service.cause))
     }
 
+    /// The service of a stopped job has left the routing.
+    fn why_stopped(&self, name: &str) -> Option<String> {
+        let wanted = name.split('.').next()?;
+        let mut stopped =
+            self.catalog.jobs().iter().filter(|job| job.stopped && self.namespaces.contains(job.id.namespace()));
+        let job = stopped.find(|job| {
+            job.groups.iter().flat_map(|group| group.all_services()).any(|service| service.name == wanted)
+        })?;
+        self.hints()
+            .service_named(name)
+            .is_none()
+            .then(|| format!("the job `{}` has the service `{wanted}`, but is stopped", job.id.name()))
+    }
+
     /// Why a tag with this text was refused.
-    fn problem_with(&self, text: &str) -> Option<String> {
+    pub(super) fn problem_with(&self, text: &str) -> Option<String> {
         self.report.services.iter().find_map(|service| {
             let problem =
                 service.problems.iter().find(|problem| problem.contains("urlprefix-") && problem.contains(text))?;
@@ -478,23 +340,26 @@ impl Tracer<'_> {
         })
     }
 
-    fn instance_at(&self, key: &str, address: SocketAddr) -> Option<(&Instance, SocketAddr)> {
+    /// The last one is its port of the node, if it has one.
+    fn own_addresses(&self, instance: &Instance) -> Vec<SocketAddr> {
+        let mut addresses = vec![instance.advertised_addr(), SocketAddr::new(instance.address, instance.port)];
+        if let Some((alloc, node)) =
+            self.catalog.allocs().get(instance.alloc_id).zip(self.catalog.nodes().get(instance.node_id))
+        {
+            addresses.extend(
+                alloc.ports.iter().find(|port| port.to == instance.port).map(|port| port.socket_addr(node.address)),
+            );
+        }
+        addresses
+    }
+
+    pub(super) fn instance_at(&self, key: &str, address: SocketAddr) -> Option<(&Instance, SocketAddr)> {
         let instances = &self.routing.services.get(key)?.instances;
         instances
             .iter()
-            .find(|instance| own_addresses(instance).contains(&address))
+            .find(|instance| self.own_addresses(instance).contains(&address))
             .map(|instance| (&**instance, address))
     }
-}
-
-/// The other routes that were considered for the request's host.
-fn of_same_host(explanation: &Explanation) -> impl Iterator<Item = &route_tags::OtherRoute> {
-    let host = explanation.host.split(':').next().unwrap_or_default();
-    explanation.others.iter().filter(move |other| other.route.starts_with(host) || other.route.starts_with('/'))
-}
-
-fn own_addresses(instance: &Instance) -> [SocketAddr; 2] {
-    [instance.advertised_addr(), SocketAddr::new(instance.address, instance.port)]
 }
 
 /// The first few different ones.

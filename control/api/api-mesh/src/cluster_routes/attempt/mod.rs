@@ -8,6 +8,7 @@
 
 mod calls;
 mod entry;
+mod ingress;
 mod policy;
 mod target;
 mod verdict;
@@ -117,7 +118,7 @@ pub(crate) async fn run(State(state): AppState, options: QueryOptions, body: Req
         routing,
         report: report_for(&state, &options).await?,
         caller,
-        nodes: with_settings(&state, nodes).await?,
+        nodes: with_settings(&state, nodes, request.client).await?,
         steps: Mutex::default(),
     };
     match Box::pin(tracer.run()).await {
@@ -210,9 +211,11 @@ async fn report_for(state: &ServerState, options: &QueryOptions) -> Result<Clust
 async fn with_settings<'a>(
     state: &ServerState,
     nodes: Vec<&'a Node>,
+    client: Option<std::net::IpAddr>,
 ) -> Result<Vec<(&'a Node, NodeSettings)>, HttpError> {
     let answers =
-        futures::future::join_all(nodes.iter().map(|node| probe(state, node, None, ProbeAction::Settings))).await;
+        futures::future::join_all(nodes.iter().map(|node| probe(state, node, None, ProbeAction::Settings { client })))
+            .await;
     let mut failure = HttpError::new(StatusCode::CONFLICT, "no node is ready; see `meshctl node status`");
     let mut answered = Vec::new();
     for (node, answer) in nodes.into_iter().zip(answers) {

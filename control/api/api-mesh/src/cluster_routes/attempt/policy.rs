@@ -5,7 +5,7 @@ use super::{Stop, Tracer};
 use crate::cluster_routes::causes::is_outside_egress;
 use model::service::balancing::enforces_intentions;
 use model::service::connect::ANY;
-use model::{Allocation, TaskGroup};
+use model::{Allocation, Instance, MtlsStage, TaskGroup};
 use server::auth::connect::rules;
 use std::net::IpAddr;
 
@@ -16,6 +16,10 @@ impl Tracer<'_> {
         let key = &instance.service;
         let is_guarded = instance.connect_port.is_some() || enforces_intentions(&instance.meta);
         let has_intentions = is_guarded || self.routing.mesh.policy.stage(key).encrypts();
+
+        if let (Way::Inside, None, Some(client)) = (&plan.way, self.caller, self.request.client) {
+            self.check_outside_client(client, instance, plan.entries[0].1.ip())?;
+        }
 
         // `mesh.allow` judges the real client's address, which is known only from -from or -src.
         let allowed = &instance.balancing.allow;
@@ -54,6 +58,37 @@ impl Tracer<'_> {
         };
         self.passed("policy", text.to_owned());
         Ok(())
+    }
+
+    /// Nodes reach addresses that other machines do not.
+    fn check_outside_client(&self, client: IpAddr, instance: &Instance, dialed: IpAddr) -> Result<(), Stop> {
+        let is_in_overlay =
+            |address| self.catalog.nodes().iter().flat_map(|node| &node.blocks).any(|block| block.contains(&address));
+        if is_in_overlay(client) || self.catalog.nodes().iter().any(|node| node.address == client) {
+            return Ok(());
+        }
+        let key = &instance.service;
+        let is_vip = self.routing.services.get(key).is_some_and(|service| service.vip == dialed);
+        let is_published =
+            !instance.balancing.allow.is_empty() || instance.tags.iter().any(|tag| tag.starts_with("urlprefix-"));
+        let cause = if is_vip && !self.nodes.iter().any(|(_, settings)| settings.admits_to_vips) {
+            format!(
+                "virtual addresses admit only nodes and allocations; list {client} in the nodes' `client.vip_clients`, or use a kernel port"
+            )
+        } else if self.routing.mesh.policy.stage(key) == MtlsStage::Strict && !is_published {
+            format!("`{key}` is strict, so an outside client needs a `urlprefix-` tag or `mesh.allow`")
+        } else {
+            if is_in_overlay(dialed) {
+                self.doubt(
+                    "path",
+                    format!(
+                        "{dialed} is in the overlay, to which {client} may have no route; see `address_mode = \"host\"`"
+                    ),
+                );
+            }
+            return Ok(());
+        };
+        Err(Stop::Failed("policy", cause))
     }
 
     /// `has_default`: the cluster's default decides where no intention matches.

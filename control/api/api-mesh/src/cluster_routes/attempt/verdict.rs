@@ -1,6 +1,7 @@
 //! Puts the outcome of a call into words, with the setting that can cause it. Pure.
 
 use super::entry::Way;
+use super::ingress::of_same_host;
 use nomad_api::routes::attempt::CallOutcome;
 
 /// A step's name, and why it has failed.
@@ -25,6 +26,7 @@ pub fn describe(outcome: &CallOutcome) -> String {
         CallOutcome::Connected => "the connection stays open".to_owned(),
         CallOutcome::TlsFailed(reason) => format!("the TLS handshake fails ({reason})"),
         CallOutcome::WrongCertificate => "the certificate is not for this host".to_owned(),
+        CallOutcome::ExpiredCertificate => "the certificate has expired, or is not valid yet".to_owned(),
         CallOutcome::Closed => "the connection is closed without an answer".to_owned(),
         CallOutcome::Silent => "the connection is accepted, but no answer comes within 10s".to_owned(),
         CallOutcome::NotHttp => "the answer is not HTTP/1".to_owned(),
@@ -59,8 +61,17 @@ pub fn of_instance(outcome: &CallOutcome, was_tls: bool, speaks_tls: bool, way: 
 pub fn of_whole_call(outcome: &CallOutcome, direct: Option<&CallOutcome>, way: &Way) -> Failure {
     let symptom = describe(outcome);
     let is_routed = matches!(way, Way::Ingress(_));
+    let is_other_program = matches!(outcome, CallOutcome::Answered { .. } | CallOutcome::NotHttp | CallOutcome::Silent)
+        && direct.is_some_and(is_success);
     match outcome {
+        _ if is_other_program && matches!(way, Way::KernelPort) => (
+            "listener",
+            format!(
+                "another program seems to have this port of the node: {symptom}, while the instances work; find it with `ss -ltnp`"
+            ),
+        ),
         CallOutcome::Answered { status, .. } => of_status(*status, direct, way),
+        CallOutcome::ExpiredCertificate => ("TLS", format!("{symptom}; replace it")),
         CallOutcome::TlsFailed(_) | CallOutcome::WrongCertificate if is_routed => (
             "TLS",
             format!(
@@ -97,6 +108,18 @@ fn of_status(status: u16, direct: Option<&CallOutcome>, way: &Way) -> Failure {
         };
         return ("answer", format!("status {status}; {cause}"));
     };
+    if let Way::Ingress(explanation) = way
+        && is_of_instance
+        && status == 404
+        && options(way, &["strip", "prepend"]).is_none()
+        && let Some((route, other)) = explanation.route.as_ref().zip(of_same_host(explanation).next())
+    {
+        let cause = format!(
+            "`{}` gets the request by its route {}, and answers 404; {} is not used: {}",
+            chosen.service, route.route, other.route, other.reason
+        );
+        return ("route", format!("{cause}. Correct those tags, or add `strip` if the program expects another path"));
+    }
     if is_of_instance {
         let cause = match options(way, &["strip", "prepend", "host"]) {
             _ if status >= 500 => "see its log".to_owned(),
