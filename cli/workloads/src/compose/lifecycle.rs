@@ -2,11 +2,13 @@
 
 use super::progress::{CAUSES_AFTER, Observation, ended_instances, events, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
+use super::source::Source;
 use super::up::WAIT_SECONDS;
 use crate::health;
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use compose::Progress;
+use cli_base::client::Endpoint;
+use compose::{Progress, SERVICE_META};
 use nomad_api::{AllocationListStub, Job, JobListStub, JobRegisterRequest};
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -27,6 +29,8 @@ pub(super) struct Options {
     /// Always the case, for compatibility with Docker
     #[arg(long, hide = true)]
     wait: bool,
+    #[arg(skip)]
+    left_out: Vec<String>,
 }
 
 #[derive(Args, Default)]
@@ -44,12 +48,35 @@ impl StopTimeout {
     }
 }
 
+pub(super) fn run(
+    command: fn(&Deployed, &Options) -> Result<()>,
+    endpoint: &Endpoint,
+    source: &Source,
+    mut options: Options,
+) -> Result<()> {
+    options.timeout.warn();
+    let mut deployed = source.open(endpoint)?;
+    if options.services.is_empty() {
+        options.left_out =
+            source.left_out(deployed.services().map(|(name, _)| name).chain(&deployed.record()?.stopped))?;
+        deployed.jobs.retain(|job| {
+            !options.left_out.iter().any(|name| job.meta.as_ref().and_then(|meta| meta.get(SERVICE_META)) == Some(name))
+        });
+    }
+    command(&deployed, &options)
+}
+
 pub(super) fn stop(deployed: &Deployed, options: &Options) -> Result<()> {
     let selected = deployed.select(&options.services)?;
     let mut record = deployed.record()?;
     record.stopped.extend(selected.iter().map(|(name, _)| (*name).clone()));
     deployed.save(&record)?;
     for (name, job) in selected.into_iter().rev() {
+        if is_unfinished(deployed, &job.id, &deployed.allocs(&job.id)?)? {
+            eprintln!(
+                "Warning: the last update of `{name}` is unfinished, and `start` would start that version; use `up`"
+            );
+        }
         deployed.stop(&[&job.id])?;
         println!("{name}: stopped");
     }
@@ -67,7 +94,7 @@ pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
         );
     }
     let is_collected = |name: &&String| (named.is_empty() || named.contains(name)) && !deployed.has_service(name);
-    if let Some(name) = record.stopped.iter().find(is_collected) {
+    if let Some(name) = record.stopped.iter().filter(|name| !options.left_out.contains(name)).find(is_collected) {
         bail!("the servers have removed the stopped job of `{name}`; `meshctl compose up` starts it from the file");
     }
     let selected = deployed.select(&named)?;
@@ -111,15 +138,21 @@ pub(super) fn restart_running(
     allocs: &[AllocationListStub],
     ended: &BTreeSet<String>,
 ) -> Result<()> {
-    let version = deployed.health(job)?.version;
-    let is_unfinished = allocs.iter().any(|alloc| is_wanted(alloc) && is_live(alloc) && alloc.job_version != version);
-    ensure!(!is_unfinished, "the last update of `{name}` is unfinished; run `meshctl compose up {name}` first");
+    ensure!(
+        !is_unfinished(deployed, job, allocs)?,
+        "the last update of `{name}` is unfinished; run `meshctl compose up {name}` first"
+    );
     for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {
         deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
         await_start(deployed, alloc)?;
         wait(deployed, name, job, ended)?;
     }
     Ok(())
+}
+
+fn is_unfinished(deployed: &Deployed, job: &str, allocs: &[AllocationListStub]) -> Result<bool> {
+    let version = deployed.health(job)?.version;
+    Ok(allocs.iter().any(|alloc| is_wanted(alloc) && is_live(alloc) && alloc.job_version != version))
 }
 
 /// Starts what does not run. Returns the allocations that had ended.

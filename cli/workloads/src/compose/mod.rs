@@ -107,12 +107,6 @@ struct WithSource<T: Args> {
 }
 
 pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> Result<ExitCode> {
-    if let Command::Stop(WithSource { options, .. })
-    | Command::Start(WithSource { options, .. })
-    | Command::Restart(WithSource { options, .. }) = &command
-    {
-        options.timeout.warn();
-    }
     success(match command {
         Command::Exec(options) => return exec::exec(&outer.open(endpoint)?, &options),
         Command::Run(options) => return exec::run(endpoint, &outer, &options),
@@ -124,12 +118,14 @@ pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> 
             timeout.warn();
             down::run(endpoint, &outer.and(source), volumes)
         }
-        Command::Stop(WithSource { source, options }) => lifecycle::stop(&outer.and(source).open(endpoint)?, &options),
+        Command::Stop(WithSource { source, options }) => {
+            lifecycle::run(lifecycle::stop, endpoint, &outer.and(source), options)
+        }
         Command::Start(WithSource { source, options }) => {
-            lifecycle::start(&outer.and(source).open(endpoint)?, &options)
+            lifecycle::run(lifecycle::start, endpoint, &outer.and(source), options)
         }
         Command::Restart(WithSource { source, options }) => {
-            lifecycle::restart(&outer.and(source).open(endpoint)?, &options)
+            lifecycle::run(lifecycle::restart, endpoint, &outer.and(source), options)
         }
         Command::Pull(WithSource { source, options }) => images::pull(endpoint, &outer.and(source), &options),
         Command::Build(WithSource { source, options }) => build::run(endpoint, &outer.and(source), &options),

@@ -35,10 +35,14 @@ struct Stored {
     description: String,
 }
 
+/// Those that open an existing name to a further network, each with its service.
+pub(super) struct AddedIntentions(Vec<(String, Intention)>);
+
 /// Adds and corrects the intentions of these services.
-pub(super) fn write(deployed: &Deployed, services: &[&Service], networks: Networks) -> Result<()> {
+pub(super) fn write(deployed: &Deployed, services: &[&Service], networks: Networks) -> Result<AddedIntentions> {
+    let mut added = AddedIntentions(Vec::new());
     if networks == Networks::Shared {
-        return Ok(());
+        return Ok(added);
     }
     let stored = list(deployed)?;
     for service in services {
@@ -55,9 +59,30 @@ pub(super) fn write(deployed: &Deployed, services: &[&Service], networks: Networ
             written.with_context(|| {
                 format!("failed to write the intentions of `{}`, which separate the networks", service.name)
             })?;
+            if found.is_none()
+                && wanted.source.is_some()
+                && stored.iter().any(|one| one.destination_name == wanted.destination)
+            {
+                added.0.push((service.name.clone(), wanted.clone()));
+            }
         }
     }
-    Ok(())
+    Ok(added)
+}
+
+impl AddedIntentions {
+    /// The version that goes on running must not be open to the networks of one that has failed.
+    pub fn withdraw(&self, deployed: &Deployed, service: &str) -> Result<()> {
+        for (_, intention) in self.0.iter().filter(|(name, _)| name == service) {
+            let deleted = deployed.endpoint.delete::<IgnoredAny>(&url(
+                deployed,
+                intention.source.as_deref(),
+                &intention.destination,
+            ));
+            deleted.with_context(|| format!("failed to delete an intention of `{service}`"))?;
+        }
+        Ok(())
+    }
 }
 
 /// Deletes the intentions of the services that `is_settled`, except those that a service of `plan` has.

@@ -3,7 +3,7 @@
 use super::progress::{Observation, is_wanted, tasks};
 use super::record::{Deployed, job_url};
 use anyhow::Result;
-use compose::Service;
+use compose::{Kind, Service};
 use nomad_api::{Deployment, Job, JobRegisterRequest};
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -42,7 +42,9 @@ impl Fallback {
             deployed.endpoint.put::<IgnoredAny>("/v1/jobs", &request)?;
             return Ok(true);
         }
-        if !has_data || self.version == failed || seen.deployment.is_none() {
+        // The servers revert the others. A batch job has no deployment.
+        let is_ours = service.kind == Kind::Background || (has_data && seen.deployment.is_some());
+        if !is_ours || self.version == failed {
             return Ok(false);
         }
         let request = json!({ "JobID": id, "JobVersion": self.version, "EnforcePriorVersion": failed });

@@ -1,6 +1,7 @@
 //! Submits each service once its dependencies allow it, and follows it until it is ready.
 
 use super::lifecycle;
+use super::networks::AddedIntentions;
 use super::progress::{CAUSES_AFTER, Observation, ended_instances, events, is_wanted};
 use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use super::rollback::{self, Fallback};
@@ -12,6 +13,7 @@ use cli_base::client::{is_forbidden, is_transient};
 use compose::{Kind, NextStep, Progress, Service, ServiceState};
 use nomad_api::replies::AllocCheckStatus;
 use nomad_api::{AllocationListStub, Deployment, DiffType, Job, JobDiff, JobPlanRequest, JobPlanResponse};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -48,7 +50,13 @@ pub(super) struct Step<'a> {
 }
 
 /// The jobs in `orphans` are removed if all steps succeed.
-pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, orphans: &[&str], timeout: Duration) -> Result<()> {
+pub(super) fn run(
+    deployed: &Deployed,
+    mut steps: Vec<Step<'_>>,
+    orphans: &[&str],
+    added: &AddedIntentions,
+    timeout: Duration,
+) -> Result<()> {
     let began = Instant::now();
     follow(deployed, &mut steps, began, timeout)?;
     for step in steps.iter_mut().filter(|step| step.is_provisional && step.progress == Progress::Ready) {
@@ -63,6 +71,9 @@ pub(super) fn run(deployed: &Deployed, mut steps: Vec<Step<'_>>, orphans: &[&str
     let mut problems = Vec::new();
     for step in &steps {
         let name = &step.service.name;
+        if matches!(step.progress, Progress::Failed | Progress::Waiting) && deployed.has_service(name) {
+            added.withdraw(deployed, name)?;
+        }
         match step.progress {
             Progress::Ready | Progress::Completed => {
                 deployed.prune_variables(step.id())?;
@@ -137,9 +148,20 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// A job cannot change its type, so it is removed first.
-    pub fn replaces_running_job(&self, deployed: &Deployed) -> Result<bool> {
-        Ok(matches!(self.action, Action::Recreate) && deployed.allocs(self.id())?.iter().any(is_live))
+    /// Whether running instances would stop before anything shows that the new ones can start. A job that changes its type is
+    /// removed first, and the servers' preparation does not look for the command.
+    pub fn needs_rehearsal(&self, deployed: &Deployed) -> Result<bool> {
+        let stops_first = match self.action {
+            Action::Recreate => true,
+            Action::Update(_) if !self.service.volumes.is_empty() || self.service.kind == Kind::Background => {
+                let old = deployed.task_of(self.id())?;
+                let new = &json!(Job::as_written(&self.service.job))["TaskGroups"][0]["Tasks"][0];
+                old["User"] != new["User"] && self.service.kind == Kind::Background
+                    || ["entrypoint", "command", "args"].iter().any(|key| old["Config"][key] != new["Config"][key])
+            }
+            _ => false,
+        };
+        Ok(stops_first && deployed.allocs(self.id())?.iter().any(|alloc| alloc.client_status == "running"))
     }
 
     fn id(&self) -> &'a str {
@@ -216,6 +238,15 @@ impl<'a> Step<'a> {
         let progress = match seen.progress(self.version, self.is_provisional) {
             Progress::Ready if self.service.kind == Kind::OneShot && self.service.job.groups[0].count > 0 => {
                 Progress::Running
+            }
+            // Its ports are closed, or the servers roll the update back.
+            Progress::Completed
+                if seen.deployment.is_some()
+                    && (!self.service.ports.is_empty()
+                        || self.fallback.is_some() && self.service.volumes.is_empty()) =>
+            {
+                self.print_once("its command has ended with code 0; a server has to stay in the foreground".to_owned());
+                Progress::Failed
             }
             progress => progress,
         };

@@ -66,6 +66,15 @@ impl Source {
         }
     }
 
+    /// The services that a command without names leaves alone: those of inactive profiles, and those that the file lacks.
+    pub fn left_out<'a>(&self, known: impl Iterator<Item = &'a String>) -> Result<Vec<String>> {
+        if self.project_name.is_some() && self.file.is_empty() {
+            return Ok(Vec::new());
+        }
+        let project = self.load(&[])?;
+        Ok(known.filter(|name| !project.has_service(name) || project.inactive.contains(*name)).cloned().collect())
+    }
+
     /// As with Docker, -p without -f means the whole project, because the file here may be that of another one.
     pub fn down_scope(&self) -> Result<DownScope> {
         let project = self.load(&[]);

@@ -6,10 +6,12 @@ use crate::health;
 use crate::job::logs;
 use anyhow::{Result, ensure};
 use clap::Args;
+use cli_base::client::is_forbidden;
 use cli_base::output::{print_json, table};
 use compose::RunningInstance;
 use nomad_api::AllocationListStub;
 use nomad_api::replies::{AllocCheckStatus, JobHealth};
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -77,7 +79,15 @@ pub(super) fn list(deployed: &Deployed, named: &[String], as_json: bool) -> Resu
 pub(super) fn logs(deployed: &Deployed, options: &LogOptions) -> Result<()> {
     ensure!(!options.timestamps, "the logs have no timestamps; the logging drivers `journald` and `syslog` add them");
     let (sender, results) = mpsc::channel();
-    for (_, job) in deployed.select(&options.services)? {
+    for (name, job) in deployed.select(&options.services)? {
+        for alloc in deployed.allocs(&job.id)?.iter().filter(|alloc| alloc.client_status == "running") {
+            if let Err(error) =
+                deployed.endpoint.get::<IgnoredAny>(&format!("/v1/client/allocation/{}/stats", alloc.id))
+                && !is_forbidden(&error)
+            {
+                eprintln!("Warning: the output of `{name}` on {} may be missing: {error:#}", alloc.node_name);
+            }
+        }
         let of_job = logs::Options::of_job(&job.id, options.follow, options.tail);
         let endpoint = deployed.endpoint.clone();
         let sender = sender.clone();

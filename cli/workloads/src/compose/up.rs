@@ -130,6 +130,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     deletions.print();
     for (service, step) in services.iter().zip(&steps) {
         step.print();
+        volumes::warn_of_dropped(&deployed, service)?;
         if step.may_change_image() {
             volumes::warn_of_kept_files(&record, service);
         }
@@ -142,7 +143,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
 
     update_record(&mut record, &project, &plan, &selected, &services);
     deployed.save(&record)?;
-    networks::write(&deployed, &services, record.networks.unwrap_or(Networks::Shared))?;
+    let added = networks::write(&deployed, &services, record.networks.unwrap_or(Networks::Shared))?;
     for changes in volumes {
         changes.apply(&deployed, &mut record)?;
     }
@@ -161,14 +162,14 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
 
     // The servers prepare a new version of a job, but know nothing of a job that takes another's place.
     for (service, step) in services.iter().zip(&steps) {
-        if orphans.heirs.contains(&service.name) || step.replaces_running_job(&deployed)? {
-            println!("{}: fetching its image before the old containers stop", service.name);
+        if orphans.heirs.contains(&service.name) || step.needs_rehearsal(&deployed)? {
+            println!("{}: trying its image before the old containers stop", service.name);
             let prepared = one_off::rehearse(&deployed, &project, &settings, &service.name, timeout);
             prepared.with_context(|| format!("failed to prepare `{}`, so nothing was stopped", service.name))?;
         }
     }
     deployed.remove(&orphans.removed_first)?;
-    rollout::run(&deployed, steps, &orphans.removed_last, timeout)?;
+    rollout::run(&deployed, steps, &orphans.removed_last, &added, timeout)?;
     finish_networks(&deployed, &mut record, &plan, &services)?;
     Ok(Outcome { deployed, project, settings })
 }
@@ -212,7 +213,7 @@ fn choose_networks(deployed: &Deployed, record: &mut Record, services: &[&Servic
                 eprintln!("Warning: {error:#}");
                 None
             }
-            written => written.map(|()| Some(Networks::Separate))?,
+            written => written.map(|_| Some(Networks::Separate))?,
         },
         (_, chosen) => chosen,
     };

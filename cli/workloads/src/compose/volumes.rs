@@ -70,6 +70,23 @@ pub(super) fn warn_of_kept_files(record: &Record, service: &Service) {
     }
 }
 
+/// A renamed directory, or one that has become read-only, no longer shows what the service has written.
+pub(super) fn warn_of_dropped(deployed: &Deployed, service: &Service) -> Result<()> {
+    if !deployed.has_service(&service.name) {
+        return Ok(());
+    }
+    let task = deployed.task_of(service.job.id.name())?;
+    for volume in task["VolumeMounts"].as_array().into_iter().flatten().filter_map(|mount| mount["Volume"].as_str()) {
+        if !service.job.groups.iter().flat_map(|group| &group.volumes).any(|kept| kept.source == volume) {
+            eprintln!(
+                "Warning: `{}` no longer sees the data in the volume {volume}, which stays until `down -v`",
+                service.name
+            );
+        }
+    }
+    Ok(())
+}
+
 /// A namespace that has a volume of this name, as far as the token may see.
 fn namespace_of(deployed: &Deployed, name: &str) -> Result<Option<String>> {
     let path = format!("/v1/volumes?type=host&prefix={}", encode(name));

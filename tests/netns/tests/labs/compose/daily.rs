@@ -148,6 +148,9 @@ fn a_service_keeps_its_files_and_serves_until_its_heir_can_start() -> Result<()>
     ensure!(refusal.contains("`meshctl compose up db` first"), "{refusal}");
     project.check("echo old > src/page && meshctl compose run db cat /local/page", "old")?;
 
+    project.write(&file.replace("httpd", "htppd"))?;
+    ensure!(project.expect(1, UP)?.contains("nothing was stopped"));
+
     // A version that has never started cannot have converted the data.
     project.write(&file.replace("init: true", "init: true, user: nobdy"))?;
     ensure!(project.expect(1, UP)?.contains("rolling back"));
@@ -213,6 +216,14 @@ services:
     let file = file.replace("[store] }", "[store] }, back: {}") + "\nnetworks: { back: {} }";
     project.write(&file)?;
     project.expect(0, &format!("{UP} db"))?;
+
+    // A server that leaves the foreground has failed, and its new network is shut out again.
+    project.write(&file.replace("depends_on", "networks: [back], command: httpd, depends_on"))?;
+    project.expect(1, UP)?;
+    ensure!(project.expect(2, "meshctl intention check shop/compose-network-back shop/web")?.contains("Denied"));
+
+    project.write(&file.replace("depends_on", "profiles: [tools], depends_on"))?;
+    ensure!(!project.expect(0, "meshctl compose restart")?.contains("web"));
 
     project.write(&file.replace("depends_on", "deploy: { mode: global }, command: sh -c 'exit 3', depends_on"))?;
     ensure!(project.expect(1, UP)?.contains("rolling back"));
