@@ -15,7 +15,7 @@ use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConnection, StreamOwned};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -25,6 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A proxy accepts a connection first, and closes it if it cannot go on.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 const DNS_PORT: u16 = 53;
 
 pub(crate) async fn run(State(agent): State<ApiState>, Json(probe): Json<Probe>) -> Result<Response, HttpError> {
@@ -223,14 +224,14 @@ fn over_tls(mut stream: Bounded, name: &str, call: &Call) -> io::Result<CallOutc
 
 fn exchange(mut stream: impl Read + Write, request: &str) -> CallOutcome {
     let began = Instant::now();
+    let written = stream.write_all(request.as_bytes());
+    let mut response = BufReader::new(stream.take(RESPONSE_BYTES_MAX));
     let mut start = Vec::new();
-    let read = stream
-        .write_all(request.as_bytes())
-        .and_then(|()| (&mut stream).take("HTTP/1.1 200".len() as u64).read_to_end(&mut start));
+    let read = written.and_then(|()| read_final_status(&mut response, &mut start));
     let millis = began.elapsed().as_millis() as u64;
     // Closing with unread data would reset the connection, which counts against the instance.
     if start.starts_with(b"HTTP/1.") {
-        let _ = io::copy(&mut stream.take(1 << 20), &mut io::sink());
+        let _ = io::copy(&mut response, &mut io::sink());
     }
     let status = start.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(rest.get(2..)?).ok()?.parse().ok());
     match (status, read) {
@@ -238,6 +239,19 @@ fn exchange(mut stream: impl Read + Write, request: &str) -> CallOutcome {
         _ if !start.is_empty() => CallOutcome::NotHttp,
         (_, Err(error)) if error.kind() == io::ErrorKind::TimedOut => CallOutcome::Silent,
         _ => CallOutcome::Closed,
+    }
+}
+
+/// Reads up to the end of the status code, past interim responses such as 103.
+fn read_final_status(response: &mut impl BufRead, start: &mut Vec<u8>) -> io::Result<()> {
+    loop {
+        start.clear();
+        response.by_ref().take("HTTP/1.1 200".len() as u64).read_to_end(start)?;
+        if !start.starts_with(b"HTTP/1.1 1") {
+            return Ok(());
+        }
+        response.skip_until(b'\n')?;
+        while response.skip_until(b'\n')? > "\r\n".len() {}
     }
 }
 
@@ -272,5 +286,18 @@ impl Write for Bounded {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interim_response_is_not_the_answer() {
+        let mut start = Vec::new();
+        read_final_status(&mut &b"HTTP/1.1 103 Early Hints\r\nLink: a\r\n\r\nHTTP/1.1 500 Error\r\n"[..], &mut start)
+            .unwrap();
+        assert_eq!(start, b"HTTP/1.1 500");
     }
 }

@@ -33,6 +33,12 @@ impl Tracer<'_> {
     pub(super) async fn find_entry(&self) -> Result<Plan<'_>, Stop> {
         let hints = self.hints();
         let host = &self.target.host;
+        if self.caller.is_some()
+            && (host == "localhost" || self.target.address().is_some_and(|address| address.is_loopback()))
+        {
+            self.doubt("name", format!("{host} is the caller's own network, so it is not called; other services have names such as NAME.cluster"));
+            return Err(Stop::Done);
+        }
         if self.target.is_udp {
             return Err(self.check_udp_listener());
         }

@@ -153,8 +153,8 @@ fn of_status(status: u16, direct: Option<&CallOutcome>, way: &Way) -> Failure {
         Some(set) if set == "`proto=https`" && status == 502 && direct.is_some() => {
             ("TLS", "the ingress does not trust the instance's certificate; set `host` to its name, or `tlsskipverify=true`, in the route's tag".to_owned())
         }
-        Some(set) => (step, format!("status {status}{of_instance}; the route's tag has {set}")),
-        None => ("answer", format!("status {status} from `{}` at {}{of_instance}; {otherwise}", chosen.service, chosen.address)),
+        Some(set) if set != "`proto=http`" => (step, format!("status {status}{of_instance}; the route's tag has {set}")),
+        _ => ("answer", format!("status {status} from `{}` at {}{of_instance}; {otherwise}", chosen.service, chosen.address)),
     }
 }
 
