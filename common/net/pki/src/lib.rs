@@ -48,6 +48,7 @@ pub use jwt::{Signer, SignerError, UnverifiedToken};
 pub use one_time::OneTimeIdentity;
 pub use rpc::connector::Connector;
 pub use rpc::pool::ConnectionPool;
+pub use rpc::silence::{PING_TIMEOUT, SilenceLimit};
 pub use rpc::{
     CONNECTION_WINDOW_BYTES, InvalidServerName, RPC_MESSAGE_BYTES_MAX, SHARED_CALLS_MAX, STREAM_WINDOW_BYTES, channel,
 };

@@ -2,10 +2,12 @@
 
 pub(crate) mod connector;
 pub(crate) mod pool;
+pub(crate) mod silence;
 
 use connector::Connector;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
+use silence::{PING_TIMEOUT, SilenceLimit, Watched};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// handshake.
 const TCP_TIMEOUT: Duration = Duration::from_millis(1200);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A channel to the server at `address`, whose certificate must have `name`: [`crate::SERVER_NAME`] accepts
 /// any server, [`crate::server_name`] a certain one. It connects at first use and reconnects after a loss;
@@ -59,8 +61,9 @@ async fn connect(
     address: SocketAddr,
     name: ServerName<'static>,
     tls: TlsConnector,
-) -> io::Result<TlsStream<TcpStream>> {
+) -> io::Result<Watched<TlsStream<TcpStream>>> {
     let tcp = tokio::time::timeout(TCP_TIMEOUT, TcpStream::connect(address)).await??;
     tcp.set_nodelay(true)?;
-    tls.connect(name, tcp).await
+    let stream = tls.connect(name, tcp).await?;
+    Ok(Watched { stream, silence: SilenceLimit::new(SILENCE_MAX) })
 }

@@ -6,6 +6,7 @@ use super::write_coalescing::WriteCoalescer;
 use futures::Stream;
 use model::{NodeId, Role};
 use parking_lot::Mutex;
+use pki::SilenceLimit;
 use server_core::stats::rejections::{Rejection, Rejections};
 use server_core::util::{KeyedLimit, Permit};
 use std::collections::{HashMap, VecDeque};
@@ -257,6 +258,7 @@ fn classify(
             certificate: Some(certificate),
             anonymous: None,
             coalescer: WriteCoalescer::default(),
+            silence: None,
             _permit: permit,
         });
     }
@@ -269,7 +271,14 @@ fn classify(
     };
     let end = Box::pin(async move { drop(tokio::time::timeout(ANONYMOUS_LIFETIME, evicted).await) });
     let anonymous = Some(Anonymous { end, is_over: false, _permit: permit });
-    Ok(Connection { tls, certificate: None, anonymous, coalescer: WriteCoalescer::default(), _permit: None })
+    Ok(Connection {
+        tls,
+        certificate: None,
+        anonymous,
+        coalescer: WriteCoalescer::default(),
+        silence: None,
+        _permit: None,
+    })
 }
 
 /// A TLS connection. Without a client certificate it is closed after [`ANONYMOUS_LIFETIME`], or earlier if others need
@@ -280,6 +289,7 @@ pub(crate) struct Connection {
     certificate: Option<Result<Certificate, InvalidCertificate>>,
     anonymous: Option<Anonymous>,
     coalescer: WriteCoalescer,
+    silence: Option<SilenceLimit>,
     _permit: Option<Permit<NodeId>>,
 }
 
@@ -298,6 +308,11 @@ impl Connection {
     /// Whether the caller is a server that sends heartbeats and votes.
     pub fn is_raft(&self) -> bool {
         self.role() == Some(Role::Server) && pki::is_raft_connection(self.tls.get_ref().1)
+    }
+
+    /// Fails the connection when nothing arrives for so long. Its server must send pings.
+    pub fn limit_silence(&mut self, limit: Duration) {
+        self.silence = Some(SilenceLimit::new(limit));
     }
 
     /// Lets another runtime watch the socket.
@@ -322,9 +337,12 @@ impl Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.has_expired(context) {
-            Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
-        } else {
-            Pin::new(&mut self.tls).poll_read(context, into)
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        let read = Pin::new(&mut self.tls).poll_read(context, into);
+        match &mut self.silence {
+            Some(silence) => silence.check(context, read),
+            None => read,
         }
     }
 }

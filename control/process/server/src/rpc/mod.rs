@@ -30,7 +30,7 @@ use futures::{FutureExt, StreamExt, future};
 use http::HttpApi;
 use limits::{AgentLimits, FlowControl, MESSAGE_BYTES_MAX, SENDING_PER_NODE_MAX, SESSION_MESSAGE_BYTES_MAX};
 use model::Role;
-use pki::RPC_MESSAGE_BYTES_MAX;
+use pki::{PING_TIMEOUT, RPC_MESSAGE_BYTES_MAX};
 use server_core::stats::rejections::Counted;
 use server_core::util::{self, KeyedLimit};
 use services::Service;
@@ -55,7 +55,7 @@ const SELF_DRAIN_BYTES_MAX: usize = 1024;
 /// How many traffic reports a node may be sending at a time.
 const REPORTS_PER_NODE_MAX: usize = 2;
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Serves until `stop` is set or dropped.
 pub(crate) async fn serve(
@@ -106,6 +106,9 @@ pub(crate) async fn serve(
     // Give each connection to the server for its role. A Raft connection that cannot be moved to the Raft thread is
     // served like any other connection of a server.
     let dispatched = incoming.for_each(|mut connection| {
+        if let Ok(connection) = &mut connection {
+            connection.limit_silence(SILENCE_MAX);
+        }
         let has_moved = connection
             .as_mut()
             .is_ok_and(|connection: &mut Connection| connection.is_raft() && connection.move_to(raft_thread).is_ok());
