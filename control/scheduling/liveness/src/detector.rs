@@ -30,6 +30,8 @@ const DOUBTED_FOR: Duration = Duration::from_secs(1);
 const ARRIVAL_GAP: Duration = Duration::from_secs(2);
 /// A cluster that keeps growing must not extend it for ever.
 const ARRIVALS_MAX: Duration = Duration::from_secs(60);
+/// How long agents have to come back after the leader was late itself: they may have taken it for dead.
+const AFTER_OWN_DELAY: Duration = Duration::from_secs(5);
 /// How long a node that has announced a gap of its link may be unreachable. Copper links take seconds to come up again.
 const LINK_GAP_MAX: Duration = Duration::from_secs(10);
 /// Minimum number of lost nodes for a mass failure, whatever their share.
@@ -170,6 +172,8 @@ pub struct FailureDetector {
     /// The most sessions that this leader has had, and until when the agents count as still arriving.
     sessions_max: usize,
     arriving_until: Duration,
+    /// Until when a missing session may be the leader's own fault.
+    late_until: Duration,
 }
 
 /// Summary of what a node's probers report.
@@ -204,7 +208,14 @@ impl FailureDetector {
             first_session_at: None,
             sessions_max: 0,
             arriving_until: now,
+            late_until: now,
         }
+    }
+
+    /// Records that the leader's own process has run late. For a while, a missing session then makes no node suspect.
+    /// What the nodes' probes report still counts.
+    pub fn on_own_delay(&mut self, now: Duration) {
+        self.late_until = now + AFTER_OWN_DELAY;
     }
 
     /// Returns the status changes to write to the catalog.
@@ -517,7 +528,7 @@ impl FailureDetector {
             _ => self.config.suspect_after,
         };
         match node.status {
-            NodeStatus::Ready if self.may_be_arriving(now, node) => stays,
+            NodeStatus::Ready if self.may_be_arriving(now, node) || now < self.late_until => stays,
             _ if probes.reporting == 0 && self.is_overdue(now, node) => self.unanswered(now, node, probes),
             NodeStatus::Ready if gone >= grace => (NodeStatus::Suspect, no_session(probes)),
             NodeStatus::Disconnected if probes.reporting > 0 => (NodeStatus::Suspect, no_session(probes)),
@@ -657,6 +668,23 @@ mod tests {
         }
         let changes = detector.evaluate(Duration::from_secs(41), &nodes);
         assert_eq!(changes.iter().map(|change| change.id).collect::<Vec<_>>(), [nodes[40].id]);
+    }
+
+    #[test]
+    fn a_leader_that_is_late_itself_suspects_nobody() {
+        let seconds = Duration::from_secs;
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let mut nodes = restored(&[2, 3, 4]);
+        for node in &mut nodes {
+            node.link = Some(LinkState::Live);
+            node.reason.clear();
+        }
+        evaluated(&mut detector, &mut nodes, seconds(0), seconds(60));
+
+        nodes[3].link = None;
+        detector.on_own_delay(seconds(60));
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(64)), [NodeStatus::Ready; 4]);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(64), seconds(66))[3], NodeStatus::Suspect);
     }
 
     /// The statuses in the catalog after repeated checks between the two times.

@@ -20,6 +20,8 @@ const TICK: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(20);
 /// A check of thousands of nodes takes some 10 ms. The pause after it is at least this many times as long.
 const PAUSE_FACTOR: u32 = 4;
+/// A process whose timers fire later than this is overloaded or was paused.
+const OWN_DELAY_MAX: Duration = Duration::from_millis(500);
 /// How long nodes are awaited after `server recover`. Unlike after a restore, they reconnect by themselves.
 const RECONNECT_WAIT: Duration = Duration::from_secs(60);
 
@@ -47,8 +49,15 @@ pub(super) async fn run(replica: Arc<Replica>, sessions: Arc<Sessions>, timing: 
         let pause = PAUSE.max(checked_at.elapsed() * PAUSE_FACTOR);
         set_statuses(&replica, &catalog, &changes).await;
         // After the minimum pause, a new report starts the next check at once.
+        let due_at = Instant::now() + pause + TICK;
         tokio::time::sleep(pause).await;
         let _ = tokio::time::timeout(TICK, sessions.changed()).await;
+
+        let delay = due_at.elapsed();
+        if delay > OWN_DELAY_MAX {
+            tracing::warn!(?delay, "this server runs late; it gives agents more time to connect");
+            detector.on_own_delay(started.elapsed());
+        }
     }
 }
 
