@@ -24,7 +24,8 @@ const FILES: &[&str] = &[
     "multiregion",
 ];
 /// Fields that hold encoded messages or parts of them. Their copies and chunks share one buffer.
-const ENCODED: [&str; 7] = [
+const ENCODED: [&str; 8] = [
+    "CompressedRouting.deflated",
     "ServerMessage.routing",
     "ServerMessage.routing_delta",
     "ServerMessage.routing_chunk",

@@ -4,7 +4,7 @@
 //! agent                     server
 //!   Hello            ->
 //!                    <-     Welcome | NotLeader | Refused
-//!   Heartbeat, Allocs, Services, ServiceChanges, Probes, Trusted  ->
+//!   Heartbeat, Allocs, Services, ServiceChanges, Probes, Trusted, RoutingReceived  ->
 //!                    <-     Allocations, Routing (full or delta, newest wins), OpenTunnel, Trust
 //! ```
 //!
@@ -49,6 +49,8 @@ pub enum AgentMessage {
     /// Only for clusters of the level [`cluster_state::features::VOLUME_DATA`] or higher.
     BackupProblem(String),
     Allocs(Vec<AllocUpdate>),
+    /// Acknowledges routing that was [compressed](crate::chunks::compress).
+    RoutingReceived,
     /// All services and checks that are registered at the agent.
     Services(Registrations),
     /// What has changed since the last message about them. Only for servers of the level
@@ -80,6 +82,8 @@ pub struct Hello {
     pub allocs: Vec<AllocUpdate>,
     /// The agent accepts changes of single instances, and routing data in chunks.
     pub accepts_routing_deltas: bool,
+    /// The agent accepts compressed routing, and answers each with [`AgentMessage::RoutingReceived`].
+    pub accepts_compressed_routing: bool,
     /// Only in answer to [`ServerMessage::RecordsWanted`].
     pub records: Option<model::NodeRecords>,
     /// The agent has lost its state file, so `records` does not say which allocations have ended.
@@ -185,6 +189,7 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
                     blocks_placements: false,
                 },
             },
+            PbAgent::RoutingReceived(_) => AgentMessage::RoutingReceived,
             PbAgent::Repair(message) => AgentMessage::Repair(message),
             PbAgent::BackupProblem(message) => AgentMessage::BackupProblem(message),
             PbAgent::DaemonCrash(message) => AgentMessage::DaemonCrash(message),
@@ -219,6 +224,7 @@ fn to_agent_message(message: &AgentMessage) -> PbAgent {
             applied_routing: applied_routing.map(|generation| generation.0),
             mesh: mesh.as_ref().map(ToPb::to_pb),
         }),
+        AgentMessage::RoutingReceived => PbAgent::RoutingReceived(pb::RoutingReceived {}),
         AgentMessage::Repair(message) => PbAgent::Repair(message.clone()),
         AgentMessage::BackupProblem(message) => PbAgent::BackupProblem(message.clone()),
         AgentMessage::DaemonCrash(message) => PbAgent::DaemonCrash(message.clone()),
@@ -248,6 +254,7 @@ impl ToPb<pb::Hello> for Hello {
             allocs: all(&self.allocs),
             records: self.records.as_ref().map(ToPb::to_pb),
             accepts_routing_deltas: self.accepts_routing_deltas,
+            accepts_compressed_routing: self.accepts_compressed_routing,
             lacks_allocs: self.lacks_allocs,
             last_generation: self.last_generation.0,
             resume: self.resume.map(|resume| pb::Resume {
@@ -268,6 +275,7 @@ impl ToModel<Hello> for pb::Hello {
             allocs: list(self.allocs, "allocs")?,
             records: optional(self.records, "records")?,
             accepts_routing_deltas: self.accepts_routing_deltas,
+            accepts_compressed_routing: self.accepts_compressed_routing,
             lacks_allocs: self.lacks_allocs,
             last_generation: Generation(self.last_generation),
             resume: self.resume.map(|resume| Resume {
@@ -310,7 +318,10 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
             PbServer::RoutingDelta(encoded) => {
                 ServerMessage::RoutingDelta(decoded::<pb::RoutingDelta, _>(encoded, "routing_delta")?)
             }
-            PbServer::RoutingChunk(_) | PbServer::Large(_) | PbServer::LargeChunk(_) => {
+            PbServer::RoutingChunk(_)
+            | PbServer::CompressedRouting(_)
+            | PbServer::Large(_)
+            | PbServer::LargeChunk(_) => {
                 return Err(ConvertError::new(
                     "message",
                     ConvertErrorKind::Invalid("unexpected chunk outside a chunked message"),

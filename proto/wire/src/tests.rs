@@ -62,7 +62,9 @@ proptest! {
     #[test]
     fn routing_state_of_any_size_is_reassembled(mut state in any::routing(), times in 0..400_usize) {
         state.nodes = state.nodes.iter().cycle().take(state.nodes.len() * times).cloned().collect();
+        let generation = state.generation;
         let message = ServerMessage::Routing(state);
+        prop_assert_eq!(send_in_chunks(chunks::compress(message.clone().into(), generation)), Some(message.clone()));
         prop_assert_eq!(send_in_chunks(message.clone().into()), Some(message));
     }
 

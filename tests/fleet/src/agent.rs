@@ -190,7 +190,14 @@ impl Agent {
         let mut chunks = Reassembler::default();
         loop {
             tokio::select! {
-                message = inbound.message() => self.on_message(message?.context("closed")?, &mut skimmer, &mut chunks)?,
+                message = inbound.message() => {
+                    let message = message?.context("closed")?;
+                    let is_acknowledged = wire::chunks::is_compressed(&message);
+                    self.on_message(message, &mut skimmer, &mut chunks)?;
+                    if is_acknowledged {
+                        outbox.send(AgentMessage::RoutingReceived.into()).await?;
+                    }
+                }
                 _ = heartbeats.tick() => {
                     let applied_routing = self.generation();
                     outbox.send(AgentMessage::Heartbeat { applied_routing, mesh: None, pressure: Default::default() }.into()).await?;
@@ -214,6 +221,7 @@ impl Agent {
             node: Node { epoch, ..self.node.clone() },
             allocs: if state.is_started { state.reports.clone() } else { Vec::new() },
             accepts_routing_deltas: true,
+            accepts_compressed_routing: true,
             lacks_allocs: false,
             last_generation: model::Generation(0),
             records: None,
@@ -230,7 +238,10 @@ impl Agent {
     fn on_message(&self, message: pb::ServerMessage, skimmer: &mut Skimmer, chunks: &mut Reassembler) -> Result<()> {
         self.fleet.bytes.fetch_add(message.encoded_len() as u64, Relaxed);
         let content = message.message.as_ref().context("an empty message")?;
-        let is_routing = matches!(content, Message::RoutingChunk(_) | Message::Routing(_) | Message::RoutingDelta(_));
+        let is_routing = matches!(
+            content,
+            Message::RoutingChunk(_) | Message::Routing(_) | Message::RoutingDelta(_) | Message::CompressedRouting(_)
+        );
         let generation = skimmer.read(content);
 
         let state = &mut *self.state.lock();

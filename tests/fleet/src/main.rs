@@ -31,7 +31,6 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// The measurement ends then, even if agents still lack the failed check.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(100);
 const CALLS_AT_ONCE: usize = 8;
-const AGENTS_PER_BATCH: usize = 40;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -58,7 +57,11 @@ async fn main() -> Result<()> {
     let jobs = stream::iter(service_sizes(instances).into_iter().enumerate());
     jobs.map(|(number, count)| api.run_job(number, count)).buffered(CALLS_AT_ONCE).try_collect::<()>().await?;
     wait("the placements", || agents.iter().map(|agent| agent.allocations()).sum::<usize>() == instances).await?;
+    let started_at = Instant::now();
+    fleet.bytes.store(0, Relaxed);
     start_instances(&fleet, &agents).await?;
+    let start_seconds = started_at.elapsed().as_secs_f64();
+    let start_bytes = fleet.bytes.load(Relaxed);
     api.wait_for_generation(fleet.newest_generation.load(Relaxed)).await?;
 
     let (failing, others) = agents.split_first().context("no agents")?;
@@ -68,6 +71,9 @@ async fn main() -> Result<()> {
     }
     sleep(STEADY_TIME).await;
     wait("all nodes to be ready", || fleet.not_ready.load(Relaxed) == 0).await?;
+
+    let lost_sessions = fleet.sessions.load(Relaxed) - nodes as u64;
+    let start_suspects = fleet.suspects.lock().len();
 
     // Kill the leader, and fail a check at the same moment.
     fleet.begin_measurement(failing.allocation(0).context("the first agent has no allocation")?);
@@ -84,6 +90,10 @@ async fn main() -> Result<()> {
     ensure!(fleet.wrong_digests.load(Relaxed) == 0, "an agent's routing differs from the leader's");
     let result = serde_json::json!({
         "complete": is_complete,
+        "start_bytes": start_bytes,
+        "start_seconds": start_seconds,
+        "start_suspects": start_suspects,
+        "lost_sessions": lost_sessions,
         "bytes": bytes,
         "seconds": (last_at - killed_at).as_secs_f64(),
         "suspects": fleet.suspects.lock().len(),
@@ -93,20 +103,15 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Every agent receives every instance. If all started at once, that would keep the shared processors busy for so long that
-/// sessions would time out. So each batch waits until the one before has arrived everywhere.
+/// Starts all instances at once, and returns when every agent has them.
 async fn start_instances(fleet: &Fleet, agents: &[Arc<Agent>]) -> Result<()> {
-    let mut started = 0;
-    for batch in agents.chunks(AGENTS_PER_BATCH) {
-        for agent in batch {
-            agent.start_allocations();
-            started += agent.allocations();
-        }
-        wait("the instances", || fleet.instances.load(Relaxed) == started).await?;
-        let generation = fleet.newest_generation.load(Relaxed);
-        wait("the routing", || agents.iter().all(|agent| agent.reached(generation).is_some())).await?;
+    for agent in agents {
+        agent.start_allocations();
     }
-    Ok(())
+    let instances = agents.len() * INSTANCES_PER_NODE;
+    wait("the instances", || fleet.instances.load(Relaxed) == instances).await?;
+    let generation = fleet.newest_generation.load(Relaxed);
+    wait("the routing", || agents.iter().all(|agent| agent.reached(generation).is_some())).await
 }
 
 /// Returns when the last agent got it.

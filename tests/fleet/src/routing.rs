@@ -18,6 +18,10 @@ pub struct Skimmer {
 impl Skimmer {
     /// The generation of the routing that this message completes, if it does.
     pub fn read(&mut self, message: &Message) -> Option<u64> {
+        if let Message::CompressedRouting(routing) = message {
+            self.head = None;
+            return Some(routing.generation);
+        }
         let (Message::RoutingChunk(bytes) | Message::Routing(bytes) | Message::RoutingDelta(bytes)) = message else {
             return None;
         };

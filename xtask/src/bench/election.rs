@@ -10,15 +10,18 @@ use std::process::Stdio;
 
 pub const PART: &str = "election";
 pub const BASELINE: &str = "0.3.0";
-/// The numbers of nodes, each with 20 instances. The last and a tenth of it are compared with the baseline. Two cores cannot
-/// run the servers and many more agents than this; on a larger machine, set `FLEET_SIZES` to `500,5000`.
-const SIZES: &str = "10,100,200,1000,2000";
+/// The numbers of nodes, each with 20 instances. The last and a tenth of it are compared with the baseline.
+const SIZES: &str = "10,100,500,2000,5000";
 /// The simulated nodes' addresses.
 const FLEET_RANGE: &str = "10.200.0.0/16";
 
 struct Measured {
     /// Otherwise the measurement was cut off, and its bytes and seconds are lower bounds.
     is_complete: bool,
+    start_megabytes: f64,
+    start_seconds: f64,
+    start_suspects: f64,
+    lost_sessions: f64,
     megabytes: f64,
     seconds: f64,
     suspects: f64,
@@ -54,6 +57,10 @@ pub fn run() -> Result<Report> {
                 None => row,
             }
         };
+        report.add(row("sent while all instances start", "MB", |measured| measured.start_megabytes));
+        report.add(row("until all agents have them", "s", |measured| measured.start_seconds));
+        report.add(row("sessions lost before the kill", "sessions", |measured| measured.lost_sessions).target(0.0));
+        report.add(row("nodes suspect before the kill", "nodes", |measured| measured.start_suspects).target(0.0));
         let bytes = row("sent after an election", "MB", |measured| measured.megabytes);
         let time = || row("from the kill, until the last agent has a failed check", "s", |measured| measured.seconds);
         let suspects = row("healthy nodes marked suspect", "nodes", |measured| measured.suspects).target(0.0);
@@ -109,6 +116,10 @@ fn measure(fleet: &str, binary: Option<String>, nodes: usize) -> Result<Measured
     let new_leader = cluster.servers[cluster.leader()?].process.as_ref().context("no server leads")?;
     let measured = Measured {
         is_complete: result["complete"] == true,
+        start_megabytes: number("start_bytes")? / 1e6,
+        start_seconds: number("start_seconds")?,
+        start_suspects: number("start_suspects")?,
+        lost_sessions: number("lost_sessions")?,
         megabytes: number("bytes")? / 1e6,
         seconds: number("seconds")?,
         suspects: number("suspects")?,

@@ -1605,6 +1605,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
         (word(), any::<u32>(), node(), vec(update(), 0..2)).prop_map(|(version, feature_level, node, allocs)| {
             AgentMessage::Hello(Box::new(Hello {
                 accepts_routing_deltas: feature_level % 2 == 0,
+                accepts_compressed_routing: feature_level % 6 == 0,
                 lacks_allocs: feature_level % 4 == 0,
                 last_generation: model::Generation(feature_level.into()),
                 resume: (feature_level % 5 != 0).then_some(crate::session::Resume {

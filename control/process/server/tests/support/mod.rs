@@ -193,6 +193,7 @@ pub fn hello(node: Node) -> Hello {
         node,
         allocs: Vec::new(),
         accepts_routing_deltas: true,
+        accepts_compressed_routing: true,
         lacks_allocs: false,
         last_generation: model::Generation(0),
         records: None,
@@ -234,7 +235,13 @@ impl FakeAgent {
         credentials: &Credentials,
         node: Node,
     ) -> Result<Self, Status> {
-        let hello = Hello { feature_level, accepts_routing_deltas: feature_level >= FEATURE_LEVEL, ..hello(node) };
+        let is_current = feature_level >= FEATURE_LEVEL;
+        let hello = Hello {
+            feature_level,
+            accepts_routing_deltas: is_current,
+            accepts_compressed_routing: is_current,
+            ..hello(node)
+        };
         Self::open_with(hello, every, server, credentials).await
     }
 
@@ -282,6 +289,10 @@ impl FakeAgent {
         loop {
             let message = self.unread().await?;
             if let Some(message) = self.chunks.push(message).unwrap() {
+                if let Some(acknowledgement) = self.chunks.take_acknowledgement() {
+                    // The session may have ended, which the next read shows.
+                    self.outbox.send(acknowledgement.into()).await.ok();
+                }
                 return Some(self.apply_delta(message));
             }
         }

@@ -7,11 +7,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::OnceCell;
 use wire::digest::RoutingDigester;
-use wire::pb;
 use wire::session::ServerMessage;
+use wire::{chunks, pb};
 
 /// A state with fewer rows fits into a few chunks.
 const LARGE_ROWS_MIN: usize = 1000;
+
+type SharedMessage = Arc<OnceCell<pb::ServerMessage>>;
 
 pub(crate) struct RoutingHistory {
     journal: RoutingJournal,
@@ -20,7 +22,7 @@ pub(crate) struct RoutingHistory {
     round: u64,
     digester: Arc<Mutex<RoutingDigester>>,
     digest: OnceLock<u64>,
-    messages: Mutex<HashMap<Content, Arc<OnceCell<pb::ServerMessage>>>>,
+    messages: Mutex<HashMap<(Content, Encoding), SharedMessage>>,
 }
 
 /// Whether a delta makes the agent compare its resulting state with the leader's.
@@ -28,6 +30,13 @@ pub(crate) struct RoutingHistory {
 pub(crate) enum DigestCheck {
     Skipped,
     Required,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Encoding {
+    /// For agents before 0.5.0.
+    Plain,
+    Compressed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -64,13 +73,18 @@ impl RoutingHistory {
     }
 
     /// `None` if the runtime is shutting down.
-    pub async fn full(self: &Arc<Self>) -> Option<pb::ServerMessage> {
-        self.message(Content::Full).await
+    pub async fn full(self: &Arc<Self>, encoding: Encoding) -> Option<pb::ServerMessage> {
+        self.message(Content::Full, encoding).await
     }
 
     /// `None` unless the history [covers](Self::covers) `held`.
-    pub async fn delta(self: &Arc<Self>, held: Generation, check: DigestCheck) -> Option<pb::ServerMessage> {
-        self.message(Content::Delta(held, check)).await
+    pub async fn delta(
+        self: &Arc<Self>,
+        held: Generation,
+        check: DigestCheck,
+        encoding: Encoding,
+    ) -> Option<pb::ServerMessage> {
+        self.message(Content::Delta(held, check), encoding).await
     }
 
     pub(super) fn state(&self) -> &RoutingSnapshot {
@@ -80,7 +94,8 @@ impl RoutingHistory {
     /// Encodes the delta that most agents will need. Blocks.
     pub(super) fn prepare_delta(&self, held: Generation) {
         let content = Content::Delta(held, DigestCheck::Skipped);
-        self.messages.lock().insert(content, Arc::new(OnceCell::new_with(self.encode(content))));
+        let message = self.encode(content, Encoding::Compressed);
+        self.messages.lock().insert((content, Encoding::Compressed), Arc::new(OnceCell::new_with(message)));
     }
 
     /// Blocks.
@@ -93,16 +108,16 @@ impl RoutingHistory {
         self.catalog.routing() == *self.state()
     }
 
-    async fn message(self: &Arc<Self>, content: Content) -> Option<pb::ServerMessage> {
-        let cell = Arc::clone(self.messages.lock().entry(content).or_default());
+    async fn message(self: &Arc<Self>, content: Content, encoding: Encoding) -> Option<pb::ServerMessage> {
+        let cell = Arc::clone(self.messages.lock().entry((content, encoding)).or_default());
         let encode = async || {
             let history = Arc::clone(self);
-            tokio::task::spawn_blocking(move || history.encode(content)).await.ok().flatten().ok_or(())
+            tokio::task::spawn_blocking(move || history.encode(content, encoding)).await.ok().flatten().ok_or(())
         };
         cell.get_or_try_init(encode).await.ok().cloned()
     }
 
-    fn encode(&self, content: Content) -> Option<pb::ServerMessage> {
+    fn encode(&self, content: Content, encoding: Encoding) -> Option<pb::ServerMessage> {
         let message = match content {
             Content::Full => ServerMessage::Routing(self.state().clone()),
             Content::Delta(held, check) => {
@@ -111,6 +126,9 @@ impl RoutingHistory {
                 ServerMessage::RoutingDelta(delta)
             }
         };
-        Some(message.into())
+        Some(match encoding {
+            Encoding::Plain => message.into(),
+            Encoding::Compressed => chunks::compress(message.into(), self.generation()),
+        })
     }
 }

@@ -4,10 +4,12 @@
 //! Every server follows its catalog, so that a new leader can send agents only what they have missed. In each *round*,
 //! agents compare a digest with the leader's; in some rounds, the leader compares its own routing with the catalog.
 
+mod admission;
 mod history;
 mod transfers;
 
-pub(crate) use history::{DigestCheck, RoutingHistory};
+pub(crate) use admission::Admission;
+pub(crate) use history::{DigestCheck, Encoding, RoutingHistory};
 pub(crate) use transfers::TransferSlot;
 
 use super::sessions::Sessions;
@@ -22,20 +24,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use transfers::Transfers;
 use wire::digest::RoutingDigester;
 
 /// Building the routing from scratch reads the whole catalog, so the leader does that only in some rounds.
 const ROUNDS_PER_AUDIT: u32 = 5;
+/// How long agents that still wait for the last delta may hold up the next one for all others.
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-#[derive(Default)]
 pub struct RoutingFeed {
     /// `None` until the catalog has been read.
     newest: watch::Sender<Option<Arc<RoutingHistory>>>,
     /// The state that was last sent in full. Encoding a large one takes long, so later agents get the same.
     last_full: Mutex<Option<Arc<RoutingHistory>>>,
-    transfers: Transfers,
+    /// Whole states have a queue of their own, so that they do not hold up deltas, which carry failed checks.
+    states: Transfers,
+    deltas: Arc<Transfers>,
+    admission: Admission,
     is_wrong: Notify,
     stats: Mutex<RoutingStats>,
 }
@@ -58,6 +64,21 @@ struct Follower {
     digester: Arc<Mutex<RoutingDigester>>,
     restored_at: model::Index,
     round: u64,
+}
+
+impl Default for RoutingFeed {
+    fn default() -> Self {
+        let deltas = Arc::new(Transfers::default());
+        Self {
+            newest: watch::Sender::default(),
+            last_full: Mutex::default(),
+            states: Transfers::default(),
+            admission: Admission::new(Arc::clone(&deltas)),
+            deltas,
+            is_wrong: Notify::default(),
+            stats: Mutex::default(),
+        }
+    }
 }
 
 impl RoutingFeed {
@@ -93,7 +114,16 @@ impl RoutingFeed {
 
     /// Asks for a turn to send a large state.
     pub(crate) fn request_transfer(&self) -> TransferSlot {
-        self.transfers.request()
+        self.states.request(usize::MAX)
+    }
+
+    /// Asks for a turn to send a delta of this size.
+    pub(crate) fn request_delta(&self, bytes: usize) -> TransferSlot {
+        self.deltas.request(bytes)
+    }
+
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     /// The large state to send in full: one of at least generation `since`, from which a delta leads to `newest`.
@@ -124,6 +154,8 @@ impl RoutingFeed {
             self.publish(history);
 
             sleep(pause_between_deltas(agents())).await;
+            // Agents that are at the same generation share the next delta, which covers all changes until then.
+            let _ = timeout(QUEUE_WAIT_MAX, self.deltas.queue_served()).await;
             tokio::select! {
                 biased;
                 () = self.is_wrong.notified() => follower = Follower { round: follower.round + 1, ..Follower::default() },

@@ -1,11 +1,13 @@
-//! Limits how many large states are sent at once. Thousands of them would take the leader's network and processor from
-//! the deltas, which carry failed health checks.
+//! Limits the bytes that are on their way to agents. Without a limit, thousands of connections would share the leader's
+//! network and processor, and each would be too slow for its heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-const AT_ONCE_MAX: usize = 8;
+const BYTES_MAX: usize = 32 << 20;
+/// So many transfers run at once however large they are.
+const AT_ONCE_MIN: usize = 8;
 /// An agent that reads slowly keeps its transfer, but then no longer holds up the others.
 const TURN_MAX: Duration = Duration::from_secs(5);
 
@@ -16,25 +18,32 @@ pub(crate) struct TransferSlot(watch::Receiver<bool>);
 
 impl Default for Transfers {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(AT_ONCE_MAX)))
+        Self(Arc::new(Semaphore::new(BYTES_MAX)))
     }
 }
 
 impl Transfers {
-    pub fn request(&self) -> TransferSlot {
+    pub fn request(&self, bytes: usize) -> TransferSlot {
+        let bytes = bytes.min(BYTES_MAX / AT_ONCE_MIN) as u32;
         let (grant, slot) = watch::channel(false);
         let turns = Arc::clone(&self.0);
         // A task of its own holds the turn, because a session is not polled while its agent does not read.
         tokio::spawn(async move {
             tokio::select! {
                 () = grant.closed() => {}
-                _turn = turns.acquire() => {
+                _turn = turns.acquire_many(bytes) => {
                     grant.send_replace(true);
                     let _ = tokio::time::timeout(TURN_MAX, grant.closed()).await;
                 }
             }
         });
         TransferSlot(slot)
+    }
+
+    /// Resolves when all who wait now have had their turn begin.
+    pub async fn queue_served(&self) {
+        // The semaphore is fair, and never closed.
+        drop(self.0.acquire().await);
     }
 }
 
@@ -60,14 +69,14 @@ mod tests {
     async fn a_turn_ends_with_its_transfer_or_after_a_while() {
         let transfers = Transfers::default();
         let began = Instant::now();
-        let mut slots: Vec<TransferSlot> = (0..AT_ONCE_MAX + 2).map(|_| transfers.request()).collect();
+        let mut slots: Vec<TransferSlot> = (0..AT_ONCE_MIN + 2).map(|_| transfers.request(usize::MAX)).collect();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(slots.iter().filter(|slot| slot.is_granted()).count(), AT_ONCE_MAX);
+        assert_eq!(slots.iter().filter(|slot| slot.is_granted()).count(), AT_ONCE_MIN);
 
         slots.remove(0);
-        slots[AT_ONCE_MAX - 1].granted().await;
+        slots[AT_ONCE_MIN - 1].granted().await;
         assert_eq!(began.elapsed(), Duration::from_secs(1));
-        slots[AT_ONCE_MAX].granted().await;
+        slots[AT_ONCE_MIN].granted().await;
         assert_eq!(began.elapsed(), TURN_MAX);
     }
 }

@@ -4,6 +4,7 @@
 //! registration.
 
 mod handshake;
+mod held_reports;
 mod node_services;
 mod outbound;
 mod reports;
@@ -96,6 +97,8 @@ struct Registration {
     /// What the machine is short of. `None` before the first heartbeat.
     pressure: Option<model::Pressure>,
     control: mpsc::Sender<ServerMessage>,
+    /// Changes when the agent acknowledges routing.
+    routing_received: watch::Sender<()>,
     /// The session ends when this is set or dropped.
     cancel: watch::Sender<bool>,
 }
@@ -117,6 +120,7 @@ struct Trusted {
 pub(crate) struct SessionChannels {
     serial: u64,
     pub control: mpsc::Receiver<ServerMessage>,
+    routing_received: watch::Receiver<()>,
     canceled: watch::Receiver<bool>,
 }
 
@@ -253,6 +257,7 @@ impl Sessions {
         let serial = open.last_serial;
         let (control_sender, control) = mpsc::channel(CONTROL_MESSAGES_MAX);
         let (cancel, canceled) = watch::channel(false);
+        let (routing_sender, routing_received) = watch::channel(());
         let registration = Registration {
             serial,
             epoch,
@@ -263,13 +268,14 @@ impl Sessions {
             mesh: MeshProgress::default(),
             pressure: None,
             control: control_sender,
+            routing_received: routing_sender,
             cancel,
         };
         open.by_node.insert(node_id, registration);
         drop(open);
         self.changed.notify_one();
         self.opened.send_replace(());
-        SessionChannels { serial, control, canceled }
+        SessionChannels { serial, control, routing_received, canceled }
     }
 
     /// Ends the node's session, unless a newer one has taken its place.
@@ -324,7 +330,8 @@ pub fn open(
                 let listening = session.listen(Arc::clone(&context), inbound, channels.canceled.clone());
                 tokio::spawn(only_in_term(term, listening).instrument(span));
                 let generation = context.replica.catalog().borrow().routing_generation();
-                let routing = RoutingSender::new(Arc::clone(&context.routing), &hello, generation);
+                let acknowledgements = channels.routing_received.clone();
+                let routing = RoutingSender::new(Arc::clone(&context.routing), &hello, generation, acknowledgements);
                 outbound::messages(context, session, channels, routing)
             }
             Err(message) => {

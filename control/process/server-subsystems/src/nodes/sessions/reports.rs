@@ -1,6 +1,7 @@
 //! Incoming messages of a session: heartbeats take effect at once, and reports of allocations and
 //! services go into the log.
 
+use super::held_reports::HeldReports;
 use super::node_services::{OVERLOAD_DELAY, PendingServices, ServiceCommitter, is_transient};
 use super::{Session, SessionContext, Trusted};
 use catalog::Catalog;
@@ -238,6 +239,11 @@ impl Session {
                 let trusted = Some(Trusted { authorities, is_renewed });
                 context.sessions.with(self.node_id, self.serial, |registration| registration.trusted = trusted);
             }
+            AgentMessage::RoutingReceived => {
+                context
+                    .sessions
+                    .with(self.node_id, self.serial, |registration| registration.routing_received.send_replace(()));
+            }
             AgentMessage::DaemonCrash(message) => {
                 inbox.add_event(Command::RecordDaemonCrash { node_id: self.node_id, message: event_text(message) });
             }
@@ -274,9 +280,16 @@ impl Session {
     /// in its next hello.
     async fn commit(&self, context: &SessionContext, inbox: &Inbox) -> SessionEnd {
         let mut committer = ServiceCommitter::new(context, self.node_id, self.epoch);
+        let mut held = HeldReports::default();
         loop {
-            let PendingReports { allocs, services, events, is_last } = inbox.next().await;
-            let updates: Vec<AllocUpdate> = allocs.into_values().collect();
+            let (PendingReports { allocs, services, events, is_last }, mut updates) = tokio::select! {
+                pending = inbox.next() => (pending, Vec::new()),
+                admitted = held.admitted(context) => (PendingReports::default(), admitted),
+            };
+            updates.extend(held.add(context, allocs));
+            if is_last {
+                updates.extend(held.take_all());
+            }
             while let Err(error) = report(context, self.node_id, self.epoch, &updates).await {
                 if !is_transient(&error) {
                     return SessionEnd::Commit(error);
@@ -376,7 +389,7 @@ fn frees_slot(catalog: &Catalog, alloc: &Allocation, update: &AllocUpdate) -> bo
     alloc.desired == DesiredStatus::Run || catalog.jobs().get(alloc.job_id()).is_some_and(is_running_batch_job)
 }
 
-fn turns_healthy(alloc: &Allocation, update: &AllocUpdate) -> bool {
+pub(super) fn turns_healthy(alloc: &Allocation, update: &AllocUpdate) -> bool {
     !alloc.is_healthy()
         && Allocation { client: update.client, checks: update.checks.clone(), ..alloc.clone() }.is_healthy()
 }

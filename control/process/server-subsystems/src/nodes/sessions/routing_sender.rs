@@ -1,6 +1,9 @@
 //! Decides which routing message an agent gets next: a delta if possible, and otherwise the whole state when it is its turn.
+//!
+//! A large message waits for a turn, which lasts until the agent has acknowledged it. Only then is the next one made, so a slow
+//! agent gets merged changes. For agents before 0.5.0, the turn ends when the connection has taken the message.
 
-use crate::nodes::routing::{DigestCheck, RoutingFeed, RoutingHistory, TransferSlot};
+use crate::nodes::routing::{DigestCheck, Encoding, RoutingFeed, RoutingHistory, TransferSlot};
 use model::Generation;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -13,6 +16,7 @@ pub(super) struct RoutingSender {
     /// Routing data of earlier generations may contain an outdated entry for this node, and are not sent.
     since: Generation,
     accepts_deltas: bool,
+    encoding: Encoding,
     /// Whether the agent computes the same digests as this server.
     compares_digests: bool,
     /// What the agent has, once it has received all that was sent.
@@ -22,10 +26,17 @@ pub(super) struct RoutingSender {
     /// The part of the last message that is still to be sent.
     rest: Option<pb::ServerMessage>,
     transfer: Option<TransferSlot>,
+    acknowledgements: watch::Receiver<()>,
+    awaits_acknowledgement: bool,
 }
 
 impl RoutingSender {
-    pub fn new(feed: Arc<RoutingFeed>, hello: &Hello, since: Generation) -> Self {
+    pub fn new(
+        feed: Arc<RoutingFeed>,
+        hello: &Hello,
+        since: Generation,
+        acknowledgements: watch::Receiver<()>,
+    ) -> Self {
         // Another release may encode rows differently, or lack some of their fields.
         let resume = hello.resume.filter(|_| hello.accepts_routing_deltas && hello.version == model::VERSION);
         Self {
@@ -33,30 +44,38 @@ impl RoutingSender {
             feed,
             since,
             accepts_deltas: hello.accepts_routing_deltas,
+            encoding: if hello.accepts_compressed_routing { Encoding::Compressed } else { Encoding::Plain },
             compares_digests: resume.is_some(),
             held: resume.and_then(|resume| resume.routing),
             checked_round: None,
             rest: None,
             transfer: None,
+            acknowledgements,
+            awaits_acknowledgement: false,
         }
     }
 
     /// The next chunk; `None` if there is nothing to send now.
     pub async fn next(&mut self) -> Option<pb::ServerMessage> {
-        let message = match self.rest.take() {
-            Some(rest) => rest,
-            None => {
-                let was_granted = self.transfer.as_ref().is_some_and(TransferSlot::is_granted);
-                let message = self.next_message().await;
-                // A turn that is not needed after all must not wake the session again and again.
-                if message.is_none() && was_granted {
-                    self.transfer = None;
-                }
-                message?
+        if self.awaits_acknowledgement {
+            return None;
+        }
+        if self.rest.is_none() {
+            let was_granted = self.transfer.as_ref().is_some_and(TransferSlot::is_granted);
+            self.rest = self.next_message().await;
+            // A turn that is not needed after all must not wake the session again and again.
+            if self.rest.is_none() && was_granted {
+                self.transfer = None;
             }
-        };
+        }
+        if self.transfer.as_ref().is_some_and(|slot| !slot.is_granted()) {
+            return None;
+        }
+
+        let message = self.rest.take()?;
         let (chunk, rest) = if self.accepts_deltas { chunks::split(message) } else { (message, None) };
-        if rest.is_none() {
+        self.awaits_acknowledgement = chunks::is_compressed(&chunk);
+        if rest.is_none() && !self.awaits_acknowledgement {
             self.transfer = None;
         }
         self.rest = rest;
@@ -65,6 +84,15 @@ impl RoutingSender {
 
     /// Resolves when there may be something to send. Can be canceled.
     pub async fn changed(&mut self) {
+        if self.awaits_acknowledgement {
+            // The sender is dropped when the session ends, which its owner notices.
+            if self.acknowledgements.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+            self.awaits_acknowledgement = false;
+            self.transfer = None;
+            return;
+        }
         match &mut self.transfer {
             Some(slot) => slot.granted().await,
             // The feed lives as long as this does, so there is no error.
@@ -82,7 +110,8 @@ impl RoutingSender {
             return self.full_state(history).await;
         };
         let check = if is_check_due { DigestCheck::Required } else { DigestCheck::Skipped };
-        let message = history.delta(held, check).await?;
+        let message = history.delta(held, check, self.encoding).await?;
+        self.transfer = chunks::bulk_bytes(&message).map(|bytes| self.feed.request_delta(bytes));
         if self.checked_round.is_none() {
             self.feed.count(|stats| stats.resumed += 1);
         }
@@ -99,7 +128,7 @@ impl RoutingSender {
             Some(_) if self.accepts_deltas => history = self.feed.state_to_transfer(&history, self.since),
             _ => {}
         }
-        let message = history.full().await?;
+        let message = history.full(self.encoding).await?;
         self.feed.count(|stats| stats.full_transfers += 1);
         self.on_sent(&history);
         Some(message)

@@ -186,6 +186,7 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
         node,
         allocs,
         accepts_routing_deltas: false,
+        accepts_compressed_routing: false,
         lacks_allocs: false,
         last_generation: model::Generation(0),
         records: None,

@@ -355,6 +355,7 @@ impl Session {
             node,
             allocs,
             accepts_routing_deltas: true,
+            accepts_compressed_routing: true,
             lacks_allocs: self.lacks_allocs().await?,
             last_generation: match continuity.routing.generation() {
                 Generation(0) => continuity.saved_generation,
@@ -476,6 +477,11 @@ impl Session {
                 }
             };
             if let Err(error) = step {
+                return SessionEnd::Lost(error);
+            }
+            if let Some(acknowledgement) = inbound.chunks.take_acknowledgement()
+                && let Err(error) = outbound.send(acknowledgement).await
+            {
                 return SessionEnd::Lost(error);
             }
             self.follow_servers(routing, dialer).await;
