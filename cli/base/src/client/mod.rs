@@ -2,6 +2,7 @@
 
 mod json_stream;
 pub mod mock;
+mod overload;
 pub mod saved_login;
 pub mod socket;
 mod tls;
@@ -245,7 +246,7 @@ impl Endpoint {
     }
 
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        read_json(path, self.open(path)?)
+        read_json(path, overload::retry(self.timeout, || self.open(path))?)
     }
 
     /// As [`Endpoint::get`], with the token for the next page of a list if there is one.
@@ -405,14 +406,17 @@ impl Endpoint {
     }
 
     pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.put_bytes(path, serde_json::to_vec(body).context("failed to encode the request")?)
+        let body = serde_json::to_vec(body).context("failed to encode the request")?;
+        overload::retry(self.timeout, || self.put_bytes(path, body.clone()))
     }
 
     /// As [`Endpoint::put`], and prints the warnings of the response.
     pub fn put_with_warnings<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T> {
-        let response = self.request("PUT", path, &[], body.to_string().into())?;
-        print_warnings(&response);
-        read_json(path, success_body(response).map_err(|error| self.with_token_hint(error))?)
+        overload::retry(self.timeout, || {
+            let response = self.request("PUT", path, &[], body.to_string().into())?;
+            print_warnings(&response);
+            read_json(path, success_body(response).map_err(|error| self.with_token_hint(error))?)
+        })
     }
 
     /// A request of a login. It has no token, as an expired one would be refused.
@@ -432,11 +436,11 @@ impl Endpoint {
 
     /// A DELETE whose response has no body.
     pub fn delete_without_reply(&self, path: &str) -> Result<()> {
-        self.send("DELETE", path, &[], ()).map(drop)
+        overload::retry(self.timeout, || self.send("DELETE", path, &[], ())).map(drop)
     }
 
     pub fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        read_json(path, self.send("DELETE", path, &[], ())?)
+        read_json(path, overload::retry(self.timeout, || self.send("DELETE", path, &[], ()))?)
     }
 }
 

@@ -158,7 +158,12 @@ impl Testbed {
     /// Submits a job, waits until its evaluation has ended, and returns how long that took.
     async fn place(&self, job: &Value) -> Duration {
         let began = Instant::now();
-        let answer = support::put(self.leader(), "/v1/jobs", job).await.json();
+        let mut reply = support::put(self.leader(), "/v1/jobs", job).await;
+        while reply.status == 429 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            reply = support::put(self.leader(), "/v1/jobs", job).await;
+        }
+        let answer = reply.json();
         let id = answer["EvalID"].as_str().unwrap();
         while !self.endings.wait_for(id).await {
             // The event stream may have dropped the event because it was overloaded.

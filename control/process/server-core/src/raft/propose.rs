@@ -168,7 +168,13 @@ impl Replica {
         bytes: Vec<u8>,
     ) -> Result<(u64, Vec<u8>), consensus::ProposeError> {
         self.timings().count("nomad.raft.apply");
-        if matches!(envelope.command.split_author().1, Command::RegisterJob { .. })
+        let is_registration = matches!(envelope.command.split_author().1, Command::RegisterJob { .. });
+        let _permit = if is_registration {
+            Some(self.registrations.try_acquire().map_err(|_| consensus::ProposeError::Overloaded)?)
+        } else {
+            None
+        };
+        if is_registration
             && let Some(planner) = self.registration_planner()
             && let Some(PlannedRegistration { envelope, on_outcome }) = planner.plan_registration(envelope).await
         {

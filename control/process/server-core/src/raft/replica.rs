@@ -20,11 +20,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many jobs may wait for their plan and their commit. They also get at most half of Raft's queue, so that reports of
+/// health and the plans that replace failed allocations find room.
+const REGISTRATIONS_MAX: usize = 512;
 
 /// This server's member of the Raft group, with its copy of the catalog.
 pub struct Replica {
@@ -35,6 +39,8 @@ pub struct Replica {
     pub(super) peers: Arc<Peers>,
     pub(super) pending: Arc<PendingProposals>,
     pub(super) dedup: ProposalDedup,
+    /// A permit for each job that the leader is registering.
+    pub(super) registrations: Semaphore,
     events: Arc<Events>,
     watches: Arc<Watches>,
     timings: crate::stats::timings::Timings,
@@ -100,6 +106,7 @@ impl Replica {
             peers,
             pending,
             dedup: ProposalDedup::default(),
+            registrations: Semaphore::new(options.pending_max.div_ceil(2).min(REGISTRATIONS_MAX)),
             events,
             watches,
             timings: Default::default(),

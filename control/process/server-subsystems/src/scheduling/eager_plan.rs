@@ -63,7 +63,7 @@ impl Planner {
             return None;
         }
         let planner = Arc::clone(self);
-        let thread = self.thread().await;
+        let thread = self.thread_for_registration().await;
         let envelope = envelope.clone();
         let planned = tokio::task::spawn_blocking(move || {
             let _thread = thread;

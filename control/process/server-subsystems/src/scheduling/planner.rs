@@ -37,6 +37,8 @@ pub(crate) struct Planner {
     threads: Arc<Semaphore>,
     /// How many threads that is.
     thread_count: Mutex<usize>,
+    /// Held by the one new job that waits for a thread.
+    registration_turn: tokio::sync::Mutex<()>,
 }
 
 /// Evaluations waiting per thread of the leader above which remote workers are used.
@@ -68,6 +70,7 @@ impl Planner {
         Self {
             threads: Arc::new(Semaphore::new(count)),
             thread_count: Mutex::new(count),
+            registration_turn: tokio::sync::Mutex::default(),
             scheduler,
             clock,
             broker,
@@ -258,6 +261,13 @@ impl Planner {
     /// Waits for a free thread. `None` only if the server is stopping.
     pub(super) async fn thread(&self) -> Option<ThreadPermit> {
         Arc::clone(&self.threads).acquire_owned().await.ok()
+    }
+
+    /// Like [`Planner::thread`], for a job that is being registered. Such jobs queue among themselves, so that at most one
+    /// of them is ahead of an evaluation that replaces failed allocations.
+    pub(super) async fn thread_for_registration(&self) -> Option<ThreadPermit> {
+        let _turn = self.registration_turn.lock().await;
+        self.thread().await
     }
 
     /// Whether the job may be planned immediately: this server plans, no job of higher priority is

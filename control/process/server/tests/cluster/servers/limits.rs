@@ -107,6 +107,34 @@ fn observed_http_api(state: Arc<ServerState>) -> Arc<dyn HttpApi> {
 }
 
 #[tokio::test]
+async fn new_jobs_leave_half_of_the_queue_to_other_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), "s1", Mode::init());
+    config.pending_max = 16;
+    let server = Server::start(config, observed_http_api).await.unwrap();
+    let state = OBSERVED.take().unwrap();
+    let task = serde_json::json!({ "Name": "t", "Driver": "exec", "Config": { "command": "/bin/true" } });
+    let job = serde_json::json!({ "Job": { "ID": "web", "TaskGroups": [{ "Name": "g", "Tasks": [task] }] } });
+    assert_eq!(support::put(&server, "/v1/jobs", &job).await.status, 200);
+    let web = Arc::clone(state.replica().snapshot().jobs().get(&model::JobId::in_default("web")).unwrap());
+    let register = |number: u128| {
+        let job = model::Job { id: model::JobId::in_default(&format!("job-{number}")), ..model::Job::clone(&web) };
+        let eval = server_core::state::evals::for_job(&job, cluster_state::EvalTrigger::JobRegister);
+        state.replica().propose(Command::RegisterJob { job: Box::new(job), eval, enforce_index: None })
+    };
+    // On one thread, all are proposed before the first has ended.
+    let (jobs, other) = tokio::join!(
+        future::join_all((0..12).map(register)),
+        state.replica().propose(Command::SetFeatureLevel { level: FEATURE_LEVEL })
+    );
+    let refused = jobs.iter().filter(|job| matches!(job, Err(server_core::raft::ProposeError::Overloaded)));
+    assert_eq!(refused.count(), 4, "{jobs:?}");
+    other.unwrap();
+    drop(state);
+    server.shutdown().await;
+}
+
+#[tokio::test]
 async fn start_up_waits_for_room_in_a_full_queue() {
     let dir = tempfile::tempdir().unwrap();
     let mut start = Box::pin(Server::start(config(dir.path(), "s1", Mode::init()), observed_http_api));
