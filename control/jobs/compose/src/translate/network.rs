@@ -32,9 +32,11 @@ impl Draft<'_> {
         let mut hosts: Vec<_> = service["extra_hosts"].texts()?.iter().map(|host| host.replacen('=', ":", 1)).collect();
         let mut meta = Vec::new();
         let mut has_address = false;
+        let mut published = Vec::new();
 
         match service["network_mode"].text()? {
             "" | "bridge" | "default" => {
+                published = self.publish(&check)?;
                 has_address = true;
                 meta.push(("vip_port", quote("any")));
                 if main_port.is_none() {
@@ -71,8 +73,10 @@ impl Draft<'_> {
             self.group.add(block.map("meta", &meta).add(&check));
         }
         self.names = names;
+        for block in &published {
+            self.group.add(block);
+        }
         if has_address {
-            self.publish(&check)?;
             self.join_networks();
         }
         let routes = &service["x-meshctl"]["routes"];
@@ -134,7 +138,8 @@ impl Draft<'_> {
         Ok(check)
     }
 
-    fn publish(&mut self, check: &Block) -> Result<()> {
+    /// Adds the group's network. Returns the catalog services of its published ports.
+    fn publish(&mut self, check: &Block) -> Result<Vec<Block>> {
         let mut network = Block::new("network");
         network.text("mode", "bridge");
         // Otherwise the port of each service would also be open at a dynamic port of the node.
@@ -186,10 +191,8 @@ impl Draft<'_> {
             block.text("name", &name).text("port", &label).map("meta", &meta);
             services.push(block);
         }
-        for block in [&network].into_iter().chain(&services) {
-            self.group.add(block);
-        }
-        Ok(())
+        self.group.add(&network);
+        Ok(services)
     }
 }
 
