@@ -15,7 +15,8 @@ use page::Step;
 use std::fs;
 use std::time::Duration;
 
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+/// A backup leaves the processor to others, so it takes minutes beside a build.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(480);
 
 /// Separates the attempts at one step in its log.
 const ATTEMPT: &str = "--- attempt ---";

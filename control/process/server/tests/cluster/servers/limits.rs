@@ -118,7 +118,7 @@ async fn new_jobs_leave_half_of_the_queue_to_other_writes() {
     assert_eq!(support::put(&server, "/v1/jobs", &job).await.status, 200);
     let web = Arc::clone(state.replica().snapshot().jobs().get(&model::JobId::in_default("web")).unwrap());
     let register = |number: u128| {
-        let job = model::Job { id: model::JobId::in_default(&format!("job-{number}")), ..model::Job::clone(&web) };
+        let job = model::Job { id: model::JobId::in_default(format!("job-{number}")), ..model::Job::clone(&web) };
         let eval = server_core::state::evals::for_job(&job, cluster_state::EvalTrigger::JobRegister);
         state.replica().propose(Command::RegisterJob { job: Box::new(job), eval, enforce_index: None })
     };
