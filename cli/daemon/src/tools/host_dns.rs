@@ -26,6 +26,12 @@ pub fn run(command: &Command) -> Result<()> {
                     );
                 }
             }
+            if host_dns::is_port_taken() && config.dns.bind.is_some_and(|bind| bind.port() != 53) {
+                eprintln!(
+                    "Warning: the machine's nameserver has port 53 of all addresses, so tasks in the mode `bridge` get no \
+                     large answers; give dnsmasq `bind-interfaces` and `listen-address=127.0.0.1`"
+                );
+            }
             println!("This machine resolves the cluster's names");
         }
         Command::Disable => {

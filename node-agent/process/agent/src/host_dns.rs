@@ -5,7 +5,7 @@ use agent_daemons::resolver::{lookup, nameservers};
 use drivers::ClusterDns;
 use std::fs::{self, Permissions};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 const RESOLVED_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
+/// Just below the addresses of the tasks' stubs.
+const UNUSED_LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
 const HEADER: &str = "# Written by `meshctl host-dns enable`; `meshctl host-dns disable` removes it.\n";
 
 /// A local nameserver that we can configure.
@@ -74,7 +76,12 @@ pub(crate) fn publish_to_tasks(config: &AgentConfig) -> Option<ClusterDns> {
     if let Err(error) = fs::write(&cluster.address_file, cluster.resolver.to_string()) {
         tracing::warn!(%error, "failed to tell running tasks the address of the resolver");
     }
-    Some(cluster)
+    Some(ClusterDns { is_port_taken: is_port_taken(), ..cluster })
+}
+
+/// Whether a program has port 53 of all addresses, as dnsmasq does by default.
+pub fn is_port_taken() -> bool {
+    UdpSocket::bind((UNUSED_LOOPBACK, 53)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// `None` unless the agent itself answers.

@@ -35,6 +35,7 @@ impl DnsServerConfig {
             address_file: data_dir.join("dns-address"),
             domain: self.options.domain.clone(),
             resolver_addresses: Vec::new(),
+            is_port_taken: false,
         })
     }
 

@@ -18,6 +18,9 @@ pub struct ClusterDns {
     pub domain: String,
     /// Where tasks reach the same resolver by themselves.
     pub resolver_addresses: Vec<IpAddr>,
+    /// Another program had port 53 of all the node's addresses when the agent started. It needs them back after a restart.
+    #[serde(default)]
+    pub is_port_taken: bool,
 }
 
 impl ClusterDns {

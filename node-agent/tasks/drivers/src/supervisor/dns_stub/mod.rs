@@ -67,6 +67,9 @@ fn start(
     if asks_resolver || (netns.is_some() && upstreams.listed.iter().any(is_sidecar)) {
         return Ok(None);
     }
+    if netns.is_none() && cluster.is_port_taken {
+        return Err(io::Error::other("another program has port 53 of all addresses"));
+    }
     let netns = netns.map(File::open).transpose()?;
     let relay = Relay { cluster: cluster.clone(), source: query_source(&spec.alloc_id), netns, upstreams };
     let (stopped, stop) = io::pipe()?;

@@ -23,6 +23,8 @@ const SERVFAIL: u8 = 2;
 const THREADS_MAX: usize = 128;
 const ADDRESSES_TRIED_MAX: u32 = 256;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Two silent nameservers must not use up the five seconds that C libraries wait.
+const NEXT_SERVER_AFTER: Duration = Duration::from_secs(2);
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the resolver's denial of a name waits for the nameserver, behind which a Consul may know it.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -173,15 +175,30 @@ impl Stub {
 
     fn ask_nameserver(&self, query: &[u8], transport: Transport, timeout: Duration) -> io::Result<Vec<u8>> {
         let Upstreams { listed, follows_node } = &self.relay.upstreams;
-        let mut server = listed[self.position];
+        let mut servers = vec![listed[self.position]];
         if *follows_node
             && let Ok(text) = std::fs::read_to_string(resolv_conf::PATH)
             && let Some(current) = resolv_conf::nameservers(&text)
         {
-            server = current[self.position % current.len()];
+            servers = share_of(&current, self.position, listed.len());
         }
-        self.relay.in_task_network(|| exchange(Ipv4Addr::UNSPECIFIED, server, query, transport, timeout))
+        let ask = |server, timeout| {
+            self.relay.in_task_network(|| exchange(Ipv4Addr::UNSPECIFIED, server, query, transport, timeout))
+        };
+        let last = servers.pop().unwrap_or(listed[self.position]);
+        for server in servers {
+            if let Ok(response) = ask(server, timeout.min(NEXT_SERVER_AFTER)) {
+                return Ok(response);
+            }
+        }
+        ask(last, timeout)
     }
+}
+
+/// The node's nameservers that one of a task's stubs asks. A task cannot get more stubs, so its last one takes all the rest.
+fn share_of(nameservers: &[SocketAddr], position: usize, stubs: usize) -> Vec<SocketAddr> {
+    let rest = &nameservers[position % nameservers.len()..];
+    if position + 1 == stubs { rest.to_vec() } else { rest[..1].to_vec() }
 }
 
 /// `source` applies to UDP over IPv4.
@@ -254,6 +271,17 @@ fn server_failure(query: &[u8]) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_stubs_together_ask_every_nameserver_of_the_node() {
+        let all = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], DNS_PORT)));
+        for listed in 1..=3 {
+            for stubs in 1..=3 {
+                let asked: Vec<_> = (0..stubs).flat_map(|position| share_of(&all[..listed], position, stubs)).collect();
+                assert_eq!(asked[..listed], all[..listed], "{stubs} stubs");
+            }
+        }
+    }
 
     #[test]
     fn a_failure_repeats_the_question_and_a_cut_query_gets_none() {
