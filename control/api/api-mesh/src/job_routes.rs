@@ -124,6 +124,10 @@ fn finding(report: &RouteReport, (service, tag): Wanted<'_>) -> Finding {
     }
 
     if let Some(Ok(route)) = Route::parse(tag) {
+        // The node does not report this while an override removes the route.
+        if let Err(problem) = &route.rules {
+            return Finding::Closed(problem.to_string());
+        }
         let is_about_ingress = |text: &&String| text.starts_with("HTTP routes: ");
         let mut served = service.http.iter().filter(|one| !one.instances.is_empty());
         return if served.any(|one| one.route.starts_with(&route.name()) || tag.contains('$')) {

@@ -353,6 +353,12 @@ impl Authorizer {
         self.permitted_namespaces(caller, LIST_ALLOCS, requested, routing).await
     }
 
+    /// Whether the caller may do everything. There is none if a server asks, or if access control is off.
+    pub async fn is_management(&self, caller: Option<&Caller>) -> bool {
+        let Some(caller) = caller.filter(|caller| !caller.is_root) else { return true };
+        self.authorize(&self.management_check(Api::Nomad, caller.secret())).await.is_ok()
+    }
+
     /// Fails with the servers' refusal if the caller may use `route` in none of the namespaces.
     async fn permitted_namespaces(
         &self,

@@ -6,6 +6,7 @@ use agent_daemons::resolver::FailedLookup;
 use bpf_loader::{KernelCaller, KernelError, OriginalDst, TrafficTable};
 use model::RoutingSnapshot;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,9 +28,9 @@ impl Default for Unmatched {
 
 impl Unmatched {
     /// Searches the whole routing for each call, and so blocks.
-    pub fn list(&self, hints: &Hints<'_>) -> Vec<UnmatchedCall> {
+    pub fn list(&self, owners: Option<&BTreeSet<String>>, hints: &Hints<'_>) -> Vec<UnmatchedCall> {
         let log = self.log.lock().clone();
-        log.list(hints, self.began.elapsed())
+        log.list(owners, hints, self.began.elapsed())
     }
 
     pub(crate) fn add_lookups(&self, lookups: Vec<FailedLookup>, hints: &Hints<'_>, local: &Callers) {

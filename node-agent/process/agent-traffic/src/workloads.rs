@@ -6,7 +6,9 @@ use bpf_loader::KernelCaller;
 use drivers::{Phase, State};
 use model::{AllocId, AllocUpdate, Allocation, Node, TaskPhase, Timestamp};
 use ordered::CollectMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -149,12 +151,42 @@ fn known_as(pid: i32, state: &State) -> Vec<KernelCaller> {
     let cgroup = state.cgroup.v2.as_ref().and_then(|dir| dir.metadata().ok()).map(|dir| dir.ino());
     let netns = format!("/proc/{pid}/ns/net");
     let cookie = state.container.as_ref().and_then(|_| bpf_loader::netns_cookie(Path::new(&netns)).ok());
-    cgroup.map(KernelCaller::Cgroup).into_iter().chain(cookie.map(KernelCaller::Netns)).collect()
+    let mut known_as: Vec<_> =
+        cgroup.map(KernelCaller::Cgroup).into_iter().chain(cookie.map(KernelCaller::Netns)).collect();
+
+    // A container may have a network of its own although its allocation has none.
+    let has_own_network =
+        fs::read_link(&netns).is_ok_and(|its| fs::read_link("/proc/self/ns/net").is_ok_and(|ours| its != ours));
+    if has_own_network && let Ok(routes) = fs::read_to_string(format!("/proc/{pid}/net/fib_trie")) {
+        known_as.extend(local_addresses(&routes).into_iter().map(|address| KernelCaller::Address(address.into())));
+    }
+    known_as
+}
+
+/// The addresses of a network namespace, without loopback. In its `fib_trie`, a line with the route's type follows each.
+fn local_addresses(fib_trie: &str) -> BTreeSet<Ipv4Addr> {
+    let mut addresses = BTreeSet::new();
+    for (line, next) in fib_trie.lines().zip(fib_trie.lines().skip(1)) {
+        if next.trim() == "/32 host LOCAL"
+            && let Some(Ok(address)) = line.trim().strip_prefix("|-- ").map(str::parse::<Ipv4Addr>)
+            && !address.is_loopback()
+        {
+            addresses.insert(address);
+        }
+    }
+    addresses
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_is_known_by_its_own_addresses() {
+        let fib_trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.64.0.1\n        /32 link UNICAST\n     |-- 10.64.0.7\n        \
+                        /32 host LOCAL\n     |-- 127.0.0.1\n        /32 host LOCAL\n";
+        assert_eq!(local_addresses(fib_trie), [Ipv4Addr::new(10, 64, 0, 7)].into());
+    }
 
     #[test]
     fn an_ended_task_stays_known_for_a_while_and_its_address_goes_to_the_next() {

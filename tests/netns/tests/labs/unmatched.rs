@@ -61,7 +61,11 @@ fn the_step_at_which_a_call_fails_is_named() -> Result<()> {
     cluster.meshctl(&["intention", "create", "-deny", "caller", "guarded"])?;
     cluster.meshctl(&["kv", "put", "fabio/config/loop", "route add loop loop.example/ http://127.0.0.1:9999/"])?;
     App { tags: &["urlprefix-nowhere.example/"], node: Some("n9"), ..App::named("unplaced") }.submit(&cluster)?;
+    let listening = cluster.nodes[1].machine.enter(|| std::net::TcpListener::bind("0.0.0.0:7100"))?;
+    let _other_program = listening.join().ok().flatten().context("failed to enter n2")??;
+    App { tags: &["urlprefix-:7100 proto=tcp"], node: Some("n1"), ..App::named("late") }.submit(&cluster)?;
     for (call, step, cause) in [
+        (":7100", "listener", "on n2, port 7100 is in use by another program"),
         ("http://loop.example/", "answer", "leads back"),
         ("http://nowhere.example/", "route", "`unplaced` has this route"),
         ("http://auth.example/", "route", "no auth scheme `staff`"),

@@ -13,7 +13,7 @@ use crate::api::Peer;
 use model::namespace;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -81,8 +81,10 @@ impl UnmatchedLog {
         tally.last_at = now;
     }
 
-    /// The most frequent of those that the reader of `hints` may see.
-    pub fn list(&self, hints: &Hints<'_>, now: Duration) -> Vec<UnmatchedCall> {
+    /// The most frequent calls that belong to `owners`, or to anybody if that is `None`. Their causes may name all services
+    /// of `hints`.
+    pub fn list(&self, owners: Option<&BTreeSet<String>>, hints: &Hints<'_>, now: Duration) -> Vec<UnmatchedCall> {
+        let owned = Hints { namespaces: owners, ..*hints };
         let mut recent: Vec<_> = self.0.iter().filter(|(_, tally)| now < tally.last_at + RETENTION).collect();
         recent.sort_by_key(|(_, tally)| Reverse(**tally));
         let mut listed: Vec<UnmatchedCall> = Vec::new();
@@ -90,7 +92,7 @@ impl UnmatchedLog {
             let peer = Peer::of_caller(caller);
             let is_full = listed.len() >= LISTED_MAX
                 || listed.iter().filter(|call| call.caller == peer).count() >= LISTED_PER_CALLER_MAX;
-            if is_full || !is_visible(caller, wanted, hints) {
+            if is_full || !is_visible(caller, wanted, &owned) {
                 continue;
             }
             let (kind, wanted, cause) = match wanted {

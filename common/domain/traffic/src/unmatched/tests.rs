@@ -2,7 +2,6 @@
 
 use super::*;
 use model::{Instance, RoutedService, RoutingSnapshot};
-use std::collections::BTreeSet;
 
 fn routing() -> RoutingSnapshot {
     let service = |(name, number, tag): (&str, u8, &str)| {
@@ -65,10 +64,15 @@ fn a_namespace_sees_only_its_own_calls_and_services() {
         log.record(caller, wanted, 1, Duration::ZERO);
     }
     let namespaces = BTreeSet::from(["default".to_owned()]);
-    let listed =
-        log.list(&Hints { routing: &routing(), domain: "cluster", namespaces: Some(&namespaces) }, Duration::ZERO);
+    let hints = Hints { routing: &routing(), domain: "cluster", namespaces: Some(&namespaces) };
+    let listed = log.list(Some(&namespaces), &hints, Duration::ZERO);
     assert_eq!(listed.iter().map(|call| &call.wanted).collect::<Vec<_>>(), ["payroll.cluster", "shop.test/x"]);
     assert_eq!(listed[0].cause, "there is no service `payroll`");
+
+    // Who may read another namespace's jobs gets its services named, but not its calls.
+    let listed = log.list(Some(&namespaces), &Hints { namespaces: None, ..hints }, Duration::ZERO);
+    assert_eq!(listed.len(), 2);
+    assert!(listed[0].cause.contains("payroll.hr.ns.cluster"), "{listed:?}");
 }
 
 #[test]
@@ -80,6 +84,6 @@ fn a_scan_pushes_out_no_frequent_call_and_all_expire() {
         log.record(Caller::Outside, Wanted::Route(format!("scan/{number}")), 1, Duration::ZERO);
     }
     assert_eq!(log.0.len(), ENTRIES_PER_CALLER_MAX);
-    assert_eq!(log.list(&hints, Duration::ZERO)[0].wanted, "shop.test/");
-    assert_eq!(log.list(&hints, RETENTION), []);
+    assert_eq!(log.list(None, &hints, Duration::ZERO)[0].wanted, "shop.test/");
+    assert_eq!(log.list(None, &hints, RETENTION), []);
 }

@@ -26,7 +26,7 @@ pub(crate) mod unmatched;
 
 use self::metrics::Measured;
 use crate::traffic::window;
-use acl::{Capability, Permission};
+use acl::{Capability, Kind, Permission, Verb};
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
 use api_core::request::{AppState, offload};
 use api_core::response::{ApiResult, HttpError, json_response};
@@ -38,7 +38,7 @@ use catalog::Catalog;
 use model::NodeId;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use report::{Selection, Sources};
-use route_tags::Overrides;
+use route_tags::{Explanation, Overrides};
 use serde::de::DeserializeOwned;
 use server::ServerState;
 use server::auth::connect::rules;
@@ -97,6 +97,14 @@ fn overrides(catalog: &Catalog, is_wanted: impl Fn(&str) -> bool) -> Overrides {
         catalog.store().kv_prefix(OVERRIDES_KEY).filter(|entry| is_override(&entry.key) && is_wanted(&entry.key));
     let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
     Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)))
+}
+
+/// Removes the commands of overrides, unless the caller may read their key.
+fn hide_overrides(explanation: &mut Explanation, may: &dyn Fn(Permission<'_>) -> bool) {
+    let may_read = may(Permission::Resource { kind: Kind::Key, name: OVERRIDES_KEY, verb: Verb::Read });
+    if let Some(route) = explanation.route.as_mut().filter(|_| !may_read) {
+        route.overrides.clear();
+    }
 }
 
 /// The requested namespaces in which the caller has the capability, separated by commas. `None` stands for all of them

@@ -3,7 +3,7 @@
 use super::layout::Topology;
 use super::metrics::Measured;
 use super::report::{self, Selection, Sources};
-use super::{ask_node, overrides, permitted_namespaces, with_query};
+use super::{ask_node, hide_overrides, overrides, permitted_namespaces, read_json, with_query};
 use acl::{Capability, Kind, Permission, Verb};
 use api_core::lookup::find_node;
 use api_core::request::params::QueryOptions;
@@ -37,7 +37,13 @@ pub(crate) async fn explain(
             ("client", client),
             ("namespaces", namespaces),
         ];
-        return Ok(ask_node(&state, node.id, &with_query("/v1/client/trace-url", parameters)).await?);
+        let response = ask_node(&state, node.id, &with_query("/v1/client/trace-url", parameters)).await?;
+        if !response.status().is_success() {
+            return Ok(response);
+        }
+        let mut trace: UrlTrace<Explanation> = read_json(response).await?;
+        hide_overrides(&mut trace.explanation, &|permission| options.may(permission));
+        return Ok(json_response(&state, &options, catalog.index(), &trace));
     }
 
     // Otherwise build the ingress's table from the catalog, off the async workers.
@@ -70,7 +76,8 @@ fn by_catalog(sources: &Sources<'_>, request: &UrlRequest, namespaces: Option<&s
 
     let is_visible = |key: &str| namespaces.is_none_or(|all| all.split(',').any(|it| it == namespace::split(key).0));
     let draw = RandomState::new().hash_one(()) as u32;
-    let explanation = Table::of(Matcher::Prefix, topology.http_tags()).explain(request, draw, &is_visible);
+    let mut explanation = Table::of(Matcher::Prefix, topology.http_tags()).explain(request, draw, &is_visible);
+    hide_overrides(&mut explanation, sources.may);
     let instance = explanation.chosen.as_ref().and_then(|chosen| topology.instance(&chosen.service, chosen.address));
 
     // If the route has no instance to take the request, the report of the routes knows why.

@@ -1,6 +1,7 @@
 //! `/v1/mesh/cluster/unmatched`: sums the nodes' lists of calls that have matched nothing.
 
 use super::{ask_node, permitted_namespaces, read_json, with_query};
+use crate::traffic::access::job_permission;
 use acl::{Capability, Kind, Permission, Verb};
 use api_core::lookup::find_node;
 use api_core::request::AppState;
@@ -21,7 +22,11 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let namespaces = permitted_namespaces(&catalog, &options, Capability::ReadLogs)?;
-    let target = with_query("/v1/client/unmatched", [("namespaces", namespaces)]);
+    let all = catalog.namespaces().all();
+    let readable: Vec<&str> =
+        all.iter().map(|one| one.name.as_str()).filter(|name| options.may(job_permission(name))).collect();
+    let target =
+        with_query("/v1/client/unmatched", [("namespaces", namespaces), ("readable", Some(readable.join(",")))]);
     if let Some(id) = options.get("node_id") {
         let node = find_node(&catalog, id)?;
         options.require(Permission::Resource { kind: Kind::Node, name: &node.name, verb: Verb::Read })?;
@@ -35,7 +40,10 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     nodes.sort_by_key(|id| order.hash_one(id));
     let answers = join_all(nodes.iter().take(NODES_MAX).map(|id| timeout(TIMEOUT, ask(&state, *id, &target)))).await;
 
-    let mut all = UnmatchedCalls { calls: Vec::new(), nodes_missing: nodes.len() };
+    let mut all = UnmatchedCalls {
+        calls: Vec::new(),
+        nodes_missing: catalog.nodes().iter().filter(|node| node.status != NodeStatus::Down).count(),
+    };
     for (node, answer) in nodes.iter().zip(answers) {
         match answer {
             Ok(Ok(mut of_node)) => {

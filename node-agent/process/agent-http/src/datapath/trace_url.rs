@@ -29,7 +29,14 @@ pub(crate) async fn explain(
         HttpError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     })?;
     let is_visible = |service: &str| visible.as_ref().is_none_or(|names| names.contains(namespace::split(service).0));
-    let explanation = table.explain(&request, random_bits().unwrap_or_default() as u32, &is_visible);
+    let mut explanation = table.explain(&request, random_bits().unwrap_or_default() as u32, &is_visible);
+    // Overrides are the content of keys. A server, which sends no token, checks its own caller's right to them.
+    if let Some(route) = &mut explanation.route
+        && !route.overrides.is_empty()
+        && !agent.authorizer.is_management(caller.as_deref()).await
+    {
+        route.overrides.clear();
+    }
     let routing = agent.routing.borrow().clone().unwrap_or_default();
     let instance = explanation.chosen.as_ref().and_then(|chosen| instance_of(&routing, chosen));
     let trace = UrlTrace {

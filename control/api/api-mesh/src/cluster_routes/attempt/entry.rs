@@ -1,7 +1,7 @@
 //! The first steps: where a call enters the cluster, and which instances it may reach from there.
 
 use super::target::Scheme;
-use super::{Stop, Tracer, probe};
+use super::{Stop, Tracer, probe, verdict};
 use crate::cluster_routes::{ask_node, read_json, with_query};
 use api_core::response::HttpError;
 use model::{EVERY_PORT, Instance, Node, RoutedService};
@@ -269,7 +269,7 @@ impl Tracer<'_> {
         for (node, _) in &self.nodes {
             // Where the port has not opened, another program would get the call.
             let problems = self.problems_on(node, &route.services).await?;
-            if let Some(problem) = problems.iter().find(|problem| problem.contains(&format!(":{port} proto=tcp"))) {
+            if let Some(problem) = problems.iter().find(|problem| verdict::keeps_port_closed(problem, port)) {
                 return Err(Stop::Failed("listener", format!("on {}, {problem}", node.name)));
             }
             entries.push((*node, SocketAddr::new(only_address.unwrap_or(node.address), port)));

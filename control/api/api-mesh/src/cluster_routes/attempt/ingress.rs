@@ -3,7 +3,7 @@
 use super::entry::{Plan, Way, joined};
 use super::target::{Scheme, bare_call};
 use super::{Stop, Tracer, ready_nodes};
-use crate::cluster_routes::{ask_node, causes, read_json, with_query};
+use crate::cluster_routes::{ask_node, causes, hide_overrides, read_json, with_query};
 use api_core::response::HttpError;
 use futures::future::try_join_all;
 use model::Node;
@@ -177,7 +177,8 @@ impl Tracer<'_> {
             ("namespaces", Some(Vec::from_iter(self.namespaces.iter().cloned()).join(","))),
         ];
         let response = ask_node(self.state, node.id, &with_query("/v1/client/trace-url", parameters)).await;
-        let UrlTrace::<Explanation> { explanation, .. } = read_json(response.map_err(HttpError::from)?).await?;
+        let UrlTrace::<Explanation> { mut explanation, .. } = read_json(response.map_err(HttpError::from)?).await?;
+        hide_overrides(&mut explanation, &|permission| self.options.may(permission));
         let mut services = explanation.route.iter().flat_map(|route| &route.services);
         if explanation.outcome == RouteOutcome::Hidden || services.any(|key| self.reported(key).is_none()) {
             return Err(Stop::Failed(

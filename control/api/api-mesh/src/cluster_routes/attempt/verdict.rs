@@ -15,6 +15,15 @@ pub fn is_success(outcome: &CallOutcome) -> bool {
     matches!(outcome, CallOutcome::Connected | CallOutcome::Answered { status: ..400, .. })
 }
 
+/// Whether a problem that a node reports of a service means that it has not opened this kernel port.
+pub fn keeps_port_closed(problem: &str, port: u16) -> bool {
+    let states =
+        ["proto=tcp", "is in use", "is already in use", "is reserved", "is closed", "of the node already belongs"];
+    states
+        .iter()
+        .any(|state| problem.contains(&format!("port {port} {state}")) || problem.contains(&format!(":{port} {state}")))
+}
+
 pub fn millis(outcome: &CallOutcome) -> u64 {
     if let CallOutcome::Answered { millis, .. } = outcome { *millis } else { 0 }
 }
