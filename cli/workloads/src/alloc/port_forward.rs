@@ -46,7 +46,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         Some((local, port)) => (local.parse().ok().with_context(|| format!("invalid local port `{local}`"))?, port),
         None => (options.port.parse().unwrap_or(0_u16), options.port.as_str()),
     };
-    let of_project = (!options.alloc).then(|| crate::compose::job_of_service(endpoint, &options.name)).flatten();
+    let of_project = if options.alloc { None } else { crate::compose::job_of_service(endpoint, &options.name)? };
     let (endpoint, name) = of_project.unwrap_or_else(|| (endpoint.clone(), options.name.clone()));
     let alloc: Allocation = if options.alloc {
         resolve(&endpoint, &name)?.decode()?
@@ -63,9 +63,11 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         // Fail now if the token may not connect, or if nothing listens there.
         target.open(&alloc.id).await?.close(None).await?;
         println!(
-            "Forwarding {} to port {port} of allocation {:.8}; press Ctrl-C to stop",
+            "Forwarding {} to port {port} of allocation {:.8} (job {} in namespace {}); press Ctrl-C to stop",
             listener.local_addr()?,
-            alloc.id
+            alloc.id,
+            alloc.job_id,
+            alloc.namespace
         );
         loop {
             let (client, _) = listener.accept().await.context("failed to accept a connection")?;

@@ -68,8 +68,11 @@ pub(super) struct RunOptions {
     /// Use the images that were pushed last
     #[arg(long)]
     no_build: bool,
+    /// Build the images again, and update the services that it depends on with them
+    #[arg(long, conflicts_with = "no_build")]
+    build: bool,
     /// Always the case, for compatibility with Docker
-    #[arg(long, aliases = ["build", "quiet-pull"], overrides_with = "rm", hide = true)]
+    #[arg(long, alias = "quiet-pull", overrides_with = "rm", hide = true)]
     rm: bool,
     /// The service, and then a command in place of its own
     #[arg(trailing_var_arg = true, required = true, value_name = "SERVICE")]
@@ -119,6 +122,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &RunOptions) ->
         only_prepared: Some(service[0].clone()),
         no_deps: options.no_deps,
         no_build: options.no_build,
+        keeps_built_images: !options.build,
         wait_timeout: WAIT_SECONDS,
         ..up::Options::default()
     };

@@ -20,7 +20,7 @@ mod status;
 mod up;
 mod volumes;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use cli_base::client::Endpoint;
 use cli_base::success;
@@ -135,9 +135,13 @@ pub fn run(endpoint: &Endpoint, Options { source: outer, command }: Options) -> 
     })
 }
 
-/// The namespace and the job of a service of the Compose file here, unless the user has named a namespace.
-pub(crate) fn job_of_service(endpoint: &Endpoint, service: &str) -> Option<(Endpoint, String)> {
-    let project = Source::default().load(&[]).ok().filter(|project| project.has_service(service))?;
-    let is_chosen = endpoint.namespace().is_some();
-    (!is_chosen).then(|| (endpoint.with_namespace(&dns_label(&project.name)), dns_label(service)))
+/// The namespace and the job of a service of the Compose file here, unless a flag names a namespace.
+pub(crate) fn job_of_service(endpoint: &Endpoint, service: &str) -> Result<Option<(Endpoint, String)>> {
+    if endpoint.namespace_flag().is_some() {
+        return Ok(None);
+    }
+    let project =
+        Source::load_if_present().context("failed to read the Compose file here; to reach a job, add -namespace")?;
+    let project = project.filter(|project| project.has_service(service));
+    Ok(project.map(|project| (endpoint.with_namespace(&dns_label(&project.name)), dns_label(service))))
 }

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 const RECORD_PATH: &str = "meshctl/compose";
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
+/// Longer than the default grace period.
+const STOP_NOTICE_AFTER: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -275,7 +277,12 @@ impl Deployed {
         }
         let began = Instant::now();
         for job in jobs {
-            while self.allocs(job)?.iter().any(is_live) {
+            let mut has_warned = false;
+            while let Some(alloc) = self.allocs(job)?.into_iter().find(is_live) {
+                if began.elapsed() > STOP_NOTICE_AFTER && !has_warned {
+                    eprintln!("{job}: waiting for {0} to stop it; see `meshctl node status {0}`", alloc.node_name);
+                    has_warned = true;
+                }
                 ensure!(began.elapsed() < STOP_TIMEOUT, "job `{job}` has not stopped; see `meshctl compose ps`");
                 std::thread::sleep(POLL_INTERVAL);
             }

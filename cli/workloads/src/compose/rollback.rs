@@ -13,6 +13,8 @@ pub(super) struct Fallback {
     job: Box<Job>,
     /// That of those instances.
     version: u64,
+    /// The new job does not have it among its versions.
+    is_purged: bool,
 }
 
 impl Fallback {
@@ -20,7 +22,21 @@ impl Fallback {
         let allocs = deployed.allocs(job)?;
         let running = allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running");
         let Some(version) = running.map(|alloc| alloc.job_version).max() else { return Ok(None) };
-        Ok(Some(Self { job: deployed.endpoint.get(&job_url(job, ""))?, version }))
+        Ok(Some(Self { job: deployed.endpoint.get(&job_url(job, ""))?, version, is_purged: false }))
+    }
+
+    /// For a job that is about to be purged, because its type changes or it was stopped.
+    pub fn before_purge(deployed: &Deployed, id: &str) -> Result<Option<Self>> {
+        if let Some(running) = Self::of_running(deployed, id)? {
+            return Ok(Some(Self { is_purged: true, ..running }));
+        }
+        let stored: Option<Box<Job>> = deployed.endpoint.get_optional(&job_url(id, ""))?;
+        // A batch job would do its work again.
+        let Some(mut job) = stored.filter(|job| job.stop == Some(true) && job.kind.as_deref() != Some("batch")) else {
+            return Ok(None);
+        };
+        job.stop = Some(false);
+        Ok(Some(Self { version: job.version.unwrap_or_default(), job, is_purged: true }))
     }
 
     /// Returns whether it has submitted the earlier job. It does not if the failed version may have converted a volume's data.
@@ -36,7 +52,7 @@ impl Fallback {
         if current.version != Some(failed) || current.stop == Some(true) {
             return Ok(false);
         }
-        if current.kind != self.job.kind {
+        if self.is_purged {
             deployed.purge(&[id])?;
             let request = JobRegisterRequest { job: Some(*self.job), ..Default::default() };
             deployed.endpoint.put::<IgnoredAny>("/v1/jobs", &request)?;

@@ -28,7 +28,7 @@ enum Action {
     Create,
     /// With the difference.
     Update(String),
-    /// The job has failed for good, or has another type.
+    /// The job has failed for good, was stopped, or has another type.
     Recreate,
     /// The job is unchanged, but some of its instances have ended.
     Revive,
@@ -134,7 +134,7 @@ impl<'a> Step<'a> {
         match &self.action {
             Action::Keep => println!("service {name}: unchanged"),
             Action::Create => println!("service {name}: create"),
-            Action::Recreate => println!("service {name}: create again"),
+            Action::Recreate => println!("service {name}: create again, after any old instances have stopped"),
             Action::Revive => println!("service {name}: start the instances that have ended"),
             Action::Update(diff) => println!("service {name}: update\n  {}", diff.replace('\n', "\n  ")),
         }
@@ -207,7 +207,10 @@ impl<'a> Step<'a> {
 
     fn submit(&mut self, deployed: &Deployed) -> Result<()> {
         if self.is_changed() && self.fallback.is_none() {
-            self.fallback = Fallback::of_running(deployed, self.id())?;
+            self.fallback = match self.action {
+                Action::Recreate => Fallback::before_purge(deployed, self.id())?,
+                _ => Fallback::of_running(deployed, self.id())?,
+            };
         }
         if matches!(self.action, Action::Recreate) {
             deployed.purge(&[self.id()])?;

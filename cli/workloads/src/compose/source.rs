@@ -38,9 +38,22 @@ impl Source {
     }
 
     pub fn load(&self, services: &[String]) -> Result<Project> {
+        Ok(compose::load(&self.options(services)?, &Disk)?)
+    }
+
+    /// The project of the working directory, if that has one.
+    pub fn load_if_present() -> Result<Option<Project>> {
+        let options = Self::default().options(&[])?;
+        if !compose::has_default_file(&options, &Disk) {
+            return Ok(None);
+        }
+        Ok(Some(compose::load(&options, &Disk)?))
+    }
+
+    fn options(&self, services: &[String]) -> Result<compose::Options> {
         let texts =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let options = compose::Options {
+        Ok(compose::Options {
             working_directory: std::env::current_dir().context("failed to find the working directory")?,
             environment: texts.collect(),
             files: self.file.clone(),
@@ -48,8 +61,7 @@ impl Source {
             name: self.project_name.clone(),
             profiles: self.profile.clone(),
             services: services.to_vec(),
-        };
-        Ok(compose::load(&options, &Disk)?)
+        })
     }
 
     /// With -p, it needs no file.

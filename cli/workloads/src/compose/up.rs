@@ -35,6 +35,9 @@ pub(super) struct Options {
     /// Use the images that were pushed last
     #[arg(long)]
     pub no_build: bool,
+    /// Build only the images that the cluster lacks.
+    #[arg(skip)]
+    pub keeps_built_images: bool,
     /// Remove the services that are not in the file
     #[arg(long)]
     pub remove_orphans: bool,
@@ -91,7 +94,12 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         Pull::Never => PullPolicy::Never,
     });
     if !options.dry_run && !options.no_build {
-        build::build_and_push(&deployed, &selected, &build::Options::default())?;
+        let mut to_build = selected.clone();
+        if options.keeps_built_images {
+            let pushed = images::pushed_ids(&deployed, &draft)?;
+            to_build.retain(|service| !pushed.contains_key(&service.image));
+        }
+        build::build_and_push(&deployed, &to_build, &build::Options::default())?;
     }
     images::choose(&deployed, &mut record, &draft, &selected, policy)?;
     record.images.forget_unused(&draft, &project.images_of_inactive_services());

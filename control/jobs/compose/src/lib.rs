@@ -20,7 +20,7 @@ mod translate;
 
 pub use files::{Entry, Files, Owner};
 pub use images::ChosenImages;
-pub use load::{Options, Project, load};
+pub use load::{Options, Project, has_default_file, load};
 pub use order::{NextStep, Progress, ServiceState};
 pub use ownership::{CreatedVolumes, DownScope, KeepReason};
 pub use plan::{

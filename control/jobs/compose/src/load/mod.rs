@@ -109,6 +109,11 @@ pub fn load(options: &Options, files: &dyn Files) -> Result<Project> {
     })
 }
 
+/// Whether there is a file to [`load`] without options that name one.
+pub fn has_default_file(options: &Options, files: &dyn Files) -> bool {
+    default_files(files, &options.working_directory, &options.environment).is_ok()
+}
+
 /// There is at least one.
 fn default_files(files: &dyn Files, start: &Path, environment: &Environment) -> Result<Vec<PathBuf>> {
     if let Some(listed) = environment.get("COMPOSE_FILE").filter(|listed| !listed.is_empty()) {

@@ -189,7 +189,8 @@ fn a_port_is_forwarded(project: &Project) -> Result<()> {
     // It follows the service, and reaches nothing that only the node has.
     project.expect(0, &format!("{UP} --no-deps --force-recreate db"))?;
     ensure!(get(machine, "127.0.0.1:18080/data/row")? == "row");
-    ensure!(project.expect(1, "meshctl port-forward db 0:5000")?.contains("refused"));
+    ensure!(project.expect(1, "NOMAD_NAMESPACE=default meshctl port-forward db 0:5000")?.contains("refused"));
+    ensure!(project.expect(1, "COMPOSE_FILE=absent.yaml meshctl port-forward db 0:80")?.contains("-namespace"));
     Ok(())
 }
 
@@ -219,15 +220,26 @@ services:
 
     // A server that leaves the foreground has failed, and its new network is shut out again.
     project.write(&file.replace("depends_on", "networks: [back], command: httpd, depends_on"))?;
-    project.expect(1, UP)?;
-    ensure!(project.expect(2, "meshctl intention check shop/compose-network-back shop/web")?.contains("Denied"));
+    let output = project.expect(1, UP)?;
+    let intentions = api(&project.cluster, "/v1/connect/intentions")?;
+    let of_back = intentions.as_array().into_iter().flatten().filter(|one| one["SourceName"] == "compose-network-back");
+    let opened: Vec<_> = of_back.map(|one| &one["DestinationName"]).collect();
+    ensure!(
+        opened.iter().any(|name| *name == "db") && opened.iter().all(|name| *name != "web"),
+        "{opened:?}\n{output}"
+    );
 
     project.write(&file.replace("depends_on", "profiles: [tools], depends_on"))?;
     ensure!(!project.expect(0, "meshctl compose restart")?.contains("web"));
 
     project.write(&file.replace("depends_on", "deploy: { mode: global }, command: sh -c 'exit 3', depends_on"))?;
     ensure!(project.expect(1, UP)?.contains("rolling back"));
-    wait_for("the old version", START_TIMEOUT, || project.expect(0, "meshctl compose exec web pidof httpd").map(Some))?;
+    let old_version = || project.expect(0, "meshctl compose exec web pidof httpd").map(Some);
+    wait_for("the old version", START_TIMEOUT, old_version)?;
+
+    project.write(&file.replace("depends_on", "command: sh -c 'exit 3', depends_on"))?;
+    ensure!(project.expect(1, &format!("meshctl compose stop web && {UP}"))?.contains("rolling back"));
+    wait_for("the version that was stopped", START_TIMEOUT, old_version)?;
     project.cluster.lab.passed();
     Ok(())
 }
