@@ -49,6 +49,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// A server that has not read for this long has given the session up, or is gone.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node without a session is suspect after a second.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Minimum time between two reports. A node sends at most five per second, however many of its tasks flap.
 const REPORT_SPACING: Duration = Duration::from_millis(200);
@@ -443,7 +445,10 @@ impl Session {
                     }
                     Ok(())
                 }
-                Ok(()) = self.node.changed() => return SessionEnd::NodeChanged,
+                Ok(()) = self.node.changed() => {
+                    close(outbound, inbound).await;
+                    return SessionEnd::NodeChanged;
+                }
                 _ = heartbeats.tick() => outbound.send(self.heartbeat(&mut progress)).await,
                 Ok(()) = trust_changes.changed() => self.report_trust(&progress, &mut outbound).await,
                 due = progress.next() => match due {
@@ -557,6 +562,15 @@ async fn receive(inbound: &mut Inbound) -> Result<Option<ServerMessage>, Session
         }
     }
     Ok(None)
+}
+
+/// Ends the session once the server has read what was sent. Dropping it would discard that, and events are not sent again.
+async fn close(outbound: Outbound, mut inbound: Inbound) {
+    drop(outbound);
+    let until_closed = async { while let Ok(Some(_)) = inbound.stream.message().await {} };
+    if timeout(CLOSE_TIMEOUT, until_closed).await.is_err() {
+        tracing::debug!("timed out waiting for the server to close the session");
+    }
 }
 
 /// Formats a status, with advice if the server belongs to another cluster.
