@@ -5,8 +5,8 @@ use crate::cluster::succession::SERVICE_CERTIFICATE_VALIDITY_MAX;
 use cluster_state::{Adoption, Predecessor};
 use model::node::topology::is_remote_endpoint;
 use model::{
-    AllocId, Allocation, DesiredStatus, MappedIpv6Prefix, NodeId, NodeRecords, NodeStatus, RoutedNode, RoutedService,
-    RoutingSnapshot,
+    AllocId, Allocation, DesiredStatus, Index, MappedIpv6Prefix, NodeId, NodeRecords, NodeStatus, RoutedNode,
+    RoutedService, RoutingSnapshot,
 };
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ impl Catalog {
 
         let present: BTreeSet<AllocId> = records.allocs.iter().map(|alloc| alloc.id).collect();
         let missing = self.allocs.of_node(node_id).filter(|alloc| alloc.is_live() && !present.contains(&alloc.id));
-        let changed = records.allocs.iter().filter(|alloc| self.has_changed_since_snapshot(predecessor, alloc));
+        let held = routing.map_or(Index(0), |routing| Index(routing.generation.0));
+        let changed = records.allocs.iter().filter(|alloc| self.has_changed_since_snapshot(predecessor, held, alloc));
         let mut adoption = Adoption {
             node_id,
             nodes: Vec::new(),
@@ -41,7 +42,8 @@ impl Catalog {
         Some(adoption)
     }
 
-    fn has_changed_since_snapshot(&self, predecessor: &Predecessor, alloc: &Allocation) -> bool {
+    /// `held` is the newest state that the node has seen.
+    fn has_changed_since_snapshot(&self, predecessor: &Predecessor, held: Index, alloc: &Allocation) -> bool {
         match self.allocs.get(alloc.id) {
             Some(known) => {
                 let was_stopped = alloc.desired == DesiredStatus::Stop && known.desired == DesiredStatus::Run;
@@ -50,7 +52,12 @@ impl Catalog {
             // An older one had ended by the time of the snapshot. A later one is of this cluster, which has forgotten it.
             None => {
                 let recovered_at = predecessor.trusted_until.minus(SERVICE_CERTIFICATE_VALIDITY_MAX);
-                alloc.created_at_index > predecessor.snapshot_index && alloc.created_at <= recovered_at
+                // A server that ran on an old copy of its disk has used the next indexes again. But a node that is ahead of
+                // it would have heard of the end of an older allocation.
+                let is_still_wanted =
+                    held > predecessor.snapshot_index && alloc.is_live() && alloc.desired == DesiredStatus::Run;
+                (alloc.created_at_index > predecessor.snapshot_index || is_still_wanted)
+                    && alloc.created_at <= recovered_at
             }
         }
     }

@@ -192,6 +192,10 @@ fn a_node_is_believed_only_once_and_only_while_the_lost_cluster_is_trusted() {
 fn a_stale_server_that_is_recovered_takes_over_what_it_has_missed() {
     let (lost, _) = changed_cluster();
     let mut stale = Log::running();
+    // It has run for a while before a node showed that it is stale.
+    while stale.state.index() < lost.state.allocs().get(alloc_id(3)).unwrap().created_at_index {
+        stale.must(Command::UpsertEvals(Vec::new()));
+    }
     stale.state.recover_at(model::Index(1000), Timestamp::from_secs(100));
     for n in 1..=3 {
         assert!(stale.state.wants_records_of(node_id(n)));
