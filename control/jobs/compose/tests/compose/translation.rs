@@ -161,7 +161,7 @@ fn a_name_admits_its_own_networks_and_a_published_port_everybody() {
         let source = one.source.as_deref().unwrap_or("*").trim_start_matches("compose-network-");
         format!("{source}{}{}", if one.allows { ">" } else { "|" }, one.destination)
     });
-    assert_eq!(shown.collect::<Vec<_>>().join(" "), "back>a default>a *|a *>a-1 back>a-3 default>a-3 *|a-3 *>b");
+    assert_eq!(shown.collect::<Vec<_>>().join(" "), "*>a-1 back>a-3 default>a-3 *|a-3 back>a default>a *|a *>b");
 }
 
 #[test]
