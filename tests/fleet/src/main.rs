@@ -2,7 +2,7 @@
 //! the machine of a real agent, and reads one JSON object from its output.
 //!
 //! ```text
-//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID
+//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID AGENTS_PER_BATCH
 //! ```
 
 mod agent;
@@ -35,8 +35,8 @@ const CALLS_AT_ONCE: usize = 8;
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [nodes, servers, join_token, api_token, leader] = &arguments[..] else {
-        bail!("usage: fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID");
+    let [nodes, servers, join_token, api_token, leader, batch_size] = &arguments[..] else {
+        bail!("usage: fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID AGENTS_PER_BATCH");
     };
     let nodes: usize = nodes.parse()?;
     let leader = Pid::from_raw(leader.parse()?).context("invalid process ID")?;
@@ -59,7 +59,7 @@ async fn main() -> Result<()> {
     wait("the placements", || agents.iter().map(|agent| agent.allocations()).sum::<usize>() == instances).await?;
     let started_at = Instant::now();
     fleet.bytes.store(0, Relaxed);
-    start_instances(&fleet, &agents).await?;
+    start_instances(&fleet, &agents, batch_size.parse()?).await?;
     let start_seconds = started_at.elapsed().as_secs_f64();
     let start_bytes = fleet.bytes.load(Relaxed);
     api.wait_for_generation(fleet.newest_generation.load(Relaxed)).await?;
@@ -103,15 +103,19 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Starts all instances at once, and returns when every agent has them.
-async fn start_instances(fleet: &Fleet, agents: &[Arc<Agent>]) -> Result<()> {
-    for agent in agents {
-        agent.start_allocations();
+/// Each batch of agents starts its instances when those of the batch before have arrived everywhere.
+async fn start_instances(fleet: &Fleet, agents: &[Arc<Agent>], batch_size: usize) -> Result<()> {
+    let mut started = 0;
+    for batch in agents.chunks(batch_size) {
+        for agent in batch {
+            agent.start_allocations();
+            started += agent.allocations();
+        }
+        wait("the instances", || fleet.instances.load(Relaxed) == started).await?;
+        let generation = fleet.newest_generation.load(Relaxed);
+        wait("the routing", || agents.iter().all(|agent| agent.reached(generation).is_some())).await?;
     }
-    let instances = agents.len() * INSTANCES_PER_NODE;
-    wait("the instances", || fleet.instances.load(Relaxed) == instances).await?;
-    let generation = fleet.newest_generation.load(Relaxed);
-    wait("the routing", || agents.iter().all(|agent| agent.reached(generation).is_some())).await
+    Ok(())
 }
 
 /// Returns when the last agent got it.

@@ -11,7 +11,9 @@ use std::process::Stdio;
 pub const PART: &str = "election";
 pub const BASELINE: &str = "0.3.0";
 /// The numbers of nodes, each with 20 instances. The last and a tenth of it are compared with the baseline.
-const SIZES: &str = "10,100,500,2000,5000";
+const SIZES: &str = "10,100,200,1000,2000";
+/// The baseline would lose its sessions if all agents started their instances at once, as ours do.
+const BASELINE_BATCH: usize = 40;
 /// The simulated nodes' addresses.
 const FLEET_RANGE: &str = "10.200.0.0/16";
 
@@ -92,6 +94,7 @@ fn measure(fleet: &str, binary: Option<String>, nodes: usize) -> Result<Measured
     eprintln!("{nodes} nodes, {}", binary.clone().unwrap_or_else(artifacts::binary));
     let mut cluster = Cluster::create("belection", ClusterOptions { servers: 3, nodes: 1 })?;
     cluster.stop_captures();
+    let batch = if binary.is_some() { BASELINE_BATCH } else { nodes }.to_string();
     cluster.binary = binary;
     cluster.server_flags = ["--node-api", "everything"].map(str::to_owned).into();
     // The real agent probes its peers, and takes a refused connection for an answer.
@@ -105,8 +108,15 @@ fn measure(fleet: &str, binary: Option<String>, nodes: usize) -> Result<Measured
     let addresses: Vec<String> = cluster.servers.iter().map(|server| format!("{}:4647", server.address)).collect();
     let old_leader = cluster.leader()?;
     let leader = cluster.servers[old_leader].process.take().context("the leader does not run")?;
-    let words =
-        [fleet, &nodes.to_string(), &addresses.join(","), join_token.trim(), &api_token, &leader.pid().to_string()];
+    let words = [
+        fleet,
+        &nodes.to_string(),
+        &addresses.join(","),
+        join_token.trim(),
+        &api_token,
+        &leader.pid().to_string(),
+        &batch,
+    ];
     let output = cluster.nodes[0].machine.command(&words).stderr(Stdio::inherit()).output()?;
     let result: serde_json::Value =
         serde_json::from_slice(&output.stdout).context("the simulated agents have failed")?;
