@@ -14,7 +14,7 @@ const LAYER_BYTES: usize = 10_000_000;
 /// The registry is on the node's loopback, whose other traffic is not slowed down.
 const THROTTLE: &str = "tc qdisc add dev lo root handle 1: htb \
     && tc class add dev lo parent 1: classid 1:1 htb rate 16mbit quantum 65536 \
-    && nft 'table ip slow { chain out { type filter hook output priority 0; tcp sport 5000 meta priority set 1:1; }; }'";
+    && nft 'table ip slow { chain out { type filter hook output priority 0; tcp sport 5000 meta priority set \"1:1\"; }; }'";
 
 impl Bench {
     /// Without a limit on disruption, a job follows Nomad's order: stop, pull, start.
