@@ -110,7 +110,11 @@ fn revert_state_file(cluster: &Guided<'_>, node: &str) -> Result<()> {
         let script = format!("systemctl stop meshctl; {while_stopped}; systemctl start meshctl");
         let agent =
             cluster.host(node)?.spawn(&format!("{node}-restart{number}"), &format!("{script}; sleep infinity"))?;
-        wait_for("a session", START_TIMEOUT, || Ok(agent.log().contains("session opened").then_some(())))?;
+        wait_for(&format!("a session after `{script}`"), START_TIMEOUT, || {
+            let log = agent.log();
+            ensure!(log.contains("session opened"), "the agent's log:\n{log}");
+            Ok(Some(()))
+        })?;
     }
     Ok(())
 }
