@@ -64,10 +64,15 @@ impl ResolverState {
     fn is_recursive_for(&self, client: IpAddr) -> bool {
         let is_local = client.is_loopback() || self.own_addresses.contains(&client);
         let is_allowed = || is_local || self.recursion_clients.iter().any(|range| range.contains(&client));
-        // Tasks' supervisors ask from 127.128.0.0/10. They need the addresses of the host names that services may have.
-        let is_task = matches!(client, IpAddr::V4(client) if matches!(client.octets(), [127, 128..192, ..]));
-        if is_task || self.is_alloc(client) { self.has_names } else { !self.recursors.is_empty() && is_allowed() }
+        // Supervisors need the addresses of the host names that services may have.
+        let is_task = is_supervisor(client) || self.is_alloc(client);
+        if is_task { self.has_names } else { !self.recursors.is_empty() && is_allowed() }
     }
+}
+
+/// Tasks' supervisors ask from 127.128.0.0/10.
+fn is_supervisor(client: IpAddr) -> bool {
+    matches!(client.to_canonical(), IpAddr::V4(client) if matches!(client.octets(), [127, 128..192, ..]))
 }
 
 #[derive(Clone)]
@@ -118,6 +123,11 @@ impl Responder {
         client: IpAddr,
         transport: Transport,
     ) -> Option<Reply> {
+        // A supervisor passes on the failures that its task has got from other nameservers.
+        if request.get(2).is_some_and(|flags| flags & 0x80 != 0) && is_supervisor(client) {
+            self.failures.on_response(client, request);
+            return None;
+        }
         let Some(state) = state else { return dns::unavailable(request).map(Reply::Ready) };
         let reply = self.decide(state, request, client, transport)?;
         if let Reply::Ready(response) = &reply

@@ -40,7 +40,7 @@ pub use driver::{
 pub use init::landlock_version;
 pub use privileges::{may_chown, may_mount};
 pub use protocol::{ExecOverrides, ExecRequest};
-pub use task::cluster_dns::{ClusterDns, query_source};
+pub use task::cluster_dns::{ATTACHED_FILE, ClusterDns, query_source};
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
 pub use task::image::{ContainerNetwork, ImageRoot, NetworkKind, SCRATCH_DIR};

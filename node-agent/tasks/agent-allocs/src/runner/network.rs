@@ -6,7 +6,7 @@ use crate::AllocContext;
 use crate::state_machine::Event;
 use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, NetError, NetworkRequest};
 use agent_core::mesh::{MeshMembership, TaskCaller};
-use drivers::{Phase, State, TaskHandle, TaskSpec};
+use drivers::{ATTACHED_FILE, Phase, State, TaskHandle, TaskSpec};
 use model::{AllocId, Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -264,6 +264,9 @@ async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
         }
         tracing::debug!(error = one_line(&error), "failed to attach the container's network; will retry");
         sleep(RETRY).await;
+    }
+    if let Err(error) = tokio::fs::write(handle.control().join(ATTACHED_FILE), "").await {
+        tracing::debug!(%error, "failed to tell the supervisor that the container's network is attached");
     }
 }
 

@@ -8,6 +8,9 @@ use std::path::PathBuf;
 /// The key of a task's meta with which it keeps its nameservers as they are.
 const OPT_OUT_META: &str = "meshctl_cluster_dns";
 
+/// The agent creates this file in a task's control directory when the container's network can reach virtual addresses.
+pub const ATTACHED_FILE: &str = "network-attached";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterDns {
     /// In the node's network.
@@ -36,6 +39,11 @@ impl ClusterDns {
                 .into_iter()
                 .find_map(|meta| meta.get(OPT_OUT_META))
                 .is_none_or(|value| value != "false")
+    }
+
+    /// Whether a task with this nameserver reaches the resolver, and not another program that has its port.
+    pub fn answers_at(&self, nameserver: IpAddr) -> bool {
+        !self.is_port_taken && self.resolver_addresses.contains(&nameserver)
     }
 
     pub fn current_resolver(&self) -> SocketAddr {

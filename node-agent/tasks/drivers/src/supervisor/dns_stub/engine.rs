@@ -4,7 +4,7 @@
 //! Docker writes its file even if another is mounted in its place. So the container gets a file of ours, and whoever opens that
 //! waits until it has Docker's text with the stubs. With another engine, its own file is changed just after the start.
 
-use super::relay::Upstreams;
+use super::relay::{Attachment, Upstreams};
 use super::{Stubs, logged, resolv_conf, start};
 use crate::task::spec::TaskSpec;
 use daemon::complain;
@@ -79,10 +79,11 @@ impl EngineFile {
     pub fn serve(self, spec: &TaskSpec, network: &Network, container: &Status) -> Option<Stubs> {
         let process = Path::new("/proc").join(container.pid.to_string());
         let netns = (*network != Network::Host).then(|| process.join("ns/net"));
+        let attachment = matches!(network, Network::Engine(_)).then(|| Attachment::awaited_in(&spec.dirs.control));
         match self {
             Self::Replaced { ours, containers } if container.running => {
                 let of_engine = containers.join(&container.id).join("resolv.conf");
-                logged(copy_with_stubs(spec, netns.as_deref(), &of_engine, &ours))
+                logged(copy_with_stubs(spec, netns.as_deref(), attachment, &of_engine, &ours))
             }
             Self::ChangedAfterStart => {
                 // A sandbox such as gVisor would not reach the stubs.
@@ -97,7 +98,7 @@ impl EngineFile {
                     File::options()
                         .write(true)
                         .open(path)
-                        .and_then(|file| copy_with_stubs(spec, netns.as_deref(), path, &file)),
+                        .and_then(|file| copy_with_stubs(spec, netns.as_deref(), attachment, path, &file)),
                 )
             }
             Self::Replaced { .. } | Self::Unchanged => None,
@@ -115,13 +116,19 @@ fn create_held(path: &Path) -> io::Result<File> {
 }
 
 /// Without stubs, the text is copied as it is.
-fn copy_with_stubs(spec: &TaskSpec, netns: Option<&Path>, from: &Path, to: &File) -> io::Result<Option<Stubs>> {
+fn copy_with_stubs(
+    spec: &TaskSpec,
+    netns: Option<&Path>,
+    attachment: Option<Attachment>,
+    from: &Path,
+    to: &File,
+) -> io::Result<Option<Stubs>> {
     let mut text = String::new();
     File::open(from)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;
     let mut stubs = None;
     if let Some((cluster, listed)) = spec.cluster_dns.as_ref().zip(resolv_conf::nameservers(&text))
         && let Some((started, changed)) =
-            logged(start(spec, cluster, netns, &text, Upstreams { listed, follows_node: false }))
+            logged(start(spec, cluster, netns, &text, Upstreams { listed, follows_node: false }, attachment))
     {
         stubs = Some(started);
         text = changed;

@@ -18,7 +18,7 @@ use crate::task::cluster_dns::{ClusterDns, query_source};
 use crate::task::image::NetworkKind;
 use crate::task::spec::{Isolation, TaskSpec};
 use daemon::complain;
-use relay::{Relay, Upstreams};
+use relay::{Attachment, Relay, Upstreams};
 use std::fs::{self, File};
 use std::io::{self, PipeWriter};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -45,7 +45,7 @@ pub(super) fn before_start(spec: &mut TaskSpec) -> Option<Stubs> {
     };
     let follows_node = spec.netns.is_none() && *text == of_node;
     let upstreams = Upstreams { listed: resolv_conf::nameservers(text)?, follows_node };
-    let (stubs, text) = logged(start(spec, cluster, spec.netns.as_deref(), text, upstreams))?;
+    let (stubs, text) = logged(start(spec, cluster, spec.netns.as_deref(), text, upstreams, None))?;
     match &mut spec.isolation {
         Isolation::Exec(root) => root.resolv_conf = Some(text),
         Isolation::Container(task) => _ = task.files.insert(resolv_conf::PATH.to_owned(), text),
@@ -61,8 +61,9 @@ fn start(
     netns: Option<&Path>,
     text: &str,
     upstreams: Upstreams,
+    attachment: Option<Attachment>,
 ) -> io::Result<Option<(Stubs, String)>> {
-    let asks_resolver = upstreams.listed.iter().all(|server| cluster.resolver_addresses.contains(&server.ip()));
+    let asks_resolver = upstreams.listed.iter().all(|server| cluster.answers_at(server.ip()));
     let is_sidecar = |server: &SocketAddr| server.ip().is_loopback() && server.ip() != DOCKER_NAMESERVER;
     if asks_resolver || (netns.is_some() && upstreams.listed.iter().any(is_sidecar)) {
         return Ok(None);
@@ -71,7 +72,7 @@ fn start(
         return Err(io::Error::other("another program has port 53 of all addresses"));
     }
     let netns = netns.map(File::open).transpose()?;
-    let relay = Relay { cluster: cluster.clone(), source: query_source(&spec.alloc_id), netns, upstreams };
+    let relay = Relay { cluster: cluster.clone(), source: query_source(&spec.alloc_id), netns, upstreams, attachment };
     let (stopped, stop) = io::pipe()?;
     let addresses = relay.serve(stopped)?;
     Ok(Some((Stubs { _stop: stop }, resolv_conf::with_stubs(text, &addresses))))

@@ -2,7 +2,7 @@
 
 use super::resolv_conf::{self, DNS_PORT};
 use crate::supervisor::shared_state::STACK;
-use crate::task::cluster_dns::ClusterDns;
+use crate::task::cluster_dns::{ATTACHED_FILE, ClusterDns};
 use daemon::complain;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -11,14 +11,16 @@ use std::fs::File;
 use std::io::{self, PipeReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const HEADER_BYTES: usize = 12;
 const QUERY_BYTES_MAX: usize = 4096;
 const NOERROR: u8 = 0;
 const SERVFAIL: u8 = 2;
+const NXDOMAIN: u8 = 3;
 /// For each stub, the threads that wait for its nameserver. The cluster's names may have twice as many.
 const THREADS_MAX: usize = 128;
 const ADDRESSES_TRIED_MAX: u32 = 256;
@@ -28,6 +30,32 @@ const NEXT_SERVER_AFTER: Duration = Duration::from_secs(2);
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the resolver's denial of a name waits for the nameserver, behind which a Consul may know it.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Less than the five seconds that C libraries wait.
+const ATTACHMENT_TIMEOUT: Duration = Duration::from_secs(4);
+const ATTACHMENT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The agent connects an engine's network only after the container has started. Until then, the container gets no address
+/// of a service, because it could not reach it.
+pub struct Attachment {
+    file: PathBuf,
+    deadline: Instant,
+}
+
+impl Attachment {
+    /// Call this before the task is recorded as running.
+    pub fn awaited_in(control: &Path) -> Self {
+        let file = control.join(ATTACHED_FILE);
+        // Only an earlier container can have left one.
+        let _ = std::fs::remove_file(&file);
+        Self { file, deadline: Instant::now() + ATTACHMENT_TIMEOUT }
+    }
+
+    fn wait(&self) {
+        while Instant::now() < self.deadline && !self.file.exists() {
+            thread::sleep(ATTACHMENT_POLL_INTERVAL);
+        }
+    }
+}
 
 pub struct Upstreams {
     pub listed: Vec<SocketAddr>,
@@ -41,6 +69,7 @@ pub struct Relay {
     /// `None` is the node's.
     pub netns: Option<File>,
     pub upstreams: Upstreams,
+    pub attachment: Option<Attachment>,
 }
 
 struct Stub {
@@ -80,6 +109,11 @@ impl Relay {
             })?;
             entered.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
         })
+    }
+
+    /// Tells the resolver of another nameserver's failure, for the list of unmatched calls.
+    fn report(&self, response: &[u8]) -> io::Result<usize> {
+        UdpSocket::bind((self.source, 0))?.send_to(response, self.cluster.current_resolver())
     }
 
     fn is_for_cluster(&self, query: &[u8]) -> bool {
@@ -156,19 +190,29 @@ impl Stub {
     }
 
     fn answer(&self, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
-        let Relay { cluster, source, .. } = &*self.relay;
+        let Relay { cluster, source, attachment, .. } = &*self.relay;
         if self.relay.is_for_cluster(query) {
+            if let Some(attachment) = attachment {
+                attachment.wait();
+            }
             let asked = exchange(*source, cluster.current_resolver(), query, transport, RESOLVER_TIMEOUT);
-            let ours = asked.or_else(|error| server_failure(query).ok_or(error))?;
+            let ours = asked.or_else(|error| failure(query, SERVFAIL).ok_or(error))?;
             if is_success(&ours) {
                 return Ok(ours);
             }
             let theirs = self.ask_nameserver(query, transport, FALLBACK_TIMEOUT).ok();
             return Ok(theirs.filter(|theirs| is_success(theirs)).unwrap_or(ours));
         }
-        match self.ask_nameserver(query, transport, UPSTREAM_TIMEOUT) {
+        let answered = self.ask_nameserver(query, transport, UPSTREAM_TIMEOUT);
+        if let Some(code @ (SERVFAIL | NXDOMAIN)) = answered.as_deref().map_or(Some(SERVFAIL), response_code)
+            && let Some(response) = failure(query, code)
+        {
+            // The resolver may be away, and the task's lookup does not depend on it.
+            let _ = self.relay.report(&response);
+        }
+        match answered {
             // Without the stub, an ICMP error would make the library try its next nameserver at once.
-            Err(error) if error.kind() != io::ErrorKind::WouldBlock => server_failure(query).ok_or(error),
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => failure(query, SERVFAIL).ok_or(error),
             answered => answered,
         }
     }
@@ -256,14 +300,18 @@ fn question(message: &[u8]) -> Option<(String, usize)> {
 }
 
 fn is_success(response: &[u8]) -> bool {
-    response.get(3).is_some_and(|flags| flags & 0x0f == NOERROR)
+    response_code(response) == Some(NOERROR)
+}
+
+fn response_code(response: &[u8]) -> Option<u8> {
+    response.get(3).map(|flags| flags & 0x0f)
 }
 
 /// The query's header and question, as a response.
-fn server_failure(query: &[u8]) -> Option<Vec<u8>> {
+fn failure(query: &[u8], code: u8) -> Option<Vec<u8>> {
     let mut response = query.get(..question(query)?.1)?.to_vec();
     response[2] |= 0x80;
-    response[3] = SERVFAIL;
+    response[3] = code;
     response[6..HEADER_BYTES].fill(0);
     Some(response)
 }
@@ -287,7 +335,7 @@ mod tests {
     fn a_failure_repeats_the_question_and_a_cut_query_gets_none() {
         let query = b"id\x01\0\0\x01\0\0\0\0\0\x01\x03web\x07cluster\0\0\x01\0\x01edns";
         assert_eq!(question(query), Some(("web.cluster".to_owned(), 29)));
-        assert_eq!(server_failure(query).unwrap(), b"id\x81\x02\0\x01\0\0\0\0\0\0\x03web\x07cluster\0\0\x01\0\x01");
-        assert!((0..29).all(|length| server_failure(&query[..length]).is_none()));
+        assert_eq!(failure(query, SERVFAIL).unwrap(), b"id\x81\x02\0\x01\0\0\0\0\0\0\x03web\x07cluster\0\0\x01\0\x01");
+        assert!((0..29).all(|length| failure(&query[..length], SERVFAIL).is_none()));
     }
 }
