@@ -22,7 +22,8 @@ const ATTEMPTS: usize = 2;
 /// Where a node's agent serves its routes by default. Root needs no token for them.
 const AGENT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4646);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
-const HIDDEN: &str = "This token may not read the catalog's entry of this name; pass one that may with -token";
+const HIDDEN: &str =
+    "The answer is from the Consul of `dns.consul`, or this token may not read the catalog's entry; see -token";
 const ABSENT: &str = "The catalog has no entry with this name, or none that this token may read";
 
 #[derive(Args)]

@@ -4,7 +4,8 @@ use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};
 use netns::cluster::START_TIMEOUT;
 use netns::docker::{Engine, IMAGE};
-use netns::wait_for;
+use netns::mesh::api;
+use netns::{Cluster, wait_for};
 
 const NAMESERVER: &str = "10.77.0.53";
 /// Each with its network mode, and the `config` of a container.
@@ -30,6 +31,33 @@ fn group((name, mode, container): (&str, &str, Option<&str>)) -> String {
     )
 }
 
+/// Callers without an address of their own: no intention applies, and a container has the node's overlay address.
+fn policies_are_judged_as_the_kernel_does(cluster: &Cluster) -> Result<()> {
+    let enforcing = App { meta: &[("mesh.intentions", "enforce")], ..App::named("enforcing") };
+    let listing = App { meta: &[("mesh.allow", "10.64.0.0/10")], ..App::named("listing") };
+    app::submit_together(cluster, "guarded", &[enforcing, listing])?;
+    cluster.meshctl(&["intention", "create", "-deny", "*", "enforcing"])?;
+    for (caller, url) in [("exec-host", "http://enforcing.cluster/"), ("engine-own", "http://listing.cluster/")] {
+        wait_for(url, START_TIMEOUT, || cluster.meshctl(&["route", "trace", "-try", "-from", caller, url]).map(Some))?;
+    }
+    Ok(())
+}
+
+fn the_first_call_of_a_container_arrives(cluster: &Cluster) -> Result<()> {
+    let job = format!(
+        "job \"first\" {{\ntype = \"batch\"\ngroup \"first\" {{\nrestart {{ attempts = 0 }}\nreschedule {{ attempts = 0 }}\n\
+         network {{\ndns {{ servers = [{NAMESERVER:?}] }}\n}}\ntask \"first\" {{\ndriver = \"docker\"\nconfig {{\n\
+         image = {IMAGE:?}\ncommand = \"/bin/sh\"\nargs = [\"-c\", \"busybox wget -qO- http://web.cluster/\"]\n}}\n}}\n}}\n}}\n"
+    );
+    app::submit_text(cluster, "first", &job)?;
+    let status = wait_for("the first call", START_TIMEOUT, || {
+        let status = api(cluster, "/v1/job/first/allocations")?[0]["ClientStatus"].take();
+        Ok((status == "complete" || status == "failed").then_some(status))
+    })?;
+    ensure!(status == "complete", "{}", cluster.meshctl(&["alloc", "logs", "-stderr", "-job", "first"])?);
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs lab, docker, dnsmasq"]
 fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
@@ -37,7 +65,7 @@ fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
     let engine = Engine::start_on(&cluster.nodes[0].machine)?;
     cluster.agent_flags.extend(["--docker-socket".to_owned(), engine.socket().display().to_string()]);
     cluster.start_agents()?;
-    let dnsmasq = "dnsmasq -d -C /dev/null --no-resolv --address=/mail.corp.test/192.0.2.25 --address=/old.service.consul/192.0.2.85";
+    let dnsmasq = "dnsmasq -d -C /dev/null --no-resolv --address=/clustr/ --address=/mail.corp.test/192.0.2.25 --address=/old.service.consul/192.0.2.85";
     let machine = cluster.add_machine("nameserver", NAMESERVER)?;
     let _nameserver = cluster.lab.spawn(&machine, "dnsmasq", &dnsmasq.split(' ').collect::<Vec<_>>())?;
 
@@ -68,6 +96,13 @@ fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
         })
     };
     all_resolve()?;
+    the_first_call_of_a_container_arrives(&cluster)?;
+    cluster.meshctl(&["alloc", "exec", "-job", "exec-host", "dig", "web.clustr"])?;
+    wait_for("a failure of the task's own nameserver", START_TIMEOUT, || {
+        let listed = cluster.meshctl(&["route", "unmatched"])?;
+        ensure!(listed.lines().any(|line| line.contains("exec-host") && line.contains("web.clustr")), "{listed}");
+        Ok(Some(()))
+    })?;
     let over_tcp = cluster.meshctl(&[
         "alloc",
         "exec",
@@ -102,6 +137,7 @@ fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
             cluster.meshctl(&["route", "trace", "-try", "-from", name, "http://web.cluster/"]).map(Some)
         })?;
     }
+    policies_are_judged_as_the_kernel_does(&cluster)?;
     for (name, ..) in GROUPS {
         cluster.meshctl(&["job", "stop", "-detach", name])?;
     }
@@ -110,4 +146,28 @@ fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
     })?;
     cluster.lab.passed();
     engine.stop()
+}
+
+#[test]
+#[ignore = "needs lab, dnsmasq"]
+fn a_bridge_task_resolves_the_clusters_names_although_dnsmasq_has_port_53() -> Result<()> {
+    let mut cluster = app::start_without_agents("taken", 1)?;
+    let node = cluster.nodes[0].machine.clone();
+    let dnsmasq = "dnsmasq -d -C /dev/null --no-resolv --address=/mail.test/192.0.2.25";
+    let _nameserver = cluster.lab.spawn(&node, "dnsmasq", &dnsmasq.split(' ').collect::<Vec<_>>())?;
+    wait_for("dnsmasq", START_TIMEOUT, || node.sh("dig @127.0.0.1 mail.test").map(Some))?;
+    cluster.start_agents()?;
+
+    let web = App::named("web");
+    app::submit_together(&cluster, "web", &[web])?;
+    web.wait_until_routed(&cluster)?;
+    let expected = format!("{}\n192.0.2.25\n", app::vip(&cluster, "web")?.ip());
+    wait_for("both names", START_TIMEOUT, || {
+        let answers =
+            cluster.meshctl(&["alloc", "exec", "-job", "web", "dig", "+short", "web.cluster", "mail.test"])?;
+        ensure!(answers == expected, "{answers}");
+        Ok(Some(()))
+    })?;
+    cluster.lab.passed();
+    Ok(())
 }

@@ -4,8 +4,6 @@ use model::{EVERY_PORT, RoutedService, RoutingSnapshot, namespace};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-pub(super) const NO_NAMESERVER: &str =
-    "the node's nameservers fail or do not answer; check its /etc/resolv.conf, or `dns.recursors`";
 /// The labels that follow a service's name.
 const KINDS: [&str; 4] = ["service", "virtual", "connect", "ingress"];
 /// Bounds the time of a comparison.
@@ -99,6 +97,15 @@ impl<'a> Hints<'a> {
         }
     }
 
+    /// The cluster answers its own names, so only a Consul behind it can leave one unanswered.
+    pub(super) fn for_unanswered_name(&self, name: &str) -> &'static str {
+        if self.relative(name).is_some() {
+            "the cluster lacks this name, and the Consul of the node's `dns.consul` fails or does not answer"
+        } else {
+            "the nameservers fail or do not answer; check the job's `dns` block, the node's /etc/resolv.conf, or `dns.recursors`"
+        }
+    }
+
     pub fn for_port(&self, address: SocketAddr) -> String {
         let Some(service) = self.service_at(address.ip()) else {
             return "no service that you may read has this address; the caller may have kept an old DNS answer"
@@ -135,7 +142,9 @@ impl<'a> Hints<'a> {
             let distance = match (its_host, distance(host, its_host)) {
                 ("", _) if is_near(compared, its_path) => 1 + distance(compared, its_path),
                 (_, 0) => distance(compared, its_path).min(3),
-                (_, of_hosts) if !its_host.is_empty() && is_near(host, its_host) => 3 + of_hosts,
+                (_, of_hosts) if !its_host.is_empty() && is_near(host, its_host) => {
+                    3 + 4 * of_hosts + distance(compared, its_path).min(3)
+                }
                 _ => continue,
             };
             if best.is_none_or(|(least, ..)| distance < least) {

@@ -97,7 +97,7 @@ impl UnmatchedLog {
             }
             let (kind, wanted, cause) = match wanted {
                 Wanted::Name(name) => ("name", name.clone(), hints.for_name(name)),
-                Wanted::UnansweredName(name) => ("name", name.clone(), hints::NO_NAMESERVER.to_owned()),
+                Wanted::UnansweredName(name) => ("name", name.clone(), hints.for_unanswered_name(name).to_owned()),
                 Wanted::Port(address) => ("port", hints.name_of(*address), hints.for_port(*address)),
                 Wanted::Route(url) => ("route", url.clone(), hints.for_route(url)),
             };

@@ -29,6 +29,8 @@ fn a_hint_names_the_nearest_thing_that_exists() {
         (hints.for_name("zzz.cluster"), "there is no service `zzz`"),
         (hints.for_route("shop.test:9999/crat/"), "`urlprefix-shop.test/cart` of `cart`"),
         (hints.for_route("www.shop.test/cart"), "`urlprefix-shop.test/cart` of `cart`"),
+        (hints.for_route("shop.tset/cart"), "`urlprefix-shop.test/cart` of `cart`"),
+        (hints.for_unanswered_name("db.service.consul").to_owned(), "`dns.consul` fails or does not answer"),
         (hints.for_route("blog.example/"), "must not have a scheme"),
         (hints.for_route("wiki.corp/"), "must begin with `urlprefix-`"),
         (hints.for_route("é/é"), "add a `urlprefix-` tag to its service"),

@@ -95,11 +95,16 @@ async fn in_network_of<T: Send + 'static>(
 /// Asks the task's own nameservers. Without a task, or if they fail, the resolver tells whether a name of the cluster exists.
 async fn resolve(agent: &ApiState, task: Option<&NetworkView>, name: String) -> Result<Lookup, HttpError> {
     let config = agent.config();
-    let is_of_cluster = name.ends_with(".consul") || name.ends_with(&format!(".{}", config.dns.options.domain));
+    let is_of_consul = name.ends_with(".consul");
+    let is_of_cluster = is_of_consul || name.ends_with(&format!(".{}", config.dns.options.domain));
     let mut of_task = None;
     if let Some(task) = task {
         let (servers, searches) = nameservers_of(task);
-        let advice = if is_of_cluster && servers == nameservers() {
+        let advice = if is_of_cluster && task.netns.is_some() && servers.iter().all(|server| server.ip().is_loopback())
+        {
+            "this task has a network of its own, and its nameserver is on loopback; check its network mode and `dns` \
+             block, and use the driver `exec` in place of `raw_exec`"
+        } else if is_of_cluster && servers == nameservers() {
             "this task uses the machine's nameserver, so run `meshctl host-dns enable` on its node"
         } else if is_of_cluster {
             "check the job's network mode and `dns` block, and that the node's firewall lets it reach port 53"
@@ -130,7 +135,13 @@ async fn resolve(agent: &ApiState, task: Option<&NetworkView>, name: String) -> 
     Ok(match in_network_of(None, move || lookup(resolver, &name)).await? {
         Ok(addresses) => of_task.filter(|_| !addresses.is_empty()).unwrap_or(Lookup::Addresses(addresses)),
         Err(error) => {
-            Lookup::Failed(format!("the node's resolver at {resolver} fails ({error}); run `meshctl doctor` there"))
+            let advice = match config.dns.consul_servers.first().filter(|_| is_of_consul) {
+                Some(consul) => format!("check the Consul at {consul} (`dns.consul`), and run"),
+                None => "run".to_owned(),
+            };
+            Lookup::Failed(format!(
+                "the node's resolver at {resolver} fails ({error}); {advice} `meshctl doctor` there"
+            ))
         }
     })
 }

@@ -5,7 +5,7 @@ use super::{Stop, Tracer};
 use crate::cluster_routes::causes::is_outside_egress;
 use model::service::balancing::enforces_intentions;
 use model::service::connect::ANY;
-use model::{Allocation, Instance, MtlsStage, TaskGroup};
+use model::{Allocation, Instance, MtlsStage, Node, TaskDriver, TaskGroup, overlay_address};
 use server::auth::connect::rules;
 use std::net::IpAddr;
 
@@ -15,7 +15,8 @@ impl Tracer<'_> {
         let Some(&(instance, _)) = plan.instances.first() else { return Ok(()) };
         let key = &instance.service;
         let is_guarded = instance.connect_port.is_some() || enforces_intentions(&instance.meta);
-        let has_intentions = is_guarded || self.routing.mesh.policy.stage(key).encrypts();
+        let is_in_mesh = instance.connect_port.is_some() || self.routing.mesh.policy.stage(key).encrypts();
+        let has_intentions = is_guarded || is_in_mesh;
 
         if let (Way::Inside, None, Some(client)) = (&plan.way, self.caller, self.request.client) {
             self.check_outside_client(client, instance, plan.entries[0].1.ip())?;
@@ -28,7 +29,7 @@ impl Tracer<'_> {
             "`mesh.allow` in the `meta` of `{key}` admits only {}",
             joined(allowed.iter().map(ToString::to_string))
         );
-        let of_caller = self.caller.map(|alloc| alloc.address.unwrap_or(self.nodes[0].0.address));
+        let of_caller = self.caller.map(|alloc| source_address(alloc, self.nodes[0].0));
         match of_caller.or(self.request.client) {
             Some(client) if !is_listed(client) => {
                 return Err(Stop::Failed("policy", format!("{list}, and the caller is {client}")));
@@ -46,10 +47,16 @@ impl Tracer<'_> {
                         format!("`mesh.egress` in the caller's `meta` does not list `{key}`"),
                     ));
                 }
-                if has_intentions {
+                // The kernel tells callers by their addresses. Only the mesh proxy knows a task that has the node's.
+                let is_identified = caller.address.is_some() || is_in_mesh;
+                if has_intentions && is_identified {
                     self.check_intentions(caller, key, is_guarded)?;
                 }
-                "no rule keeps the caller out"
+                if has_intentions && !is_identified {
+                    "outside the mesh, intentions do not apply to a caller in the network mode `host`"
+                } else {
+                    "no rule keeps the caller out"
+                }
             }
             None if has_intentions && matches!(plan.way, Way::Inside) => {
                 "intentions do not apply to nodes; -from tries it as a job"
@@ -132,4 +139,13 @@ impl Tracer<'_> {
             self.doubt("policy", format!("`mesh.egress` in the caller's `meta` has to list {name} and its port"));
         }
     }
+}
+
+/// The address that a service sees. A container in its engine's default network has its node's overlay address.
+fn source_address(caller: &Allocation, node: &Node) -> IpAddr {
+    let driver = caller.task_group().and_then(|group| group.tasks.first()).map(|task| &task.driver);
+    let has_own_network = matches!(driver, Some(TaskDriver::Plugin(config))
+        if config.text("image").is_some() && config.text("network_mode") != Some("host"));
+    let of_container = overlay_address(&node.blocks).filter(|_| has_own_network);
+    caller.address.or(of_container).unwrap_or(node.address)
 }
