@@ -22,7 +22,7 @@ pub fn run(command: &Command) -> Result<()> {
                 println!("Wrote {}, and restarted {}", server.file, server.unit);
                 if !server.forwards_consul() {
                     eprintln!(
-                        "Warning: `.consul` still leads to the Consul that this machine uses; see the migration guide"
+                        "Warning: this machine's own rule for `.consul` was left as it is; see the migration guide"
                     );
                 }
             }
@@ -32,7 +32,13 @@ pub fn run(command: &Command) -> Result<()> {
                      large answers; give dnsmasq `bind-interfaces` and `listen-address=127.0.0.1`"
                 );
             }
-            println!("This machine resolves the cluster's names");
+            if host_dns::check(&config) == Some(host_dns::HostDns::Works) {
+                println!("This machine resolves the cluster's names");
+            } else {
+                eprintln!(
+                    "Warning: the agent has no names yet; when it has joined, `meshctl doctor` checks that they resolve"
+                );
+            }
         }
         Command::Disable => {
             let changed = host_dns::disable()?;

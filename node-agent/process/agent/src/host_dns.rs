@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+const AGENT_UNIT: &str = "meshctl";
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 const RESOLVED_STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 /// Just below the addresses of the tasks' stubs.
@@ -107,7 +108,11 @@ pub fn enable(config: &AgentConfig) -> Result<Option<Nameserver>, HostDnsError> 
         _ if is_forwarded(&cluster) => return Ok(None),
         _ => return Err(HostDnsError::Unsupported(cluster)),
     };
-    await_agent(&cluster)?;
+    // A new node may have no names for minutes, or until its servers are up. The change then cannot be checked.
+    let can_check = await_agent(&cluster);
+    if !can_check && !is_running(AGENT_UNIT) {
+        return Err(HostDnsError::NoAgent(cluster.resolver));
+    }
     let before = fs::read_to_string(server.file).ok();
     if before.is_some() && !server.has_our_file() {
         return if is_forwarded(&cluster) { Ok(None) } else { Err(HostDnsError::ForeignFile(server.file)) };
@@ -127,7 +132,7 @@ pub fn enable(config: &AgentConfig) -> Result<Option<Nameserver>, HostDnsError> 
     server.check_configuration()?;
     server.write(Some(&text))?;
     let error = match server.restart() {
-        Ok(()) if is_forwarded(&cluster) => return Ok(Some(server)),
+        Ok(()) if !can_check || is_forwarded(&cluster) => return Ok(Some(server)),
         Ok(()) => HostDnsError::NoEffect(server.unit, server.file),
         Err(error) => error,
     };
@@ -150,16 +155,21 @@ pub fn disable() -> Result<Vec<Nameserver>, HostDnsError> {
     Ok(changed)
 }
 
-/// An agent that has just started has no names yet.
-fn await_agent(cluster: &ClusterDns) -> Result<(), HostDnsError> {
+/// Returns whether it has begun to answer in time.
+fn await_agent(cluster: &ClusterDns) -> bool {
     let began = Instant::now();
     while !knows_domain(cluster.resolver, cluster) {
         if began.elapsed() > AGENT_TIMEOUT {
-            return Err(HostDnsError::NoAgent(cluster.resolver));
+            return false;
         }
         std::thread::sleep(AGENT_TIMEOUT / 60);
     }
-    Ok(())
+    true
+}
+
+fn is_running(unit: &str) -> bool {
+    let state = run(&["systemctl", "show", "--property", "SubState", "--value", unit]);
+    state.is_ok_and(|state| matches!(state.trim(), "start" | "running"))
 }
 
 fn resolved_text(cluster: &ClusterDns, domains: &[&str]) -> Result<String, HostDnsError> {
