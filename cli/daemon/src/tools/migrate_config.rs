@@ -48,5 +48,11 @@ pub fn run(options: &Options) -> Result<()> {
     }
     println!("# It includes their keys and tokens, so let only root read it.\n");
     print!("{}", translation.native);
+    if translation.native.contains("rpc_aliases") {
+        eprintln!(
+            "Warning: this server takes the ports of Nomad's and Consul's. To run beside them, change `ports`, and delete \
+             `server.rpc_aliases` and the block `advertise`."
+        );
+    }
     Ok(())
 }
