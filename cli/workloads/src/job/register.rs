@@ -124,7 +124,12 @@ pub fn revert(endpoint: &Endpoint, id: &str, version: u64, detach: bool) -> Resu
 pub fn start(endpoint: &Endpoint, id: &str, detach: bool) -> Result<ExitCode> {
     let job: Job = endpoint.get(&job_path(id, ""))?;
     ensure!(job.stop == Some(true), "job {id} is not stopped");
-    revert(endpoint, id, job.version.unwrap_or(0), detach)
+    let code = revert(endpoint, id, job.version.unwrap_or(0), detach)?;
+    let serves = matches!(job.kind.as_deref(), Some("service" | "system"));
+    if serves && !detach && code == ExitCode::SUCCESS && Program::current() == Program::Meshctl {
+        return outcome::await_health(endpoint, id, outcome::HEALTH_TIMEOUT);
+    }
+    Ok(code)
 }
 
 pub fn validate(endpoint: &Endpoint, file: &JobFile) -> Result<()> {
