@@ -140,6 +140,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &RunOptions) ->
         is_rehearsal: false,
     };
     let id = one_off.job_id.as_str();
+    one_off::catch_interruptions()?;
     one_off::submit(&deployed, &project, &settings, &one_off)?;
 
     let started = printing_to_stderr(|| one_off::await_start(&deployed, id, Duration::from_secs(WAIT_SECONDS.into())));

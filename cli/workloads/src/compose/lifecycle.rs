@@ -197,11 +197,13 @@ fn await_ready(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<Stri
 fn wait(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) -> Result<Progress> {
     let began = Instant::now();
     let mut printed = BTreeSet::new();
+    let must_complete = deployed.record()?.one_shots.contains(name);
     loop {
         let mut seen = Observation { deployment: None, health: deployed.health(job)?, allocs: deployed.allocs(job)? };
         seen.allocs.retain(|alloc| !ended.contains(&alloc.id));
         match seen.progress(seen.health.version, false) {
-            progress @ (Progress::Ready | Progress::Completed) => return Ok(progress),
+            Progress::Completed => return Ok(Progress::Completed),
+            Progress::Ready if !must_complete => return Ok(Progress::Ready),
             progress if progress == Progress::Failed || began.elapsed() > TIMEOUT => {
                 health::print(&health::sections(&deployed.endpoint, &seen.health.causes, 0, &[]));
                 bail!("`{name}` is not ready; see `meshctl compose logs {name}`");

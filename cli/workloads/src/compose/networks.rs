@@ -87,12 +87,17 @@ impl AddedIntentions {
 
 /// Deletes the intentions of the services that `is_settled`, except those that a service of `plan` has.
 pub(super) fn prune(deployed: &Deployed, plan: Option<&Plan>, is_settled: impl Fn(&str) -> bool) -> Result<()> {
-    for one in list(deployed)? {
+    let mut obsolete = list(deployed)?;
+    obsolete.retain(|one| {
         let mut wanted = plan.iter().flat_map(|plan| &plan.services).flat_map(|service| &service.intentions);
-        if one.description.strip_prefix(MARK).is_some_and(&is_settled) && !wanted.any(|wanted| one.is_between(wanted)) {
-            let deleted = deployed.endpoint.delete::<IgnoredAny>(&url(deployed, one.source(), &one.destination_name));
-            deleted.with_context(|| format!("failed to delete an intention of `{}`", one.destination_name))?;
-        }
+        one.description.strip_prefix(MARK).is_some_and(&is_settled) && !wanted.any(|wanted| one.is_between(wanted))
+    });
+    if !obsolete.is_empty() {
+        deployed.await_replaced_instances()?;
+    }
+    for one in obsolete {
+        let deleted = deployed.endpoint.delete::<IgnoredAny>(&url(deployed, one.source(), &one.destination_name));
+        deleted.with_context(|| format!("failed to delete an intention of `{}`", one.destination_name))?;
     }
     Ok(())
 }

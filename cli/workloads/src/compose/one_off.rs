@@ -7,10 +7,33 @@ use crate::health;
 use anyhow::{Result, anyhow, bail};
 use cli_base::host::random_bytes;
 use compose::{OneOff, Project, Settings, dns_label};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// A job that finds no node for so long will not find one soon.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// From now on, SIGINT and SIGTERM make [`await_start`] fail, so that its caller can remove the job.
+pub(super) fn catch_interruptions() -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        });
+        IS_INTERRUPTED.store(true, Ordering::Relaxed);
+    });
+    Ok(())
+}
 
 /// Has a node fetch the service's image and set up a container, in which nothing runs.
 pub(super) fn rehearse(
@@ -51,6 +74,7 @@ pub(super) fn await_start(deployed: &Deployed, job: &str, timeout: Duration) -> 
         let alloc = deployed.allocs(job)?.pop();
         let limit = if alloc.is_some() { timeout } else { timeout.min(PLACEMENT_TIMEOUT) };
         match alloc {
+            _ if IS_INTERRUPTED.load(Ordering::Relaxed) => bail!("interrupted"),
             Some(alloc) if tasks(&alloc).any(|task| task.started_at.is_some()) => return Ok(alloc.id),
             Some(alloc) if !is_live(&alloc) => {
                 let messages: Vec<&str> = events(&alloc).skip(1).map(|event| event.display_message.as_str()).collect();

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 const RECORD_PATH: &str = "meshctl/compose";
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
+const REPLACED_TIMEOUT: Duration = Duration::from_secs(40);
 /// Longer than the default grace period.
 const STOP_NOTICE_AFTER: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,6 +36,8 @@ pub(super) struct Record {
     pub dependencies: BTreeMap<String, BTreeSet<String>>,
     /// By service, the dependencies with which it restarts.
     pub restarts_with: BTreeMap<String, BTreeSet<String>>,
+    /// The services for whose completion others wait.
+    pub one_shots: BTreeSet<String>,
     pub images: ChosenImages,
     /// The services that `stop` has stopped.
     pub stopped: BTreeSet<String>,
@@ -285,6 +288,18 @@ impl Deployed {
                 }
                 ensure!(began.elapsed() < STOP_TIMEOUT, "job `{job}` has not stopped; see `meshctl compose ps`");
                 std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+
+    /// They finish their requests, and may call others for that. One on a node that is away is not waited for long.
+    pub fn await_replaced_instances(&self) -> Result<()> {
+        let began = Instant::now();
+        for (_, job) in self.services() {
+            let is_stopping = |alloc: &AllocationListStub| is_live(alloc) && alloc.desired_status != "run";
+            while began.elapsed() < REPLACED_TIMEOUT && self.allocs(&job.id)?.iter().any(is_stopping) {
+                std::thread::sleep(4 * POLL_INTERVAL);
             }
         }
         Ok(())

@@ -28,7 +28,7 @@ enum Action {
     Create,
     /// With the difference.
     Update(String),
-    /// The job has failed for good, was stopped, or has another type.
+    /// The job has failed for good, was stopped, has another type, or has completed and changed since.
     Recreate,
     /// The job is unchanged, but some of its instances have ended.
     Revive,
@@ -239,9 +239,7 @@ impl<'a> Step<'a> {
             Observation { deployment, health: deployed.health(self.id())?, allocs: deployed.allocs(self.id())? };
         seen.allocs.retain(|alloc| !self.ended.contains(&alloc.id));
         let progress = match seen.progress(self.version, self.is_provisional) {
-            Progress::Ready if self.service.kind == Kind::OneShot && self.service.job.groups[0].count > 0 => {
-                Progress::Running
-            }
+            Progress::Ready if self.service.runs_to_completion() => Progress::Running,
             // Its ports are closed, or the servers roll the update back.
             Progress::Completed
                 if seen.deployment.is_some()
@@ -338,11 +336,18 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     if is_dead || existing.stop || job.kind.as_ref() != Some(&existing.kind) {
         return Ok(Action::Recreate);
     }
-    if let Some(diff) = plan()?.diff.filter(|diff| diff.kind != DiffType::None) {
+    let diff = plan()?.diff.filter(|diff| diff.kind != DiffType::None);
+    let version = deployed.health(id)?.version;
+
+    // The servers run a completed batch job again only after a change that would replace its allocations.
+    let has_completed = existing.kind == "batch" && !allocs.is_empty() && !allocs.iter().any(is_live);
+    if has_completed && (diff.is_some() || allocs.iter().all(|alloc| alloc.job_version != version)) {
+        return Ok(Action::Recreate);
+    }
+    if let Some(diff) = diff {
         return Ok(Action::Update(describe(diff)));
     }
     // The image may exist by now.
-    let version = deployed.health(id)?.version;
     let is_unfinished = allocs.iter().any(|alloc| is_live(alloc) && is_wanted(alloc) && alloc.job_version != version);
     if is_unfinished {
         return Ok(Action::Update("the last update is unfinished".to_owned()));

@@ -194,7 +194,13 @@ fn update_record(record: &mut Record, project: &Project, plan: &Plan, selected: 
     record.dependencies.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
     record.restarts_with.retain(|name, dependencies| project.has_service(name) && !dependencies.is_empty());
     record.stopped.retain(|name| project.has_service(name) && !updated.iter().any(|service| service.name == *name));
+    record.one_shots.retain(|name| project.has_service(name));
     for service in updated {
+        if service.runs_to_completion() {
+            record.one_shots.insert(service.name.clone());
+        } else {
+            record.one_shots.remove(&service.name);
+        }
         let digests = service.copies.iter().map(|(volume, copy)| (volume.clone(), copy.digest.clone()));
         record.sent_copies.insert(service.name.clone(), digests.collect());
     }

@@ -128,6 +128,13 @@ pub struct Volume {
     pub file: Option<String>,
 }
 
+impl Service {
+    /// Whether its dependents have to wait until it has ended.
+    pub fn runs_to_completion(&self) -> bool {
+        self.kind == Kind::OneShot && self.job.groups.iter().any(|group| group.count > 0)
+    }
+}
+
 impl Port {
     /// The route tag that opens it. A loopback address is no part of that.
     pub fn tag(&self) -> String {

@@ -44,11 +44,13 @@ pub fn translate_one_off(
     let mut findings = Findings::default();
     let input = Input { project, files, settings };
     let mut draft = Draft::new(input, &mut findings, &run.service, &service, Kind::OneShot, run.job_id.clone());
+    let mut meta = vec![("meshctl_run_once", quote("true"))];
     if run.is_held {
         // An older node would start the command with nobody attached.
         draft.constraints.push(Block::constraint("attr.meshctl.version", "version", ">= 0.5.0"));
-        draft.task.map("meta", &[("meshctl_hold", quote("true"))]);
+        meta.push(("meshctl_hold", quote("true")));
     }
+    draft.task.map("meta", &meta);
     let translated = translate_service(draft, &[], &mut Volumes::default());
     match findings.keep(translated) {
         Some(service) if findings.errors.is_empty() => Ok(service),

@@ -169,6 +169,8 @@ pub enum PrepareError {
          with a {driver} engine"
     )]
     NeedsEngine { task: String, driver: &'static str, option: String },
+    #[error("task `{task}` was interrupted, and must not run twice; check what it has done, and start it again")]
+    Interrupted { task: String },
     #[error("task `{task}`: volume `{volume}` {problem}")]
     Volume { task: String, volume: String, problem: String },
     #[error(transparent)]

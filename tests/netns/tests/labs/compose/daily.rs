@@ -243,3 +243,52 @@ services:
     project.cluster.lab.passed();
     Ok(())
 }
+
+#[test]
+#[ignore = "needs lab, registry"]
+fn a_service_starts_only_after_its_migration_has_completed() -> Result<()> {
+    let mut project = Project::start("once", 1)?;
+    project.push("latest", "one");
+    let file = "
+x-app: &app { image: 'REGISTRY/app:latest', init: true, volumes: ['data:/data'] }
+services:
+  migrate: { <<: *app, command: sh -c 'sleep 2; echo migrated >> /data/log; test ! -e /data/fail' }
+  web:
+    <<: *app
+    command: sh -c 'echo started >> /data/log; exec httpd -f'
+    depends_on: { migrate: { condition: service_completed_successfully } }
+volumes: { data: {} }";
+    project.write(file)?;
+    project.expect(0, UP)?;
+    project.write(&file.replace("migrate: { <<: *app,", "migrate: { <<: *app, stop_grace_period: 20s,"))?;
+    project.expect(0, &format!("{UP} && meshctl compose stop && meshctl compose start"))?;
+    project.check("meshctl compose exec web cat /data/log", "migrated\nstarted\nmigrated\nmigrated\nstarted")?;
+
+    // A one-off command runs at most once, and leaves no job if it is interrupted before its start.
+    let run = "meshctl compose run --no-deps";
+    let job =
+        project.expect(0, &format!("{run} -d web sh -c 'echo once >> /data/once; exec sleep 300' 2>/dev/null"))?;
+    let allocs = || api(&project.cluster, &format!("/v1/job/{}/allocations?namespace=shop", job.trim()));
+    wait_for("the command", START_TIMEOUT, || {
+        project.check("meshctl compose exec web cat /data/once", "once").map(Some)
+    })?;
+    let id = allocs()?[0]["ID"].take();
+    project.expect(0, &format!("meshctl alloc stop -detach -namespace shop {id}"))?;
+    wait_for("the refusal", START_TIMEOUT, || Ok(allocs()?.to_string().find("must not run twice")))?;
+    project.check("meshctl compose exec web cat /data/once", "once")?;
+
+    let node = api(&project.cluster, "/v1/nodes")?[0]["ID"].take();
+    let has_job = "meshctl job status -namespace shop | grep -q migrate-run-";
+    project.expect(0, &format!("meshctl node eligibility -disable {node}"))?;
+    // The shell's function `meshctl` would run in a subshell, which would get the signal.
+    let unplaced = format!("{:?} compose run --no-deps migrate true", netns::artifacts::client_binary());
+    project.expect(1, &format!("{unplaced} & while ! {has_job} && kill -0 $!; do sleep 0.1; done; kill $!; wait $!"))?;
+    project.expect(1, has_job)?;
+    project.expect(0, &format!("meshctl node eligibility -enable {node}"))?;
+
+    project.expect(0, "meshctl compose exec web touch /data/fail && meshctl compose stop")?;
+    ensure!(project.expect(1, "meshctl compose start web")?.contains("`migrate` is not ready"));
+    project.expect(1, "meshctl compose exec web true")?;
+    project.cluster.lab.passed();
+    Ok(())
+}

@@ -31,6 +31,8 @@ const NAMESPACED_SYSCTLS: [&str; 10] = [
 
 /// The key of a task's meta for [`ImageRoot::is_held`].
 const HOLD_META: &str = "meshctl_hold";
+/// The key of a task's meta that keeps an allocation from doing the work of the one that it replaces again.
+const ONCE_META: &str = "meshctl_run_once";
 
 /// Podman mounts a tmpfs at each of these if the root is read-only.
 const WRITABLE_UNDER_PODMAN: [&str; 3] = ["/run", "/tmp", "/var/tmp"];
@@ -41,6 +43,9 @@ type Read<T> = Result<T, PrepareError>;
 pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<TaskSpec> {
     let container = reader.task()?.container;
     let launch = reader.launch;
+    if launch.alloc.previous.is_some() && launch.task.meta.get(ONCE_META).is_some_and(|value| value == "true") {
+        return Err(PrepareError::Interrupted { task: launch.task.name.clone() });
+    }
     let (network, netns) = match &container.network {
         Network::Namespace(netns) => (NetworkKind::Shared, Some(netns.clone())),
         Network::Host => (NetworkKind::Shared, None),
