@@ -458,7 +458,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         key("server.default_scheduler_config.memory_oversubscription_enabled", "bool", "`true`",
             "Honour `memory_max`."),
         key("server.default_scheduler_config.reject_job_registration", "bool", "`false`",
-            "Accept jobs only with a management token."),
+            "Refuse to register, dispatch and scale jobs."),
         key("server.default_scheduler_config.pause_eval_broker", "bool", "`false`", "Schedule nothing."),
         key("server.default_scheduler_config.preemption_config.system_scheduler_enabled", "bool", "`true`",
             "Let system jobs preempt others."),
