@@ -282,7 +282,8 @@ volumes: { data: {} }";
     project.expect(0, &format!("meshctl node eligibility -disable {node}"))?;
     // The shell's function `meshctl` would run in a subshell, which would get the signal.
     let unplaced = format!("{:?} compose run --no-deps migrate true", netns::artifacts::client_binary());
-    project.expect(1, &format!("{unplaced} & while ! {has_job} && kill -0 $!; do sleep 0.1; done; kill $!; wait $!"))?;
+    project
+        .expect(1, &format!("{unplaced} & while ! {has_job} && kill -0 $!; do sleep 0.1; done; kill $!; wait $!"))?;
     project.expect(1, has_job)?;
     project.expect(0, &format!("meshctl node eligibility -enable {node}"))?;
 
