@@ -168,7 +168,7 @@ impl Engine {
         let has_tls = matches!(stream, Stream::Layered(_));
         let mut peer = Peer::new(peer, Trust::of(&self.worker.options, peer.ip()), has_tls);
         peer.session = Some(Box::new(Session { role, router, upstreams }));
-        http1::serve(&self.worker, peer, Connection::new(stream)).await;
+        http1::serve(Rc::clone(&self.worker), peer, Connection::new(stream), None).await;
     }
 
     /// Prunes the pools that are still in use, and forgets those that were dropped.

@@ -17,6 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_local;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -39,24 +40,31 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protoco
             }
         };
         let worker = Rc::clone(&worker);
+        if matches!(protocol, Protocol::Http) && !worker.options.expects_proxy_header(address.ip()) {
+            spawn_http(worker, stream.into(), address, ClientProof::NotRequested, permit);
+            continue;
+        }
+        // A TLS handshake needs much state. It has a task of its own, so that the connection does not keep that memory.
         let protocol = protocol.clone();
         spawn_local(async move {
-            // A TLS handshake needs much state. It is boxed, so that the task does not keep that memory afterwards.
-            let has_preamble = !matches!(protocol, Protocol::Http) || worker.options.expects_proxy_header(address.ip());
-            let opened = if has_preamble {
-                Box::pin(open(&worker, stream, address, protocol)).await
-            } else {
-                Opened::Http(Stream::Tcp(Socket::new(stream)), address, ClientProof::NotRequested)
-            };
-            if let Opened::Http(stream, client, proof) = opened {
-                let has_tls = matches!(stream, Stream::Layered(_));
-                let mut peer = Peer::new(client, Trust::of(&worker.options, client.ip()), has_tls);
-                peer.proof = proof;
-                http1::serve(&worker, peer, Connection::new(stream)).await;
+            if let Opened::Http(stream, client, proof) = open(&worker, stream, address, protocol).await {
+                spawn_http(worker, stream, client, proof, permit);
             }
-            drop(permit);
         });
     }
+}
+
+fn spawn_http(
+    worker: Rc<Worker>,
+    stream: Stream,
+    client: SocketAddr,
+    proof: ClientProof,
+    permit: OwnedSemaphorePermit,
+) {
+    let has_tls = matches!(stream, Stream::Layered(_));
+    let mut peer = Peer::new(client, Trust::of(&worker.options, client.ip()), has_tls);
+    peer.proof = proof;
+    spawn_local(http1::serve(worker, peer, Connection::new(stream), Some(permit)));
 }
 
 /// What is left to do for a connection after its preamble.

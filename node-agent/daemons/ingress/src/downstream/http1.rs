@@ -18,6 +18,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 /// The time limit for a request's head, from its first byte on. It protects against clients that send extremely slowly.
@@ -46,15 +47,24 @@ enum Head {
     Partial,
 }
 
-/// Serves the connection until it ends.
+/// Serves the connection until it ends, and then releases its place among the worker's connections.
 ///
-/// An idle keep-alive connection costs as much memory as this future, so the steps that few requests need are boxed.
-pub async fn serve(worker: &Rc<Worker>, peer: Peer, mut connection: Connection) {
-    match serve_requests(worker, &peer, &mut connection).await {
-        End::Close => close(&mut connection).await,
-        End::Linger => Box::pin(linger(&mut connection)).await,
-        End::Reset => connection.reset(),
-        End::Http2 => Box::pin(http2::serve(worker, peer, connection)).await,
+/// An idle keep-alive connection costs as much memory as this future, so every step but the wait for a request is boxed.
+#[expect(clippy::manual_async_fn, reason = "the future of an `async fn` holds its arguments twice")]
+pub fn serve(
+    worker: Rc<Worker>,
+    peer: Peer,
+    mut connection: Connection,
+    permit: Option<OwnedSemaphorePermit>,
+) -> impl Future<Output = ()> {
+    async move {
+        match serve_requests(&worker, &peer, &mut connection).await {
+            End::Close => Box::pin(close(&mut connection)).await,
+            End::Linger => Box::pin(linger(&mut connection)).await,
+            End::Reset => connection.reset(),
+            End::Http2 => Box::pin(http2::serve(&worker, peer, connection)).await,
+        }
+        drop(permit);
     }
 }
 
@@ -64,7 +74,7 @@ async fn serve_requests(worker: &Worker, peer: &Peer, connection: &mut Connectio
     while wait_for_request(connection.reader(), &mut timer, peer).await {
         // The buffers for the heads are borrowed only while a request lasts, so an idle connection holds none.
         let mut messages = worker.take_messages();
-        let flow = serve_request(worker, peer, connection, &mut messages, is_first).await;
+        let flow = Box::pin(serve_request(worker, peer, connection, &mut messages, is_first)).await;
         worker.put_messages(messages);
         if let ControlFlow::Break(end) = flow {
             return end;
@@ -227,4 +237,20 @@ async fn linger(connection: &mut Connection) {
     };
     // The response is already sent, so neither an error nor the timeout is a failure of the request.
     let _ = timeout(DISCARD_TIMEOUT, draining).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn size_of_result<A, B, C, D, F>(_: fn(A, B, C, D) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// With the runtime's own fields, the task then fits into 512 bytes.
+    #[test]
+    fn the_task_of_an_idle_connection_is_small() {
+        let size = size_of_result(serve);
+        assert!(size <= 400, "{size} bytes");
+    }
 }

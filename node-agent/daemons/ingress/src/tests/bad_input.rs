@@ -321,7 +321,7 @@ impl PausedWorker {
         let began = Instant::now();
         let served = spawn_local(async move {
             let peer = Peer::new(([192, 0, 2, 1], 1).into(), Trust::Nothing, false);
-            http1::serve(&worker, peer, Connection::new(Stream::Layered(Box::new(stream)))).await;
+            http1::serve(worker, peer, Connection::new(Stream::Layered(Box::new(stream))), None).await;
             began.elapsed().as_secs()
         });
         client.write_all(bytes).await.unwrap();
