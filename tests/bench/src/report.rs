@@ -99,6 +99,7 @@ fn row_json(row: &Row) -> Value {
         "baselines": row.baselines.iter().map(series_json).collect::<Value>(),
         "references": row.references.iter().map(series_json).collect::<Value>(),
         "ratio": row.ratio(),
+        "ratio_range": row.ratio_range(),
         "cpu_ratio": row.cpu_ratio(),
         "target": target,
         "tie": verdict.is_some_and(|verdict| verdict.is_tie),
@@ -121,9 +122,10 @@ fn series_json(series: &Series) -> Value {
 /// A line with the result, and one per series unless that would only repeat it.
 pub(crate) fn row_text(row: &Row) -> String {
     let ratio = row.best_baseline().zip(row.ratio()).map(|(best, ratio)| format!("{ratio:.2} of {}", best.name));
+    let range = row.ratio_range().map(|[least, most]| format!("rounds from {least:.2} to {most:.2}"));
     let cpu_ratio = row.cpu_ratio().map(|ratio| format!("by CPU time {ratio:.2}"));
     let verdict = row.target.zip(row.verdict()).map(|(target, verdict)| verdict_text(row, target, verdict));
-    let remarks: Vec<String> = [ratio, cpu_ratio, verdict, row.note.clone()].into_iter().flatten().collect();
+    let remarks: Vec<String> = [ratio, range, cpu_ratio, verdict, row.note.clone()].into_iter().flatten().collect();
     let head = format!("{:<64} {:>10} {:<12} {}", row.name, number(row.subject.value()), row.unit, remarks.join("; "));
     let mut lines = vec![head];
     if !row.baselines.is_empty() || !row.references.is_empty() || row.subject.cpu_us().is_some() {

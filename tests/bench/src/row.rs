@@ -1,6 +1,6 @@
 //! One result with its baselines and its target, and how it is judged.
 
-use crate::Series;
+use crate::{Series, quantile};
 
 /// Two rates tie if they differ by this share or less.
 ///
@@ -104,6 +104,14 @@ impl Row {
 
     pub(crate) fn ratio(&self) -> Option<f64> {
         Some(self.subject.value() / self.best_baseline()?.value())
+    }
+
+    /// The least and the greatest ratio within a round, if there were several.
+    pub(crate) fn ratio_range(&self) -> Option<[f64; 2]> {
+        let (ours, theirs) = (&self.subject.samples, &self.best_baseline()?.samples);
+        let ratios = || ours.iter().zip(theirs).map(|(ours, theirs)| ours.value / theirs.value);
+        let has_rounds = ours.len() > 1 && ours.len() == theirs.len() && ratios().all(f64::is_finite);
+        has_rounds.then(|| [quantile(ratios(), 0.0), quantile(ratios(), 1.0)])
     }
 
     /// The most frugal baseline's CPU time per request divided by ours: above 1, we use less.

@@ -69,7 +69,7 @@ fn report_has_one_shape_and_counts_missed_targets() {
             "name": "ours", "statistic": "median", "value": 2.0, "samples": [3.0, 1.0, 2.0],
             "cpu_us": null, "cpu_us_samples": [],
         },
-        "baselines": [], "references": [], "ratio": null, "cpu_ratio": null,
+        "baselines": [], "references": [], "ratio": null, "ratio_range": null, "cpu_ratio": null,
         "target": { "of": "value", "bound": 1.0, "less_cpu": false }, "tie": false, "verdict": "missed", "note": null,
     });
     assert_eq!(report.json()["rows"][0], expected);
@@ -113,4 +113,14 @@ fn parts_default_to_all_and_must_be_known() {
     assert!(parts(&[]).unwrap().has("a") && !parts(&[]).unwrap().names("a"));
     assert!(parts(&["b"]).unwrap().has("b") && !parts(&["b"]).unwrap().has("a"));
     assert_eq!(parts(&["c"]).unwrap_err().to_string(), "unknown part `c`: expected one of a, b");
+}
+
+#[test]
+fn the_spread_of_a_ratio_compares_the_samples_of_one_round() {
+    let row = |theirs: &[f64]| {
+        Row::rate("rate", "1/s", Series::values("ours", [10.0, 40.0, 30.0]))
+            .baseline(Series::values("theirs", theirs.iter().copied()))
+    };
+    assert_eq!(row(&[20.0, 20.0, 30.0]).ratio_range(), Some([0.5, 2.0]));
+    assert_eq!(row(&[20.0]).ratio_range(), None);
 }

@@ -58,6 +58,8 @@ pub struct Row {
     pub baselines: Vec<Series>,
     pub references: Vec<Series>,
     pub ratio: Option<f64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ratio_range: Option<[f64; 2]>,
     pub cpu_ratio: Option<f64>,
     pub target: Option<Target>,
     pub verdict: Option<Verdict>,

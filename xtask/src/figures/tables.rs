@@ -96,7 +96,8 @@ fn cells(row: &Row) -> [String; 6] {
     let references = row.references.iter().map(|series| format!("({})", named_value(series)));
     let others: Vec<String> = row.baselines.iter().map(named_value).chain(references).collect();
     let behind = if row.is_behind() { " **behind**" } else { "" };
-    let ratio = row.ratio.map(|value| format!("{}{behind}", ratio(value)));
+    let range = row.ratio_range.map(|[least, most]| format!(" ({} to {})", ratio(least), ratio(most)));
+    let ratio = row.ratio.map(|value| format!("{}{}{behind}", ratio(value), range.unwrap_or_default()));
     let cpu_ratio = row.cpu_ratio.map(self::ratio);
     [name, measured(row), others.join("; "), ratio.unwrap_or_default(), cpu_ratio.unwrap_or_default(), target(row)]
 }
