@@ -23,6 +23,11 @@ const WITNESSES: usize = 3;
 const PROBES_PER_TICK_MAX: usize = 128;
 /// Ticks between two hints about a silent neighbour.
 const HINT_INTERVAL: u64 = 50;
+/// Datagrams with hints that a node may send in each tick, on average. Each hint goes to all nodes, so one that reaches only
+/// a part of a large cluster would otherwise send millions.
+const HINTS_PER_TICK: u64 = 100;
+/// For how many ticks ahead that allowance may be spent on nodes that have just fallen silent.
+const HINT_CREDIT: u64 = 300;
 
 #[derive(Default)]
 pub struct Nodes {
@@ -35,6 +40,8 @@ pub struct Nodes {
     ticks_without_witness: u32,
     /// Until this tick, a client stands in for the witnesses.
     client_witness_until: u64,
+    /// The tick until which the allowance for hints is spent.
+    hints_paid_at: u64,
 }
 
 struct Suspect {
@@ -48,6 +55,7 @@ struct Suspect {
     answers: u32,
     /// An instance whose answer counts for the node.
     port: Option<SocketAddr>,
+    port_sought_at: u64,
 }
 
 impl Nodes {
@@ -88,6 +96,7 @@ impl Nodes {
             has_answered: false,
             answers: 0,
             port: None,
+            port_sought_at: 0,
         };
         self.suspects.insert(id, suspect);
         actions.push(Action::ProbeNode { address: node.address, nonce: context.nonce() });
@@ -140,7 +149,7 @@ impl Nodes {
         for id in &neighbours {
             match self.suspects.get(id).and_then(|suspect| suspect.silent_since) {
                 Some(since) if (context.now - since).is_multiple_of(HINT_INTERVAL) => {
-                    actions.push(Action::Broadcast(Body::NodeSilent(*id)));
+                    self.send_hint(context, *id, since, actions);
                 }
                 None if context.now.is_multiple_of(INTERVAL) => self.suspect(context, *id, actions),
                 _ => {}
@@ -148,6 +157,15 @@ impl Nodes {
         }
         self.neighbours = Some(neighbours);
         returned
+    }
+
+    fn send_hint(&mut self, context: &Context, id: NodeId, silent_since: u64, actions: &mut Vec<Action>) {
+        let credit = if silent_since == context.now { HINT_CREDIT } else { 0 };
+        if self.hints_paid_at <= context.now + credit {
+            let cost = context.routing.nodes.len() as u64 / HINTS_PER_TICK;
+            self.hints_paid_at = self.hints_paid_at.max(context.now) + cost;
+            actions.push(Action::Broadcast(Body::NodeSilent(id)));
+        }
     }
 
     fn count_misses(&mut self, context: &Context) {
@@ -176,6 +194,16 @@ impl Nodes {
     fn probe_suspects(&mut self, context: &Context, actions: &mut Vec<Action>) {
         let mut due: Vec<_> = self.suspects.iter_mut().filter(|(_, suspect)| suspect.is_due(context.now)).collect();
         due.sort_by_key(|(_, suspect)| suspect.probed_at);
+        // A silent node may get its first instance later. Each search reads all instances, so a tick has one.
+        let lacks_port = |suspect: &Suspect| {
+            suspect.silent_since.is_some() && suspect.port.is_none() && !self.answered_at.contains_key(&suspect.address)
+        };
+        let without_port = due.iter_mut().filter(|(_, suspect)| lacks_port(suspect));
+        if let Some((id, suspect)) = without_port.min_by_key(|(_, suspect)| suspect.port_sought_at) {
+            suspect.port = open_port_of(context, **id);
+            suspect.port_sought_at = context.now;
+        }
+
         for (id, suspect) in due.into_iter().take(PROBES_PER_TICK_MAX) {
             if !std::mem::take(&mut suspect.has_answered) {
                 suspect.answers = 0;

@@ -1,7 +1,7 @@
 mod fence;
 mod world;
 
-use crate::{Body, Cause, InstanceKey, Message, Verdicts, apply};
+use crate::{Action, Body, Cause, Detector, InstanceKey, Message, PortState, Verdicts, apply};
 use model::Instance;
 use rand::Rng;
 use std::collections::BTreeSet;
@@ -299,4 +299,40 @@ fn instances_with_different_virtual_ports_vouch_for_each_other_only_behind_one_k
         world.run(1000);
         assert_eq!(world.blamed_by(0), blamed);
     }
+}
+
+/// Runs a node for so many ticks, in which only TCP ports answer it. Returns the number of its hints.
+fn run_without_probe_answers(detector: &mut Detector, ticks: usize) -> usize {
+    let mut hints = 0;
+    for _ in 0..ticks {
+        // A client is the witness.
+        detector.on_tick([(([192, 0, 2, 1], 80).into(), 1)].into());
+        for action in detector.take_actions() {
+            match action {
+                Action::Broadcast(_) => hints += 1,
+                Action::Connect(address) => detector.on_port_answer(address, PortState::Open),
+                _ => {}
+            }
+        }
+    }
+    hints
+}
+
+#[test]
+fn a_node_that_reaches_few_of_its_peers_sends_a_bounded_number_of_hints() {
+    let mut detector = Detector::new(node(0).id, 1);
+    detector.on_routing(routing(250, []));
+    let hints = run_without_probe_answers(&mut detector, 1000);
+    assert!((100..=651).contains(&hints), "{hints}");
+}
+
+#[test]
+fn a_node_that_drops_probes_is_used_once_its_first_instance_answers() {
+    let mut detector = Detector::new(node(0).id, 1);
+    detector.on_routing(routing(3, []));
+    run_without_probe_answers(&mut detector, 50);
+    detector.on_routing(routing(3, [instance(1)]));
+    assert_eq!(Vec::from_iter(detector.verdicts().into_values()), [Cause::NodeSilent]);
+    run_without_probe_answers(&mut detector, 50);
+    assert_eq!(detector.verdicts(), Verdicts::new());
 }
