@@ -48,9 +48,10 @@ pub use jwt::{Signer, SignerError, UnverifiedToken};
 pub use one_time::OneTimeIdentity;
 pub use rpc::connector::Connector;
 pub use rpc::pool::ConnectionPool;
-pub use rpc::silence::{PING_TIMEOUT, SilenceLimit};
+pub use rpc::silence::{PING_TIMEOUT, Patience, SilenceLimit};
 pub use rpc::{
     CONNECTION_WINDOW_BYTES, InvalidServerName, RPC_MESSAGE_BYTES_MAX, SHARED_CALLS_MAX, STREAM_WINDOW_BYTES, channel,
+    patient_channel,
 };
 
 use model::ServerId;

@@ -24,3 +24,9 @@ pub use paths::{PACKET_BYTES_MIN, PathFault, PathSurvey};
 pub use pressure::pressure_changes;
 pub use prober::{Probe, Prober, Report};
 pub use ring::{PROBERS, Ring};
+
+/// How much longer than in a small cluster agents wait for a silent leader. A busy leader answers each agent only after all
+/// others. If they left it for that, their new sessions would make it busier still.
+pub fn patience_with_leader(nodes: usize) -> std::time::Duration {
+    std::time::Duration::from_millis(nodes as u64)
+}

@@ -7,7 +7,7 @@ pub(crate) mod silence;
 use connector::Connector;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use silence::{PING_TIMEOUT, SilenceLimit, Watched};
+use silence::{PING_TIMEOUT, Patience, SilenceLimit, Watched};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,6 +38,16 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// any server, [`crate::server_name`] a certain one. It connects at first use and reconnects after a loss;
 /// pings detect a dead peer within 3 s.
 pub fn channel(address: SocketAddr, name: &str, config: Arc<ClientConfig>) -> Result<Channel, InvalidServerName> {
+    patient_channel(address, name, config, Patience::default())
+}
+
+/// Like [`channel`], but the peer may be silent for longer.
+pub fn patient_channel(
+    address: SocketAddr,
+    name: &str,
+    config: Arc<ClientConfig>,
+    patience: Patience,
+) -> Result<Channel, InvalidServerName> {
     let name = ServerName::try_from(name.to_owned()).map_err(|_| InvalidServerName(name.to_owned()))?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| InvalidServerName(address.to_string()))?
@@ -49,7 +59,7 @@ pub fn channel(address: SocketAddr, name: &str, config: Arc<ClientConfig>) -> Re
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
     let tls = TlsConnector::from(config);
-    Ok(Connector::new(move || connect(address, name.clone(), tls.clone())).connect_lazy(&endpoint))
+    Ok(Connector::new(move || connect(address, name.clone(), tls.clone(), patience.clone())).connect_lazy(&endpoint))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -61,9 +71,10 @@ async fn connect(
     address: SocketAddr,
     name: ServerName<'static>,
     tls: TlsConnector,
+    patience: Patience,
 ) -> io::Result<Watched<TlsStream<TcpStream>>> {
     let tcp = tokio::time::timeout(TCP_TIMEOUT, TcpStream::connect(address)).await??;
     tcp.set_nodelay(true)?;
     let stream = tls.connect(name, tcp).await?;
-    Ok(Watched { stream, silence: SilenceLimit::new(SILENCE_MAX) })
+    Ok(Watched { stream, silence: SilenceLimit::with_patience(SILENCE_MAX, patience) })
 }

@@ -3,8 +3,10 @@
 //! HTTP/2 pings make a live peer send something. But hyper accepts only the ping's own answer, which may wait behind
 //! megabytes of messages. Here, any received byte is a sign of life.
 
+use parking_lot::Mutex;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -17,8 +19,19 @@ const LATENESS_MAX: Duration = Duration::from_millis(250);
 /// How long the peer then has in addition.
 const EXTENSION: Duration = Duration::from_secs(1);
 
+/// Time that is added to a connection's limit, and can be changed while it is open.
+#[derive(Clone, Default)]
+pub struct Patience(Arc<Mutex<Duration>>);
+
+impl Patience {
+    pub fn set(&self, time: Duration) {
+        *self.0.lock() = time;
+    }
+}
+
 pub struct SilenceLimit {
     limit: Duration,
+    patience: Patience,
     last_read_at: Instant,
     /// Created by the first read that waits, so that it belongs to the runtime that serves the connection.
     timer: Option<Pin<Box<Sleep>>>,
@@ -26,7 +39,11 @@ pub struct SilenceLimit {
 
 impl SilenceLimit {
     pub fn new(limit: Duration) -> Self {
-        Self { limit, last_read_at: Instant::now(), timer: None }
+        Self::with_patience(limit, Patience::default())
+    }
+
+    pub(super) fn with_patience(limit: Duration, patience: Patience) -> Self {
+        Self { limit, patience, last_read_at: Instant::now(), timer: None }
     }
 
     /// Passes on the result of a read, or an error if the read has waited for too long.
@@ -35,7 +52,8 @@ impl SilenceLimit {
             self.last_read_at = Instant::now();
             return read;
         }
-        let deadline = self.last_read_at + self.limit;
+        let limit = self.limit + *self.patience.0.lock();
+        let deadline = self.last_read_at + limit;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         loop {
             ready!(timer.as_mut().poll(context));
@@ -45,7 +63,7 @@ impl SilenceLimit {
             } else if now < deadline {
                 timer.as_mut().reset(deadline);
             } else {
-                let message = format!("the peer has sent nothing for {} s", self.limit.as_secs());
+                let message = format!("the peer has sent nothing for {} s", limit.as_secs());
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
             }
         }
@@ -114,6 +132,17 @@ mod tests {
         let ended = Watched { stream, silence: SilenceLimit::new(LIMIT) }.read_to_end(&mut read).await;
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!((read.len(), began.elapsed()), (5, Duration::from_secs(10) + LIMIT));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn patience_extends_a_wait_that_has_begun() {
+        let began = Instant::now();
+        let (stream, _peer) = duplex(16);
+        let patience = Patience::default();
+        let mut watched = Watched { stream, silence: SilenceLimit::with_patience(LIMIT, patience.clone()) };
+        let (read, ()) = tokio::join!(biased; watched.read_u8(), async { patience.set(Duration::from_secs(5)) });
+        assert_eq!(read.unwrap_err().to_string(), "the peer has sent nothing for 8 s");
+        assert_eq!(began.elapsed(), Duration::from_secs(8));
     }
 
     #[tokio::test(start_paused = true)]

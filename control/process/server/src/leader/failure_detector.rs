@@ -28,6 +28,8 @@ const RECONNECT_WAIT: Duration = Duration::from_secs(60);
 pub(super) async fn run(replica: Arc<Replica>, sessions: Arc<Sessions>, timing: Timing) {
     let started = Instant::now();
     let mut config = detector_config(&timing);
+    // Agents stay with the old leader for so much longer if it has only fallen silent.
+    config.election_grace += liveness::patience_with_leader(replica.snapshot().nodes().iter().count());
     if replica.snapshot().cluster().is_recovering_own_log() {
         config.await_for = RECONNECT_WAIT;
     }

@@ -215,10 +215,15 @@ impl NodeCredentials {
     /// Opens a channel to a server. Fails if this node's certificate has expired: servers would
     /// reject the connection without a clear reason.
     pub fn channel(&self, server: SocketAddr) -> Result<Channel, EnrollError> {
+        self.patient_channel(server, pki::Patience::default())
+    }
+
+    /// Like [`NodeCredentials::channel`], but the server may be silent for longer.
+    pub fn patient_channel(&self, server: SocketAddr, patience: pki::Patience) -> Result<Channel, EnrollError> {
         if has_expired(&self.live.current())? {
             Err(EnrollError::Expired)
         } else {
-            Ok(pki::channel(server, SERVER_NAME, self.live.mtls()?.client)?)
+            Ok(pki::patient_channel(server, SERVER_NAME, self.live.mtls()?.client, patience)?)
         }
     }
 

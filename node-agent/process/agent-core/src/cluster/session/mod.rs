@@ -347,7 +347,8 @@ impl Session {
         allocs: Vec<AllocUpdate>,
         records: Option<NodeRecords>,
     ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), SessionError> {
-        let channel = self.credentials.channel(server)?;
+        let patience = pki::Patience::default();
+        let channel = self.credentials.patient_channel(server, patience.clone())?;
         let (messages, queue) = mpsc::channel(64);
         let epoch = self.next_epoch(Epoch(0)).await?;
         let node = Node { epoch, ..Node::clone(&self.node.borrow_and_update()) };
@@ -379,7 +380,7 @@ impl Session {
         let source = reply.metadata().get(wire::SOURCE_ADDRESS_HEADER);
         let seen_from = source.and_then(|source| source.to_str().ok()?.parse().ok());
         self.status.send_if_modified(|status| std::mem::replace(&mut status.seen_from, seen_from) != seen_from);
-        Ok((Inbound { stream: reply.into_inner(), chunks: Reassembler::default() }, messages))
+        Ok((Inbound { stream: reply.into_inner(), chunks: Reassembler::default(), patience }, messages))
     }
 
     /// Stores the servers for the agent's next start.
@@ -433,6 +434,8 @@ impl Session {
         let mut progress =
             ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
         loop {
+            let nodes = self.routing.borrow().as_ref().map_or(0, |routing| routing.nodes.len());
+            inbound.patience.set(liveness::patience_with_leader(nodes));
             let step = tokio::select! {
                 message = receive(&mut inbound) => match message {
                     Ok(Some(message)) => self.on_message(server, message, &mut assigned, &mut undelivered, routing),
@@ -603,6 +606,7 @@ async fn probe_report(probes: &mut watch::Receiver<Report>) -> Report {
 struct Inbound {
     stream: Streaming<pb::ServerMessage>,
     chunks: Reassembler,
+    patience: pki::Patience,
 }
 
 /// The outgoing half of the session.
