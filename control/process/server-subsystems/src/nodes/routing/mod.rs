@@ -16,7 +16,7 @@ use super::sessions::Sessions;
 use catalog::{Catalog, Routing};
 use futures::future::BoxFuture;
 use model::routing::limits::{LimitUse, pause_between_deltas};
-use model::{Generation, RoutingJournal};
+use model::{Generation, RoutingDelta, RoutingJournal, RoutingSnapshot};
 use parking_lot::Mutex;
 use server_core::raft::Replica;
 use server_core::state::watch::{Topic, Watch};
@@ -32,6 +32,8 @@ use wire::digest::RoutingDigester;
 const ROUNDS_PER_AUDIT: u32 = 5;
 /// How long agents that still wait for the last delta may hold up the next one for all others.
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The pause before a delta that [can wait](can_wait), for each agent: eight times as long as it takes to send it.
+const HOLD_PER_AGENT: Duration = Duration::from_micros(400);
 
 pub struct RoutingFeed {
     /// `None` until the catalog has been read.
@@ -42,6 +44,8 @@ pub struct RoutingFeed {
     states: Transfers,
     deltas: Arc<Transfers>,
     admission: Admission,
+    /// When a session has last taken a message.
+    taken_at: Mutex<Instant>,
     is_wrong: Notify,
     stats: Mutex<RoutingStats>,
 }
@@ -64,6 +68,14 @@ struct Follower {
     digester: Arc<Mutex<RoutingDigester>>,
     restored_at: model::Index,
     round: u64,
+    /// The generation and the round of the last history that was made.
+    published: (Generation, u64),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holding {
+    Allowed,
+    Forbidden,
 }
 
 impl Default for RoutingFeed {
@@ -75,6 +87,7 @@ impl Default for RoutingFeed {
             states: Transfers::default(),
             admission: Admission::new(Arc::clone(&deltas)),
             deltas,
+            taken_at: Mutex::new(Instant::now()),
             is_wrong: Notify::default(),
             stats: Mutex::default(),
         }
@@ -122,6 +135,10 @@ impl RoutingFeed {
         self.deltas.request(bytes)
     }
 
+    pub(crate) fn on_taken(&self) {
+        *self.taken_at.lock() = Instant::now();
+    }
+
     pub(crate) fn admission(&self) -> &Admission {
         &self.admission
     }
@@ -145,15 +162,21 @@ impl RoutingFeed {
     ) {
         let mut follower = Follower::default();
         let mut next_round_at = Instant::now() + round;
+        let mut hold_until = Instant::now();
         loop {
             let catalog = catalog();
             let has_agents = agents() > 0;
-            let advanced = spawn_blocking(move || (follower.advance(catalog, has_agents), follower));
+            let holding = if Instant::now() < hold_until { Holding::Allowed } else { Holding::Forbidden };
+            let advanced = spawn_blocking(move || (follower.advance(catalog, has_agents, holding), follower));
             let Ok((history, returned)) = advanced.await else { return };
             follower = returned;
-            self.publish(history);
+            let is_held = history.is_none();
+            if let Some(history) = history {
+                self.publish(history);
+                hold_until = Instant::now() + HOLD_PER_AGENT * agents() as u32;
+            }
 
-            sleep(pause_between_deltas(agents())).await;
+            self.pause(pause_between_deltas(agents())).await;
             // Agents that are at the same generation share the next delta, which covers all changes until then.
             let _ = timeout(QUEUE_WAIT_MAX, self.deltas.queue_served()).await;
             tokio::select! {
@@ -163,8 +186,19 @@ impl RoutingFeed {
                     follower.round += 1;
                     next_round_at = Instant::now() + round;
                 }
+                () = sleep_until(hold_until), if is_held => {}
                 () = changes.changed() => {}
             }
+        }
+    }
+
+    /// The pause counts from when the last session has taken the delta, so that a slow machine too has time for other work.
+    async fn pause(&self, pause: Duration) {
+        let mut end = Instant::now() + pause;
+        let end_max = end + QUEUE_WAIT_MAX;
+        while Instant::now() < end {
+            sleep_until(end).await;
+            end = end_max.min(*self.taken_at.lock() + pause);
         }
     }
 
@@ -205,19 +239,38 @@ impl RoutingFeed {
 }
 
 impl Follower {
-    fn advance(&mut self, catalog: Catalog, has_agents: bool) -> RoutingHistory {
-        let previous = self.routing.state().generation;
+    /// `None` if the changes are held back.
+    fn advance(&mut self, catalog: Catalog, has_agents: bool, holding: Holding) -> Option<RoutingHistory> {
         let delta = self.routing.update(&catalog);
+        let may_hold = holding == Holding::Allowed && can_wait(&delta, self.journal.state());
         self.journal.record(delta, self.routing.state());
+        let (previous, previous_round) = self.published;
         if std::mem::replace(&mut self.restored_at, catalog.restored_at()) != catalog.restored_at() {
             self.journal.forget();
+        } else if may_hold && previous_round == self.round {
+            return None;
         }
+
         let history = RoutingHistory::new(self.journal.clone(), catalog, self.round, Arc::clone(&self.digester));
         if has_agents {
             history.prepare_delta(previous);
         }
-        history
+        self.published = (history.generation(), self.round);
+        Some(history)
     }
+}
+
+/// Whether the delta only adds nodes, and services without instances. No traffic depends on those yet, but while thousands
+/// of nodes join or jobs are submitted, a delta after each pause would take half of the leader's time.
+fn can_wait(delta: &RoutingDelta, base: &RoutingSnapshot) -> bool {
+    let new_nodes = delta.nodes.iter().filter(|node| base.nodes.get(node.id).is_none()).count();
+    let new_services = delta.services.iter().filter(|service| !base.services.contains_key(&service.name)).count();
+    let has_settings = delta.servers.is_some()
+        || delta.addresses.is_some()
+        || delta.mesh != Default::default()
+        || delta.federation != Default::default()
+        || !(delta.queries.is_empty() && delta.removed_queries.is_empty());
+    !has_settings && delta.rows() > 0 && delta.rows() == new_nodes + new_services
 }
 
 #[cfg(test)]
@@ -239,6 +292,40 @@ mod tests {
             () = feed.audit(|| true, Duration::from_secs(1)) => unreachable!("it has no end"),
             () = feed.is_wrong.notified() => assert_eq!(feed.stats().server_repairs, 1),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pause_begins_when_the_last_session_has_taken_the_delta() {
+        let feed = RoutingFeed::default();
+        for (taking_ms, expected_ms) in [(0, 250), (600, 850), (5000, 1250)] {
+            let began = Instant::now();
+            let sessions = async {
+                for _ in 0..taking_ms / 100 {
+                    sleep(Duration::from_millis(100)).await;
+                    feed.on_taken();
+                }
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = feed.pause(Duration::from_millis(250)) => assert_eq!(began.elapsed().as_millis(), expected_ms),
+                () = sessions => unreachable!("it has no end"),
+            }
+        }
+    }
+
+    #[test]
+    fn new_nodes_are_held_back_until_a_change_that_matters() {
+        let catalog = |index, nodes: &[&model::Node]| {
+            let nodes = nodes.iter().map(|node| Arc::new((*node).clone())).collect();
+            Catalog::from_image(CatalogImage { nodes, routing_modified: Index(index), ..CatalogImage::default() })
+        };
+        let suspect = model::Node { status: model::NodeStatus::Suspect, ..node(1) };
+        let mut follower = Follower::default();
+        let mut advance = |catalog, holding| Some(follower.advance(catalog, true, holding)?.state().nodes.len());
+        assert_eq!(advance(catalog(1, &[&node(1)]), Holding::Forbidden), Some(1));
+        assert_eq!(advance(catalog(2, &[&node(1), &node(2)]), Holding::Allowed), None);
+        assert_eq!(advance(catalog(3, &[&suspect, &node(2)]), Holding::Allowed), Some(2));
+        assert_eq!(advance(catalog(4, &[&suspect, &node(2), &node(3)]), Holding::Forbidden), Some(3));
     }
 
     #[tokio::test(start_paused = true)]

@@ -135,6 +135,7 @@ impl RoutingSender {
     }
 
     fn on_sent(&mut self, history: &RoutingHistory) {
+        self.feed.on_taken();
         self.held = Some(history.generation());
         self.checked_round = Some(history.round());
     }
