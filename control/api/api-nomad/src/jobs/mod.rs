@@ -194,6 +194,7 @@ pub(crate) async fn register(
     audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
+    let _permit = state.replica().admit_submission()?;
     register_job(&state, &options, &client, &audit, read_body(&body)?).await
 }
 
@@ -205,6 +206,7 @@ pub(crate) async fn register_by_id(
     audit: AuditNote,
     body: RequestBody,
 ) -> ApiResult {
+    let _permit = state.replica().admit_submission()?;
     let request: nomad_api::JobRegisterRequest = read_body(&body)?;
     match request.job.as_ref().and_then(|job| job.id.as_ref()) {
         Some(named) if *named != id => Err(HttpError::bad_request("Job ID does not match name")),

@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use model::{Index, ServerId};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 use wire::outcome::ApplyOutcome;
@@ -140,6 +141,11 @@ impl Replica {
             // If the leader that was asked is still leading, retry only after a delay.
             let _ = tokio::time::timeout(RETRY_DELAY, self.when_other_leader(tried_leader)).await;
         }
+    }
+
+    /// Call this before a submitted job is parsed, so that refusing it in an overload costs little.
+    pub fn admit_submission(&self) -> Result<SemaphorePermit<'_>, ProposeError> {
+        self.submissions.try_acquire().map_err(|_| ProposeError::Overloaded)
     }
 
     /// Proposes a command that another server has forwarded. The status codes tell the sender whether it may retry.

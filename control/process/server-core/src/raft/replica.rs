@@ -41,6 +41,8 @@ pub struct Replica {
     pub(super) dedup: ProposalDedup,
     /// A permit for each job that the leader is registering.
     pub(super) registrations: Semaphore,
+    /// A permit for each job that this server's API is reading, validating or proposing.
+    pub(super) submissions: Semaphore,
     events: Arc<Events>,
     watches: Arc<Watches>,
     timings: crate::stats::timings::Timings,
@@ -107,6 +109,7 @@ impl Replica {
             pending,
             dedup: ProposalDedup::default(),
             registrations: Semaphore::new(options.pending_max.div_ceil(2).min(REGISTRATIONS_MAX)),
+            submissions: Semaphore::new(REGISTRATIONS_MAX),
             events,
             watches,
             timings: Default::default(),

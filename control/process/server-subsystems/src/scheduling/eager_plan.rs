@@ -3,6 +3,9 @@
 //!
 //! The plan is based on the state that the registration will produce, and the catalog checks it like any
 //! other. Parts that it rejects, and jobs that are not planned here, are handled by the broker as usual.
+//!
+//! Registrations that wait for a thread are planned together. They then also reach the log together, and share its writes
+//! and messages.
 
 use super::plan_chunks;
 use super::planner::Planner;
@@ -11,8 +14,18 @@ use model::{Allocation, Job};
 use server_core::clock;
 use server_core::raft::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use wire::outcome::ApplyOutcome;
+
+/// A batch begins no further plan after this time, because evaluations may be waiting for its thread.
+const BATCH_TIME_MAX: Duration = Duration::from_millis(5);
+
+pub(super) struct WaitingRegistration {
+    envelope: Envelope,
+    reply: oneshot::Sender<Option<EagerPlan>>,
+}
 
 /// A registration with its plan, and the resources reserved until it has taken effect. Dropping it releases them,
 /// because the caller may be gone before the plan is made.
@@ -62,14 +75,41 @@ impl Planner {
         if !self.may_plan_eagerly(job) || count(job) > plan_chunks::CHANGES_MAX as u64 {
             return None;
         }
-        let planner = Arc::clone(self);
-        let thread = self.thread_for_registration().await;
-        let envelope = envelope.clone();
-        let planned = tokio::task::spawn_blocking(move || {
-            let _thread = thread;
-            planner.plan_with(envelope)
-        });
-        planned.await.ok().flatten()
+        let (reply, mut planned) = oneshot::channel();
+        self.registrations.lock().push_back(WaitingRegistration { envelope: envelope.clone(), reply });
+        loop {
+            // Whoever gets a thread plans for the others too.
+            let thread = tokio::select! {
+                biased;
+                plan = &mut planned => return plan.ok().flatten(),
+                thread = self.thread_for_registration() => thread,
+            };
+            if self.registrations.lock().is_empty() {
+                drop(thread);
+                return planned.await.ok().flatten();
+            }
+            let planner = Arc::clone(self);
+            let batch = tokio::task::spawn_blocking(move || {
+                let _thread = thread;
+                planner.plan_batch();
+            });
+            batch.await.ok()?;
+        }
+    }
+
+    fn plan_batch(self: &Arc<Self>) {
+        let began = Instant::now();
+        let mut plans = Vec::new();
+        while began.elapsed() < BATCH_TIME_MAX {
+            let Some(WaitingRegistration { envelope, reply }) = self.registrations.lock().pop_front() else { break };
+            if !reply.is_closed() {
+                plans.push((reply, self.plan_with(envelope)));
+            }
+        }
+        for (reply, plan) in plans {
+            // If the caller has gone, dropping the plan releases its resources.
+            drop(reply.send(plan));
+        }
     }
 
     fn plan_with(self: &Arc<Self>, registration: Envelope) -> Option<EagerPlan> {
@@ -82,7 +122,7 @@ impl Planner {
             let Command::RegisterJob { eval, .. } = registration.command.split_author().1 else { return None };
             // A template itself has no allocations, so there is no evaluation.
             let eval = next.evals().get(eval.id)?;
-            let started_at = std::time::Instant::now();
+            let started_at = Instant::now();
             let plan = view.plan_in(&next, eval, time, seed);
             self.measure_planning(next.jobs().get(&eval.job_id).map(|job| job.kind), started_at);
             plan

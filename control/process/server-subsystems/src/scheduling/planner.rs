@@ -1,6 +1,7 @@
 //! The state shared by planning workers: the view, kept up to date with the catalog, and on the leader the broker. A
 //! follower has no broker, because the leader tells it what to plan.
 
+use super::eager_plan::WaitingRegistration;
 use super::view::View;
 use super::{JobKinds, Scheduler};
 use broker::{Broker, Capacity, Config, Delivery, EvalOutcome};
@@ -9,7 +10,7 @@ use cluster_state::{EvalStatus, Evaluation};
 use model::{Allocation, EvalId, Index, Job, JobId, JobKind, NodeId, Timestamp};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use server_core::clock::{self, SteadyClock};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -37,6 +38,7 @@ pub(crate) struct Planner {
     threads: Arc<Semaphore>,
     /// How many threads that is.
     thread_count: Mutex<usize>,
+    pub(super) registrations: Mutex<VecDeque<WaitingRegistration>>,
     /// Held by the one new job that waits for a thread.
     registration_turn: tokio::sync::Mutex<()>,
 }
@@ -70,6 +72,7 @@ impl Planner {
         Self {
             threads: Arc::new(Semaphore::new(count)),
             thread_count: Mutex::new(count),
+            registrations: Mutex::default(),
             registration_turn: tokio::sync::Mutex::default(),
             scheduler,
             clock,
@@ -264,7 +267,7 @@ impl Planner {
     }
 
     /// Like [`Planner::thread`], for a job that is being registered. Such jobs queue among themselves, so that at most one
-    /// of them is ahead of an evaluation that replaces failed allocations.
+    /// batch of them is ahead of an evaluation that replaces failed allocations.
     pub(super) async fn thread_for_registration(&self) -> Option<ThreadPermit> {
         let _turn = self.registration_turn.lock().await;
         self.thread().await
