@@ -7,17 +7,19 @@ use model::{
     TaskPhase, TaskState, Timestamp,
 };
 use parking_lot::Mutex;
-use pki::{Credentials, KeyAndRequest, SERVER_NAME, Token};
+use pki::{Credentials, KeyAndRequest, Patience, SERVER_NAME, Token};
 use prost::Message as _;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, mpsc};
-use tokio::time::{interval, sleep, timeout};
+use tokio::time::{Interval, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
 use wire::chunks::Reassembler;
 use wire::pb;
 use wire::pb::server_message::Message;
@@ -40,9 +42,10 @@ pub struct Fleet {
     /// Received, and opened, since the measurement began.
     pub bytes: AtomicU64,
     pub sessions: AtomicU64,
-    /// The newest routing that an agent has decoded, with its instances and its nodes that are not ready.
+    /// The newest routing that an agent has decoded, with its instances, its nodes, and those that are not ready.
     pub newest_generation: AtomicU64,
     pub instances: AtomicUsize,
+    pub nodes: AtomicUsize,
     pub not_ready: AtomicUsize,
     /// The nodes that were not ready at some time of the measurement.
     pub suspects: Mutex<BTreeSet<NodeId>>,
@@ -170,11 +173,12 @@ impl Agent {
         let turn = DIALS.acquire().await?;
         let (outbox, queue) = mpsc::channel(16);
         outbox.send(self.hello(epoch).into()).await?;
-        let channel = pki::channel(server, SERVER_NAME, self.credentials.client_config()?)?;
+        let patience = Patience::default();
+        let channel = pki::patient_channel(server, SERVER_NAME, self.credentials.client_config()?, patience.clone())?;
         let mut client =
             pb::agents_client::AgentsClient::new(channel).max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);
         let mut inbound = timeout(HELLO_TIMEOUT, client.session(ReceiverStream::new(queue))).await??.into_inner();
-        let mut heartbeats = match timeout(HELLO_TIMEOUT, inbound.message()).await??.context("closed")?.try_into()? {
+        let heartbeats = match timeout(HELLO_TIMEOUT, inbound.message()).await??.context("closed")?.try_into()? {
             ServerMessage::Welcome { heartbeat_interval, .. } => interval(heartbeat_interval),
             ServerMessage::NotLeader { leader } => return Ok(leader),
             other => {
@@ -186,9 +190,28 @@ impl Agent {
         *failures = 0;
         self.fleet.sessions.fetch_add(1, Relaxed);
 
+        let ended = self.exchange(inbound, outbox, heartbeats, patience).await;
+        if let Err(error) = &ended
+            && self.fleet.failing.lock().is_none()
+        {
+            eprintln!("  {} lost its session: {error:#}", self.node.name);
+        }
+        ended.map(|never| match never {})
+    }
+
+    async fn exchange(
+        &self,
+        mut inbound: Streaming<pb::ServerMessage>,
+        outbox: mpsc::Sender<pb::AgentMessage>,
+        mut heartbeats: Interval,
+        patience: Patience,
+    ) -> Result<Infallible> {
         let mut skimmer = Skimmer::default();
         let mut chunks = Reassembler::default();
         loop {
+            if self.generation().is_some() {
+                patience.set(liveness::patience_with_leader(self.fleet.nodes.load(Relaxed)));
+            }
             tokio::select! {
                 message = inbound.message() => {
                     let message = message?.context("closed")?;

@@ -1,151 +1,65 @@
-//! Thousands of simulated agents against real servers, through an election. `cargo xtask bench control election` runs it on
-//! the machine of a real agent, and reads one JSON object from its output.
+//! Thousands of simulated agents against real servers. The benchmarks run it in a lab, and read one JSON object from its
+//! output.
 //!
 //! ```text
-//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID AGENTS_PER_BATCH
+//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN start AGENTS_PER_BATCH
+//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN election LEADER_PID
+//! fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN jobs [JOBS_PER_SECOND]
 //! ```
+//!
+//! It uses the HTTP API on its own machine: that of a real agent, or for `jobs`, that of the leader.
 
 mod agent;
 mod api;
+mod election;
+mod jobs;
 mod routing;
 
 use agent::{Agent, Fleet};
 use anyhow::{Context, Result, bail, ensure};
 use api::Api;
 use futures::{StreamExt, TryStreamExt, stream};
-use model::Health;
-use rustix::process::{Pid, Resource, Signal};
+use rustix::process::{Pid, Resource};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
+const USAGE: &str = "usage: fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN start|election|jobs [NUMBER]";
 const INSTANCES_PER_NODE: usize = 20;
-/// The sizes of services, each with the percentage of all instances that are in such services. The rest are the smallest.
-const SERVICE_SIZES: [(usize, usize); 4] = [(5000, 10), (500, 20), (50, 40), (10, 100)];
-/// Each instance changes so often on average.
-const CHANGE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-/// How long the cluster has only its steady changes before the election.
-const STEADY_TIME: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// The measurement ends then, even if agents still lack the failed check.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(100);
 const CALLS_AT_ONCE: usize = 8;
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [nodes, servers, join_token, api_token, leader, batch_size] = &arguments[..] else {
-        bail!("usage: fleet NODES SERVER,SERVER,SERVER JOIN_TOKEN API_TOKEN LEADER_PID AGENTS_PER_BATCH");
-    };
-    let nodes: usize = nodes.parse()?;
-    let leader = Pid::from_raw(leader.parse()?).context("invalid process ID")?;
-    let api = Api { token: api_token.clone() };
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let [nodes, servers, join_token, api_token, scenario @ ..] = &arguments[..] else { bail!(USAGE) };
+    let api = Api { token: (*api_token).to_owned() };
     let fleet = Arc::new(Fleet::new(servers.split(',').map(str::parse).collect::<Result<_, _>>()?));
     let mut files = rustix::process::getrlimit(Resource::Nofile);
     files.current = files.maximum;
     rustix::process::setrlimit(Resource::Nofile, files)?;
 
-    // Build the cluster. Nodes register together, so that they reach the agents in few messages.
-    let joining = stream::iter(0..nodes).map(|number| Agent::join(&fleet, number, join_token));
+    // Nodes register together, so that they reach the agents in few messages.
+    let joining = stream::iter(0..nodes.parse()?).map(|number| Agent::join(&fleet, number, join_token));
     let agents: Vec<Arc<Agent>> = joining.buffered(CALLS_AT_ONCE).try_collect().await?;
     for agent in &agents {
         tokio::spawn(Arc::clone(agent).keep_connected());
     }
     wait("the sessions", || agents.iter().all(|agent| agent.reached(1).is_some())).await?;
-    let instances = nodes * INSTANCES_PER_NODE;
-    let jobs = stream::iter(service_sizes(instances).into_iter().enumerate());
-    jobs.map(|(number, count)| api.run_job(number, count)).buffered(CALLS_AT_ONCE).try_collect::<()>().await?;
-    wait("the placements", || agents.iter().map(|agent| agent.allocations()).sum::<usize>() == instances).await?;
-    let started_at = Instant::now();
-    fleet.bytes.store(0, Relaxed);
-    start_instances(&fleet, &agents, batch_size.parse()?).await?;
-    let start_seconds = started_at.elapsed().as_secs_f64();
-    let start_bytes = fleet.bytes.load(Relaxed);
-    api.wait_for_generation(fleet.newest_generation.load(Relaxed)).await?;
 
-    let (failing, others) = agents.split_first().context("no agents")?;
-    tokio::spawn(change_steadily(others.to_vec(), CHANGE_INTERVAL / instances as u32));
-    for agent in &agents {
-        agent.prepare_digest();
-    }
-    sleep(STEADY_TIME).await;
-    wait("all nodes to be ready", || fleet.not_ready.load(Relaxed) == 0).await?;
-
-    let lost_sessions = fleet.sessions.load(Relaxed) - nodes as u64;
-    let start_suspects = fleet.suspects.lock().len();
-
-    // Kill the leader, and fail a check at the same moment.
-    fleet.begin_measurement(failing.allocation(0).context("the first agent has no allocation")?);
-    let killed_at = Instant::now();
-    rustix::process::kill_process(leader, Signal::KILL)?;
-    failing.set_health(0, Health::Critical);
-    let spread = tokio::time::timeout(ELECTION_TIMEOUT, wait_for_failed_check(&fleet, &agents, &api)).await;
-    let is_complete = spread.is_ok();
-    let last_at = spread.unwrap_or_else(|_| Ok(Instant::now()))?;
-    let bytes = fleet.bytes.load(Relaxed);
-
-    // A node could still be marked suspect.
-    sleep(STEADY_TIME).await;
-    ensure!(fleet.wrong_digests.load(Relaxed) == 0, "an agent's routing differs from the leader's");
-    let result = serde_json::json!({
-        "complete": is_complete,
-        "start_bytes": start_bytes,
-        "start_seconds": start_seconds,
-        "start_suspects": start_suspects,
-        "lost_sessions": lost_sessions,
-        "bytes": bytes,
-        "seconds": (last_at - killed_at).as_secs_f64(),
-        "suspects": fleet.suspects.lock().len(),
-        "sessions": fleet.sessions.load(Relaxed),
-    });
+    let result = match scenario {
+        ["start", batch_size] => election::start(&fleet, &agents, &api, batch_size.parse()?).await?,
+        ["election", leader] => {
+            let leader = Pid::from_raw(leader.parse()?).context("invalid process ID")?;
+            election::run(&fleet, &agents, &api, leader).await?
+        }
+        ["jobs"] => jobs::as_fast_as_possible(&agents, api).await?,
+        ["jobs", rate] => jobs::at_rate(&agents, api, rate.parse()?).await?,
+        _ => bail!(USAGE),
+    };
     println!("{result}");
     Ok(())
-}
-
-/// Each batch of agents starts its instances when those of the batch before have arrived everywhere.
-async fn start_instances(fleet: &Fleet, agents: &[Arc<Agent>], batch_size: usize) -> Result<()> {
-    let mut started = 0;
-    for batch in agents.chunks(batch_size) {
-        for agent in batch {
-            agent.start_allocations();
-            started += agent.allocations();
-        }
-        wait("the instances", || fleet.instances.load(Relaxed) == started).await?;
-        let generation = fleet.newest_generation.load(Relaxed);
-        wait("the routing", || agents.iter().all(|agent| agent.reached(generation).is_some())).await?;
-    }
-    Ok(())
-}
-
-/// Returns when the last agent got it.
-async fn wait_for_failed_check(fleet: &Fleet, agents: &[Arc<Agent>], api: &Api) -> Result<Instant> {
-    let generation = || fleet.failed_at_generation.load(Relaxed);
-    wait("the failed check", || generation() != u64::MAX).await?;
-    wait("the last agent", || agents.iter().all(|agent| agent.reached(generation()).is_some())).await?;
-    let in_kernel_at = api.wait_for_generation(generation()).await?;
-    agents.iter().filter_map(|agent| agent.reached(generation())).chain(in_kernel_at).max().context("no agents")
-}
-
-fn service_sizes(instances: usize) -> Vec<usize> {
-    let mut sizes = Vec::new();
-    let mut left = instances;
-    for (size, percent) in SERVICE_SIZES {
-        let count = (instances * percent / 100).min(left) / size;
-        sizes.extend(std::iter::repeat_n(size, count));
-        left -= count * size;
-    }
-    sizes
-}
-
-/// Lets one check after the other fail and pass again.
-async fn change_steadily(agents: Vec<Arc<Agent>>, interval: Duration) {
-    for agent in agents.iter().cycle() {
-        for health in [Health::Critical, Health::Passing] {
-            agent.set_health(0, health);
-            sleep(interval).await;
-        }
-    }
 }
 
 async fn wait(what: &str, is_done: impl Fn() -> bool) -> Result<()> {

@@ -74,6 +74,7 @@ impl Decoder {
         let state = &self.state;
         if fleet.newest_generation.fetch_max(state.generation.0, Relaxed) < state.generation.0 {
             let not_ready: Vec<_> = state.nodes.iter().filter(|node| node.status != NodeStatus::Ready).collect();
+            fleet.nodes.store(state.nodes.len(), Relaxed);
             fleet.not_ready.store(not_ready.len(), Relaxed);
             fleet.suspects.lock().extend(not_ready.iter().map(|node| node.id));
             fleet.instances.store(state.services.values().map(|service| service.instances.len()).sum(), Relaxed);

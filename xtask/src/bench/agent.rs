@@ -2,7 +2,7 @@
 //! figure is shown beside a baseline from the same run and its limit, as absolute figures depend on the
 //! machine.
 
-use super::election::{BASELINE, baseline_binary};
+use super::fleet::baseline_binary;
 use anyhow::{Context, Result, ensure};
 use bench_report::{Parts, Report, Row, Series, alternate, cpu_time};
 use netns::docker::{Engine, IMAGE};
@@ -26,6 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Runs only if it is named, and alone, because it has to build an earlier release.
 const STARTS_PART: &str = "thousand";
+const BASELINE: &str = "0.3.0";
 const STARTS_ROUNDS: usize = 3;
 
 type Part = fn(&mut Bench) -> Result<()>;
@@ -61,7 +62,7 @@ pub fn run(parts: &[String]) -> Result<()> {
 
 /// Starts the allocations of the part `many` with this binary and with an earlier release's, each time on a new node.
 fn compare_starts() -> Result<()> {
-    let binaries = [binary(), baseline_binary()?.context("this part needs a baseline")?];
+    let binaries = [binary(), baseline_binary(BASELINE)?.context("this part needs a baseline")?];
     let times = alternate(STARTS_ROUNDS, &binaries, |binary| -> Result<f64> {
         let mut cluster = Cluster::create("bagent", ClusterOptions { servers: 3, nodes: 1 })?;
         cluster.binary = Some(binary.clone());

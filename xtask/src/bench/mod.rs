@@ -12,10 +12,12 @@ mod dns;
 mod election;
 mod failover;
 mod federation;
+mod fleet;
 mod haproxy;
 mod jobs;
 mod lab;
 mod mesh;
+mod scheduling;
 mod volumes;
 mod web;
 
@@ -58,6 +60,8 @@ pub enum Benchmark {
     Federation,
     /// HTTP, gRPC and TLS through the ingress.
     Ingress,
+    /// How fast jobs are registered, placed and started, beside the last release and Nomad.
+    Jobs,
     /// Requests through a kernel port.
     Lab,
     /// How soon costly filters, templates and job files are refused.
@@ -115,6 +119,7 @@ pub fn run(benchmark: Benchmark, parts: &[String]) -> Result<ExitCode> {
         Benchmark::Federation => {
             with_optimised_binary().and_then(|()| build::lab_programs()).and_then(|()| federation::run(parts))
         }
+        Benchmark::Jobs => with_optimised_binary().and_then(|()| scheduling::run(parts)),
         Benchmark::Mesh => with_optimised_binary().and_then(|()| mesh::run(parts)),
         Benchmark::Lab => with_optimised_binary().and_then(|()| lab::run(parts)),
         // These measure code in the kernel, so their own processes need not be optimised.

@@ -90,14 +90,19 @@ impl Contender {
     }
 }
 
-fn start_meshctl(cluster: &mut Cluster) -> Result<Contender> {
+/// Starts the only server, and the agents.
+pub fn start_without_acls(cluster: &mut Cluster) -> Result<()> {
     let settings = cluster.lab.dir().join("no-acl.hcl");
     std::fs::write(&settings, "acl { enabled = false }\n")?;
     let flags = ["--config".to_owned(), settings.to_string_lossy().into_owned()];
     cluster.start_server(0, &[&["init".to_owned()], &flags[..]].concat())?;
     netns::wait_for("the server", Duration::from_secs(30), || Ok((cluster.voters()? == 1).then_some(())))?;
     cluster.agent_flags.extend(flags);
-    cluster.start_agents()?;
+    cluster.start_agents()
+}
+
+fn start_meshctl(cluster: &mut Cluster) -> Result<Contender> {
+    start_without_acls(cluster)?;
     let directories = [cluster.server_dir(0), cluster.agent_dir(0)];
     Ok(Contender { name: "meshctl", node: cluster.nodes[0].machine.clone(), directories })
 }

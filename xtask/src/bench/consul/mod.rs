@@ -10,6 +10,8 @@
 mod lab;
 mod load;
 
+pub use lab::start_without_acls;
+
 use crate::setup::{self, Package};
 use anyhow::Result;
 use bench_report::{Parts, ROUNDS, Report, Row, Sample, Series, alternate};
