@@ -2,7 +2,7 @@
 //! each.
 //!
 //! The kernel's memory for the sockets is not included. Neither is what nginx allocates at its start for each of its
-//! `worker_connections`, so the peers are shown but are no baseline.
+//! `worker_connections`, so it is shown but is no baseline.
 
 use crate::origin::SMALL;
 use crate::proxy::{Contender, Ports};
@@ -18,14 +18,14 @@ use std::time::Duration;
 
 const CONNECTIONS: usize = 4000;
 const TLS_CONNECTIONS: usize = 1000;
-const TARGET_KB: f64 = 10.0;
 /// How long connections are idle before the memory is read.
 const IDLE: Duration = Duration::from_millis(500);
 
 pub fn plain(testbed: &Testbed, settings: &Settings) -> Result<Row> {
     let name = "memory of an idle keep-alive connection";
     let row = measure(testbed, settings, name, CONNECTIONS, |ports| connect(ports.http))?;
-    Ok(if settings.contenders.contains(&Contender::Meshctl) { row.target(TARGET_KB) } else { row })
+    let is_compared = [Contender::Meshctl, Contender::Haproxy].iter().all(|one| settings.contenders.contains(one));
+    Ok(if is_compared { row.target_ratio(1.0) } else { row })
 }
 
 pub fn tls(testbed: &Testbed, settings: &Settings) -> Result<Row> {
@@ -63,7 +63,9 @@ fn measure<S: Read + Write>(
     let series = |one: &Contender| series(*one).with_context(|| format!("failed to measure {name}: {}", one.name()));
     let row = Row::cost(name, "KB", series(&settings.contenders[0])?);
     let mut others = settings.contenders[1..].iter().filter(|one| **one != Contender::Direct);
-    others.try_fold(row, |row, one| Ok(row.reference(series(one)?)))
+    others.try_fold(row, |row, one| {
+        Ok(if *one == Contender::Haproxy { row.baseline(series(one)?) } else { row.reference(series(one)?) })
+    })
 }
 
 fn connect(port: u16) -> Result<TcpStream> {

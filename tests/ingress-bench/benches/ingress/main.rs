@@ -26,6 +26,7 @@ mod routes;
 mod settings;
 mod telemetry;
 mod testbed;
+mod throttle;
 mod throughput;
 
 use anyhow::Result;

@@ -2,16 +2,19 @@
 
 use crate::load::{Load, Protocol};
 use crate::origin::{ECHO, LARGE, SMALL};
-use crate::proxy::Contender;
+use crate::proxy::{Contender, Proxy};
 use crate::settings::Settings;
 use crate::testbed::Testbed;
-use anyhow::{Context, Result};
+use crate::throttle::{Throttle, idle_share_of_load_core};
+use anyhow::{Context, Result, bail};
 use bench_report::{Row, Series, alternate};
 
 pub const KEEP_ALIVE: Load = Load::new(Protocol::Http1, 64, SMALL);
 pub const SECONDS: u32 = 2;
 /// Our rate divided by the better peer's.
 const TARGET: f64 = 1.0;
+/// A proxy limits the rate if the load's core is idle for this share of the time.
+const LOAD_IDLE_MIN: f64 = 0.25;
 
 pub const WORKLOADS: [Workload; 10] = [
     Workload { shows_direct: true, ..Workload::new("kept", "HTTP/1.1, 1 KB, 64 keep-alive connections", KEEP_ALIVE) },
@@ -66,6 +69,8 @@ impl Workload {
         let contenders = settings.contenders.iter().filter(|one| self.shows_direct || **one != Contender::Direct);
         let proxies = contenders.map(|one| one.start(testbed, settings, self.load.body)).collect::<Result<Vec<_>>>()?;
         let seconds = settings.seconds.unwrap_or(self.seconds);
+        // One connection measures the latency, which no core limits.
+        let throttle = if self.load.connections > 1 { Some(self.throttle(testbed, &proxies)?) } else { None };
         let samples = alternate(settings.rounds, &proxies, |proxy| self.load.sample(testbed, proxy, seconds));
         let samples = samples.with_context(|| format!("failed to measure part `{}`", self.part))?;
         let series = |index: usize| Series::new(proxies[index].contender.name(), &samples[index]);
@@ -74,10 +79,27 @@ impl Workload {
             let is_direct = proxy.contender == Contender::Direct;
             row = if is_direct { row.reference(series(index)) } else { row.baseline(series(index)) };
         }
+        if let Some((parts, _)) = throttle {
+            row = row.note(format!("on 1/{parts} of a core"));
+        }
         // Without both peers, the better one is unknown.
         if settings.contenders.starts_with(&[Contender::Meshctl, Contender::Nginx, Contender::Haproxy]) {
             row = row.target_ratio(TARGET);
         }
         Ok(if self.needs_less_cpu { row.less_cpu() } else { row })
+    }
+
+    /// Halves the proxies' share of their core until each of them limits the rate.
+    fn throttle(&self, testbed: &Testbed, proxies: &[Proxy]) -> Result<(u32, Throttle)> {
+        'shares: for parts in [2, 4, 8, 16] {
+            let throttle = Throttle::start(parts)?;
+            for proxy in proxies.iter().filter(|proxy| proxy.contender != Contender::Direct) {
+                if idle_share_of_load_core(|| self.load.sample(testbed, proxy, 1).map(drop))? < LOAD_IDLE_MIN {
+                    continue 'shares;
+                }
+            }
+            return Ok((parts, throttle));
+        }
+        bail!("the load's core limits part `{}` even with slow proxies; run it on an idle machine", self.part)
     }
 }
