@@ -58,22 +58,24 @@ pub(super) fn check_shared(
     project: &Project,
     selected: &[&Service],
     updated: &[&Service],
+    removes_orphans: bool,
 ) -> Result<()> {
     for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
         if record.copy_digests.get(volume).is_none_or(|digest| *digest == copy.digest) {
             continue;
         }
         let mut users: Vec<&str> = Vec::new();
-        for (name, job) in deployed.services().filter(|(name, _)| project.has_service(name)) {
+        for (name, job) in deployed.services().filter(|(name, _)| project.has_service(name) || !removes_orphans) {
             if job.status != "dead" && record.sent_copies.get(name).is_some_and(|sent| sent.contains_key(volume)) {
                 users.push(name);
             }
         }
         if let Some(left_out) = users.iter().find(|name| !updated.iter().any(|service| service.name == **name)) {
+            let has_orphan = users.iter().any(|name| !project.has_service(name));
+            let arguments = if has_orphan { "--remove-orphans".to_owned() } else { users.join(" ") };
             bail!(
                 "the files for the volume {volume} have changed, and `{left_out}` would put the old ones back when it \
-                 restarts; run `meshctl compose up {}` first",
-                users.join(" ")
+                 restarts; run `meshctl compose up {arguments}` first"
             );
         }
     }

@@ -83,5 +83,9 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
         return Ok(());
     }
     // The services that stay need the record's salt, and the volumes its list.
-    if kept.is_empty() && record.created_volumes.is_empty() { deployed.delete_record() } else { deployed.save(&record) }
+    if kept.is_empty() && record.created_volumes.is_empty() {
+        deployed.delete_record()
+    } else {
+        deployed.save(&mut record)
+    }
 }

@@ -72,7 +72,7 @@ pub(super) fn pull(endpoint: &Endpoint, source: &Source, options: &PullOptions) 
     }
     // Without a namespace, the first `up` is still to come, and chooses anew.
     if deployed.has_namespace()? {
-        deployed.save(&record)?;
+        deployed.save(&mut record)?;
     }
     ensure!(failed.is_empty() || options.ignore_pull_failures, "failed to pull {}", failed.join(", "));
     Ok(())

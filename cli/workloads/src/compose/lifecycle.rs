@@ -70,7 +70,7 @@ pub(super) fn stop(deployed: &Deployed, options: &Options) -> Result<()> {
     let selected = deployed.select(&options.services)?;
     let mut record = deployed.record()?;
     record.stopped.extend(selected.iter().map(|(name, _)| (*name).clone()));
-    deployed.save(&record)?;
+    deployed.save(&mut record)?;
     for (name, job) in selected.into_iter().rev() {
         if is_unfinished(deployed, &job.id, &deployed.allocs(&job.id)?)? {
             eprintln!(
@@ -99,7 +99,7 @@ pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
     }
     let selected = deployed.select(&named)?;
     record.stopped.retain(|name| !selected.iter().any(|(other, _)| *other == name));
-    deployed.save(&record)?;
+    deployed.save(&mut record)?;
     for (name, job) in selected {
         let ended = resume(deployed, name, job)?;
         await_ready(deployed, name, &job.id, &ended)?;

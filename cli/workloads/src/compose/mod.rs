@@ -9,6 +9,7 @@ mod down;
 mod exec;
 mod images;
 mod lifecycle;
+mod merge;
 mod networks;
 mod one_off;
 mod progress;

@@ -1,8 +1,9 @@
 //! What a cluster has of a project: its jobs, and a record in a variable of its namespace.
 
+use super::merge::merge;
 use super::networks::Networks;
-use anyhow::{Context, Result, ensure};
-use cli_base::client::{Endpoint, encode, encode_path, is_forbidden};
+use anyhow::{Context, Result, bail, ensure};
+use cli_base::client::{Endpoint, encode, encode_path, is_conflict, is_forbidden};
 use cli_base::host::random_bytes;
 use compose::{
     ChosenImages, CreatedVolumes, ONE_OFF_META, SERVICE_META, Service, Settings, dns_label, variable_prefix,
@@ -16,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 const RECORD_PATH: &str = "meshctl/compose";
+const SAVE_ATTEMPTS_MAX: u32 = 10;
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 const REPLACED_TIMEOUT: Duration = Duration::from_secs(40);
 /// Longer than the default grace period.
@@ -51,6 +53,11 @@ pub(super) struct Record {
     pub copy_digests: BTreeMap<String, String>,
     /// By service, the same for the files that its job has.
     pub sent_copies: BTreeMap<String, BTreeMap<String, String>>,
+    /// The services that have not restarted since a change of a dependency with which they restart.
+    pub owed_restarts: BTreeSet<String>,
+    /// This record as it was read or last saved. Only the changes since then are saved.
+    #[serde(skip)]
+    base: Value,
 }
 
 impl Record {
@@ -199,18 +206,43 @@ impl Deployed {
 
     /// A new one if there is none.
     pub fn record(&self) -> Result<Record> {
-        let Some(variable) = self.endpoint.get_optional::<Value>(&variable_url(RECORD_PATH))? else {
+        let Some((stored, _)) = self.stored_record()? else {
             let salt = hex::encode(random_bytes::<16>()?);
             return Ok(Record { project: self.name.clone(), salt, ..Record::default() });
         };
+        Ok(Record { base: json!(stored), ..stored })
+    }
+
+    /// With the variable's index.
+    fn stored_record(&self) -> Result<Option<(Record, u64)>> {
+        let Some(variable) = self.endpoint.get_optional::<Value>(&variable_url(RECORD_PATH))? else { return Ok(None) };
         let record: Record = serde_json::from_str(variable["Items"]["json"].as_str().unwrap_or_default())
             .with_context(|| format!("failed to read the variable {RECORD_PATH}"))?;
         ensure!(record.project == self.name, "project `{}` has this namespace; choose a name with -p", record.project);
-        Ok(record)
+        Ok(Some((record, variable["ModifyIndex"].as_u64().unwrap_or_default())))
     }
 
-    pub fn save(&self, record: &Record) -> Result<()> {
-        self.put_variable(RECORD_PATH, &json!({ "json": json!(record).to_string() }))
+    /// The record with the changes that other commands have saved since it was read, and the index to replace.
+    pub fn merged(&self, record: &Record) -> Result<(Record, u64)> {
+        let Some((stored, index)) = self.stored_record()? else { return Ok((record.clone(), 0)) };
+        let merged = serde_json::from_value(merge(&record.base, &json!(record), &json!(stored)))?;
+        Ok((Record { base: record.base.clone(), ..merged }, index))
+    }
+
+    pub fn save(&self, record: &mut Record) -> Result<()> {
+        for _ in 0..SAVE_ATTEMPTS_MAX {
+            let (merged, index) = self.merged(record)?;
+            let url = format!("{}?cas={index}", variable_url(RECORD_PATH));
+            match self.endpoint.put::<IgnoredAny>(&url, &json!({ "Items": { "json": json!(merged).to_string() } })) {
+                Ok(_) => {
+                    record.base = json!(record);
+                    return Ok(());
+                }
+                Err(error) if is_conflict(&error) => std::thread::sleep(POLL_INTERVAL),
+                Err(error) => return Err(error.context(format!("failed to write the variable {RECORD_PATH}"))),
+            }
+        }
+        bail!("other commands keep changing the project; try again when they have ended")
     }
 
     pub fn delete_record(&self) -> Result<()> {

@@ -3,7 +3,7 @@
 use super::lifecycle;
 use super::networks::AddedIntentions;
 use super::progress::{CAUSES_AFTER, Observation, ended_instances, events, is_wanted};
-use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
+use super::record::{Deployed, POLL_INTERVAL, Record, is_live, job_url};
 use super::rollback::{self, Fallback};
 use crate::health;
 use crate::job::outcome;
@@ -46,19 +46,27 @@ pub(super) struct Step<'a> {
     ended: BTreeSet<String>,
     /// A new service counts as ready for its dependents before it has stayed healthy for `min_healthy_time`.
     is_provisional: bool,
+    /// An earlier run has changed a dependency with which it restarts, and was interrupted.
+    owes_restart: bool,
     fallback: Option<Fallback>,
 }
 
 /// The jobs in `orphans` are removed if all steps succeed.
 pub(super) fn run(
     deployed: &Deployed,
+    record: &mut Record,
     mut steps: Vec<Step<'_>>,
     orphans: &[&str],
     added: &AddedIntentions,
     timeout: Duration,
 ) -> Result<()> {
     let began = Instant::now();
+    for step in &mut steps {
+        step.owes_restart = record.owed_restarts.contains(&step.service.name);
+    }
+    save_owed_restarts(deployed, record, &steps)?;
     follow(deployed, &mut steps, began, timeout)?;
+    save_owed_restarts(deployed, record, &steps)?;
     for step in steps.iter_mut().filter(|step| step.is_provisional && step.progress == Progress::Ready) {
         step.is_provisional = false;
         step.progress = Progress::Running;
@@ -95,6 +103,23 @@ pub(super) fn run(
     Ok(())
 }
 
+/// The next run sees a dependency that this one has submitted as unchanged, so it must be told whom to restart.
+fn save_owed_restarts(deployed: &Deployed, record: &mut Record, steps: &[Step<'_>]) -> Result<()> {
+    let is_changing = |name: &str| {
+        steps.iter().any(|step| step.service.name == name && step.is_changed() && step.progress != Progress::Failed)
+    };
+    let before = record.owed_restarts.clone();
+    for step in steps {
+        let has_cause = step.service.dependencies.iter().any(|other| other.restarts && is_changing(&other.service));
+        if step.progress == Progress::Waiting && (step.owes_restart || has_cause) {
+            record.owed_restarts.insert(step.service.name.clone());
+        } else {
+            record.owed_restarts.remove(&step.service.name);
+        }
+    }
+    if record.owed_restarts == before { Ok(()) } else { deployed.save(record) }
+}
+
 /// Returns when no step can advance any more.
 fn follow(deployed: &Deployed, steps: &mut [Step<'_>], began: Instant, timeout: Duration) -> Result<()> {
     loop {
@@ -119,6 +144,7 @@ impl<'a> Step<'a> {
         Ok(Self {
             service,
             is_provisional: matches!(action, Action::Create | Action::Recreate),
+            owes_restart: false,
             ended: BTreeSet::new(),
             action,
             version: 0,
@@ -187,8 +213,8 @@ impl<'a> Step<'a> {
         let state_of = |name: &str| earlier.iter().find(|step| step.service.name == name).map(Step::state);
         match self.service.next_step(self.state(), state_of) {
             NextStep::Wait => Ok(()),
-            NextStep::Submit => self.submit(deployed),
-            NextStep::Restart => {
+            NextStep::Submit if !self.owes_restart || self.is_changed() => self.submit(deployed),
+            NextStep::Submit | NextStep::Restart => {
                 self.restart(deployed)?;
                 self.submit(deployed)
             }

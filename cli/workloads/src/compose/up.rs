@@ -126,7 +126,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     }
     copies::warn_of_unsent(&plan, &services);
     services.retain(|service| options.only_prepared.as_ref() != Some(&service.name));
-    copies::check_shared(&deployed, &record, &project, &selected, &services)?;
+    copies::check_shared(&deployed, &record, &project, &selected, &services, options.remove_orphans)?;
     let mut steps = Vec::new();
     for service in &services {
         steps.push(Step::plan(&deployed, service).with_context(|| format!("failed to plan `{}`", service.name))?);
@@ -148,9 +148,10 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         return Ok(Outcome { deployed, project, settings });
     }
     deletions.confirm()?;
+    check_still_wanted(&deployed, &record, &project, &settings, &services)?;
 
-    update_record(&mut record, &project, &plan, &selected, &services);
-    deployed.save(&record)?;
+    update_record(&mut record, &deployed, &project, &plan, &selected, &services);
+    deployed.save(&mut record)?;
     let added = networks::write(&deployed, &services, record.networks.unwrap_or(Networks::Shared))?;
     for changes in volumes {
         changes.apply(&deployed, &mut record)?;
@@ -166,7 +167,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     record.copy_digests.extend(
         selected.iter().flat_map(|service| &service.copies).map(|(volume, copy)| (volume.clone(), copy.digest.clone())),
     );
-    deployed.save(&record)?;
+    deployed.save(&mut record)?;
 
     // The servers prepare a new version of a job, but know nothing of a job that takes another's place.
     for (service, step) in services.iter().zip(&steps) {
@@ -177,12 +178,39 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
         }
     }
     deployed.remove(&orphans.removed_first)?;
-    rollout::run(&deployed, steps, &orphans.removed_last, &added, timeout)?;
+    rollout::run(&deployed, &mut record, steps, &orphans.removed_last, &added, timeout)?;
     finish_networks(&deployed, &mut record, &plan, &services)?;
     Ok(Outcome { deployed, project, settings })
 }
 
-fn update_record(record: &mut Record, project: &Project, plan: &Plan, selected: &[&Service], updated: &[&Service]) {
+/// A build or a question may take long. A `pull` in the meantime must not be undone, least of all for a database.
+fn check_still_wanted(
+    deployed: &Deployed,
+    record: &Record,
+    project: &Project,
+    settings: &Settings,
+    services: &[&Service],
+) -> Result<()> {
+    let (latest, _) = deployed.merged(record)?;
+    if latest == *record {
+        return Ok(());
+    }
+    let plan = source::translate(project, &latest.settings(settings.image_ids.clone()))?;
+    for service in services {
+        let is_same = plan.services.iter().any(|other| other.job == service.job);
+        ensure!(is_same, "another command has changed `{}` meanwhile; run this one again", service.name);
+    }
+    Ok(())
+}
+
+fn update_record(
+    record: &mut Record,
+    deployed: &Deployed,
+    project: &Project,
+    plan: &Plan,
+    selected: &[&Service],
+    updated: &[&Service],
+) {
     record.ranks.extend(plan.ranks());
     for service in &plan.services {
         let restarting = service.dependencies.iter().filter(|dependency| dependency.restarts);
@@ -204,7 +232,9 @@ fn update_record(record: &mut Record, project: &Project, plan: &Plan, selected: 
         let digests = service.copies.iter().map(|(volume, copy)| (volume.clone(), copy.digest.clone()));
         record.sent_copies.insert(service.name.clone(), digests.collect());
     }
-    record.sent_copies.retain(|name, sent| project.has_service(name) && !sent.is_empty());
+    let exists = |name: &str| project.has_service(name) || deployed.has_service(name);
+    record.sent_copies.retain(|name, sent| exists(name) && !sent.is_empty());
+    record.owed_restarts.retain(|name| project.has_service(name));
     for (volume, copy) in selected.iter().flat_map(|service| &service.copies) {
         record.copies.insert(volume.clone(), copy.paths.clone());
     }

@@ -246,6 +246,38 @@ services:
 
 #[test]
 #[ignore = "needs lab, registry"]
+fn up_finishes_an_interrupted_restart_and_refuses_files_that_an_orphan_would_undo() -> Result<()> {
+    let mut project = Project::start("owed", 1)?;
+    project.push("latest", "one");
+    let file = "
+x-app: &app { image: 'REGISTRY/app:latest', init: true, command: httpd -f }
+services:
+  api: { <<: *app, environment: [A=1] }
+  web: { <<: *app, volumes: ['./site:/site'], depends_on: { api: { condition: service_started, restart: true } } }
+  worker: { <<: *app, volumes: ['./site:/site'] }";
+    project.write(file)?;
+    project.expect(0, &format!("mkdir site && echo old > site/page && {UP} && meshctl compose exec web touch /old"))?;
+
+    let file = file.replace("A=1", "A=2");
+    project.write(&file)?;
+    project.expect(1, "meshctl compose up --wait-timeout 0")?;
+    wait_for("the update", START_TIMEOUT, || {
+        Ok(project.expect(0, "meshctl compose up --dry-run")?.find("service api: unchanged"))
+    })?;
+    project.expect(0, &format!("{UP} && meshctl compose exec web test ! -e /old"))?;
+    ensure!(!project.expect(0, UP)?.contains("restarting"));
+
+    project.write(&file.replace("  worker:", "# worker:"))?;
+    project.expect(0, &format!("{UP} && echo new > site/page"))?;
+    ensure!(project.expect(1, UP)?.contains("`worker` would put the old ones back"));
+    project.expect(0, &format!("{UP} --remove-orphans"))?;
+    project.check("meshctl compose exec web cat /site/page", "new")?;
+    project.cluster.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab, registry"]
 fn a_service_starts_only_after_its_migration_has_completed() -> Result<()> {
     let mut project = Project::start("once", 1)?;
     project.push("latest", "one");
