@@ -123,9 +123,9 @@ impl Responder {
         client: IpAddr,
         transport: Transport,
     ) -> Option<Reply> {
-        // A supervisor passes on the failures that its task has got from other nameservers.
+        // A supervisor passes on the responses that its task has got from other nameservers.
         if request.get(2).is_some_and(|flags| flags & 0x80 != 0) && is_supervisor(client) {
-            self.failures.on_response(client, request);
+            self.failures.on_report(client, request);
             return None;
         }
         let Some(state) = state else { return dns::unavailable(request).map(Reply::Ready) };

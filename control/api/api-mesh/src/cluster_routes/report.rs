@@ -300,7 +300,10 @@ impl<'a> Reporter<'a> {
                 // Where intentions do not apply, their default must not take the blame for the list.
                 _ if destination.has_allow_list && !is_guarded && !self.policy.stage(key).encrypts() => Denial::Unknown,
                 Some(traffic::Caller::Service(source)) if is_refused => {
-                    self.sources.intentions.denying(source, key).map_or(Denial::Allowed, Denial::ByRule)
+                    // The cluster's default applies only to a guarded service.
+                    let exists = |&(from, to): &(&str, &str)| self.sources.catalog.mesh().intention(from, to).is_some();
+                    let denying = self.sources.intentions.denying(source, key);
+                    denying.filter(|rule| is_guarded || exists(rule)).map_or(Denial::Allowed, Denial::ByRule)
                 }
                 _ => Denial::Unknown,
             };

@@ -111,9 +111,14 @@ impl Relay {
         })
     }
 
-    /// Tells the resolver of another nameserver's failure, for the list of unmatched calls.
-    fn report(&self, response: &[u8]) -> io::Result<usize> {
-        UdpSocket::bind((self.source, 0))?.send_to(response, self.cluster.current_resolver())
+    /// Tells the resolver another nameserver's response code, for the list of unmatched calls.
+    fn report(&self, query: &[u8], code: u8) {
+        if let Some(response) = failure(query, code)
+            && let Ok(socket) = UdpSocket::bind((self.source, 0))
+        {
+            // The resolver may be away, and the task's lookup does not depend on it.
+            let _ = socket.send_to(&response, self.cluster.current_resolver());
+        }
     }
 
     fn is_for_cluster(&self, query: &[u8]) -> bool {
@@ -200,15 +205,21 @@ impl Stub {
             if is_success(&ours) {
                 return Ok(ours);
             }
-            let theirs = self.ask_nameserver(query, transport, FALLBACK_TIMEOUT).ok();
-            return Ok(theirs.filter(|theirs| is_success(theirs)).unwrap_or(ours));
+            return match self.ask_nameserver(query, transport, FALLBACK_TIMEOUT) {
+                Ok(theirs) if is_success(&theirs) => {
+                    self.relay.report(query, NOERROR);
+                    Ok(theirs)
+                }
+                Ok(_) | Err(_) => Ok(ours),
+            };
         }
         let answered = self.ask_nameserver(query, transport, UPSTREAM_TIMEOUT);
-        if let Some(code @ (SERVFAIL | NXDOMAIN)) = answered.as_deref().map_or(Some(SERVFAIL), response_code)
-            && let Some(response) = failure(query, code)
-        {
-            // The resolver may be away, and the task's lookup does not depend on it.
-            let _ = self.relay.report(&response);
+        let is_last = self.position + 1 == self.relay.upstreams.listed.len();
+        match answered.as_deref().map_or(Some(SERVFAIL), response_code) {
+            Some(NXDOMAIN) => self.relay.report(query, NXDOMAIN),
+            // Otherwise the task's library goes on to the next nameserver.
+            Some(SERVFAIL) if is_last => self.relay.report(query, SERVFAIL),
+            _ => {}
         }
         match answered {
             // Without the stub, an ICMP error would make the library try its next nameserver at once.
