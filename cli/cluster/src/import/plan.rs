@@ -3,6 +3,8 @@
 use super::object::{Id, Inventory, Kind, Object, Obstacle, Subject};
 use std::collections::BTreeSet;
 
+pub const SAME_SECRET: &str = "this cluster has a token with the same secret";
+
 pub struct Rules {
     pub overwrite: bool,
     pub start_jobs: bool,
@@ -81,7 +83,7 @@ fn action(object: &Object, present: Option<&Object>, is_disabled: bool, rules: &
         _ if is_disabled => {
             Action::Fail("this cluster has ACLs turned off for its API; turn them on, or use -only".to_owned())
         }
-        (None, None) if is_own_token => Action::Skip("this cluster has a token with the same secret".to_owned()),
+        (None, None) if is_own_token => Action::Skip(SAME_SECRET.to_owned()),
         (None, None) => Action::Create,
         (None, Some(present)) if present.body != object.body && !rules.overwrite => {
             Action::Fail("it differs in this cluster; -overwrite replaces it".to_owned())

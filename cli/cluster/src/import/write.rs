@@ -3,7 +3,7 @@
 use super::api::CONSUL_ACL;
 use super::consul::is_built_in;
 use super::object::{Kind, text};
-use super::plan::{Action, Step};
+use super::plan::{Action, SAME_SECRET, Step};
 use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -40,7 +40,14 @@ pub fn apply(target: &Endpoint, steps: &mut [Step], progress: &ProgressBar) {
             } else if step.is_write() {
                 let error = write(target, step).err();
                 transient_failures = if error.as_ref().is_some_and(is_transient) { transient_failures + 1 } else { 0 };
-                step.action = error.map_or(step.action.clone(), |error| Action::Fail(format!("{error:#}")));
+                match error.map(|error| format!("{error:#}")) {
+                    // `migrate config` carries over the secret of Consul's management token.
+                    Some(text) if text.contains("SecretID is already in use") => {
+                        step.action = Action::Skip(SAME_SECRET.to_owned());
+                    }
+                    Some(text) => step.action = Action::Fail(text),
+                    None => {}
+                }
             }
             failed.extend(step.is_failure().then(|| step.id.clone()));
         }

@@ -226,6 +226,13 @@ fn migrate(hosts: &[Host<'_>], balancer: &Host<'_>) -> Result<()> {
         ensure!(answer == expected, "{answer}");
     }
 
+    // The old instances of a job with data have ended before the new ones start.
+    write(&hosts[0], "/run/db.nomad.hcl", &JOB.replace("NAME", "db"))?;
+    let import = "meshctl migrate import -nomad-address http://127.0.0.1:4646 -only jobs";
+    run(&hosts[0], "moves", &format!("{shell}\nnomad job run db.nomad.hcl; {import} || true"))?;
+    let checked = "! nomad job status db | grep -E '(run|stop) +running' && meshctl job start";
+    run(&hosts[0], "moves", &format!("{shell}\n{}", block("job allocs")?.replace("meshctl job start", checked)))?;
+
     // This is why the old ingress has to leave the load balancer.
     ensure!(call(client, "10.0.0.11:9999", "api", "web").is_err_and(|error| format!("{error:#}").contains("404")));
     Ok(())
