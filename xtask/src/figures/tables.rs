@@ -2,6 +2,7 @@
 
 use super::results::{Better, Origin, Results, Row, Series, TargetKind, Verdict};
 use anyhow::{Context, Result};
+use std::collections::BTreeSet;
 
 /// The README's figures: the benchmark, the name of its row, and the words for a reader without the method at hand.
 const HEADLINES: [(&str, &str, &str); 5] = [
@@ -10,7 +11,7 @@ const HEADLINES: [(&str, &str, &str); 5] = [
         "requests over keep-alive connections, against nftables, equal path",
         "small HTTP requests through a kernel port",
     ),
-    ("ingress", "HTTP/1.1, 1 KB, 64 keep-alive connections", "small HTTP/1.1 requests through the ingress, one core"),
+    ("ingress", "HTTP/1.1, 1 KB, 64 keep-alive connections", "small HTTP/1.1 requests through the ingress"),
     ("ingress", "HTTP/2 over TLS, 1 KB, 8 connections of 8 streams", "the same with HTTP/2 and TLS"),
     ("mesh", "1 KB requests, keep-alive connections", "small requests between two nodes with mutual TLS"),
     ("dns", "A from an allocation", "DNS queries of a task, answered by the kernel"),
@@ -32,7 +33,7 @@ const FURTHER_MAIN_RESULTS: [(&str, &str, &str); 8] = [
 pub fn block(name: &str, results: &Results) -> Result<String> {
     match name {
         "origin" => Ok(summary(results)),
-        "headlines" => Ok(format!("Measured on {}:\n\n{}", machine(&results.origin), selection(&HEADLINES, results)?)),
+        "headlines" => headlines(results),
         "main" => selection(&[&HEADLINES[..], &FURTHER_MAIN_RESULTS].concat(), results),
         _ => {
             let rows = results.benchmarks.get(name).with_context(|| format!("there are no results of {name}"))?;
@@ -41,6 +42,12 @@ pub fn block(name: &str, results: &Results) -> Result<String> {
             Ok(format!("Command: `cargo xtask bench {name}`{}\n\n{}", origin.unwrap_or_default(), table(rows)))
         }
     }
+}
+
+fn headlines(results: &Results) -> Result<String> {
+    let origin_of = |benchmark: &str| results.later_origins.get(benchmark).unwrap_or(&results.origin);
+    let machines: BTreeSet<String> = HEADLINES.iter().map(|(benchmark, ..)| machine(origin_of(benchmark))).collect();
+    Ok(format!("Measured on {}:\n\n{}", Vec::from_iter(machines).join(", or on\n"), selection(&HEADLINES, results)?))
 }
 
 fn summary(results: &Results) -> String {
@@ -70,7 +77,8 @@ fn selection(rows: &[(&str, &str, &str)], results: &Results) -> Result<String> {
         let others = if row.baselines.is_empty() { &row.references } else { &row.baselines };
         let others: Vec<String> = others.iter().map(named_value).collect();
         let behind = if row.is_behind() { " (**behind**)" } else { "" };
-        table += &format!("| {label} | {}{behind} | {} |\n", measured(row), others.join("; "));
+        let note = row.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+        table += &format!("| {label}{note} | {}{behind} | {} |\n", measured(row), others.join("; "));
     }
     Ok(table)
 }
