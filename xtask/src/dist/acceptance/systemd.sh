@@ -86,7 +86,7 @@ check_apparmor() {
 		"$(dpkg --print-architecture)" "$(sha256sum image/layer.tar | cut -d' ' -f1)" >image/config.json
 	echo '[{"Config":"config.json","RepoTags":["probe:latest"],"Layers":["layer.tar"]}]' >image/manifest.json
 	tar -cf image.tar -C image manifest.json config.json layer.tar
-	meshctl image push -archive image.tar
+	meshctl image push -archive image.tar probe
 	echo 'services: { probe: { image: probe } }' >compose.yaml
 	[ "$(meshctl compose -p default run -T probe /probe/cat /probe/file </dev/null)" = readable ] || fail "the profile applies in a container"
 	echo "ok the machine's AppArmor profile does not apply in a container"
