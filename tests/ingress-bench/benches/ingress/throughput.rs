@@ -6,7 +6,7 @@ use crate::proxy::{Contender, Proxy};
 use crate::settings::Settings;
 use crate::testbed::Testbed;
 use crate::throttle::{Throttle, idle_share_of_load_core};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use bench_report::{Row, Series, alternate};
 
 pub const KEEP_ALIVE: Load = Load::new(Protocol::Http1, 64, SMALL);
@@ -70,7 +70,7 @@ impl Workload {
         let proxies = contenders.map(|one| one.start(testbed, settings, self.load.body)).collect::<Result<Vec<_>>>()?;
         let seconds = settings.seconds.unwrap_or(self.seconds);
         // One connection measures the latency, which no core limits.
-        let throttle = if self.load.connections > 1 { Some(self.throttle(testbed, &proxies)?) } else { None };
+        let throttle = if self.load.connections > 1 { self.throttle(testbed, &proxies)? } else { None };
         let samples = alternate(settings.rounds, &proxies, |proxy| self.load.sample(testbed, proxy, seconds));
         let samples = samples.with_context(|| format!("failed to measure part `{}`", self.part))?;
         let series = |index: usize| Series::new(proxies[index].contender.name(), &samples[index]);
@@ -81,6 +81,8 @@ impl Workload {
         }
         if let Some((parts, _)) = throttle {
             row = row.note(format!("on 1/{parts} of a core"));
+        } else if self.load.connections > 1 {
+            row = row.note("the load limits the rate");
         }
         // Without both peers, the better one is unknown.
         if settings.contenders.starts_with(&[Contender::Meshctl, Contender::Nginx, Contender::Haproxy]) {
@@ -89,8 +91,9 @@ impl Workload {
         Ok(if self.needs_less_cpu { row.less_cpu() } else { row })
     }
 
-    /// Halves the proxies' share of their core until each of them limits the rate.
-    fn throttle(&self, testbed: &Testbed, proxies: &[Proxy]) -> Result<(u32, Throttle)> {
+    /// Halves the proxies' share of their core until each of them limits the rate. `None` if a sixteenth is still too
+    /// much: the kernel does not let real-time threads take more.
+    fn throttle(&self, testbed: &Testbed, proxies: &[Proxy]) -> Result<Option<(u32, Throttle)>> {
         'shares: for parts in [2, 4, 8, 16] {
             let throttle = Throttle::start(parts)?;
             for proxy in proxies.iter().filter(|proxy| proxy.contender != Contender::Direct) {
@@ -98,8 +101,8 @@ impl Workload {
                     continue 'shares;
                 }
             }
-            return Ok((parts, throttle));
+            return Ok(Some((parts, throttle)));
         }
-        bail!("the load's core limits part `{}` even with slow proxies; run it on an idle machine", self.part)
+        Ok(None)
     }
 }
