@@ -4,6 +4,7 @@
 pub mod isolation;
 pub mod nic;
 pub mod probes;
+pub mod scheduling;
 
 use std::{
     ffi::CString,

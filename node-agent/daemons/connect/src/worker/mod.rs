@@ -5,6 +5,7 @@
 //!
 //! One more worker, the last, gets none of these connections. It keeps the links to gateways.
 
+mod batching;
 mod connections;
 mod listener;
 
@@ -114,7 +115,8 @@ impl Workers {
             // The thread either sends the error that keeps it from starting, or closes the channel.
             let (report_error, start_error) = std::sync::mpsc::channel();
             thread::Builder::new().name("worker".to_owned()).spawn(move || {
-                match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+                let mut builder = Builder::new_current_thread();
+                match builder.enable_all().on_thread_unpark(batching::on_wake).build_local(LocalOptions::default()) {
                     Ok(runtime) => {
                         drop(report_error);
                         runtime.block_on(async {
