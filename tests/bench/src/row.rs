@@ -108,7 +108,8 @@ impl Row {
 
     /// The least and the greatest ratio within a round, if there were several.
     pub(crate) fn ratio_range(&self) -> Option<[f64; 2]> {
-        let (ours, theirs) = (&self.subject.samples, &self.best_baseline()?.samples);
+        let ours = &self.subject.samples;
+        let theirs = &self.best_baseline()?.samples;
         let ratios = || ours.iter().zip(theirs).map(|(ours, theirs)| ours.value / theirs.value);
         let has_rounds = ours.len() > 1 && ours.len() == theirs.len() && ratios().all(f64::is_finite);
         has_rounds.then(|| [quantile(ratios(), 0.0), quantile(ratios(), 1.0)])

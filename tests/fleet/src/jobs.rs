@@ -49,7 +49,9 @@ async fn measure(agents: &[Arc<Agent>], api: Api, clients: usize, interval: Dura
 
     let placed = || agents.iter().map(|agent| agent.allocations()).sum::<usize>();
     sleep(WARM_UP).await;
-    let (placed_before, offered_before, measured_from) = (placed(), counts.offered.load(Relaxed), Instant::now());
+    let placed_before = placed();
+    let offered_before = counts.offered.load(Relaxed);
+    let measured_from = Instant::now();
     sleep_until(began + WARM_UP + MEASURED).await;
     let seconds = measured_from.elapsed().as_secs_f64();
     let placed_per_second = (placed() - placed_before) as f64 / seconds;

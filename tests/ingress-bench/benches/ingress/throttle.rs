@@ -57,7 +57,8 @@ fn take_core() -> Result<()> {
 
 /// Runs `work`, and returns the share of that time for which the load's core was idle.
 pub fn idle_share_of_load_core(work: impl FnOnce() -> Result<()>) -> Result<f64> {
-    let (idle_before, began) = (idle_seconds()?, Instant::now());
+    let idle_before = idle_seconds()?;
+    let began = Instant::now();
     work()?;
     Ok((idle_seconds()? - idle_before) / began.elapsed().as_secs_f64())
 }
