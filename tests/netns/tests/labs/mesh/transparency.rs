@@ -88,9 +88,10 @@ pub fn a_program_sees_the_same_with_and_without_the_mesh(cluster: &Cluster) -> R
     let plain = observe(&ways)?;
     set_modes(cluster, "strict")?;
     let strict = observe(&ways);
+    let routes = cluster.meshctl_on(n1, &["route", "same-far"])?;
     set_modes(cluster, "inherit")?;
     cluster.meshctl(&["job", "stop", "-detach", "same"])?;
-    compare(&plain, &strict?)
+    compare(&plain, &strict?).with_context(|| format!("{far_vip} was called; in strict mode, n1 had:\n{routes}"))
 }
 
 fn set_modes(cluster: &Cluster, mode: &str) -> Result<()> {
@@ -119,8 +120,9 @@ fn observe(ways: &[Way<'_>]) -> Result<Observations> {
 }
 
 fn compare(plain: &Observations, strict: &Observations) -> Result<()> {
-    let seen = |case: &str| &*strict[&(case.to_owned(), "allocation to a service")];
-    ensure!(seen("listener on its own address") == "b'x'", "the program does not work: {strict:?}");
+    let basic = ("listener on its own address".to_owned(), "allocation to a service");
+    let results = [&plain[&basic], &strict[&basic]];
+    ensure!(results == ["b'x'"; 2], "the program does not work without the mesh, or with it: {results:?}");
     let mut differing = BTreeSet::new();
     let mut report = String::new();
     for ((key, before), after) in plain.iter().zip(strict.values()).filter(|((_, before), after)| before != after) {
