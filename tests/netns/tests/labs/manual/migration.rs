@@ -267,6 +267,11 @@ fn move_under_load(lab: &Lab) -> Result<()> {
     wait_for("Nomad", COMMAND_TIMEOUT, || {
         Ok((hosts[0].run("nomad node status")?.matches("ready").count() == 2).then_some(()))
     })?;
+    for node in &hosts[3..] {
+        wait_for("Nomad to find Consul", COMMAND_TIMEOUT, || {
+            Ok(node.run("nomad node status -self -verbose")?.find("consul.version"))
+        })?;
+    }
     for job in ["web", "api"] {
         write(&hosts[0], &format!("/run/{job}.nomad.hcl"), &JOB.replace("NAME", job))?;
         run(&hosts[0], "jobs", &format!("nomad job run {job}.nomad.hcl"))?;
