@@ -3,6 +3,9 @@
 use std::error::Error;
 use usertext::one_line;
 
+/// An error may contain the verifier's whole log. Its verdict has a notice of its own.
+const CAUSE_BYTES_MAX: usize = 1000;
+
 /// A problem that is logged when it appears or changes, and listed in reports for as long as it lasts.
 #[derive(Debug, Default)]
 pub struct Problem(Option<String>);
@@ -10,7 +13,7 @@ pub struct Problem(Option<String>);
 impl Problem {
     /// Records the outcome of an operation. `effect` describes the failure and its consequence.
     pub fn record<E: Error>(&mut self, outcome: Result<(), E>, effect: &str) {
-        self.set(outcome.err().map(|error| format!("{effect}: {}", one_line(&error))));
+        self.set(outcome.err().map(|error| format!("{effect}: {}", shortened(one_line(&error)))));
     }
 
     pub fn set(&mut self, problem: Option<String>) {
@@ -27,4 +30,12 @@ impl Problem {
     pub fn notice(&self) -> Option<String> {
         self.0.clone()
     }
+}
+
+fn shortened(mut cause: String) -> String {
+    if cause.len() > CAUSE_BYTES_MAX {
+        cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
+        cause.push('…');
+    }
+    cause
 }
