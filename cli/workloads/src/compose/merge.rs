@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 pub(super) fn merge(base: &Value, ours: &Value, theirs: &Value) -> Value {
     match (ours, theirs) {
         _ if ours == base => theirs.clone(),
+        _ if theirs == base => ours.clone(),
         (Value::Object(our_fields), Value::Object(their_fields)) => {
             let mut merged = Map::new();
             for key in our_fields.keys().chain(their_fields.keys()) {
@@ -31,6 +32,13 @@ pub(super) fn merge(base: &Value, ours: &Value, theirs: &Value) -> Value {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_value_that_only_one_has_changed_is_taken_as_it_is() {
+        let base = json!({ "adopted": ["app:1", "sha256:a"] });
+        let ours = json!({ "adopted": ["app:2", "sha256:a"] });
+        assert_eq!([merge(&base, &ours, &base), merge(&base, &base, &ours)], [ours.clone(), ours]);
+    }
 
     #[test]
     fn the_changes_of_both_are_kept() {
