@@ -18,7 +18,7 @@ const PACKAGES: [&str; 8] = [
     "common/domain/route-tags/fuzz",
     "common/languages/template/fuzz",
     "node-agent/daemons/connect/fuzz",
-    "node-agent/daemons/dns/fuzz",
+    "node-agent/network/dns/fuzz",
 ];
 /// Files that the tests of the wire format read. They are a start for the decoders' targets.
 const FIXTURES: &str = "proto/wire/tests/fixtures";

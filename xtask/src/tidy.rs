@@ -102,6 +102,16 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ("node-agent", &["cli"]),
 ];
 
+/// The folders of `node-agent/`, from the bottom to the top. None may depend on a later one.
+const AGENT_FOLDERS: [&str; 6] = [
+    "node-agent/network",
+    "node-agent/kernel",
+    "node-agent/daemons",
+    "node-agent/tasks",
+    "node-agent/volumes",
+    "node-agent/process",
+];
+
 /// Crates whose top-level modules must not import each other in a cycle.
 const ACYCLIC: [&str; 11] = [
     "common/domain/model",
@@ -137,17 +147,13 @@ const UNSAFE_ALLOWED: [&str; 5] = [
 ];
 
 /// Beginnings of the paths of sources that may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 14] = [
+const PROTOBUF_ALLOWED: [&str; 10] = [
     "proto/wire/",
     "control/process/server",
     "control/api/api-core/",
     "control/api/api-nomad/",
     "control/api/http-api/",
     "node-agent/process/",
-    "node-agent/tasks/agent-",
-    "node-agent/network/agent-",
-    "node-agent/daemons/agent-",
-    "node-agent/volumes/agent-",
     "node-agent/daemons/resolver/",
     "tests/fleet/",
     "tests/server-bench/",
@@ -281,7 +287,11 @@ fn names_crate(pattern: &str, name: &str) -> bool {
 
 fn layer_violations(graph: &Graph) -> Vec<String> {
     let mut violations = Vec::new();
-    for (layer, above) in LAYERS {
+    let mut rules = LAYERS.to_vec();
+    for (position, &folder) in AGENT_FOLDERS.iter().enumerate() {
+        rules.push((folder, &AGENT_FOLDERS[position + 1..]));
+    }
+    for (layer, above) in rules {
         for (member, directory) in graph.members.iter().filter(|(_, directory)| directory.starts_with(layer)) {
             let dependencies = graph.direct(member).filter_map(|name| graph.members.get(name));
             for dependency in dependencies.filter(|dependency| above.iter().any(|name| dependency.starts_with(name))) {
@@ -415,6 +425,16 @@ mod tests {
         let edges =
             [("control/jobs/jobspec", "node-agent/template"), ("node-agent/template", "control/scheduling/liveness")];
         assert_eq!(layer_violations(&graph(&edges)), ["control/jobs/jobspec must not depend on node-agent/template"]);
+    }
+
+    #[test]
+    fn a_folder_of_the_agent_must_not_depend_on_one_above_it() {
+        let edges = [
+            ("node-agent/process/agent-net", "node-agent/tasks/drivers"),
+            ("node-agent/tasks/drivers", "node-agent/process/agent-core"),
+        ];
+        let expected = ["node-agent/tasks/drivers must not depend on node-agent/process/agent-core"];
+        assert_eq!(layer_violations(&graph(&edges)), expected);
     }
 
     #[test]
