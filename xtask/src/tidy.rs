@@ -121,7 +121,7 @@ const ACYCLIC: [&str; 11] = [
     "control/api/http-api",
     "control/process/server",
     "control/process/server-core",
-    "control/process/server-subsystems",
+    "control/process/server-storage",
     "node-agent/process/agent",
     "node-agent/process/agent-core",
     "cli/base",

@@ -1,5 +1,5 @@
 //! The lower layers of a server: its replica of the cluster state, its files, and the identities of its callers.
-//! `server-subsystems` and `server` build on them.
+//! `server` and the other `server-` crates build on them.
 //!
 //! To change something, propose a command to the [`raft::Replica`] and wait for the result of applying it. To read,
 //! take the newest catalog, which is an immutable snapshot.

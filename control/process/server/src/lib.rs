@@ -11,8 +11,8 @@
 //! To change something, propose a command and wait for the result of applying it. To read, take the newest catalog,
 //! which is an immutable snapshot. Only the leader holds sessions of agents, schedules, and marks nodes down.
 //!
-//! The replica and authentication are in `server-core`, scheduling and sessions in `server-subsystems`. Their modules
-//! are re-exported here, so that the front ends depend on this crate alone.
+//! The replica and authentication are in `server-core`, and each subsystem has a `server-` crate of its own, which gets
+//! the handles that it needs from here. All are re-exported, so that the front ends depend on this crate alone.
 //!
 //! A module imports only from those listed after it:
 //!
@@ -45,6 +45,7 @@ pub use crate::startup::{
 };
 pub use http_util::{ListenerOptions, UnixSocket};
 pub use pki::{ClusterSecret, JoinCertificate, JoinKey, JoinSecrets, SealKey};
+pub use server_certificates as certificates;
 pub use server_core::auth::TokenRequest;
 pub use server_core::auth::workload_identity::IdentityConfig;
 pub use server_core::data_dir::{API_CERTIFICATE_FILE, DataDirError};
@@ -52,4 +53,7 @@ pub use server_core::raft::ProposeError;
 pub use server_core::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
 pub use server_core::snapshot::{SnapshotSchedule, SnapshotStore};
 pub use server_core::{audit_log, auth, clock, raft, snapshot, state, stats, util};
-pub use server_subsystems::{certificates, nodes, pushed_images, scheduling, traffic, volume_moves};
+pub use server_nodes as nodes;
+pub use server_scheduling as scheduling;
+pub use server_storage::{pushed_images, volume_moves};
+pub use server_traffic as traffic;

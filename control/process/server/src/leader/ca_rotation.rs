@@ -17,7 +17,7 @@ use server_core::clock;
 use server_core::raft::{ProposeError, ReadUnavailable, Replica};
 use server_core::state::watch::Topic;
 use server_core::util::ErrorChain;
-use server_subsystems::nodes::sessions::Sessions;
+use server_nodes::sessions::Sessions;
 use std::sync::Arc;
 use std::time::Duration;
 use wire::pb;

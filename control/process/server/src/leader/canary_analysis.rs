@@ -5,7 +5,7 @@ use cluster_state::{Command, Deployment, EvalTrigger};
 use scheduler::{Analysis, Served};
 use server_core::raft::Replica;
 use server_core::state::evals::new_eval;
-use server_subsystems::traffic::Traffic;
+use server_traffic::Traffic;
 use std::sync::Arc;
 use std::time::Duration;
 use traffic::View;

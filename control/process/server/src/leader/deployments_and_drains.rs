@@ -9,7 +9,7 @@ use ordered::CollectMap;
 use server_core::clock::{ClockReading, WallClock};
 use server_core::raft::Replica;
 use server_core::state::evals::{self, new_eval};
-use server_subsystems::volume_moves::has_volumes_to_move;
+use server_storage::volume_moves::has_volumes_to_move;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,7 +3,7 @@
 use cluster_state::{Command, features};
 use model::Node;
 use server_core::raft::Replica;
-use server_subsystems::nodes::sessions::Sessions;
+use server_nodes::sessions::Sessions;
 use std::time::Duration;
 
 const TICK: Duration = Duration::from_secs(1);

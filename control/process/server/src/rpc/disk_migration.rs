@@ -8,7 +8,7 @@ use futures::StreamExt;
 use model::{Allocation, ClientStatus, DesiredStatus, NodeId, NodeStatus};
 use server_core::auth::node_scope::alloc_of;
 use server_core::raft::Replica;
-use server_subsystems::nodes::tunnels::{TunnelStream, Tunnels};
+use server_nodes::tunnels::{TunnelStream, Tunnels};
 use std::sync::Arc;
 use tonic::Status;
 use wire::pb;

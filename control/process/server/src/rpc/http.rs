@@ -6,7 +6,7 @@ use catalog::Catalog;
 use model::{Instance, LinkId, NodeId, ServerId};
 use serde_json::Value;
 use server_core::util::{KeyedLimit, Permit};
-use server_subsystems::nodes::tunnels::{self, TunnelStream};
+use server_nodes::tunnels::{self, TunnelStream};
 use std::hash::Hash;
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -4,8 +4,8 @@ use crate::server_state::ServerState;
 use futures::StreamExt;
 use model::NodeId;
 use server_core::auth::node_scope::live_or_replaced_alloc;
-use server_subsystems::nodes::tunnels::TunnelStream;
-use server_subsystems::pushed_images;
+use server_nodes::tunnels::TunnelStream;
+use server_storage::pushed_images;
 use tonic::Status;
 use wire::pb;
 

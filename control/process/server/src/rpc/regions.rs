@@ -9,7 +9,7 @@ use super::services::Service;
 use crate::cluster::regions::{ReverseConnection, calling_link};
 use model::Role;
 use server_core::stats::rejections::Counted;
-use server_subsystems::nodes::tunnels::{self, TunnelStream};
+use server_nodes::tunnels::{self, TunnelStream};
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 use tonic::body::Body;

@@ -1,7 +1,7 @@
 //! The gRPC services for traffic metrics: nodes' reports, and copies for other servers.
 
 use super::services::Service;
-use server_subsystems::traffic::ReportError;
+use server_traffic::ReportError;
 use tonic::{Request, Response, Status};
 use wire::pb;
 

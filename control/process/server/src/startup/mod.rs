@@ -20,7 +20,7 @@ use server_core::auth::{CreateTokenError, TokenRequest, api_certificate, renewal
 use server_core::data_dir::{DataDir, DataDirError};
 use server_core::raft::{ProposeError, ReadUnavailable, Replica, ReplicaOptions};
 use server_core::{housekeeping, util};
-use server_subsystems::scheduling::remote_workers;
+use server_scheduling::remote_workers;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -15,7 +15,7 @@ use mesh_config::ConfigEntries;
 use model::{MeshScope, MtlsMode, MtlsStage, NodeId, Scoped};
 use server_core::raft::Replica;
 use server_core::state::watch::Topic;
-use server_subsystems::nodes::sessions::{MeshProgress, Sessions};
+use server_nodes::sessions::{MeshProgress, Sessions};
 use std::collections::HashMap;
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Holds back a node's reports of instances that begin to serve, until the routing
-//! [admits](crate::nodes::routing::Admission) them. All other reports pass them.
+//! [admits](crate::routing::Admission) them. All other reports pass them.
 
 use super::SessionContext;
 use super::reports::turns_healthy;

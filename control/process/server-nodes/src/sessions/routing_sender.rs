@@ -3,7 +3,7 @@
 //! A large message waits for a turn, which lasts until the agent has acknowledged it. Only then is the next one made, so a slow
 //! agent gets merged changes. For agents before 0.5.0, the turn ends when the connection has taken the message.
 
-use crate::nodes::routing::{DigestCheck, Encoding, RoutingFeed, RoutingHistory, TransferSlot};
+use crate::routing::{DigestCheck, Encoding, RoutingFeed, RoutingHistory, TransferSlot};
 use model::Generation;
 use std::sync::Arc;
 use tokio::sync::watch;

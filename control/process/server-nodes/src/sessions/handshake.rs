@@ -3,8 +3,8 @@
 
 use super::SessionContext;
 use super::reports::{decode, report};
-use crate::nodes::adoption::adopt;
-use crate::nodes::status::{give_up_awaited, revoke};
+use crate::adoption::adopt;
+use crate::status::{give_up_awaited, revoke};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, Evaluation, Refusal, features};
 use model::{Epoch, Generation, Node, NodeId, NodeStatus, Timestamp};

@@ -16,6 +16,7 @@
 //! and checks every part against the newest state. So plans can be proposed without waiting for
 //! earlier ones. Whatever no longer fits is left out, and the worker plans it again.
 
+pub mod autoscaling;
 pub mod child_jobs;
 mod eager_plan;
 mod job_kinds;

@@ -8,7 +8,6 @@ mod targets;
 pub use drains::{has_volumes_to_move, why_drain_waits};
 pub use targets::{check_target, choose_target, first_step, suits_dependents};
 
-use crate::nodes::tunnels::Tunnels;
 use catalog::Catalog;
 use cluster_state::{Command, DynamicVolume, HostVolumeState, MoveStep, features};
 use http_util::HttpError;
@@ -18,6 +17,7 @@ use mover::Mover;
 use nomad_api::volume_calls::{self, MoveCall, MoveReport, MoveState, VolumeCall};
 use server_core::clock;
 use server_core::raft::Replica;
+use server_nodes::tunnels::Tunnels;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

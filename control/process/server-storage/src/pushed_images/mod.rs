@@ -12,7 +12,6 @@ mod records;
 
 pub use records::find;
 
-use crate::nodes::tunnels::Tunnels;
 use axum::body::Body;
 use axum::http::StatusCode;
 use catalog::Catalog;
@@ -28,6 +27,7 @@ use serde::de::DeserializeOwned;
 use server_core::auth::variables;
 use server_core::clock;
 use server_core::raft::Replica;
+use server_nodes::tunnels::Tunnels;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
