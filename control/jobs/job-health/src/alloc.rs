@@ -1,7 +1,7 @@
 //! Whether one allocation works, and why not: its node, else its tasks, else its checks; and what is behind those.
 
 use crate::cause::{Cause, CauseKind, Causes, Severity};
-use crate::check::{FailingCheck, failing_checks};
+use crate::check::failing_checks;
 use crate::findings::finding_causes;
 use crate::task::{killed_process, slow_start, task_cause, unfinished_prestart};
 use catalog::Catalog;
@@ -28,22 +28,27 @@ pub fn alloc_causes(catalog: &Catalog, alloc: &Allocation, now: Timestamp) -> Ca
 pub fn why_unhealthy(catalog: &Catalog, alloc: &Allocation, service: &str, now: Timestamp) -> Option<String> {
     let failing = failing_checks(alloc);
     // A name with references differs from the instance's.
-    let is_meant = |check: &&FailingCheck<'_>| check.service.name == service || check.service.name.contains("${");
-    let check = failing.iter().filter(is_meant).max_by_key(|check| check.state.health);
-    let task = || tasks(alloc).filter_map(|(task, state)| task_cause(task, state, now)).find(is_current);
+    let of_service = failing.iter().filter(|check| check.service.name == service || check.service.name.contains("${"));
+    let worst_check = of_service.max_by_key(|check| check.state.health);
     if let Some(cause) = node_cause(catalog, alloc) {
         return Some(cause.message);
     }
-    let failure = task().or_else(|| check.map(|check| check.cause(alloc, Severity::Error)))?;
-    let root = finding_causes(catalog, alloc, std::slice::from_ref(&failure)).into_iter().find(|cause| cause.is_root);
-    Some(root.map_or_else(|| failure.message.clone(), |root| format!("{}, so {}", root.message, failure.message)))
+    let failure = match task_causes(alloc, now).find(is_current) {
+        Some(cause) => cause,
+        None => worst_check?.cause(alloc, Severity::Error),
+    };
+    let findings = finding_causes(catalog, alloc, std::slice::from_ref(&failure));
+    match findings.iter().find(|cause| cause.is_root) {
+        Some(root) => Some(format!("{}, so {}", root.message, failure.message)),
+        None => Some(failure.message),
+    }
 }
 
 pub(crate) fn diagnose(catalog: &Catalog, alloc: &Allocation, now: Timestamp) -> Diagnosis {
     if let Some(cause) = node_cause(catalog, alloc) {
         return Diagnosis { works: false, causes: vec![cause.in_alloc(alloc)] };
     }
-    let mut causes: Vec<Cause> = tasks(alloc).filter_map(|(task, state)| task_cause(task, state, now)).collect();
+    let mut causes: Vec<Cause> = task_causes(alloc, now).collect();
     let mut failing = failing_checks(alloc);
     failing.retain(|failing| failing.check.on_update != OnUpdate::Ignore);
     let works = alloc.client == ClientStatus::Running
@@ -53,13 +58,18 @@ pub(crate) fn diagnose(catalog: &Catalog, alloc: &Allocation, now: Timestamp) ->
     // The checks of a task that has crashed add nothing.
     if causes.iter().all(|cause| !is_current(cause) || cause.kind == CauseKind::Check) && !alloc.has_completed() {
         let severity = if is_due { Severity::Error } else { Severity::Waiting };
-        failing
-            .retain(|failing| failing.has_result() && (is_due || now.since(failing.state.changed_at) >= CHECK_GRACE));
-        causes.extend(failing.iter().map(|failing| failing.cause(alloc, severity)));
+        for check in &failing {
+            if check.has_result() && (is_due || now.since(check.state.changed_at) >= CHECK_GRACE) {
+                causes.push(check.cause(alloc, severity));
+            }
+        }
     }
     if is_due {
-        let waiting = causes.iter_mut().filter(|cause| cause.severity == Severity::Waiting);
-        waiting.for_each(|cause| cause.severity = Severity::Error);
+        for cause in &mut causes {
+            if cause.severity == Severity::Waiting {
+                cause.severity = Severity::Error;
+            }
+        }
         if !works && causes.is_empty() {
             causes.extend(last_resort(alloc));
         }
@@ -76,6 +86,10 @@ fn is_current(cause: &Cause) -> bool {
 fn tasks(alloc: &Allocation) -> impl Iterator<Item = (&Task, &TaskState)> {
     let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
     tasks.filter_map(|task| Some((task, alloc.task_states.get(&task.name)?)))
+}
+
+fn task_causes(alloc: &Allocation, now: Timestamp) -> impl Iterator<Item = Cause> {
+    tasks(alloc).filter_map(move |(task, state)| task_cause(task, state, now))
 }
 
 /// Whether the allocation has had its time to become healthy.
@@ -104,7 +118,11 @@ fn last_resort(alloc: &Allocation) -> Option<Cause> {
         return Some(Cause::new(CauseKind::Start, Severity::Error, message.trim_end_matches([' ', ':'])));
     }
     let is_unhealthy = alloc.deployment.as_ref().is_some_and(|membership| membership.healthy == Some(false));
-    let is_expected = alloc.is_live() || is_unhealthy;
-    let slow = tasks(alloc).filter(|_| is_expected).find_map(|(task, state)| slow_start(task, state));
-    slow.or_else(|| tasks(alloc).filter(|_| is_unhealthy).find_map(|(task, state)| unfinished_prestart(task, state)))
+    if !alloc.is_live() && !is_unhealthy {
+        return None;
+    }
+    match tasks(alloc).find_map(|(task, state)| slow_start(task, state)) {
+        None if is_unhealthy => tasks(alloc).find_map(|(task, state)| unfinished_prestart(task, state)),
+        slow => slow,
+    }
 }

@@ -1,7 +1,7 @@
 //! Turns the output of a failing check into a sentence that is the same for all allocations with that failure.
 
 use crate::cause::{Cause, CauseKind, Severity, one_line};
-use model::{Allocation, Check, CheckKind, CheckState, Health, Service};
+use model::{Allocation, Check, CheckKind, CheckState, Health, Service, TaskGroup};
 use std::net::SocketAddr;
 
 /// A check of an allocation that does not pass.
@@ -24,21 +24,42 @@ pub fn describe_check(name: &str, output: &str) -> String {
 }
 
 pub(crate) fn failing_checks(alloc: &Allocation) -> Vec<FailingCheck<'_>> {
-    let fails = |state: &CheckState| state.health != Health::Passing;
-    let Some(group) = alloc.task_group().filter(|_| alloc.checks.values().any(fails)) else { return Vec::new() };
-    let main = group.tasks.iter().filter(|task| task.lifecycle.is_none()).min_by_key(|task| !task.leader);
-    let main = main.map_or("", |task| task.name.as_str());
-    let of_tasks =
-        group.tasks.iter().flat_map(|task| task.services.iter().map(|service| (task.name.as_str(), service)));
     let mut failing = Vec::new();
-    for (task, service) in group.services.iter().map(|service| (main, service)).chain(of_tasks) {
-        for check in &service.checks {
-            if let Some(state) = alloc.checks.get(&check.id(&service.name)).filter(|state| fails(state)) {
-                failing.push(FailingCheck { service, check, state, task: check.task.as_deref().unwrap_or(task) });
-            }
+    let Some(group) = alloc.task_group() else { return failing };
+    if alloc.checks.values().all(|state| state.health == Health::Passing) {
+        return failing;
+    }
+    let main = main_task(group);
+    for service in &group.services {
+        add_failing_checks(alloc, service, main, &mut failing);
+    }
+    for task in &group.tasks {
+        for service in &task.services {
+            add_failing_checks(alloc, service, &task.name, &mut failing);
         }
     }
     failing
+}
+
+/// Of the tasks without a lifecycle hook, the name of the leader or else of the first.
+fn main_task(group: &TaskGroup) -> &str {
+    let main = group.tasks.iter().filter(|task| task.lifecycle.is_none()).min_by_key(|task| !task.leader);
+    main.map_or("", |task| task.name.as_str())
+}
+
+fn add_failing_checks<'a>(
+    alloc: &'a Allocation,
+    service: &'a Service,
+    default_task: &'a str,
+    failing: &mut Vec<FailingCheck<'a>>,
+) {
+    for check in &service.checks {
+        if let Some(state) = alloc.checks.get(&check.id(&service.name))
+            && state.health != Health::Passing
+        {
+            failing.push(FailingCheck { service, check, state, task: check.task.as_deref().unwrap_or(default_task) });
+        }
+    }
 }
 
 impl FailingCheck<'_> {

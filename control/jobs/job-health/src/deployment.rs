@@ -32,35 +32,45 @@ pub(crate) fn is_promotable(deployment: &Deployment) -> bool {
 
 /// Why an active deployment does not go on although nothing is wrong.
 pub(crate) fn pause(job: &Job, deployment: &Deployment) -> Option<Cause> {
-    let command = |verb: &str| format!("`meshctl deployment {verb} {:.8}`", deployment.id.to_string());
-    let waiting =
-        |kind, message: &str| Cause { at: deployment.modified_at, ..Cause::new(kind, Severity::Waiting, message) };
-    if deployment.status == DeploymentStatus::Paused {
-        let hint = format!("continue it with {}", command("resume"));
-        return Some(waiting(CauseKind::Deployment, "the deployment is paused").with_hint(hint));
-    }
     let others = format!("`meshctl job status {}` shows them", job.id.name());
-    if deployment.status == DeploymentStatus::Pending {
-        let hint = format!("{others}; {} starts it without them", command("resume"));
-        return Some(waiting(CauseKind::Deployment, "the deployment waits for other regions").with_hint(hint));
-    }
-    if deployment.status == DeploymentStatus::Blocked {
-        let hint = format!("{others}; {} ends it without them", command("unblock"));
-        let message = "the deployment is complete here and waits for other regions";
-        return Some(waiting(CauseKind::Deployment, message).with_hint(hint));
-    }
+    let (message, hint) = match deployment.status {
+        DeploymentStatus::Paused => {
+            ("the deployment is paused", format!("continue it with {}", command("resume", deployment)))
+        }
+        DeploymentStatus::Pending => {
+            let hint = format!("{others}; {} starts it without them", command("resume", deployment));
+            ("the deployment waits for other regions", hint)
+        }
+        DeploymentStatus::Blocked => {
+            let hint = format!("{others}; {} ends it without them", command("unblock", deployment));
+            ("the deployment is complete here and waits for other regions", hint)
+        }
+        _ => return awaited_promotion(job, deployment),
+    };
+    let cause = Cause::new(CauseKind::Deployment, Severity::Waiting, message).with_hint(hint);
+    Some(Cause { at: deployment.modified_at, ..cause })
+}
+
+fn awaited_promotion(job: &Job, deployment: &Deployment) -> Option<Cause> {
     if !is_promotable(deployment) {
         return None;
     }
     let mut groups = deployment.groups.iter().filter(|(_, group)| group.awaits_promotion());
     let (message, hint) = if !groups.clone().all(|(_, group)| group.auto_promote) {
-        ("the canaries are healthy and wait for promotion", format!("promote them with {}", command("promote")))
+        let hint = format!("promote them with {}", command("promote", deployment));
+        ("the canaries are healthy and wait for promotion", hint)
     } else if groups.any(|(name, _)| job.group(name).is_some_and(|group| group.analysis().is_some())) {
-        ("the canaries wait for the analysis of their traffic", format!("{} skips it", command("promote")))
+        let hint = format!("{} skips it", command("promote", deployment));
+        ("the canaries wait for the analysis of their traffic", hint)
     } else {
         return None;
     };
-    Some(waiting(CauseKind::Promotion, message).with_hint(hint))
+    let cause = Cause::new(CauseKind::Promotion, Severity::Waiting, message).with_hint(hint);
+    Some(Cause { at: deployment.modified_at, ..cause })
+}
+
+fn command(verb: &str, deployment: &Deployment) -> String {
+    format!("`meshctl deployment {verb} {:.8}`", deployment.id.to_string())
 }
 
 /// The outcome of a failed deployment, and what was wrong with its allocations, also those that it has stopped since.

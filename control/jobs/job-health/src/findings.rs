@@ -16,14 +16,16 @@ type Suspect = (Cause, fn(&Cause) -> bool);
 
 /// `failures` are the allocation's other causes.
 pub(crate) fn finding_causes(catalog: &Catalog, alloc: &Allocation, failures: &[Cause]) -> Vec<Cause> {
-    let judge = |(warning, explains): Suspect| {
+    let mut causes = Vec::new();
+    for (warning, explains) in suspects(catalog, alloc) {
         let explained = failures.iter().filter(|failure| failure.severity != Severity::Past && explains(failure));
         match explained.map(|failure| failure.severity).min() {
-            Some(severity) => Some(Cause { severity, is_root: true, ..warning }),
-            None => alloc.is_live().then_some(warning),
+            Some(severity) => causes.push(Cause { severity, is_root: true, ..warning }),
+            None if alloc.is_live() => causes.push(warning),
+            None => {}
         }
-    };
-    suspects(catalog, alloc).into_iter().filter_map(judge).collect()
+    }
+    causes
 }
 
 /// What may make the allocation answer with errors.
@@ -39,9 +41,11 @@ pub fn why_slow(catalog: &Catalog, alloc: &Allocation) -> Option<String> {
 /// What keeps requests from being answered although the allocation's checks may pass: a stalled port, or a path between
 /// nodes that loses packets. Neither shows in the counts of requests until those end.
 pub fn why_unanswered(catalog: &Catalog, alloc: &Allocation) -> Option<String> {
-    let stalled = suspects(catalog, alloc).into_iter().find(|(cause, _)| cause.is_error());
-    let stalled = stalled.map(|(cause, _)| format!("on {}, {}", alloc.node_name, cause.message));
-    stalled.or_else(|| Some(catalog.nodes().get(alloc.node_id)?.network_problem()?.to_owned()))
+    if let Some((stalled, _)) = suspects(catalog, alloc).iter().find(|(cause, _)| cause.is_error()) {
+        return Some(format!("on {}, {}", alloc.node_name, stalled.message));
+    }
+    let node = catalog.nodes().get(alloc.node_id)?;
+    Some(node.network_problem()?.to_owned())
 }
 
 /// The first finding that would explain a check with this result.
@@ -56,22 +60,32 @@ pub fn missing_listener(alloc: &Allocation, port: u16) -> Option<String> {
     let has_own_network = alloc.task_group().is_some_and(|group| group.network_mode() != NetworkMode::Host);
     let listeners = alloc.listeners().filter(|listener| has_own_network || listener.port() == port);
     let shown: Vec<String> = listeners.take(LISTENERS_SHOWN_MAX).map(|listener| listener.to_string()).collect();
-    (alloc.families_of_port(port).is_none() && !shown.is_empty())
-        .then(|| format!("nothing accepts connections at port {port}; the task listens on {}", shown.join(", ")))
+    if alloc.families_of_port(port).is_some() || shown.is_empty() {
+        return None;
+    }
+    Some(format!("nothing accepts connections at port {port}; the task listens on {}", shown.join(", ")))
 }
 
 fn suspects(catalog: &Catalog, alloc: &Allocation) -> Vec<Suspect> {
     let mut suspects = Vec::new();
     let Some(group) = alloc.task_group() else { return suspects };
     for task in &group.tasks {
-        if let Some(findings) = alloc.task_states.get(&task.name).and_then(|state| state.findings.as_deref()) {
+        if let Some(state) = alloc.task_states.get(&task.name)
+            && let Some(findings) = state.findings.as_deref()
+        {
             suspects.extend(of_task(catalog, alloc, task, findings));
         }
     }
     suspects.extend(group.all_services().filter_map(|service| of_service(alloc, service)));
-    if let Some(node) = catalog.nodes().get(alloc.node_id).filter(|node| node.status.is_reachable()) {
-        suspects.extend(node.pressure.kinds.iter().map(|kind| of_node(catalog, alloc, node, *kind)));
-        if let Some(problem) = node.network_problem().filter(|_| group.all_services().next().is_some()) {
+    if let Some(node) = catalog.nodes().get(alloc.node_id)
+        && node.status.is_reachable()
+    {
+        for kind in &node.pressure.kinds {
+            suspects.push(of_node(catalog, alloc, node, *kind));
+        }
+        if let Some(problem) = node.network_problem()
+            && group.all_services().next().is_some()
+        {
             suspects.push((Cause::new(CauseKind::Node, Severity::Waiting, problem), is_timeout));
         }
     }

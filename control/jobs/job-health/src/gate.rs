@@ -17,33 +17,43 @@ pub(crate) fn gate_causes(catalog: &Catalog, job: &Job, now: Timestamp) -> Vec<C
     for group in job.groups.iter().filter(|group| job.gates(group)) {
         let mut running = allocs.clone();
         running.retain(|alloc| alloc.group == group.name && alloc.is_live() && alloc.desired == DesiredStatus::Run);
-        let working = || running.iter().copied().filter(|alloc| alloc.is_healthy());
-        let is_draining = |alloc: &&Allocation| node(alloc.node_id).is_some_and(|node| node.drain.is_some());
+        let working = running.iter().copied().filter(|alloc| alloc.is_healthy());
 
-        let restarting: Vec<&Allocation> = working().filter(|alloc| alloc.awaits_restart_permit()).collect();
+        let restarting: Vec<&Allocation> = working.clone().filter(|alloc| alloc.awaits_restart_permit()).collect();
         if let Some(restart) = restarting.first().and_then(|alloc| alloc.pending_restart()) {
             let waiting = Waiting { allocs: &restarting, disruption: Disruption::Restart, group };
             let what = if restart.kind == RestartKind::Reload { "a reload" } else { "a restart" };
             causes.extend(waiting.cause(&gate, &running, &format!("{what} waits ({})", restart.reason), now));
         }
-        let is_rolling_out = catalog.deployments().latest(&job.id).is_none_or(|latest| {
-            latest.job_version != job.version
-                || (latest.status == DeploymentStatus::Running && !latest.awaits_promotion())
-        });
-        let is_surplus = |alloc: &Allocation| alloc.slot >= catalog.jobs().slots(job, group);
-        let outdated: Vec<&Allocation> = working()
-            .filter(|alloc| is_surplus(alloc) || (is_rolling_out && alloc.job.version != job.version))
-            .collect();
+
+        let is_rolling_out = is_rolling_out(catalog, job);
+        let mut outdated = Vec::new();
+        for alloc in working.clone() {
+            let is_surplus = alloc.slot >= catalog.jobs().slots(job, group);
+            if is_surplus || (is_rolling_out && alloc.job.version != job.version) {
+                outdated.push(alloc);
+            }
+        }
         let waiting = Waiting { allocs: &outdated, disruption: Disruption::Update, group };
         causes.extend(waiting.cause_of_update(&gate, job, now));
+
         if job.kind == JobKind::Service {
-            let leaving: Vec<&Allocation> = working().filter(is_draining).collect();
+            let leaving: Vec<&Allocation> = working.filter(|alloc| is_on_draining_node(catalog, alloc)).collect();
             let waiting = Waiting { allocs: &leaving, disruption: Disruption::Move, group };
             causes.extend(waiting.cause(&gate, &running, "the move off a draining node waits", now));
         }
     }
     causes.extend(leftover_cause(catalog, job, &allocs));
     causes
+}
+
+fn is_rolling_out(catalog: &Catalog, job: &Job) -> bool {
+    let Some(latest) = catalog.deployments().latest(&job.id) else { return true };
+    latest.job_version != job.version || (latest.status == DeploymentStatus::Running && !latest.awaits_promotion())
+}
+
+fn is_on_draining_node(catalog: &Catalog, alloc: &Allocation) -> bool {
+    catalog.nodes().get(alloc.node_id).is_some_and(|node| node.drain.is_some())
 }
 
 /// The allocations that the newest version has no place for, and that stand in for those that do not serve yet.
@@ -90,7 +100,10 @@ impl Waiting<'_> {
         let closed = gate.check(first, self.disruption).err()?;
         let (blocker, state) = closed.blocker?;
         let has_old_fault = blocker.created_at < job.submitted_at && state == Availability::Unhealthy;
-        let cause = has_old_fault.then(|| self.explain(&closed, "the update waits", now))?;
+        if !has_old_fault {
+            return None;
+        }
+        let cause = self.explain(&closed, "the update waits", now);
         Some(Cause { count: self.allocs.len() as u32, ..cause.in_alloc(first) })
     }
 

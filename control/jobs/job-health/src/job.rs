@@ -165,20 +165,21 @@ fn rollout_causes(
 fn template_health(catalog: &Catalog, job: &Job, now: Timestamp) -> JobHealth {
     let mut children: Vec<&Job> = catalog.jobs().children(&job.id).map(AsRef::as_ref).collect();
     children.shared_sort_by_key(|child| Reverse(child.submitted_at));
-    let with_health = |child| (child, job_health(catalog, child, &RecentRequests::new(), now));
-    let mut children = children.into_iter().take(CHILDREN_MAX).map(with_health);
-    let has_outcome = |state| matches!(state, JobState::Complete | JobState::Degraded | JobState::Failed);
-    let (state, causes) = match children.find(|(_, health)| has_outcome(health.state)) {
-        Some((child, JobHealth { state: JobState::Degraded | JobState::Failed, mut causes, .. })) => {
-            for cause in &mut causes.listed {
-                let separator = if cause.hint.is_empty() { "" } else { "; " };
-                cause.hint = format!("in job `{}`{separator}{}", child.id.name(), cause.hint);
+    for child in children.into_iter().take(CHILDREN_MAX) {
+        let JobHealth { state, mut causes, .. } = job_health(catalog, child, &RecentRequests::new(), now);
+        match state {
+            JobState::Complete => break,
+            JobState::Degraded | JobState::Failed => {
+                for cause in &mut causes.listed {
+                    let separator = if cause.hint.is_empty() { "" } else { "; " };
+                    cause.hint = format!("in job `{}`{separator}{}", child.id.name(), cause.hint);
+                }
+                return JobHealth { state: JobState::Degraded, desired: 0, healthy: 0, causes };
             }
-            (JobState::Degraded, causes)
+            _ => {}
         }
-        _ => (JobState::Healthy, Causes::default()),
-    };
-    JobHealth { state, desired: 0, healthy: 0, causes }
+    }
+    JobHealth { state: JobState::Healthy, desired: 0, healthy: 0, causes: Causes::default() }
 }
 
 impl JobState {

@@ -1,11 +1,10 @@
 //! Why allocations of a job have no node, from its evaluations.
 
 use crate::cause::{Cause, CauseKind, Severity, counted};
-use crate::volumes::{awaited_volumes, unusable_state};
+use crate::volumes::{awaited_volumes, first_empty_slots, unusable_state};
 use catalog::Catalog;
 use cluster_state::{EvalStatus, Evaluation, PlacementFailure};
-use model::{Allocation, DesiredStatus, Job, Node, VolumeRequest};
-use std::collections::BTreeSet;
+use model::{Allocation, DesiredStatus, Job, Node, TaskGroup, VolumeRequest};
 
 /// The evaluation that waits to place the rest of the job.
 pub(crate) fn blocked_eval<'a>(catalog: &'a Catalog, job: &Job) -> Option<&'a Evaluation> {
@@ -23,38 +22,46 @@ pub(crate) fn placement_causes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
     for (group, failure) in &eval.failures {
         let count = failure.coalesced.saturating_add(1);
         let at = eval.modified_at;
-        let volumes = job.group(group).into_iter().flat_map(|group| group.host_volumes());
-        let volumes = volumes.flat_map(|volume| volume_names(catalog, job, group, volume));
-        let stranded = volumes.filter_map(|name| stranded_volume(catalog, &name));
         // The nodes that an instance is kept from are of no interest if it waits for its own volume.
         let mut reasons = awaited_volumes(catalog, job, group);
         if reasons.is_empty() {
-            reasons.extend(stranded.chain(self::reasons(catalog, job, failure, shortage)));
+            reasons = stranded_volumes(catalog, job, group);
+            reasons.extend(self::reasons(catalog, job, failure, shortage));
         }
-        let reasons = reasons.into_iter();
-        causes.extend(reasons.map(|cause| Cause { group: group.clone(), count, at, ..with_demand(cause, job, group) }));
+        for cause in reasons {
+            causes.push(Cause { group: group.clone(), count, at, ..with_demand(cause, job, group) });
+        }
+    }
+    causes
+}
+
+fn stranded_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    let Some(group) = job.group(group) else { return causes };
+    for request in group.host_volumes() {
+        for name in volume_names(catalog, job, group, request) {
+            causes.extend(stranded_volume(catalog, &name));
+        }
     }
     causes
 }
 
 /// The volumes that a group's request stands for. With `per_alloc`, those of the first few slots that have no
 /// allocation.
-fn volume_names(catalog: &Catalog, job: &Job, group: &str, volume: &VolumeRequest) -> Vec<String> {
-    const SLOTS_MAX: usize = 8;
+fn volume_names(catalog: &Catalog, job: &Job, group: &TaskGroup, volume: &VolumeRequest) -> Vec<String> {
     if !volume.per_alloc {
         return vec![volume.source.clone()];
     }
-    let placed = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == group && alloc.is_live());
-    let placed: BTreeSet<u32> = placed.filter(|one| one.desired == DesiredStatus::Run).map(|one| one.slot).collect();
-    let slots = 0..job.group(group).map_or(0, |group| catalog.jobs().slots(job, group));
-    slots.filter(|slot| !placed.contains(slot)).take(SLOTS_MAX).map(|slot| volume.source_of(slot)).collect()
+    first_empty_slots(catalog, job, group).map(|slot| volume.source_of(slot)).collect()
 }
 
 /// A host volume that exists, but only on nodes that take no allocations.
 fn stranded_volume(catalog: &Catalog, volume: &str) -> Option<Cause> {
-    let has_volume = |node: &&Node| node.inventory.volume_names().any(|name| name == volume);
-    let holders: Vec<&Node> = catalog.nodes().iter().map(AsRef::as_ref).filter(has_volume).collect();
-    let node = holders.first().filter(|_| !holders.iter().any(|node| node.is_schedulable()))?;
+    let holders: Vec<&Node> = nodes_with_volume(catalog, volume).collect();
+    let node = holders.first()?;
+    if holders.iter().any(|node| node.is_schedulable()) {
+        return None;
+    }
     let state = unusable_state(node);
     let others = match holders.len() - 1 {
         0 => String::new(),
@@ -63,6 +70,11 @@ fn stranded_volume(catalog: &Catalog, volume: &str) -> Option<Cause> {
     let message = format!("volume `{volume}` is on node `{}`, which is {state}{others}", node.name);
     let hint = format!("see `meshctl node status {}`", node.name);
     Some(Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message).with_hint(hint) })
+}
+
+fn nodes_with_volume<'a>(catalog: &'a Catalog, volume: &str) -> impl Iterator<Item = &'a Node> {
+    let nodes = catalog.nodes().iter().map(AsRef::as_ref);
+    nodes.filter(move |node: &&Node| node.inventory.volume_names().any(|name| name == volume))
 }
 
 fn failed_eval(catalog: &Catalog, job: &Job) -> Option<Cause> {
@@ -79,14 +91,16 @@ fn reasons(catalog: &Catalog, job: &Job, failure: &PlacementFailure, shortage: S
         return vec![Cause::new(CauseKind::Quota, shortage, message)];
     }
     let nodes = &failure.nodes;
-    let exhausted = nodes.dimensions_exhausted.iter().map(|(dimension, count)| {
-        held_volume(catalog, job, dimension, shortage).unwrap_or_else(|| exhaustion(dimension, *count, shortage))
-    });
+    let mut causes = Vec::new();
+    for (dimension, count) in &nodes.dimensions_exhausted {
+        let held = held_volume(catalog, job, dimension, shortage);
+        causes.push(held.unwrap_or_else(|| exhaustion(dimension, *count, shortage)));
+    }
     // If some nodes only lack capacity, the constraints that exclude the others are not what the job waits for.
-    let filtered = if nodes.dimensions_exhausted.is_empty() { Severity::Error } else { Severity::Waiting };
-    let filtered =
-        nodes.constraints_filtered.iter().map(|(reason, count)| exclusion(reason, *count, nodes.evaluated, filtered));
-    let causes: Vec<Cause> = exhausted.chain(filtered).collect();
+    let severity = if nodes.dimensions_exhausted.is_empty() { Severity::Error } else { Severity::Waiting };
+    for (reason, count) in &nodes.constraints_filtered {
+        causes.push(exclusion(reason, *count, nodes.evaluated, severity));
+    }
     if causes.is_empty() {
         let cause = Cause::new(CauseKind::Constraint, Severity::Error, "no node is available");
         return vec![cause.with_hint("`meshctl node status` shows which nodes are ready and eligible")];
@@ -98,12 +112,8 @@ fn reasons(catalog: &Catalog, job: &Job, failure: &PlacementFailure, shortage: S
 /// read the names in other namespaces.
 fn held_volume(catalog: &Catalog, job: &Job, dimension: &str, severity: Severity) -> Option<Cause> {
     let volume = dimension.strip_prefix("volume ")?.strip_suffix(": writers")?;
-    let writes = |alloc: &&Allocation| {
-        let mut requests = alloc.task_group().into_iter().flat_map(|group| group.host_volumes());
-        alloc.is_live() && requests.any(|request| request.writes() && request.source_of(alloc.slot) == volume)
-    };
-    let nodes = catalog.nodes().iter().filter(|node| node.inventory.volume_names().any(|name| name == volume));
-    let holder = nodes.flat_map(|node| catalog.allocs().of_node(node.id)).map(AsRef::as_ref).find(writes)?;
+    let mut allocs = nodes_with_volume(catalog, volume).flat_map(|node| catalog.allocs().of_node(node.id));
+    let holder = allocs.find(|alloc| alloc.is_live() && writes_to(alloc, volume))?;
     let name = match holder.job_id() {
         other if other.namespace() == job.id.namespace() => format!("job `{}`", other.name()),
         _ => "a job of another namespace".to_owned(),
@@ -111,6 +121,11 @@ fn held_volume(catalog: &Catalog, job: &Job, dimension: &str, severity: Severity
     let message = format!("volume `{volume}` allows one writer, and {name} holds it on node `{}`", holder.node_name);
     let hint = format!("that is allocation {:.8}; stop it, or request the volume read-only", holder.id.to_string());
     Some(Cause::new(CauseKind::Resources, severity, message).with_hint(hint))
+}
+
+fn writes_to(alloc: &Allocation, volume: &str) -> bool {
+    let Some(group) = alloc.task_group() else { return false };
+    group.host_volumes().any(|request| request.writes() && request.source_of(alloc.slot) == volume)
 }
 
 fn exhaustion(dimension: &str, nodes: u32, severity: Severity) -> Cause {

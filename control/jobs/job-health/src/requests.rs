@@ -44,15 +44,17 @@ pub(crate) fn request_causes(catalog: &Catalog, job: &Job, recent: &RecentReques
 fn of_service(catalog: &Catalog, service: &str, instances: &[(&Allocation, Requests)]) -> Option<Cause> {
     let failing = instances.iter().filter(|(_, requests)| requests.is_failing());
     let (worst, _) = failing.clone().max_by_key(|(_, requests)| requests.failures())?;
-    let sum = |count: fn(&Requests) -> u64| instances.iter().map(|(_, requests)| count(requests)).sum::<u64>();
+    let mut sum = Requests::default();
+    for (_, requests) in instances {
+        sum.total += requests.total;
+        sum.errors += requests.errors;
+        sum.unanswered += requests.unanswered;
+        sum.unconnected += requests.unconnected;
+    }
 
-    let percent = (sum(Requests::failures) * 100).div_ceil(sum(|requests| requests.total).max(1)).min(100);
-    let outcome = if sum(|requests| requests.errors) >= sum(|requests| requests.unanswered) {
-        "are answered with errors (5xx)"
-    } else {
-        "get no answer"
-    };
-    let message = if 2 * sum(|requests| requests.unconnected) > sum(Requests::failures) {
+    let percent = (sum.failures() * 100).div_ceil(sum.total.max(1)).min(100);
+    let outcome = if sum.errors >= sum.unanswered { "are answered with errors (5xx)" } else { "get no answer" };
+    let message = if 2 * sum.unconnected > sum.failures() {
         format!(
             "service `{service}` is failing: connections to its instance on `{}` are refused or time out",
             worst.node_name

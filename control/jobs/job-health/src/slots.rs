@@ -43,7 +43,9 @@ pub(crate) fn survey<'a>(
         }
     }
     let mut survey = Survey::default();
-    slots.values().for_each(|slot| survey.add(catalog, job, slot, now));
+    for slot in slots.values() {
+        survey.add(catalog, job, slot, now);
+    }
     survey
 }
 
@@ -58,8 +60,12 @@ fn has_slot(catalog: &Catalog, job: &Job, alloc: &Allocation) -> bool {
 
 impl Survey {
     fn add(&mut self, catalog: &Catalog, job: &Job, slot: &Slot<'_>, now: Timestamp) {
-        let is_done = |alloc: &&Allocation| job.kind.is_batch() && slot.live.is_empty() && alloc.has_completed();
-        let mut working_version = slot.last_ended.filter(is_done).map(|alloc| alloc.job.version);
+        let mut working_version = match slot.last_ended {
+            Some(ended) if job.kind.is_batch() && slot.live.is_empty() && ended.has_completed() => {
+                Some(ended.job.version)
+            }
+            _ => None,
+        };
         let first_cause = self.causes.len();
         for alloc in &slot.live {
             let diagnosis = diagnose(catalog, alloc, now);
@@ -72,7 +78,10 @@ impl Survey {
         }
         let is_explained = self.causes[first_cause..].iter().any(Cause::is_error);
         let failed = slot.last_ended.filter(|ended| has_failed(job, ended));
-        if let Some(failed) = failed.filter(|failed| !is_explained && matters(catalog, slot, failed, working_version)) {
+        if let Some(failed) = failed
+            && !is_explained
+            && matters(catalog, slot, failed, working_version)
+        {
             let causes = diagnose(catalog, failed, now).causes.into_iter();
             self.causes.extend(causes.filter(|cause| cause.severity != Severity::Past));
         }

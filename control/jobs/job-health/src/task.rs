@@ -25,11 +25,12 @@ pub(crate) fn task_cause(task: &Task, state: &TaskState, now: Timestamp) -> Opti
 pub(crate) fn killed_process(task: &Task, state: &TaskState, now: Timestamp) -> Option<Cause> {
     let mut of_this_run = state.events.iter().rev().take_while(|event| event.kind != "Started");
     let event = of_this_run.find(|event| event.kind == TaskEvent::OUT_OF_MEMORY)?;
-    (state.phase == TaskPhase::Running && now.since(event.at) <= RECENT).then(|| {
-        let message = format!("a process of task `{}` was killed: out of memory", task.name);
-        let cause = Cause::new(CauseKind::OutOfMemory, Severity::Waiting, message).with_hint(memory_advice(task));
-        Cause { task: task.name.clone(), at: event.at, ..cause }
-    })
+    if state.phase != TaskPhase::Running || now.since(event.at) > RECENT {
+        return None;
+    }
+    let message = format!("a process of task `{}` was killed: out of memory", task.name);
+    let cause = Cause::new(CauseKind::OutOfMemory, Severity::Waiting, message).with_hint(memory_advice(task));
+    Some(Cause { task: task.name.clone(), at: event.at, ..cause })
 }
 
 fn memory_advice(task: &Task) -> String {
@@ -45,12 +46,16 @@ pub(crate) fn slow_start(task: &Task, state: &TaskState) -> Option<Cause> {
 
 /// A task that the main tasks wait for, and that has not ended by itself.
 pub(crate) fn unfinished_prestart(task: &Task, state: &TaskState) -> Option<Cause> {
-    let is_awaited = task.lifecycle == Some(Lifecycle { hook: LifecycleHook::Prestart, sidecar: false });
-    let was_cut_off = || state.events.last().is_some_and(|event| event.kind == "Killed");
-    (is_awaited && (state.phase == TaskPhase::Running || was_cut_off())).then(|| {
-        let message = format!("prestart task `{}` did not finish within healthy_deadline", task.name);
-        Cause { task: task.name.clone(), ..Cause::new(CauseKind::Limit, Severity::Error, message) }
-    })
+    if task.lifecycle != Some(Lifecycle { hook: LifecycleHook::Prestart, sidecar: false }) {
+        return None;
+    }
+    let is_unfinished =
+        state.phase == TaskPhase::Running || state.events.last().is_some_and(|event| event.kind == "Killed");
+    if !is_unfinished {
+        return None;
+    }
+    let message = format!("prestart task `{}` did not finish within healthy_deadline", task.name);
+    Some(Cause { task: task.name.clone(), ..Cause::new(CauseKind::Limit, Severity::Error, message) })
 }
 
 fn missing_data(task: &Task, state: &TaskState) -> Option<Cause> {
@@ -123,16 +128,14 @@ fn is_failure(event: &TaskEvent, next: Option<&TaskEvent>) -> bool {
 type Explanation = (CauseKind, String, String);
 
 fn explain_exit(task: &Task, event: &TaskEvent, earlier: &[TaskEvent]) -> Explanation {
-    let of_this_run = earlier.iter().rev().take_while(|event| event.kind != "Started");
-    let message_of = |kinds: &[&str]| {
-        of_this_run.clone().find(|event| kinds.contains(&event.kind.as_str())).map(|event| event.message.as_str())
-    };
-    if let Some((check, _)) = message_of(&["Restart Signaled"]).and_then(|text| text.split_once(" unhealthy for ")) {
+    if let Some(message) = message_in_this_run(earlier, &["Restart Signaled"])
+        && let Some((check, _)) = message.split_once(" unhealthy for ")
+    {
         return (CauseKind::Check, format!("was killed because {check} kept failing"), String::new());
     }
     // The node adds what it suspects to the driver's description.
-    let suspicion = message_of(&["Port In Use", "Disk Full"]).or(event.message.split_once("; ").map(|(_, text)| text));
-    let suspicion = suspicion.unwrap_or_default().to_owned();
+    let appended = event.message.split_once("; ").map_or("", |(_, text)| text);
+    let suspicion = message_in_this_run(earlier, &["Port In Use", "Disk Full"]).unwrap_or(appended).to_owned();
     match event.exit.filter(|exit| exit.code >= 0 || exit.out_of_memory) {
         Some(exit) if exit.out_of_memory => {
             (CauseKind::OutOfMemory, "was killed: out of memory".to_owned(), memory_advice(task))
@@ -147,6 +150,13 @@ fn explain_exit(task: &Task, event: &TaskEvent, earlier: &[TaskEvent]) -> Explan
         Some(exit) => (CauseKind::Exit, format!("exited with code {}", exit.code), suspicion),
         None => (CauseKind::Exit, format!("ended: {}", event.message), String::new()),
     }
+}
+
+/// The message of the last event of one of these kinds since the task was started.
+fn message_in_this_run<'a>(events: &'a [TaskEvent], kinds: &[&str]) -> Option<&'a str> {
+    let mut of_this_run = events.iter().rev().take_while(|event| event.kind != "Started");
+    let event = of_this_run.find(|event| kinds.contains(&event.kind.as_str()))?;
+    Some(&event.message)
 }
 
 fn explain_start_failure(event: &TaskEvent) -> Explanation {

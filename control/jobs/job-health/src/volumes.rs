@@ -10,11 +10,25 @@ const SLOTS_MAX: usize = 8;
 
 /// The causes for the first few slots of the group that have no allocation.
 pub(crate) fn awaited_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<Cause> {
-    let Some(group) = job.group(group).filter(|group| group.host_volumes().next().is_some()) else { return Vec::new() };
-    let placed = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.group == group.name && alloc.is_live());
-    let placed: BTreeSet<u32> = placed.filter(|one| one.desired == DesiredStatus::Run).map(|one| one.slot).collect();
-    let empty = (0..catalog.jobs().slots(job, group)).filter(|slot| !placed.contains(slot)).take(SLOTS_MAX);
-    empty.filter_map(|slot| moving(catalog, job, group, slot).or_else(|| claimed(catalog, job, group, slot))).collect()
+    let mut causes = Vec::new();
+    let Some(group) = job.group(group) else { return causes };
+    if group.host_volumes().next().is_none() {
+        return causes;
+    }
+    for slot in first_empty_slots(catalog, job, group) {
+        causes.extend(moving(catalog, job, group, slot).or_else(|| claimed(catalog, job, group, slot)));
+    }
+    causes
+}
+
+pub(crate) fn first_empty_slots(catalog: &Catalog, job: &Job, group: &TaskGroup) -> impl Iterator<Item = u32> {
+    let mut placed = BTreeSet::new();
+    for alloc in catalog.allocs().of_job(&job.id) {
+        if alloc.group == group.name && alloc.is_live() && alloc.desired == DesiredStatus::Run {
+            placed.insert(alloc.slot);
+        }
+    }
+    (0..catalog.jobs().slots(job, group)).filter(move |slot| !placed.contains(slot)).take(SLOTS_MAX)
 }
 
 /// The job's volumes whose node is gone, with the command that brings each back.
@@ -42,7 +56,7 @@ pub(crate) fn lost_volumes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
         }
         let hint =
             format!("if it is gone for good, go on from its newest backup with `meshctl volume recover {arguments}`");
-        causes.push(Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message).with_hint(hint) });
+        causes.push(root_cause(&message, &hint));
     }
     causes
 }
@@ -74,29 +88,31 @@ fn moving(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option<
 
 fn claimed(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option<Cause> {
     let claims = catalog.volumes().binding_claims(job, group, slot);
-    let cause = |message: String| Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message) };
     if ClaimedNode::of(claims.iter().copied()) == ClaimedNode::None {
         let places: Vec<_> =
             claims.iter().map(|claim| format!("`{}` on `{}`", claim.volume, claim.node_name)).collect();
         let message = format!("its sticky volumes are on different nodes: {}", places.join(", "));
-        return Some(cause(message).with_hint("bring them together with `meshctl volume move`"));
+        return Some(root_cause(&message, "bring them together with `meshctl volume move`"));
     }
-    claims.into_iter().find_map(|claim| {
-        let StickyClaim { volume, node_name, id, .. } = claim;
-        let message = format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim)?);
-        let has_it = catalog.nodes().get(claim.node_id).is_some_and(|node| node.status.is_reachable());
-        let command = if has_it && claim.volume_id.is_some_and(|id| catalog.volumes().host_volume(id).is_some()) {
-            "move"
-        } else {
-            "restore"
-        };
-        let hint = format!(
-            "see `meshctl node status {node_name}`, and `meshctl volume {command}`; to start on another volume of this \
-             name, run `meshctl volume claim delete {:.8}`",
-            id.to_string()
-        );
-        Some(cause(message).with_hint(hint))
-    })
+    claims.into_iter().find_map(|claim| unusable_claim(catalog, claim))
+}
+
+fn unusable_claim(catalog: &Catalog, claim: &StickyClaim) -> Option<Cause> {
+    let StickyClaim { volume, node_name, id, .. } = claim;
+    let message = format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim)?);
+    let is_reachable = catalog.nodes().get(claim.node_id).is_some_and(|node| node.status.is_reachable());
+    let can_move = is_reachable && claim.volume_id.is_some_and(|id| catalog.volumes().host_volume(id).is_some());
+    let command = if can_move { "move" } else { "restore" };
+    let hint = format!(
+        "see `meshctl node status {node_name}`, and `meshctl volume {command}`; to start on another volume of this \
+         name, run `meshctl volume claim delete {:.8}`",
+        id.to_string()
+    );
+    Some(root_cause(&message, &hint))
+}
+
+fn root_cause(message: &str, hint: &str) -> Cause {
+    Cause { is_root: true, ..Cause::new(CauseKind::Node, Severity::Error, message).with_hint(hint) }
 }
 
 fn obstacle(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {
