@@ -41,9 +41,12 @@ impl Value {
     /// Parses a number; `None` if the text is not one.
     pub(crate) fn parse_number(written: &str) -> Option<Value> {
         let written = written.trim();
-        let whole = written.parse::<i128>().ok().filter(|whole| whole.unsigned_abs() > EXACT_MAX as u128);
-        let float = || written.parse().ok().filter(|number: &f64| number.is_finite());
-        whole.map(Value::BigInt).or_else(|| float().map(Value::Number))
+        if let Ok(whole) = written.parse::<i128>()
+            && whole.unsigned_abs() > EXACT_MAX as u128
+        {
+            return Some(Value::BigInt(whole));
+        }
+        finite(written.parse().ok()?)
     }
 
     pub(crate) fn kind(&self) -> &'static str {
@@ -84,6 +87,12 @@ impl Value {
             Value::Text(text) => text.trim().parse().ok().filter(|number: &f64| number.is_finite()),
             _ => None,
         }
+    }
+
+    /// Converts to a position in a list; `None` unless it is a whole number that is not negative.
+    pub(crate) fn index(&self) -> Option<usize> {
+        let number = self.number()?;
+        (number >= 0.0 && number.fract() == 0.0).then_some(number as usize)
     }
 
     /// Converts to a number, if possible.
@@ -171,7 +180,11 @@ impl<'b> Scope<'b> {
 
     /// Charges work outside of expressions. Reports it and returns `false` if that exceeds the budget.
     pub(crate) fn try_charge(&mut self, work: usize, at: &impl Span, source: &mut Source<'_>) -> bool {
-        self.budget.charge(work).map_err(|limit| source.abort(at, limit)).is_ok()
+        if let Err(limit) = self.budget.charge(work) {
+            source.abort(at, limit);
+            return false;
+        }
+        true
     }
 
     fn charge(&mut self, work: usize, at: &impl Span) -> Result<(), Failure> {
@@ -205,10 +218,7 @@ impl<'b> Scope<'b> {
                 Ok(written.unwrap_or_else(|| Value::Number(number.value().as_f64().unwrap_or(f64::NAN))))
             }
             Expression::String(text) => Ok(Value::Text(text.as_str().to_owned())),
-            Expression::Array(items) => {
-                let items: Result<_, _> = items.iter().map(|item| self.evaluate(item, source)).collect();
-                Ok(Value::List(items?))
-            }
+            Expression::Array(items) => self.evaluate_all(items.iter(), source).map(Value::List),
             Expression::Object(object) => {
                 let mut fields = BTreeMap::new();
                 for (key, value) in object.iter() {
@@ -246,20 +256,35 @@ impl<'b> Scope<'b> {
                     UnaryOperator::Neg => value.number().map(|number| Value::Number(-number)),
                     UnaryOperator::Not => value.bool().map(|value| Value::Bool(!value)),
                 };
-                result.map_or_else(
-                    || fail(&operation.expr, format!("the operator does not apply to {}", value.kind())),
-                    Ok,
-                )
+                match result {
+                    Some(result) => Ok(result),
+                    None => fail(&operation.expr, format!("the operator does not apply to {}", value.kind())),
+                }
             }
             Expression::BinaryOp(operation) => {
                 let left = self.evaluate(&operation.lhs_expr, source)?;
                 let right = self.evaluate(&operation.rhs_expr, source)?;
                 let operator = *operation.operator.value();
                 let kinds = format!("`{}` does not apply to {} and {}", operator.as_str(), left.kind(), right.kind());
-                operate(operator, &left, &right).map_or_else(|| fail(operation.as_ref(), kinds), Ok)
+                match operate(operator, &left, &right) {
+                    Some(result) => Ok(result),
+                    None => fail(operation.as_ref(), kinds),
+                }
             }
             Expression::ForExpr(each) => self.for_expression(each, source),
         }
+    }
+
+    fn evaluate_all<'e>(
+        &mut self,
+        expressions: impl Iterator<Item = &'e Expression>,
+        source: &Source<'_>,
+    ) -> Result<Vec<Value>, Failure> {
+        let mut values = Vec::new();
+        for expression in expressions {
+            values.push(self.evaluate(expression, source)?);
+        }
+        Ok(values)
     }
 
     fn key(&mut self, key: &ObjectKey, source: &Source<'_>) -> Result<String, Failure> {
@@ -479,8 +504,13 @@ impl<'b> Scope<'b> {
             Value::Null => &[],
             one => std::slice::from_ref(one),
         };
-        let walk = |item| rest.iter().try_fold(item, |value, by| self.step(value, by, at, source));
-        let found = items.iter().map(walk).collect::<Result<Vec<&Value>, _>>()?;
+        let mut found = Vec::new();
+        for mut item in items {
+            for by in rest {
+                item = self.step(item, by, at, source)?;
+            }
+            found.push(item);
+        }
         Ok(Value::List(found.into_iter().cloned().collect()))
     }
 
@@ -502,13 +532,13 @@ impl<'b> Scope<'b> {
         self.charge(STEP + key.bytes(), at)?;
         let found = match value {
             Value::Map(fields) => key.text().and_then(|key| fields.get(&key)),
-            Value::List(items) => {
-                let index = key.number().filter(|index| *index >= 0.0 && index.fract() == 0.0);
-                index.and_then(|index| items.get(index as usize))
-            }
+            Value::List(items) => key.index().and_then(|index| items.get(index)),
             _ => None,
         };
-        found.map_or_else(|| fail(at, format!("has no element `{}`", key.text().unwrap_or_default())), Ok)
+        match found {
+            Some(element) => Ok(element),
+            None => fail(at, format!("has no element `{}`", key.text().unwrap_or_default())),
+        }
     }
 
     fn lookup(
@@ -552,11 +582,12 @@ impl<'b> Scope<'b> {
 
     fn call(&mut self, call: &FuncCall, source: &Source<'_>) -> Evaluated {
         let name = call.name.name.as_str();
-        let known = || functions::NAMES.iter().chain(&functions::host::NAMES).copied();
-        if !known().any(|known| known == name) || call.name.is_namespaced() {
-            self.charge(nearest_work(name, known().count()), call)?;
-            let suggestion =
-                nearest(name, known()).map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default();
+        if !function_names().any(|known| known == name) || call.name.is_namespaced() {
+            self.charge(nearest_work(name, function_names().count()), call)?;
+            let suggestion = match nearest(name, function_names()) {
+                Some(similar) => format!("; did you mean `{similar}`?"),
+                None => String::new(),
+            };
             return fail(call, format!("function `{name}` is not supported yet{suggestion}"));
         }
         if matches!(name, "try" | "can") {
@@ -565,8 +596,7 @@ impl<'b> Scope<'b> {
         if name == "convert" {
             return self.convert(call, source);
         }
-        let args: Result<Vec<_>, _> = call.args.iter().map(|arg| self.evaluate(arg, source)).collect();
-        let mut args = args?;
+        let mut args = self.evaluate_all(call.args.iter(), source)?;
         if call.args.expand_final() {
             match args.pop() {
                 Some(Value::List(last)) => args.extend(last),
@@ -585,8 +615,10 @@ impl<'b> Scope<'b> {
             };
             return functions::host::apply(machine, name, &args).or_else(|error| fail(call, error.to_string()));
         }
-        let result = functions::call(name, &args, &mut self.patterns, &mut self.budget);
-        result.map_or_else(|| fail(call, format!("invalid arguments for `{name}`")), Ok)
+        match functions::call(name, &args, &mut self.patterns, &mut self.budget) {
+            Some(result) => Ok(result),
+            None => fail(call, format!("invalid arguments for `{name}`")),
+        }
     }
 
     /// Evaluates `convert(value, type)`, whose second argument is no expression.
@@ -612,21 +644,27 @@ impl<'b> Scope<'b> {
 }
 
 fn operate(operator: BinaryOperator, left: &Value, right: &Value) -> Option<Value> {
-    let numbers = || Some((left.number()?, right.number()?));
-    let finite = |number: f64| number.is_finite().then_some(Value::Number(number));
     match operator {
         BinaryOperator::Eq => Some(Value::Bool(left == right)),
         BinaryOperator::NotEq => Some(Value::Bool(left != right)),
         BinaryOperator::And => Some(Value::Bool(left.bool()? && right.bool()?)),
         BinaryOperator::Or => Some(Value::Bool(left.bool()? || right.bool()?)),
-        BinaryOperator::Less => numbers().map(|(a, b)| Value::Bool(a < b)),
-        BinaryOperator::LessEq => numbers().map(|(a, b)| Value::Bool(a <= b)),
-        BinaryOperator::Greater => numbers().map(|(a, b)| Value::Bool(a > b)),
-        BinaryOperator::GreaterEq => numbers().map(|(a, b)| Value::Bool(a >= b)),
-        BinaryOperator::Plus => numbers().and_then(|(a, b)| finite(a + b)),
-        BinaryOperator::Minus => numbers().and_then(|(a, b)| finite(a - b)),
-        BinaryOperator::Mul => numbers().and_then(|(a, b)| finite(a * b)),
-        BinaryOperator::Div => numbers().and_then(|(a, b)| finite(a / b)),
-        BinaryOperator::Mod => numbers().and_then(|(a, b)| finite(a % b)),
+        BinaryOperator::Less => Some(Value::Bool(left.number()? < right.number()?)),
+        BinaryOperator::LessEq => Some(Value::Bool(left.number()? <= right.number()?)),
+        BinaryOperator::Greater => Some(Value::Bool(left.number()? > right.number()?)),
+        BinaryOperator::GreaterEq => Some(Value::Bool(left.number()? >= right.number()?)),
+        BinaryOperator::Plus => finite(left.number()? + right.number()?),
+        BinaryOperator::Minus => finite(left.number()? - right.number()?),
+        BinaryOperator::Mul => finite(left.number()? * right.number()?),
+        BinaryOperator::Div => finite(left.number()? / right.number()?),
+        BinaryOperator::Mod => finite(left.number()? % right.number()?),
     }
+}
+
+fn finite(number: f64) -> Option<Value> {
+    number.is_finite().then_some(Value::Number(number))
+}
+
+fn function_names() -> impl Iterator<Item = &'static str> {
+    functions::NAMES.iter().chain(&functions::host::NAMES).copied()
 }

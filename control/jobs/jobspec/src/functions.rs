@@ -255,32 +255,22 @@ fn list_function(name: &str, args: &[Value]) -> Option<Value> {
             lists.iter().find(|list| matches!(list, Value::List(items) if !items.is_empty())).cloned()
         }
         ("compact", [Value::List(items)]) => {
-            let filled = |item: &&Value| !matches!(item, Value::Null) && **item != Value::Text(String::new());
-            Some(Value::List(items.iter().filter(filled).cloned().collect()))
+            Some(Value::List(items.iter().filter(|item| !is_blank(item)).cloned().collect()))
         }
         ("contains", [Value::List(items), value]) => Some(Value::Bool(items.contains(value))),
         ("distinct", [Value::List(items)]) => Some(Value::List(distinct(items))),
         ("toset", [Value::List(items)]) => Some(set(items)),
         ("tolist", [Value::List(items)]) => Some(Value::List(items.clone())),
-        ("element", [Value::List(items), at]) if !items.is_empty() => {
-            let at = at.number().filter(|at| at.fract() == 0.0 && *at >= 0.0)?;
-            items.get(at as usize % items.len()).cloned()
-        }
+        ("element", [Value::List(items), at]) if !items.is_empty() => items.get(at.index()? % items.len()).cloned(),
         // As in Nomad, this returns the element at a position; Terraform's returns the position of an element.
-        ("index", [Value::List(items), at]) => {
-            let at = at.number().filter(|at| at.fract() == 0.0 && *at >= 0.0)?;
-            items.get(at as usize).cloned()
-        }
+        ("index", [Value::List(items), at]) => items.get(at.index()?).cloned(),
         ("flatten", [Value::List(items)]) => {
             let mut all = Vec::new();
             flatten(items, &mut all);
             Some(Value::List(all))
         }
         ("reverse", [Value::List(items)]) => Some(Value::List(items.iter().rev().cloned().collect())),
-        ("slice", [Value::List(items), from, to]) => {
-            let at = |value: &Value| value.number().filter(|at| at.fract() == 0.0 && *at >= 0.0).map(|at| at as usize);
-            items.get(at(from)?..at(to)?).map(|part| Value::List(part.to_vec()))
-        }
+        ("slice", [Value::List(items), from, to]) => Some(Value::List(items.get(from.index()?..to.index()?)?.to_vec())),
         ("sort", [Value::List(items)]) => {
             let mut texts = items.iter().map(Value::text).collect::<Option<Vec<_>>>()?;
             texts.sort();
@@ -304,19 +294,7 @@ fn list_function(name: &str, args: &[Value]) -> Option<Value> {
             let kept: Vec<Value> = first.iter().filter(|item| !without.contains(&identity(item))).cloned().collect();
             Some(set(&kept))
         }
-        ("setproduct", [Value::List(first), rest @ ..]) => {
-            if rest.iter().all(|list| matches!(list, Value::List(_))) && rest.contains(&Value::List(Vec::new())) {
-                return Some(Value::List(Vec::new()));
-            }
-            let rows: Vec<Vec<Value>> = first.iter().map(|item| vec![item.clone()]).collect();
-            // Shared by all lists, because each one copies the rows so far.
-            let mut bytes_left = 2 * BYTES_MAX;
-            let rows = rest.iter().try_fold(rows, |rows, list| match list {
-                Value::List(items) => product(&rows, items, &mut bytes_left),
-                _ => None,
-            });
-            rows.map(|rows| Value::List(rows.into_iter().map(Value::List).collect()))
-        }
+        ("setproduct", [Value::List(first), rest @ ..]) => set_product(first, rest),
         _ => None,
     }
 }
@@ -376,6 +354,28 @@ fn split_path(path: &str) -> (&str, &str) {
         None if path.starts_with('/') => ("/", "/"),
         None => (".", path.trim_end_matches('/')),
     }
+}
+
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Text(text) => text.is_empty(),
+        _ => false,
+    }
+}
+
+fn set_product(first: &[Value], rest: &[Value]) -> Option<Value> {
+    if rest.iter().all(|list| matches!(list, Value::List(_))) && rest.contains(&Value::List(Vec::new())) {
+        return Some(Value::List(Vec::new()));
+    }
+    let mut rows: Vec<Vec<Value>> = first.iter().map(|item| vec![item.clone()]).collect();
+    // Shared by all lists, because each one copies the rows so far.
+    let mut bytes_left = 2 * BYTES_MAX;
+    for list in rest {
+        let Value::List(items) = list else { return None };
+        rows = product(&rows, items, &mut bytes_left)?;
+    }
+    Some(Value::List(rows.into_iter().map(Value::List).collect()))
 }
 
 /// Every row with every item at its end.
@@ -464,7 +464,13 @@ fn flatten(items: &[Value], all: &mut Vec<Value>) {
 /// Removes duplicates, keeping the order of first appearance.
 fn distinct(items: &[Value]) -> Vec<Value> {
     let mut seen = BTreeSet::new();
-    items.iter().filter(|item| seen.insert(identity(item))).cloned().collect()
+    let mut kept = Vec::new();
+    for item in items {
+        if seen.insert(identity(item)) {
+            kept.push(item.clone());
+        }
+    }
+    kept
 }
 
 /// A key that equal values share.
@@ -478,12 +484,21 @@ fn identities(items: &[Value]) -> BTreeSet<String> {
 
 /// A set: without duplicates, and in the order in which HCL goes through sets.
 pub(crate) fn set(items: &[Value]) -> Value {
-    let is_text = |item: &Value| matches!(item, Value::Text(_));
-    let number = |item: &Value| item.number().filter(|_| !is_text(item)).unwrap_or(f64::INFINITY);
-    let text = |item: &Value| item.text().unwrap_or_else(|| to_json(item).to_string());
-    let mut keyed: Vec<_> = distinct(items).into_iter().map(|item| (number(&item), text(&item), item)).collect();
+    let mut keyed = Vec::new();
+    for item in distinct(items) {
+        // Numbers come first, by value; the others follow by their text.
+        let number = match &item {
+            Value::Text(_) => f64::INFINITY,
+            other => other.number().unwrap_or(f64::INFINITY),
+        };
+        keyed.push((number, text_or_json(&item), item));
+    }
     keyed.shared_sort_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
     Value::List(keyed.into_iter().map(|(_, _, item)| item).collect())
+}
+
+fn text_or_json(value: &Value) -> String {
+    value.text().unwrap_or_else(|| to_json(value).to_string())
 }
 
 /// Formats with Go's verbs: `%s %v %q %d %f %t %x %%`, with width and precision for numbers.
@@ -515,27 +530,31 @@ fn verb(text: &str) -> Option<(&str, char, &str)> {
 }
 
 fn format_verb(flags: &str, verb: char, value: &Value) -> Option<String> {
-    let (width, precision) = flags.split_once('.').map_or((flags, None), |(width, precision)| (width, Some(precision)));
-    let precision =
-        precision.map(|digits| digits.parse::<usize>().ok().filter(|digits| *digits <= 100)).unwrap_or(Some(6))?;
+    let (width, precision) = match flags.split_once('.') {
+        Some((width, digits)) => (width, parse_at_most(digits, 100)?),
+        None => (flags, 6),
+    };
     let plain = match verb {
         's' => value.text()?,
-        'v' => value.text().unwrap_or_else(|| to_json(value).to_string()),
+        'v' => text_or_json(value),
         'q' => serde_json::Value::from(value.text()?).to_string(),
         't' => value.bool()?.to_string(),
         'd' if matches!(value, Value::BigInt(_)) => value.text()?,
-        'd' => value.number().filter(|number| number.fract() == 0.0).map(|number| format!("{number:.0}"))?,
+        'd' => format!("{:.0}", value.number().filter(|number| number.fract() == 0.0)?),
         'x' => format!("{:x}", value.number().filter(|number| number.fract() == 0.0 && *number >= 0.0)? as u64),
         'f' => format!("{:.precision$}", value.number()?),
         _ => return None,
     };
+
+    // Add the sign, and pad to the width.
     let digits = width.trim_start_matches(['-', '+', '0', ' ']);
     let marks = &width[..width.len() - digits.len()];
-    let width = if digits.is_empty() { 0 } else { digits.parse::<usize>().ok().filter(|width| *width <= 1000)? };
-    let (sign, plain) = match plain.strip_prefix('-').filter(|_| matches!(verb, 'd' | 'f')) {
-        Some(digits) => ("-", digits),
-        None if marks.contains('+') && matches!(verb, 'd' | 'f') => ("+", plain.as_str()),
-        None => ("", plain.as_str()),
+    let width = if digits.is_empty() { 0 } else { parse_at_most(digits, 1000)? };
+    let is_signed = matches!(verb, 'd' | 'f');
+    let (sign, plain) = match plain.strip_prefix('-') {
+        Some(digits) if is_signed => ("-", digits),
+        None if is_signed && marks.contains('+') => ("+", plain.as_str()),
+        _ => ("", plain.as_str()),
     };
     let whole = format!("{sign}{plain}");
     Some(match (marks.contains('-'), marks.contains('0')) {
@@ -545,26 +564,38 @@ fn format_verb(flags: &str, verb: char, value: &Value) -> Option<String> {
     })
 }
 
+fn parse_at_most(digits: &str, max: usize) -> Option<usize> {
+    digits.parse().ok().filter(|number| *number <= max)
+}
+
 fn format_list(text: &str, values: &[Value]) -> Option<Value> {
-    let lengths = values.iter().filter_map(|value| match value {
-        Value::List(items) => Some(items.len()),
-        _ => None,
-    });
-    let lengths: BTreeSet<usize> = lengths.collect();
-    let count = if lengths.is_empty() { 1 } else { lengths.first().copied().filter(|_| lengths.len() == 1)? };
-    let row = |at: usize| {
-        let args = values.iter().map(|value| match value {
-            Value::List(items) => items.get(at).cloned(),
-            other => Some(other.clone()),
-        });
-        format(text, &args.collect::<Option<Vec<_>>>()?).map(Value::Text)
-    };
+    // All lists must have the same length. Any other value is repeated in each row.
+    let mut lengths = BTreeSet::new();
+    for value in values {
+        if let Value::List(items) = value {
+            lengths.insert(items.len());
+        }
+    }
+    if lengths.len() > 1 {
+        return None;
+    }
+    let count = lengths.first().copied().unwrap_or(1);
+
+    let mut rows = Vec::new();
     let mut bytes_left = BYTES_MAX;
-    let mut fits = |value: Value| {
-        bytes_left = bytes_left.checked_sub(value.bytes())?;
-        Some(value)
-    };
-    (0..count).map(|at| row(at).and_then(&mut fits)).collect::<Option<Vec<_>>>().map(Value::List)
+    for at in 0..count {
+        let mut args = Vec::new();
+        for value in values {
+            args.push(match value {
+                Value::List(items) => items.get(at)?.clone(),
+                other => other.clone(),
+            });
+        }
+        let row = Value::Text(format(text, &args)?);
+        bytes_left = bytes_left.checked_sub(row.bytes())?;
+        rows.push(row);
+    }
+    Some(Value::List(rows))
 }
 
 fn url_encoded(text: &str) -> String {

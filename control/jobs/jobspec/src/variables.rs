@@ -113,10 +113,14 @@ impl Inputs {
             let fields: serde_json::Map<_, _> =
                 serde_json::from_str(text).map_err(|error| problem(format!("invalid JSON: {error}")))?;
             // In HCL's JSON syntax, the key "//" is a comment.
-            let values = fields.into_iter().filter(|(name, _)| name != "//");
-            self.values.extend(values.map(|(name, value)| (name, Input::Value(functions::from_json(&value)))));
+            for (name, value) in fields {
+                if name != "//" {
+                    self.values.insert(name, Input::Value(functions::from_json(&value)));
+                }
+            }
             return Ok(());
         }
+
         let mut scope = Scope::default();
         crate::parse_cost::charge(text, &mut scope.budget).map_err(|limit| problem(limit.to_string()))?;
         let body = syntax::parse_body(text).map_err(|error| {
@@ -162,9 +166,11 @@ pub(crate) fn read<'b>(file: &Section<'b>, inputs: &Inputs, scope: &mut Scope<'b
             break;
         }
         let is_affordable = scope.budget.charge(nearest_work(name, declared.len())).is_ok();
-        let similar = is_affordable.then(|| nearest(name, declared.iter().copied())).flatten();
-        let similar = similar.map(|similar| format!("did you mean `{similar}`?"));
-        let hint = similar.unwrap_or_else(|| format!("declare it: `variable \"{name}\" {{}}`"));
+        let hint = if is_affordable && let Some(similar) = nearest(name, declared.iter().copied()) {
+            format!("did you mean `{similar}`?")
+        } else {
+            format!("declare it: `variable \"{name}\" {{}}`")
+        };
         source.file_problem(&format!("a value is set for `{name}`, which is not a variable of this file"), &hint);
     }
 }
@@ -181,7 +187,9 @@ fn variable<'b>(block: &'b Block, inputs: &Inputs, scope: &mut Scope<'b>, source
     let declared = Declaration { at: &block.ident, name: name.as_str(), kind, default: section.get("default") };
     resolve(&declared, inputs, scope, source);
     if scope.variables.contains_key(name.as_str()) {
-        section.all("validation").for_each(|rule| validate(rule, name.as_str(), scope, source));
+        for rule in section.all("validation") {
+            validate(rule, name.as_str(), scope, source);
+        }
     }
 }
 
@@ -242,16 +250,15 @@ fn resolve(declared: &Declaration<'_>, inputs: &Inputs, scope: &mut Scope<'_>, s
             return source.problem_with_hint(at, message, hint);
         }
     };
-    let of_kind = |value: Value| {
-        let mismatch = || ValueError::Type { name: name.to_owned(), expected: kind.to_owned(), actual: value.kind() };
-        convert(&value, kind).ok_or_else(mismatch)
+    let value = match value {
+        Ok(value) => value,
+        Err(error) => return source.problem(at, error),
     };
-    match value.and_then(of_kind) {
-        Ok(value) => {
-            scope.variables.insert(name.to_owned(), Rc::new(value));
-        }
-        Err(error) => source.problem(at, error),
-    }
+    let Some(converted) = convert(&value, kind) else {
+        let error = ValueError::Type { name: name.to_owned(), expected: kind.to_owned(), actual: value.kind() };
+        return source.problem(at, error);
+    };
+    scope.variables.insert(name.to_owned(), Rc::new(converted));
 }
 
 /// Converts a value that a user wrote, given the variable's type: collections are parsed as
@@ -268,8 +275,11 @@ fn parse_raw(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, Valu
     scope.budget = std::mem::take(&mut file.budget);
     let value = scope.value(&expression, &mut source);
     file.budget = scope.budget;
-    let problem = || source.into_problems().into_iter().next().map(|problem| problem.message).unwrap_or_default();
-    value.ok_or_else(|| ValueError::Evaluation(problem()))
+    if let Some(value) = value {
+        return Ok(value);
+    }
+    let first = source.into_problems().into_iter().next();
+    Err(ValueError::Evaluation(first.map(|problem| problem.message).unwrap_or_default()))
 }
 
 /// The outermost word of a type such as `string`, `list(string)` or `object({…})`.

@@ -96,14 +96,17 @@ fn path_value(path: &Path) -> Value {
 
 /// The path without `.` and `..`.
 fn normalize(path: &Path) -> PathBuf {
-    path.components().fold(PathBuf::new(), |mut plain, part| {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
         match part {
             Component::CurDir => {}
-            Component::ParentDir => drop(plain.pop()),
+            Component::ParentDir => {
+                plain.pop();
+            }
             part => plain.push(part),
         }
-        plain
-    })
+    }
+    plain
 }
 
 /// A regular expression for a pattern with `*`, `**`, `?`, `[a-z]` and `{a,b}`. Only `**` crosses directories.

@@ -2,7 +2,6 @@
 
 use crate::budget::{BYTES_MAX, Budget, STEP};
 use crate::eval::Value;
-use ordered::CollectMap;
 use regex::{Captures, Regex, RegexBuilder};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -78,8 +77,11 @@ impl Pattern {
             return Some(group(0));
         }
         if names.iter().all(Option::is_some) {
-            let named = names.iter().enumerate().filter_map(|(at, name)| Some(((*name)?.to_owned(), group(at + 1))));
-            return Some(Value::Map(named.collect_map()));
+            let mut named = BTreeMap::new();
+            for (name, at) in names.into_iter().flatten().zip(1..) {
+                named.insert(name.to_owned(), group(at));
+            }
+            return Some(Value::Map(named));
         }
         Some(Value::List((1..=names.len()).map(group).collect()))
     }
@@ -104,7 +106,11 @@ impl Pattern {
             rest = whole.end();
             let most = to.len().saturating_add(references.saturating_mul(whole.len()));
             budget.charge(most).ok()?;
-            (result.len().saturating_add(most) <= BYTES_MAX).then(|| found.expand(to, &mut result))
+            if result.len().saturating_add(most) > BYTES_MAX {
+                return None;
+            }
+            found.expand(to, &mut result);
+            Some(())
         })?;
         result.push_str(&text[rest..]);
         super::bounded(result)
@@ -132,18 +138,18 @@ impl Pattern {
 
 /// An upper bound for a pattern's length with its counted repetitions written out.
 fn expanded_length(pattern: &str) -> usize {
-    let count = |rest: &str| rest.split_once('}')?.0.split(',').filter_map(|n| n.trim().parse::<usize>().ok()).max();
-    pattern
-        .split('{')
-        .skip(1)
-        .filter_map(count)
-        .fold(pattern.len(), |length, count| length.saturating_mul(count.max(1)))
+    let mut length = pattern.len();
+    for rest in pattern.split('{').skip(1) {
+        let Some((bounds, _)) = rest.split_once('}') else { continue };
+        let count = bounds.split(',').filter_map(|bound| bound.trim().parse().ok()).fold(1, usize::max);
+        length = length.saturating_mul(count);
+    }
+    length
 }
 
 /// An upper bound for the number of large classes in a pattern that ignores case; 0 for other patterns.
 fn folded_classes(pattern: &str) -> usize {
-    let has_flag = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphabetic() || *c == '-').any(|c| c == 'i');
-    if !pattern.split("(?").skip(1).any(has_flag) {
+    if !pattern.split("(?").skip(1).any(has_case_flag) {
         return 0;
     }
     let mut rest = pattern.chars();
@@ -172,6 +178,11 @@ fn folded_classes(pattern: &str) -> usize {
         classes += usize::from(is_large);
     }
     classes
+}
+
+/// Whether `i` is among the flags that the text after a `(?` begins with.
+fn has_case_flag(text: &str) -> bool {
+    text.chars().take_while(|c| c.is_ascii_alphabetic() || *c == '-').any(|c| c == 'i')
 }
 
 #[cfg(test)]
