@@ -269,10 +269,15 @@ impl Reader<'_, '_, '_> {
     fn volume_mount(&mut self, block: &Block) -> VolumeMount {
         let section = self.section(&block.body, &VOLUME_MOUNT);
         let destination = self.required_text(block, &section, "destination");
-        let destination = job_validation::mount_point(&destination).unwrap_or_else(|reason| {
-            section.get("destination").into_iter().for_each(|at| self.source.problem(at, &reason));
-            destination
-        });
+        let destination = match job_validation::mount_point(&destination) {
+            Ok(mount_point) => mount_point,
+            Err(reason) => {
+                if let Some(at) = section.get("destination") {
+                    self.source.problem(at, &reason);
+                }
+                destination
+            }
+        };
         let volume = self.required_text(block, &section, "volume");
         let modes = Propagation::ALL.map(|mode| (mode, mode.as_str()));
         VolumeMount {

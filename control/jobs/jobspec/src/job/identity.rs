@@ -58,7 +58,9 @@ pub(crate) const CONSUL: BlockSchema = BlockSchema {
 impl Reader<'_, '_, '_> {
     /// Reports what a `consul` block asks for beyond the default.
     pub(super) fn consul(&mut self, section: &Section<'_>) {
-        section.all("consul").for_each(|block| drop(self.section(&block.body, &CONSUL)));
+        for block in section.all("consul") {
+            self.section(&block.body, &CONSUL);
+        }
     }
 
     pub(super) fn identities(&mut self, section: &Section<'_>) -> Vec<WorkloadIdentity> {

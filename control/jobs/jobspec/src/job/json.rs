@@ -141,7 +141,9 @@ impl Reader<'_, '_, '_> {
             ("periodic", "cron" | "crons") => {
                 object.extend(fields([("SpecType", "cron".into()), (&field(block, key), value)]))
             }
-            _ => drop(object.insert(field(block, key), value)),
+            _ => {
+                object.insert(field(block, key), value);
+            }
         }
     }
 
@@ -149,7 +151,8 @@ impl Reader<'_, '_, '_> {
         let name = block.ident.as_str();
         if let Some((.., field, schema)) = MESH_BLOCKS.iter().find(|(of, known, ..)| (*of, *known) == (outer, name)) {
             let fields = ConfigValue::Map(self.mesh_block(block, schema));
-            return drop(object.insert((*field).to_owned(), mesh_blocks::to_json(fields)));
+            object.insert((*field).to_owned(), mesh_blocks::to_json(fields));
+            return;
         }
         let entries = match name {
             "config" => self.driver_fields(&block.body),
@@ -169,33 +172,42 @@ impl Reader<'_, '_, '_> {
         let name = block.ident.as_str();
         let mut inner = self.json_object(block);
         let repeated = REPEATED.iter().find(|(known, ..)| *known == name);
-        if let Some((.., label)) = repeated.filter(|(.., label)| !label.is_empty()) {
-            inner.entry(*label).or_insert_with(|| self.label(block).into());
+        if let Some(&(_, _, label_field)) = repeated
+            && !label_field.is_empty()
+            && !inner.contains_key(label_field)
+        {
+            inner.insert(label_field.to_owned(), self.label(block).into());
         }
-        let list = match (outer, name) {
+
+        // Volumes are a map by name, unlike the other blocks that repeat.
+        if name == "volume" {
+            let label = self.label(block);
+            inner.insert("Name".to_owned(), label.as_str().into());
+            let volumes = object.entry("Volumes").or_insert(json!({}));
+            volumes[label] = inner.into();
+            return;
+        }
+
+        let list_field = match (outer, name) {
             (_, "port") if inner.get("Value").is_some_and(|port| *port != 0) => Some("ReservedPorts"),
             (_, "identity") if inner.get("Name").is_some_and(|name| *name != "default") => Some("Identities"),
             ("task", "scaling") => {
-                inner.insert(
-                    "Type".to_owned(),
-                    json!(self.scaled_resource(block).map(model::ScaledResource::policy_type)),
-                );
+                let policy_type = self.scaled_resource(block).map(model::ScaledResource::policy_type);
+                inner.insert("Type".to_owned(), json!(policy_type));
                 Some("ScalingPolicies")
             }
             ("auto", "schedule") => Some("Schedules"),
-            (_, "volume") => {
-                let label = self.label(block);
-                inner.insert("Name".to_owned(), label.as_str().into());
-                return object.entry("Volumes").or_insert(json!({}))[label] = inner.into();
-            }
-            _ => repeated.map(|(_, list, _)| *list),
+            _ => repeated.map(|(_, list_field, _)| *list_field),
         };
-        if let Some(list) = list {
-            if let Value::Array(items) = object.entry(list).or_insert(json!([])) {
-                items.push(inner.into());
+        let Some(list_field) = list_field else {
+            let earlier = object.insert(field(outer, name), inner.into());
+            if earlier.is_some() {
+                self.source.problem(&block.ident, format!("block `{name}` may appear only once here"));
             }
-        } else if object.insert(field(outer, name), inner.into()).is_some() {
-            self.source.problem(&block.ident, format!("block `{name}` may appear only once here"));
+            return;
+        };
+        if let Value::Array(items) = object.entry(list_field).or_insert(json!([])) {
+            items.push(inner.into());
         }
     }
 
@@ -212,13 +224,19 @@ impl Reader<'_, '_, '_> {
 
 /// The JSON field for a key or a single block.
 fn field(block: &str, name: &str) -> String {
-    let of = |owner: &str| FIELDS.iter().find(|(of, known, _)| *of == owner && *known == name);
-    if let Some((.., field)) = of(block).or_else(|| of("")) {
-        return (*field).to_owned();
+    for owner in [block, ""] {
+        if let Some((.., field)) = FIELDS.iter().find(|(of, known, _)| *of == owner && *known == name) {
+            return (*field).to_owned();
+        }
     }
-    let capitalized =
-        |word: &str| word.chars().take(1).flat_map(char::to_uppercase).chain(word.chars().skip(1)).collect::<String>();
-    name.split('_').map(capitalized).collect()
+    let mut pascal_case = String::new();
+    for word in name.split('_') {
+        let mut letters = word.chars();
+        let Some(first) = letters.next() else { continue };
+        pascal_case.extend(first.to_uppercase());
+        pascal_case.extend(letters);
+    }
+    pascal_case
 }
 
 fn fields<const N: usize>(pairs: [(&str, Value); N]) -> impl Iterator<Item = (String, Value)> {

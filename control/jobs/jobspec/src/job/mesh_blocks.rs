@@ -37,7 +37,6 @@ impl Reader<'_, '_, '_> {
     }
 
     fn mesh_attribute(&mut self, at: &Expression, field: &Field) -> Option<ConfigValue> {
-        let texts = |texts: Vec<String>| ConfigValue::List(texts.into_iter().map(ConfigValue::Text).collect());
         Some(match field.kind {
             FieldKind::Bool => ConfigValue::Bool(self.flag(Some(at), false)),
             FieldKind::Integer(max) => ConfigValue::Integer(self.number(Some(at), 0, max.into(), 0)),
@@ -45,14 +44,17 @@ impl Reader<'_, '_, '_> {
                 ConfigValue::Integer(self.duration(Some(at), Duration::ZERO).as_nanos().try_into().unwrap_or(i64::MAX))
             }
             FieldKind::Text => ConfigValue::Text(self.shared_text(Some(at))?),
-            FieldKind::Texts => texts(self.texts(Some(at))),
+            FieldKind::Texts => ConfigValue::List(self.texts(Some(at)).into_iter().map(ConfigValue::Text).collect()),
             FieldKind::Ports => {
-                let port = |text: &String| Some(ConfigValue::Integer(text.parse::<u16>().ok()?.into()));
-                let ports: Option<Vec<_>> = self.texts(Some(at)).iter().map(port).collect();
-                if ports.is_none() {
-                    self.source.problem(at, "must be a list of port numbers");
+                let mut ports = Vec::new();
+                for text in self.texts(Some(at)) {
+                    let Ok(port) = text.parse::<u16>() else {
+                        self.source.problem(at, "must be a list of port numbers");
+                        return None;
+                    };
+                    ports.push(ConfigValue::Integer(port.into()));
                 }
-                ConfigValue::List(ports?)
+                ConfigValue::List(ports)
             }
             FieldKind::TextMap => text_map(self.text_map(at)),
             FieldKind::Opaque => ConfigValue::Map(self.opaque_value(at)),

@@ -85,7 +85,9 @@ impl Reader<'_, '_, '_> {
             return self.distinct_hosts(block, &value);
         }
         let at = shorthand.map(|shorthand| &shorthand.value).or_else(|| section.get("value"));
-        at.into_iter().for_each(|at| self.check_operand(at, operator, &value));
+        if let Some(at) = at {
+            self.check_operand(at, operator, &value);
+        }
         if attribute.as_deref().unwrap_or_default().is_empty() {
             let message = "a constraint needs `attribute`, for example \"${attr.kernel.name}\"";
             self.source.problem(&block.ident, message);
@@ -159,7 +161,9 @@ impl Reader<'_, '_, '_> {
             let message = "an affinity needs `attribute`, for example \"${node.datacenter}\"";
             self.source.problem(&block.ident, message);
         }
-        at.into_iter().for_each(|at| self.check_operand(at, operator, &value));
+        if let Some(at) = at {
+            self.check_operand(at, operator, &value);
+        }
         Some(Affinity { attribute, operator, value, weight: self.affinity_weight(section.get("weight")) })
     }
 

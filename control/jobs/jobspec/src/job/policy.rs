@@ -49,22 +49,14 @@ impl Reader<'_, '_, '_> {
         let Some(block) = section.one("reschedule", self.source) else { return inherited };
         let section = self.section(&block.body, &RESCHEDULE);
         let function = section.get("delay_function");
-        let mut time = |key: &str| section.get(key).map(|at| self.duration(Some(at), Duration::ZERO));
-        let interval = time("interval");
-        let delay = time("delay");
-        let max_delay = time("max_delay");
-        let attempts = section.get("attempts");
-        let unlimited = section.get("unlimited");
+        let known = DelayFunction::ALL.map(|function| (function, function.as_str()));
         let overrides = RescheduleOverrides {
-            attempts: attempts.map(|at| self.number(Some(at), 0, u64::from(u32::MAX), 0)),
-            interval,
-            delay,
-            max_delay,
-            delay_function: function.map(|at| {
-                let known = DelayFunction::ALL.map(|function| (function, function.as_str()));
-                self.choice(Some(at), inherited.delay_function, &known)
-            }),
-            unlimited: unlimited.map(|at| self.flag(Some(at), false)),
+            interval: self.optional_duration(&section, "interval"),
+            delay: self.optional_duration(&section, "delay"),
+            max_delay: self.optional_duration(&section, "max_delay"),
+            attempts: section.get("attempts").map(|at| self.number(Some(at), 0, u64::from(u32::MAX), 0)),
+            delay_function: function.map(|at| self.choice(Some(at), inherited.delay_function, &known)),
+            unlimited: section.get("unlimited").map(|at| self.flag(Some(at), false)),
         };
         let policy = overrides.apply_to(inherited);
         self.check_rule(&block.ident, "reschedule:", job_validation::reschedule(&policy, kind));
@@ -117,7 +109,10 @@ impl Reader<'_, '_, '_> {
     fn crons(&mut self, block: &Block, section: &Section<'_>) -> Vec<String> {
         let mut crons = self.texts(section.get("crons"));
         let one = self.nonempty(section.get("cron"));
-        if let (Some(at), false) = (section.get("cron").filter(|_| one.is_some()), crons.is_empty()) {
+        if let Some(at) = section.get("cron")
+            && one.is_some()
+            && !crons.is_empty()
+        {
             self.source.problem(at, "`cron` and `crons` are mutually exclusive");
         }
         crons.extend(one);

@@ -110,6 +110,15 @@ fn is_in_engine_network(group: &TaskGroup) -> bool {
         && group.all_services().any(|service| service.address_mode == AddressMode::Driver)
 }
 
+/// Where to report invalid `meta`: at the last `vip_port` of its blocks, or else at its map.
+fn vip_port_or_meta<'b>(section: &Section<'b>) -> Option<&'b Expression> {
+    let written = section.all("meta").flat_map(|block| block.body.attributes());
+    match written.filter(|attribute| attribute.key.as_str() == "vip_port").last() {
+        Some(port) => Some(&port.value),
+        None => section.get("meta"),
+    }
+}
+
 /// Settings that a check takes from its service.
 struct CheckDefaults {
     name: String,
@@ -128,16 +137,16 @@ impl Reader<'_, '_, '_> {
         let section = self.section(&block.body, &SERVICE);
         let provider = self.provider(section.get("provider"));
         let name = self.service_name(block, &section);
-        if let Some(at) = section.get("enable_tag_override").filter(|at| self.flag(Some(at), false)) {
+        if let Some(at) = section.get("enable_tag_override")
+            && self.flag(Some(at), false)
+        {
             let hint = "remove it: the tags of a job's service change only with the job";
             self.source.warn(at, "key `enable_tag_override` has no effect", hint);
         }
         let tags = self.texts(section.get("tags"));
         let meta = self.strings_by_name(&section, "meta");
         if let Err(reason) = validation::service_meta(&meta) {
-            let written = section.all("meta").flat_map(|block| block.body.attributes());
-            let of_block = written.filter(|attribute| attribute.key.as_str() == "vip_port").map(|port| &port.value);
-            match of_block.last().or_else(|| section.get("meta")) {
+            match vip_port_or_meta(&section) {
                 Some(at) => self.source.problem(at, reason),
                 None => self.source.problem(&block.ident, reason),
             }
@@ -245,12 +254,11 @@ impl Reader<'_, '_, '_> {
         let ports = group.ports();
         let uses_engine_network = is_in_engine_network(group);
         let labels: std::collections::BTreeSet<&str> = ports.iter().map(|port| port.label.as_str()).collect();
-        let is_known = |named: &NamedPort| {
-            labels.contains(named.label.as_str())
-                || group.unreserved_port(&named.label).is_some() && !uses_engine_network
-        };
-        for named in std::mem::take(&mut self.named_ports).into_iter().filter(|named| !is_known(named)) {
+        for named in std::mem::take(&mut self.named_ports) {
             let label = &named.label;
+            if labels.contains(label.as_str()) || (group.unreserved_port(label).is_some() && !uses_engine_network) {
+                continue;
+            }
             if !self.scope.try_charge(crate::section::nearest_work(label, labels.len()), &named, self.source) {
                 return;
             }
@@ -376,9 +384,13 @@ impl Reader<'_, '_, '_> {
 
     /// Reads `header { Name = ["value"] }`.
     fn headers(&mut self, section: &Section<'_>) -> BTreeMap<String, Vec<String>> {
-        let mut headers: BTreeMap<_, _> =
-            section.all("header").flat_map(|block| self.header_block(block)).collect_map();
-        headers.extend(section.get("header").map(|at| self.header_map(at)).unwrap_or_default());
+        let mut headers = BTreeMap::new();
+        for block in section.all("header") {
+            headers.extend(self.header_block(block));
+        }
+        if let Some(at) = section.get("header") {
+            headers.extend(self.header_map(at));
+        }
         headers
     }
 
@@ -395,21 +407,12 @@ impl Reader<'_, '_, '_> {
 
     /// Reads `header = { Name = ["value"] }`. A single value needs no list.
     pub(super) fn header_map(&mut self, at: &Expression) -> BTreeMap<String, Vec<String>> {
-        let values = |value: &Value| match value {
-            Value::List(items) => items.iter().map(Value::text).collect(),
-            single => single.text().map(|text| vec![text]),
-        };
-        let headers = match self.value(at) {
-            None => Some(BTreeMap::new()),
-            Some(Value::Map(fields)) => {
-                fields.iter().map(|(name, value)| Some((name.clone(), values(value)?))).collect()
-            }
-            Some(_) => None,
-        };
-        headers.unwrap_or_else(|| {
+        let Some(value) = self.value(at) else { return BTreeMap::new() };
+        let Some(headers) = headers_of(value) else {
             self.source.problem(at, "must be a map of lists of strings");
-            BTreeMap::new()
-        })
+            return BTreeMap::new();
+        };
+        headers
     }
 
     fn check_time(&mut self, block: &Block, section: &Section<'_>, key: &str) -> Duration {
@@ -423,4 +426,17 @@ impl Reader<'_, '_, '_> {
         }
         time
     }
+}
+
+fn headers_of(value: Value) -> Option<BTreeMap<String, Vec<String>>> {
+    let Value::Map(fields) = value else { return None };
+    let mut headers = BTreeMap::new();
+    for (name, value) in fields {
+        let texts = match value {
+            Value::List(items) => items.iter().map(Value::text).collect::<Option<_>>()?,
+            single => vec![single.text()?],
+        };
+        headers.insert(name, texts);
+    }
+    Some(headers)
 }

@@ -117,7 +117,13 @@ impl Reader<'_, '_, '_> {
     fn percent(&mut self, expression: Option<&Expression>) -> Option<Percent> {
         let text = self.text(expression)?;
         let expression = expression?;
-        job_validation::percent(&text).map_err(|reason| self.source.problem(expression, reason.to_string())).ok()
+        match job_validation::percent(&text) {
+            Ok(percent) => Some(percent),
+            Err(reason) => {
+                self.source.problem(expression, reason.to_string());
+                None
+            }
+        }
     }
 
     pub(super) fn migrate(&mut self, section: &Section<'_>, default: MigratePolicy) -> MigratePolicy {

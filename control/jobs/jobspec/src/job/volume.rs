@@ -161,15 +161,12 @@ impl Reader<'_, '_, '_> {
     }
 
     fn host_volume(&mut self, section: &Section<'_>) -> HostVolumeRequest {
-        let mut text = |key| self.text(section.get(key)).unwrap_or_default();
-        let namespace = text("namespace");
-        let name = text("name");
-        let plugin = text("plugin_id");
+        let namespace = self.text(section.get("namespace")).filter(|name| !name.is_empty());
         let mut spec = HostVolumeSpec {
-            name,
-            plugin,
-            node_pool: text("node_pool"),
-            path: text("host_path"),
+            name: self.text(section.get("name")).unwrap_or_default(),
+            plugin: self.text(section.get("plugin_id")).unwrap_or_default(),
+            node_pool: self.text(section.get("node_pool")).unwrap_or_default(),
+            path: self.text(section.get("host_path")).unwrap_or_default(),
             constraints: self.constraints(section),
             capacity_min: self.bytes(section.get("capacity_min")),
             capacity_max: self.bytes(section.get("capacity_max")),
@@ -188,7 +185,7 @@ impl Reader<'_, '_, '_> {
             let hint = "`meshctl volume init -type host` writes an example";
             self.source.file_problem(&format!("the volume: {reason}"), hint);
         }
-        HostVolumeRequest { id, namespace: Some(namespace).filter(|name| !name.is_empty()), node_id, spec }
+        HostVolumeRequest { id, namespace, node_id, spec }
     }
 
     fn backup_policy(&mut self, block: &Block) -> BackupPolicy {
