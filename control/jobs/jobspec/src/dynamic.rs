@@ -113,7 +113,9 @@ impl Expansion<'_, '_, '_> {
         let mut block = content.clone();
         let mut labels = labels.cloned();
         rename.visit_body_mut(&mut block.body);
-        labels.iter_mut().for_each(|labels| rename.visit_expr_mut(labels));
+        if let Some(labels) = &mut labels {
+            rename.visit_expr_mut(labels);
+        }
         if !self.scope.try_charge(copies * rename.nodes * STEP, &content.ident, self.source) {
             return None;
         }

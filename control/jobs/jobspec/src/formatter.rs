@@ -205,7 +205,9 @@ fn tokens(text: &str) -> Vec<Vec<Token<'_>>> {
         }
         let (kind, length) = token(first, rest);
         let (text, after) = rest.split_at_checked(length).unwrap_or((rest, ""));
-        lines.last_mut().into_iter().for_each(|line| line.push(Token { kind, text: text.trim_end() }));
+        if let Some(line) = lines.last_mut() {
+            line.push(Token { kind, text: text.trim_end() });
+        }
         rest = after;
     }
     lines
@@ -213,36 +215,45 @@ fn tokens(text: &str) -> Vec<Vec<Token<'_>>> {
 
 /// The kind and length of the token that a text begins with.
 pub(crate) fn token(first: char, text: &str) -> (TokenKind, usize) {
-    let line = || text.find('\n').unwrap_or(text.len());
-    let is_of_word = |letter: char| letter.is_alphanumeric() || letter == '_' || letter == '-';
     match first {
-        '#' => (TokenKind::Comment, line()),
-        '/' if text.starts_with("//") => (TokenKind::Comment, line()),
+        '#' => (TokenKind::Comment, line_length(text)),
+        '/' if text.starts_with("//") => (TokenKind::Comment, line_length(text)),
         '/' if text.starts_with("/*") => (TokenKind::Comment, text[2..].find("*/").map_or(text.len(), |end| end + 4)),
         '"' => (TokenKind::Text, quoted_length(text)),
         '<' if text.starts_with("<<") => (TokenKind::Text, heredoc_length(text)),
         first if first.is_ascii_digit() => (TokenKind::Word, number_length(text)),
-        first if is_of_word(first) && first != '-' => {
-            (TokenKind::Word, text.find(|letter| !is_of_word(letter)).unwrap_or(text.len()))
-        }
-        _ => (
-            TokenKind::Punctuation,
-            OPERATORS.iter().find(|sign| text.starts_with(**sign)).map_or(first.len_utf8(), |sign| sign.len()),
-        ),
+        first if first.is_alphanumeric() || first == '_' => (TokenKind::Word, word_length(text)),
+        _ => match OPERATORS.iter().find(|operator| text.starts_with(**operator)) {
+            Some(operator) => (TokenKind::Punctuation, operator.len()),
+            None => (TokenKind::Punctuation, first.len_utf8()),
+        },
     }
+}
+
+fn line_length(text: &str) -> usize {
+    text.find('\n').unwrap_or(text.len())
+}
+
+fn word_length(text: &str) -> usize {
+    text.find(|letter: char| !letter.is_alphanumeric() && letter != '_' && letter != '-').unwrap_or(text.len())
 }
 
 /// The length of a number such as `1.5e-3`.
 fn number_length(text: &str) -> usize {
     let bytes = text.as_bytes();
     let is_digit = |at: usize| bytes.get(at).is_some_and(u8::is_ascii_digit);
-    let continues = |at: usize| match bytes[at] {
-        b'.' => is_digit(at + 1),
-        b'e' | b'E' => is_digit(at + 1) || is_digit(at + 2),
-        b'+' | b'-' => matches!(bytes[at - 1], b'e' | b'E') && is_digit(at + 1),
-        byte => byte.is_ascii_digit(),
-    };
-    (1..bytes.len()).find(|at| !continues(*at)).unwrap_or(bytes.len())
+    for (at, byte) in bytes.iter().enumerate().skip(1) {
+        let continues = match byte {
+            b'.' => is_digit(at + 1),
+            b'e' | b'E' => is_digit(at + 1) || is_digit(at + 2),
+            b'+' | b'-' => matches!(bytes[at - 1], b'e' | b'E') && is_digit(at + 1),
+            byte => byte.is_ascii_digit(),
+        };
+        if !continues {
+            return at;
+        }
+    }
+    bytes.len()
 }
 
 /// The length of a heredoc up to the word that ends it.
@@ -280,7 +291,9 @@ fn quoted_length(text: &str) -> usize {
                 within.push(Within::Braces);
                 length = 2;
             }
-            (Some(Within::Quotes), '"') | (Some(Within::Braces), '}') => drop(within.pop()),
+            (Some(Within::Quotes), '"') | (Some(Within::Braces), '}') => {
+                within.pop();
+            }
             (Some(Within::Braces), '{') => within.push(Within::Braces),
             (Some(Within::Braces), '"') => within.push(Within::Quotes),
             _ => {}

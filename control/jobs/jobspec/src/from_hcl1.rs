@@ -52,7 +52,9 @@ impl<'t> Skeleton<'t> {
                 }
                 Structure::Block(block) => {
                     strings.visit_ident_mut(&mut block.ident);
-                    block.labels.iter_mut().for_each(|label| strings.visit_block_label_mut(label));
+                    for label in &mut block.labels {
+                        strings.visit_block_label_mut(label);
+                    }
                     block.body = self.fill(std::mem::take(&mut block.body), budget)?;
                 }
             }
@@ -67,7 +69,11 @@ impl<'t> Skeleton<'t> {
             object.items.iter().enumerate().map(|(at, item)| (&*item.key.name, at)).collect_map();
         for (at, item) in object.items.iter().enumerate() {
             match blocks(&item.value) {
-                Some(blocks) => blocks.into_iter().for_each(|block| self.block(item, block, context)),
+                Some(blocks) => {
+                    for block in blocks {
+                        self.block(item, block, context);
+                    }
+                }
                 None if last.get(&*item.key.name) == Some(&at) => self.attribute(item, context),
                 None => {}
             }
@@ -76,7 +82,9 @@ impl<'t> Skeleton<'t> {
 
     fn block(&mut self, item: &'t Item, body: &'t Object, outer: Context<'t>) {
         self.key(&item.key);
-        item.labels.iter().for_each(|label| self.string(&label.name, label.position));
+        for label in &item.labels {
+            self.string(&label.name, label.position);
+        }
         self.text.push_str("{\n");
         let inner = match (outer, item.key.name.as_str()) {
             (Context::Verbatim, _) | (_, "config" | "policy") => Context::Verbatim,
@@ -157,25 +165,29 @@ pub(crate) fn has_hcl2_features(object: &Object) -> bool {
 }
 
 fn has_expressions(value: &Value) -> bool {
-    let is_expression = |rest: &str| {
-        let rest = rest.trim_start_matches([' ', '~']);
-        let after_name = rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
-        rest.starts_with("var.")
-            || rest.starts_with("local.")
-            || after_name.len() < rest.len() && after_name.starts_with('(')
-    };
-    let is_directive =
-        |rest: &str| ["if ", "for "].iter().any(|word| rest.trim_start_matches([' ', '~']).starts_with(word));
     match &value.kind {
         Kind::String(text) => {
             text.contains("$${")
-                || text.split("${").skip(1).any(is_expression)
-                || text.split("%{").skip(1).any(is_directive)
+                || text.split("${").skip(1).any(starts_expression)
+                || text.split("%{").skip(1).any(starts_directive)
         }
         Kind::List(items) => items.iter().any(has_expressions),
         Kind::Object(object) => has_hcl2_features(object),
         Kind::Bool(_) | Kind::Int(_) | Kind::Float(_) => false,
     }
+}
+
+/// Whether the text after a `${` begins with a variable, a local or a function call.
+fn starts_expression(text: &str) -> bool {
+    let text = text.trim_start_matches([' ', '~']);
+    let after_name = text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
+    let is_call = after_name.len() < text.len() && after_name.starts_with('(');
+    text.starts_with("var.") || text.starts_with("local.") || is_call
+}
+
+fn starts_directive(text: &str) -> bool {
+    let text = text.trim_start_matches([' ', '~']);
+    text.starts_with("if ") || text.starts_with("for ")
 }
 
 fn blocks(value: &Value) -> Option<Vec<&Object>> {

@@ -17,26 +17,35 @@ pub enum Support {
 
 /// All keys as `block.key`, in the order of a job file. Top-level ones have no prefix.
 pub fn known_keys() -> Vec<(String, Support)> {
-    let configs = Plugin::ALL.into_iter();
-    let configs = configs.flat_map(|driver| driver.schema().iter().map(move |key| config_key(driver.as_str(), key)));
-    let ignored = IGNORED.iter().map(|(block, key)| (format!("{block}.{key}"), Support::Ignored));
-    let of_mesh =
-        MESH_BLOCKS.into_iter().flat_map(|(outer, name, _, schema)| mesh_keys(&format!("{outer}.{name}"), schema));
-    SCHEMAS.into_iter().flat_map(names).chain(of_mesh).chain(configs).chain(ignored).collect()
+    let mut keys = Vec::new();
+    for schema in SCHEMAS {
+        keys.extend(names(schema));
+    }
+    for (outer, name, _, schema) in MESH_BLOCKS {
+        keys.extend(mesh_keys(&format!("{outer}.{name}"), schema));
+    }
+    for driver in Plugin::ALL {
+        keys.extend(driver.schema().iter().map(|key| config_key(driver.as_str(), key)));
+    }
+    keys.extend(IGNORED.iter().map(|(block, key)| (format!("{block}.{key}"), Support::Ignored)));
+    keys
 }
 
 /// With their whole paths, because names such as `service` and `proxy` also occur elsewhere.
 fn mesh_keys(path: &str, schema: &[Field]) -> Vec<(String, Support)> {
-    let of_field = |field: &Field| {
+    let mut keys = Vec::new();
+    for field in schema {
         let path = format!("{path}.{}", field.hcl);
-        let (support, inner) = match field.kind {
-            _ if field.ignored.is_some() => (Support::Ignored, Vec::new()),
-            FieldKind::Block(inner) | FieldKind::Blocks(inner) => (Support::Supported, mesh_keys(&path, inner)),
-            _ => (Support::Supported, Vec::new()),
-        };
-        [(path, support)].into_iter().chain(inner)
-    };
-    schema.iter().flat_map(of_field).collect()
+        if field.ignored.is_some() {
+            keys.push((path, Support::Ignored));
+            continue;
+        }
+        keys.push((path.clone(), Support::Supported));
+        if let FieldKind::Block(inner) | FieldKind::Blocks(inner) = field.kind {
+            keys.extend(mesh_keys(&path, inner));
+        }
+    }
+    keys
 }
 
 fn config_key(driver: &str, key: &ConfigKey) -> (String, Support) {
@@ -47,22 +56,22 @@ fn config_key(driver: &str, key: &ConfigKey) -> (String, Support) {
     (format!("config.{} ({driver})", key.name), support)
 }
 
-fn names(schema: &'static BlockSchema) -> impl Iterator<Item = (String, Support)> {
-    let qualified = |name: &str| match schema.name {
-        "the file" => name.to_owned(),
-        block => format!("{block}.{name}"),
-    };
+fn names(schema: &BlockSchema) -> Vec<(String, Support)> {
+    let prefix = if schema.name == "the file" { String::new() } else { format!("{}.", schema.name) };
+    let mut names = Vec::new();
     // Some may be written as a key or as a block.
-    let blocks = schema.blocks.iter().filter(move |name| !schema.keys.contains(name));
-    let supported = schema.keys.iter().chain(blocks).map(move |name| (qualified(name), Support::Supported));
-    let unsupported = schema
-        .unsupported
-        .iter()
-        .map(move |name| (qualified(name), Support::Unsupported(alternative_to(name).to_owned())));
-    let only = schema.default_only.iter().map(move |(name, value)| {
-        (qualified(name), Support::Unsupported(format!("remove it, or set it to its default, {value}")))
-    });
-    supported.chain(unsupported).chain(only)
+    let blocks = schema.blocks.iter().filter(|name| !schema.keys.contains(name));
+    for name in schema.keys.iter().chain(blocks) {
+        names.push((format!("{prefix}{name}"), Support::Supported));
+    }
+    for name in schema.unsupported {
+        names.push((format!("{prefix}{name}"), Support::Unsupported(alternative_to(name).to_owned())));
+    }
+    for (name, value) in schema.default_only {
+        let alternative = format!("remove it, or set it to its default, {value}");
+        names.push((format!("{prefix}{name}"), Support::Unsupported(alternative)));
+    }
+    names
 }
 
 /// Whether a text in HCL is a job file rather than settings, also if its syntax is wrong.

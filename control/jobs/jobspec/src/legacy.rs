@@ -12,7 +12,6 @@ use hcl_edit::expr::{Expression, ObjectKey};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use hcl_edit::{Ident, Span};
 use job_validation::legacy::{PortNames, refers_to_own_port};
-use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 const WORK_PER_SEARCHED_BYTE: usize = 8;
@@ -60,11 +59,12 @@ fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Sou
     let mut networks = Vec::new();
     let mut names = PortNames::default();
     let of_group = group.get_blocks("network").flat_map(|network| network.body.get_blocks("port"));
-    of_group.flat_map(|port| &port.labels).for_each(|label| names.reserve(label.as_str()));
+    for label in of_group.flat_map(|port| &port.labels) {
+        names.reserve(label.as_str());
+    }
     for task in group.get_blocks_mut("task") {
         // For each port, the whole task may be searched for references to it.
-        let networks_in = task.body.get_blocks("resources").flat_map(|resources| resources.body.get_blocks("network"));
-        let ports: usize = networks_in.map(|network| network.body.get_blocks("port").count()).sum();
+        let ports = port_count(&task.body);
         let bytes = task.span().map_or(0, |span| span.len());
         if !scope.try_charge(ports.saturating_mul(bytes).saturating_mul(WORK_PER_SEARCHED_BYTE), &task.ident, source) {
             return;
@@ -73,6 +73,8 @@ fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Sou
         port_conflicts::rename(task, &mut own, &mut names);
         networks.append(&mut own);
     }
+
+    // Merge them into the group's first network. If it has none, the first of theirs becomes that.
     let mut networks = networks.into_iter();
     if !group.has_blocks("network") {
         group.extend(networks.next());
@@ -82,12 +84,18 @@ fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Sou
     }
 }
 
+fn port_count(task: &Body) -> usize {
+    let networks = task.get_blocks("resources").flat_map(|resources| resources.body.get_blocks("network"));
+    networks.map(|network| network.body.get_blocks("port").count()).sum()
+}
+
 /// Removes and returns a task's networks, after moving the port settings of its `config` into them.
 /// Networks that only set a bandwidth are dropped.
 fn take_networks(task: &mut Body, source: &mut Source<'_>) -> Vec<Block> {
-    let resources = task.get_blocks_mut("resources");
-    let mut networks: Vec<Block> =
-        resources.flat_map(|resources| take_blocks(&mut resources.body, "network")).collect();
+    let mut networks = Vec::new();
+    for resources in task.get_blocks_mut("resources") {
+        networks.extend(take_blocks(&mut resources.body, "network"));
+    }
     for network in &mut networks {
         let hint = "write `network { port \"http\" { to = 80 } }` in the group, and `ports = [\"http\"]` in a container's `config`";
         source.warn(
@@ -109,13 +117,17 @@ fn take_networks(task: &mut Body, source: &mut Source<'_>) -> Vec<Block> {
 
 /// The expressions of the task's own `env` and `meta`, by the references to them.
 fn variables(task: &Body) -> BTreeMap<String, Expression> {
-    let of = |name: &str, prefix: &'static str| {
-        let blocks = task.get_blocks(name).flat_map(|block| block.body.attributes());
-        let of_blocks = blocks.map(|attribute| (attribute.key.as_str().to_owned(), attribute.value.clone()));
-        let of_map = task.get_attribute(name).and_then(|map| entries(&map.value)).unwrap_or_default();
-        of_blocks.chain(of_map).map(|(key, value)| (format!("${{{prefix}{key}}}"), value)).collect::<Vec<_>>()
-    };
-    [of("meta", "NOMAD_META_"), of("env", "")].into_iter().flatten().collect_map()
+    let mut variables = BTreeMap::new();
+    for (name, prefix) in [("meta", "NOMAD_META_"), ("env", "")] {
+        for attribute in task.get_blocks(name).flat_map(|block| block.body.attributes()) {
+            variables.insert(format!("${{{prefix}{}}}", attribute.key.as_str()), attribute.value.clone());
+        }
+        let Some(map) = task.get_attribute(name) else { continue };
+        for (key, value) in entries(&map.value).unwrap_or_default() {
+            variables.insert(format!("${{{prefix}{key}}}"), value);
+        }
+    }
+    variables
 }
 
 fn is_container(task: &Body) -> bool {
@@ -137,8 +149,8 @@ fn publish(
             let to = map.swap_remove(at).1;
             let written = to.as_str().unwrap_or_else(|| source.slice(to.span().unwrap_or_default()).trim_matches('"'));
             if !refers_to_own_port(written, &label) {
-                port.body
-                    .push(Attribute::new(Ident::new_unchecked("to"), variables.get(written).unwrap_or(&to).clone()));
+                let target = variables.get(written).unwrap_or(&to);
+                port.body.push(Attribute::new(Ident::new_unchecked("to"), target.clone()));
             }
         }
         labels.push(label);
@@ -150,6 +162,11 @@ fn publish(
             "remove it",
         );
     }
+    add_to_ports(config, labels);
+}
+
+/// Adds the labels that the config's `ports` lacks. A computed `ports` stays as it is.
+fn add_to_ports(config: &mut Body, mut labels: Vec<String>) {
     let listed = config.remove_attribute("ports").map(|ports| ports.value);
     let ports = match listed {
         None if labels.is_empty() => return,

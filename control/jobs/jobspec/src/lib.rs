@@ -74,6 +74,10 @@ impl Problem {
         Self { line: 1, column: 1, message: message.to_string(), hint: None }
     }
 
+    fn at(position: hcl1::Position, message: impl fmt::Display) -> Self {
+        Self { line: position.line, column: position.column, ..Self::of_file(message) }
+    }
+
     /// The problem with its position, in the format of compiler diagnostics.
     pub fn render(&self, file: &str) -> String {
         let hint = self.hint.as_ref().map(|hint| format!("\n  {hint}")).unwrap_or_default();
@@ -130,34 +134,42 @@ fn parse_job<T>(
     read: impl Fn(&Body, &mut source::Source<'_>) -> Option<T>,
 ) -> Result<(T, Syntax), ParseError> {
     check_size(file_name, text)?;
-    let hcl1 = || hcl1::parse(&usertext::encoding::normalize(text));
     if inputs.is_hcl1 {
-        let file = hcl1().map_err(|hcl1::Error { position, kind }| {
-            ParseError::of(
-                file_name,
-                Problem { line: position.line, column: position.column, ..Problem::of_file(kind) },
-            )
-        })?;
+        let file =
+            parse_hcl1(text).map_err(|error| ParseError::of(file_name, Problem::at(error.position, error.kind)))?;
         return Ok((read_hcl1(file_name, &file, &read)?, Syntax::Hcl1 { hcl2_problem: None }));
     }
+
     let mut is_well_formed = false;
     let mut is_too_costly = false;
     let as_hcl2 = parse(file_name, text, |body, source| {
         let value = read(body, source);
-        (is_well_formed, is_too_costly) = (true, source.is_full());
+        is_well_formed = true;
+        is_too_costly = source.is_full();
         value
     });
     let error = match as_hcl2 {
         Ok(value) => return Ok((value, Syntax::Hcl2)),
         Err(error) => error,
     };
-    let file = (!is_too_costly).then(hcl1).and_then(Result::ok).filter(|file| !from_hcl1::has_hcl2_features(file));
-    match file.map(|file| read_hcl1(file_name, &file, &read)) {
-        Some(Ok(value)) => Ok((value, Syntax::Hcl1 { hcl2_problem: error.problems.into_iter().next() })),
-        // The file has the syntax of HCL1, so these are what keeps it from being accepted.
-        Some(Err(in_hcl1)) if !is_well_formed => Err(in_hcl1),
-        _ => Err(error),
+
+    if is_too_costly {
+        return Err(error);
     }
+    let file = match parse_hcl1(text) {
+        Ok(file) if !from_hcl1::has_hcl2_features(&file) => file,
+        _ => return Err(error),
+    };
+    match read_hcl1(file_name, &file, &read) {
+        Ok(value) => Ok((value, Syntax::Hcl1 { hcl2_problem: error.problems.into_iter().next() })),
+        // The file has the syntax of HCL1, so these are what keeps it from being accepted.
+        Err(in_hcl1) if !is_well_formed => Err(in_hcl1),
+        Err(_) => Err(error),
+    }
+}
+
+fn parse_hcl1(text: &str) -> Result<hcl1::Object, hcl1::Error> {
+    hcl1::parse(&usertext::encoding::normalize(text))
 }
 
 fn read_hcl1<T>(
@@ -167,11 +179,8 @@ fn read_hcl1<T>(
 ) -> Result<T, ParseError> {
     let refuse = |reason: &dyn fmt::Display| ParseError::of(file_name, Problem::of_file(reason));
     if let Some(hcl1::Item { key, .. }) = file.items.iter().find(|item| item.key.name != "job") {
-        let problem = Problem::of_file(format!("unknown key `{}`: a file in HCL1 has only a `job` block", key.name));
-        return Err(ParseError::of(
-            file_name,
-            Problem { line: key.position.line, column: key.position.column, ..problem },
-        ));
+        let message = format!("unknown key `{}`: a file in HCL1 has only a `job` block", key.name);
+        return Err(ParseError::of(file_name, Problem::at(key.position, message)));
     }
     let skeleton = from_hcl1::Skeleton::of(file);
     let body = hcl_edit::parser::parse_body(&skeleton.text).map_err(|error| refuse(&error.message()))?;

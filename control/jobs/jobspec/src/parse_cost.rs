@@ -28,7 +28,9 @@ fn scan<'t>(mut rest: &'t str, depth: usize, budget: &mut Budget) -> Result<&'t 
             (TokenKind::Text, _) if depth < TEMPLATE_DEPTH_MAX => scan_template(text, depth + 1, budget)?,
             (TokenKind::Punctuation, "{") => open.push((!follows_name).then_some(0)),
             (TokenKind::Punctuation, "}") if open.is_empty() && depth > 0 => return Ok(rest),
-            (TokenKind::Punctuation, "}") => drop(open.pop()),
+            (TokenKind::Punctuation, "}") => {
+                open.pop();
+            }
             (TokenKind::Punctuation, "=" | ":") => {
                 if let Some(Some(keys)) = open.last_mut() {
                     budget.charge(comparison_work(*keys + 1) - comparison_work(*keys))?;

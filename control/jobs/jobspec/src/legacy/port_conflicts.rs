@@ -24,7 +24,9 @@ fn rename_in(task: &mut Body, from: &str, renamed: &RenamedPort) {
     RenameReferences(renamed).visit_body_mut(task);
     for service in task.get_blocks_mut("service") {
         rename_port(&mut service.body, from, &renamed.label);
-        service.body.get_blocks_mut("check").for_each(|check| rename_port(&mut check.body, from, &renamed.label));
+        for check in service.body.get_blocks_mut("check") {
+            rename_port(&mut check.body, from, &renamed.label);
+        }
     }
     for config in task.get_blocks_mut("config") {
         rename_published(&mut config.body, from, &renamed.label);
@@ -45,7 +47,9 @@ fn rename_published(config: &mut Body, from: &str, to: &str) {
     if let Some(mut ports) = config.get_attribute_mut("ports")
         && let Expression::Array(labels) = ports.value_mut()
     {
-        labels.iter_mut().filter(|label| label.as_str() == Some(from)).for_each(|label| *label = Expression::from(to));
+        for label in labels.iter_mut().filter(|label| label.as_str() == Some(from)) {
+            *label = Expression::from(to);
+        }
     }
 }
 
