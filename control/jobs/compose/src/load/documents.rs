@@ -156,14 +156,12 @@ impl Loader<'_> {
 
     fn include(&mut self, include: &Node, outer: Scope<'_>) -> Result<Node> {
         only_keys(include, &["path", "project_directory", "env_file"])?;
-        let paths_of = |key: &str| -> Result<Vec<PathBuf>> {
-            Ok(include[key].texts()?.into_iter().map(|path| join(outer.directory, path)).collect())
-        };
-        let paths = paths_of("path")?;
+        let paths = paths_in(&include["path"], outer.directory)?;
         let first = paths.first().ok_or_else(|| include.problem("`path` is missing"))?;
-        let directory = paths_of("project_directory")?.pop().unwrap_or_else(|| join(first, ".."));
+        let named_directory = paths_in(&include["project_directory"], outer.directory)?.pop();
+        let directory = named_directory.unwrap_or_else(|| join(first, ".."));
         let scope = Scope { directory: &directory, ..deeper(outer, include)? };
-        let environment = self.environment(&paths_of("env_file")?, scope)?;
+        let environment = self.environment(&paths_in(&include["env_file"], outer.directory)?, scope)?;
 
         let mut documents = Vec::new();
         for path in &paths {
@@ -195,6 +193,10 @@ impl Loader<'_> {
     fn shown(&self, path: &Path) -> String {
         path.strip_prefix(self.working_directory).unwrap_or(path).display().to_string()
     }
+}
+
+fn paths_in(list: &Node, directory: &Path) -> Result<Vec<PathBuf>> {
+    Ok(list.texts()?.into_iter().map(|path| join(directory, path)).collect())
 }
 
 fn inherit(values: &mut Map, outer: &Environment) {

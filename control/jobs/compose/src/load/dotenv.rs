@@ -19,13 +19,18 @@ pub(super) fn parse(
             continue;
         }
         let line = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(line);
-        let (name, written) = line.split_once(['=', ':']).map_or((line, None), |(name, rest)| (name, Some(rest)));
+        let (name, written) = match line.split_once(['=', ':']) {
+            Some((name, rest)) => (name, Some(rest.trim_start())),
+            None => (line, None),
+        };
         let name = name.trim();
         if name.is_empty() || !name.chars().all(|letter| letter.is_alphanumeric() || "_.-[]".contains(letter)) {
             return Err(at.problem("invalid line: expected NAME=VALUE, or a comment that begins with `#`"));
         }
-        let Some(written) = written.map(str::trim_start) else {
-            values.extend(outer.get(name).map(|value| (name.to_owned(), value.clone())));
+        let Some(written) = written else {
+            if let Some(value) = outer.get(name) {
+                values.insert(name.to_owned(), value.clone());
+            }
             continue;
         };
         let template = match written.chars().next() {
@@ -44,8 +49,11 @@ pub(super) fn parse(
 /// The format `raw`, which has no quotes or references.
 pub(super) fn parse_raw(text: &str, outer: &Environment, values: &mut Environment) {
     for line in text.lines().map(str::trim_start).filter(|line| !line.starts_with('#')) {
-        let pair = line.split_once('=').or_else(|| Some((line, outer.get(line)?.as_str())));
-        values.extend(pair.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        if let Some((name, value)) = line.split_once('=') {
+            values.insert(name.to_owned(), value.to_owned());
+        } else if let Some(value) = outer.get(line) {
+            values.insert(line.to_owned(), value.clone());
+        }
     }
 }
 

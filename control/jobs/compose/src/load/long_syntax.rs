@@ -125,19 +125,24 @@ pub(crate) fn words(node: &Node) -> Result<Value> {
 
 /// As a list of `NAME=ADDRESS`.
 fn hosts(node: &Node) -> Result<Value> {
-    let entry =
-        |item: &Node, name: &str, address: &str| item.with_text(format!("{name}={}", address.trim_matches(['[', ']'])));
-    let Value::Map(names) = &node.value else {
-        return each(node, |item| {
-            let (name, address) = item.text()?.split_once(['=', ':']).ok_or_else(|| item.invalid("NAME=ADDRESS"))?;
-            Ok(entry(item, name, address))
-        });
-    };
     let mut entries = Vec::new();
-    for (name, addresses) in names {
-        entries.extend(addresses.texts()?.into_iter().map(|address| entry(addresses, name, address)));
+    if let Value::Map(names) = &node.value {
+        for (name, addresses) in names {
+            for address in addresses.texts()? {
+                entries.push(host_entry(addresses, name, address));
+            }
+        }
+    } else {
+        for item in node.items() {
+            let (name, address) = item.text()?.split_once(['=', ':']).ok_or_else(|| item.invalid("NAME=ADDRESS"))?;
+            entries.push(host_entry(item, name, address));
+        }
     }
     Ok(Value::List(entries))
+}
+
+fn host_entry(origin: &Node, name: &str, address: &str) -> Node {
+    origin.with_text(format!("{name}={}", address.trim_matches(['[', ']'])))
 }
 
 fn build(node: &Node, base: Base<'_>) -> Result<Value> {

@@ -21,7 +21,9 @@ pub(super) fn merge(base: &mut Node, other: Node, path: &[&str]) {
             for (key, node) in others {
                 match entries.get_mut(&key) {
                     Some(entry) => merge(entry, node, &[path, &[&key]].concat()),
-                    None => drop(entries.insert(key, node)),
+                    None => {
+                        entries.insert(key, node);
+                    }
                 }
             }
         }

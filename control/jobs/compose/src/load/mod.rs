@@ -121,18 +121,23 @@ fn default_files(files: &dyn Files, start: &Path, environment: &Environment) -> 
         return Ok(listed.split(separator).map(|path| join(start, path)).collect());
     }
     for directory in start.ancestors() {
-        let first_of =
-            |names: [&str; 4]| names.map(|name| directory.join(name)).into_iter().find(|path| exists(files, path));
-        if let Some(file) = first_of(FILE_NAMES) {
-            return Ok([file].into_iter().chain(first_of(OVERRIDE_NAMES)).collect());
-        }
+        let Some(file) = first_existing(files, directory, &FILE_NAMES) else { continue };
+        let mut paths = vec![file];
+        paths.extend(first_existing(files, directory, &OVERRIDE_NAMES));
+        return Ok(paths);
     }
     Err(Position::default().problem("compose.yaml not found in this directory or above it; name a file with -f"))
 }
 
+fn first_existing(files: &dyn Files, directory: &Path, names: &[&str]) -> Option<PathBuf> {
+    names.iter().map(|name| directory.join(name)).find(|path| exists(files, path))
+}
+
 fn project_name(options: &Options, environment: &Environment, documents: &[Node], directory: &Path) -> Result<String> {
-    let mut written =
-        documents.iter().map(|document| &document["name"]).rfind(|name| name.is_set()).cloned().unwrap_or_default();
+    let mut written = match documents.iter().rfind(|document| document["name"].is_set()) {
+        Some(document) => document["name"].clone(),
+        None => Node::default(),
+    };
     Interpolator::default().tree(&mut written, environment)?;
     let given = options.name.as_ref().or(environment.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
     let of_directory = directory.file_name().unwrap_or_default().to_string_lossy();

@@ -67,8 +67,11 @@ impl<'a> Reader<'a> {
                 (if is_typed { plain_scalar(&text) } else { Value::Text(text.into_owned()) }, anchor, tag)
             }
             Event::SequenceStart(anchor, tag) => {
-                let items = std::iter::from_fn(|| self.node(depth + 1).transpose());
-                (Value::List(items.collect::<Result<_>>()?), anchor, tag)
+                let mut items = Vec::new();
+                while let Some(item) = self.node(depth + 1)? {
+                    items.push(item);
+                }
+                (Value::List(items), anchor, tag)
             }
             Event::MappingStart(anchor, tag) => (Value::Map(self.mapping(depth + 1)?), anchor, tag),
             _ => return Ok(None),
@@ -135,10 +138,16 @@ fn reprinted_number(text: &str) -> Option<String> {
         return None;
     }
     let digits = text.replace('_', "");
-    let prefixes = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)];
-    let with_prefix = |(prefix, radix): &(&str, u32)| u64::from_str_radix(digits.strip_prefix(prefix)?, *radix).ok();
-    if let Some(integer) = prefixes.iter().find_map(with_prefix).map(i128::from).or_else(|| digits.parse().ok()) {
+    for (prefix, radix) in [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)] {
+        if let Some(rest) = digits.strip_prefix(prefix)
+            && let Ok(integer) = u64::from_str_radix(rest, radix)
+        {
+            return Some(integer.to_string());
+        }
+    }
+    if let Ok(integer) = digits.parse::<i128>() {
         return Some(integer.to_string());
     }
-    digits.parse().ok().filter(|number: &f64| number.abs() < 1e21).map(|number| number.to_string())
+    let number: f64 = digits.parse().ok()?;
+    (number.abs() < 1e21).then(|| number.to_string())
 }
