@@ -39,13 +39,17 @@ impl Draft<'_> {
                 self.findings.warn(node, format!("there is no {written}, so {image} is pulled and not built"));
                 return Ok(None);
             }
-            arguments.extend(node["dockerfile"].is_set().then(|| format!("--file={}", file.display())));
+            if node["dockerfile"].is_set() {
+                arguments.push(format!("--file={}", file.display()));
+            }
         }
 
         if node["platforms"].items().len() > 1 {
             return Err(node["platforms"].problem("a pushed image has one platform; keep that of the nodes"));
         }
-        if let Some(platform) = self.service["platform"].non_empty()?.filter(|_| !node["platforms"].is_set()) {
+        if let Some(platform) = self.service["platform"].non_empty()?
+            && !node["platforms"].is_set()
+        {
             arguments.push(format!("--platform={platform}"));
         }
         for (key, flag) in FLAGS {
@@ -58,11 +62,13 @@ impl Draft<'_> {
             }
         }
         for (key, flag) in [("no_cache", "--no-cache"), ("pull", "--pull")] {
-            arguments.extend(node[key].flag(false)?.then(|| flag.to_owned()));
+            if node[key].flag(false)? {
+                arguments.push(flag.to_owned());
+            }
         }
-        arguments.extend(
-            node["extra_hosts"].texts()?.iter().map(|host| format!("--add-host={}", host.replacen('=', ":", 1))),
-        );
+        for host in node["extra_hosts"].texts()? {
+            arguments.push(format!("--add-host={}", host.replacen('=', ":", 1)));
+        }
         for (name, place) in node["additional_contexts"].map()? {
             let place = match place.text()? {
                 text if text.starts_with("service:") => return Err(place.invalid("a path, a URL or an image")),

@@ -90,17 +90,19 @@ impl Draft<'_> {
     /// With the mode that it has by default.
     fn content_of(&self, definition: &Node) -> Result<(Vec<u8>, u32)> {
         if let Some(path) = definition["file"].non_empty()? {
-            let failed = |reason| definition["file"].problem(format!("failed to read {path}: {reason}"));
-            let content = self.files.read(Path::new(path), BYTES_MAX).map_err(failed)?;
+            let content = match self.files.read(Path::new(path), BYTES_MAX) {
+                Ok(content) => content,
+                Err(reason) => return Err(definition["file"].problem(format!("failed to read {path}: {reason}"))),
+            };
             let is_program =
                 matches!(self.files.inspect(Path::new(path), true), Ok(Entry::File(owner)) if owner.mode & 0o100 != 0);
             return Ok((content, if is_program { 0o555 } else { 0o444 }));
         }
         let text = match definition["environment"].non_empty()? {
-            Some(name) => {
-                let unset = || definition["environment"].problem(format!("the variable {name} is not set"));
-                self.project.environment.get(name).ok_or_else(unset)?
-            }
+            Some(name) => match self.project.environment.get(name) {
+                Some(value) => value,
+                None => return Err(definition["environment"].problem(format!("the variable {name} is not set"))),
+            },
             None if definition["content"].is_set() => definition["content"].text()?,
             None => return Err(definition.problem("`file` or `environment` is missing")),
         };

@@ -125,10 +125,8 @@ pub(super) struct Findings {
 
 impl Findings {
     pub fn check_keys(&mut self, node: &Node, path: &str) {
-        let below = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
-        let rows = KEYS.iter().filter(|(of, ..)| *of == path);
-        let known: Vec<_> = rows.flat_map(|(_, keys, support)| keys.split(' ').map(|key| (key, *support))).collect();
-        let of_names = below("*");
+        let known = keys_of(path);
+        let of_names = path_below(path, "*");
         if known.is_empty() && !KEYS.iter().any(|(of, ..)| *of == of_names) {
             return;
         }
@@ -145,8 +143,10 @@ impl Findings {
             match known.iter().find(|(name, _)| name == key).map(|(_, support)| support) {
                 None if known.is_empty() => self.check_keys(value, &of_names),
                 None if key.starts_with("x-") && key != "x-meshctl" => {}
-                None => drop(self.errors.insert(unknown(key, value, &known))),
-                Some(Translated) => self.check_keys(value, &below(key)),
+                None => {
+                    self.errors.insert(unknown(key, value, &known));
+                }
+                Some(Translated) => self.check_keys(value, &path_below(path, key)),
                 Some(_) if value.items().is_empty() || value.as_text() == Some("false") => {}
                 Some(LeftOut(reason)) => self.warn(value, format!("`{key}` is left out: {reason}")),
                 Some(Refused(reason)) => {
@@ -158,12 +158,27 @@ impl Findings {
 
     /// Records an error, so that the search for others can go on.
     pub fn keep<T>(&mut self, result: Result<T, Problem>) -> Option<T> {
-        result.map_err(|problem| self.errors.insert(problem)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(problem) => {
+                self.errors.insert(problem);
+                None
+            }
+        }
     }
 
     pub fn warn(&mut self, node: &Node, message: impl Into<String>) {
         self.warnings.insert(node.problem(message));
     }
+}
+
+fn keys_of(path: &str) -> Vec<(&'static str, Support)> {
+    let rows = KEYS.iter().filter(|(of, ..)| *of == path);
+    rows.flat_map(|(_, keys, support)| keys.split(' ').map(|key| (key, *support))).collect()
+}
+
+fn path_below(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
 
 fn unknown(key: &str, value: &Node, known: &[(&str, Support)]) -> Problem {

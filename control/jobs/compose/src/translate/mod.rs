@@ -86,17 +86,10 @@ fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes:
         None if service["build"].is_set() => format!("{}-{}", project.name, name.to_lowercase()),
         None => return Err(service.problem(format!("service `{name}` needs `image` or `build`"))),
     };
-    // With its ID, a new image is a new version of the job, and a revert gets the old one.
-    let pushed = settings.image_ids.get(&image).map(|id| format!("sha256:{id}"));
-    let digest = pushed.or_else(|| settings.images.of(name, &image).cloned());
-    let reference = digest.as_ref().map_or_else(|| image.clone(), |digest| format!("{image}@{digest}"));
-    draft.task.text("driver", "docker");
-    draft.config.text("image", &reference).text("runtime", builtin::NAME);
-    let pull_policy = draft.pull_policy()?;
-    if pull_policy == PullPolicy::Always && digest.is_none() {
-        draft.config.raw("force_pull", true);
-    }
-    if let Some(generation) = settings.generations.get(name).filter(|_| !draft.is_one_off()) {
+    let pull_policy = set_image(&mut draft, &image)?;
+    if let Some(generation) = settings.generations.get(name)
+        && !draft.is_one_off()
+    {
         draft.task.map("meta", &[("compose_generation", quote(&generation.to_string()))]);
     }
 
@@ -122,12 +115,17 @@ fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes:
 
     let mut job = job_block(&draft);
     // `up` orders the services itself, and not only their first start.
-    let is_awaited = |dependency: &&Dependency| dependency.is_required && dependency.condition != Condition::Started;
-    for dependency in dependencies.iter().filter(is_awaited).filter(|_| settings.salt.is_none()) {
-        job.add(Block::new("depends_on").text("job", &dns_label(&dependency.service)));
+    if settings.salt.is_none() {
+        for dependency in dependencies {
+            if dependency.is_required && dependency.condition != Condition::Started {
+                job.add(Block::new("depends_on").text("job", &dns_label(&dependency.service)));
+            }
+        }
     }
     let variables = draft.store.finish(&draft.id, settings.salt.as_deref(), draft.task.add(&draft.config));
     let text = Block::default().add(job.add(draft.group.add(&draft.task))).body();
+
+    // Read the file back as a user's would be read.
     let job_file = jobspec::format("", &text).map_err(|error| service.at.rejected(&error))?;
     let parsed = jobspec::parse_hcl_with("", &job_file, &jobspec::Inputs::default());
     let job = parsed.map_err(|error| service.at.rejected(&error))?.job;
@@ -156,6 +154,26 @@ fn translate_service(mut draft: Draft<'_>, dependencies: &[Dependency], volumes:
         intentions,
         copies,
     })
+}
+
+/// Writes the task's driver and image, pinned to a digest if one is known.
+fn set_image(draft: &mut Draft<'_>, image: &str) -> Result<PullPolicy> {
+    // With its ID, a new image is a new version of the job, and a revert gets the old one.
+    let digest = match draft.settings.image_ids.get(image) {
+        Some(id) => Some(format!("sha256:{id}")),
+        None => draft.settings.images.of(draft.name, image).cloned(),
+    };
+    let reference = match &digest {
+        Some(digest) => format!("{image}@{digest}"),
+        None => image.to_owned(),
+    };
+    draft.task.text("driver", "docker");
+    draft.config.text("image", &reference).text("runtime", builtin::NAME);
+    let pull_policy = draft.pull_policy()?;
+    if pull_policy == PullPolicy::Always && digest.is_none() {
+        draft.config.raw("force_pull", true);
+    }
+    Ok(pull_policy)
 }
 
 fn job_block(draft: &Draft<'_>) -> Block {

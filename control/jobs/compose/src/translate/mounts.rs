@@ -160,15 +160,18 @@ impl Draft<'_> {
 
     /// The local directories that any service may write to.
     fn written_directories(&self) -> BTreeSet<String> {
-        let mounts = self.project.root["services"].entries().values().flat_map(|service| service["volumes"].items());
-        let writable =
-            mounts.filter(|mount| self.project.is_local(mount) && mount["read_only"].flag(false) == Ok(false));
-        let is_file = |source: &str| matches!(self.files.inspect(Path::new(source), true), Ok(Entry::File(_)));
-        writable
-            .filter_map(|mount| mount["source"].as_text())
-            .filter(|source| !is_file(source))
-            .map(str::to_owned)
-            .collect()
+        let mut directories = BTreeSet::new();
+        for mount in self.project.root["services"].entries().values().flat_map(|service| service["volumes"].items()) {
+            if !self.project.is_local(mount) || mount["read_only"].flag(false) != Ok(false) {
+                continue;
+            }
+            let Some(source) = mount["source"].as_text() else { continue };
+            let is_file = matches!(self.files.inspect(Path::new(source), true), Ok(Entry::File(_)));
+            if !is_file {
+                directories.insert(source.to_owned());
+            }
+        }
+        directories
     }
 
     fn node_path(&mut self, mount: &Mount<'_>) -> Result<Option<VolumeUse>> {

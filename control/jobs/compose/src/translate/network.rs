@@ -59,18 +59,15 @@ impl Draft<'_> {
         self.config.texts("dns_search_domains", &[vec![domain.as_str()], service["dns_search"].texts()?].concat());
         self.config.texts("dns_options", &service["dns_opt"].texts()?).texts("extra_hosts", &hosts);
 
-        let labels = names.iter().filter(|name| !name.contains('.')).map(|name| dns_label(name));
-        let aliases: BTreeSet<String> = labels.filter(|label| *label != self.id).collect();
-        // Metrics name a caller by its first service.
-        let labels: Vec<String> = [self.id.clone()].into_iter().chain(aliases).collect();
-        let is_named = self.kind != Kind::OneShot;
-        for label in labels.iter().filter(|_| is_named) {
-            let mut block = catalog_service(label, main_port.unwrap_or(NO_PORT), &["proto=udp"]);
-            let mut meta = meta.clone();
-            if has_address {
-                meta.extend(self.admit(label, Audience::OwnNetworks));
+        if self.kind != Kind::OneShot {
+            for label in &self.labels(&names) {
+                let mut block = catalog_service(label, main_port.unwrap_or(NO_PORT), &["proto=udp"]);
+                let mut meta = meta.clone();
+                if has_address {
+                    meta.extend(self.admit(label, Audience::OwnNetworks));
+                }
+                self.group.add(block.map("meta", &meta).add(&check));
             }
-            self.group.add(block.map("meta", &meta).add(&check));
         }
         self.names = names;
         for block in &published {
@@ -81,8 +78,9 @@ impl Draft<'_> {
         }
         let routes = &service["x-meshctl"]["routes"];
         if routes.is_set() {
-            let port =
-                main_port.ok_or_else(|| routes.problem("`routes` needs `port`, at which the container listens"))?;
+            let Some(port) = main_port else {
+                return Err(routes.problem("`routes` needs `port`, at which the container listens"));
+            };
             let tags: Vec<String> = routes.texts()?.into_iter().map(route_tag).collect();
             let name = format!("{}-http", self.id);
             let meta = if has_address { self.admit(&name, Audience::Everybody) } else { None };
@@ -96,10 +94,15 @@ impl Draft<'_> {
         let service = self.service;
         let mut names =
             vec![service.with_text(self.name), service["container_name"].clone(), service["hostname"].clone()];
-        names.extend(service["networks"].entries().values().flat_map(|network| network["aliases"].items()).cloned());
+        for network in service["networks"].entries().values() {
+            names.extend_from_slice(network["aliases"].items());
+        }
         for link in self.project.root["services"].entries().values().flat_map(|other| other["links"].items()) {
-            let alias = link.text()?.split_once(':').filter(|(linked, _)| *linked == self.name);
-            names.extend(alias.map(|(_, alias)| link.with_text(alias)));
+            if let Some((linked, alias)) = link.text()?.split_once(':')
+                && linked == self.name
+            {
+                names.push(link.with_text(alias));
+            }
         }
         let mut texts = BTreeSet::new();
         for name in &names {
@@ -111,6 +114,16 @@ impl Draft<'_> {
             texts.insert(text.to_owned());
         }
         Ok(texts)
+    }
+
+    /// The DNS labels of the names without dots. The job's own is first, as metrics name a caller by its first service.
+    fn labels(&self, names: &BTreeSet<String>) -> Vec<String> {
+        let mut aliases: BTreeSet<String> =
+            names.iter().filter(|name| !name.contains('.')).map(|name| dns_label(name)).collect();
+        aliases.remove(&self.id);
+        let mut labels = vec![self.id.clone()];
+        labels.extend(aliases);
+        labels
     }
 
     fn main_port(&self) -> Result<Option<u16>> {
@@ -153,25 +166,15 @@ impl Draft<'_> {
                 self.findings
                     .warn(item, format!("only port {first} of the range is opened, and it leads to all instances"));
             }
-            let is_local = port.address.is_some_and(|address| address.is_loopback());
-            let is_same = |other: &Port| other.tag() == port.tag() && other.target == port.target;
             match port.published {
                 0 if port.address.is_some() => return Err(item.problem("a port at an address needs a fixed number")),
-                0 => drop(dynamic.insert(port.target)),
+                0 => {
+                    dynamic.insert(port.target);
+                }
                 // Files list a port once for each address family.
-                _ if self
-                    .ports
-                    .iter()
-                    .any(|other| is_same(other) && other.address.is_some() == port.address.is_some()) => {}
-                published => {
-                    let earlier = self.ports.iter().filter(|other| other.published == published).count();
-                    let suffix = if earlier == 0 { String::new() } else { format!("-{earlier}") };
-                    let name = format!("{}-{published}{suffix}", self.id);
-                    let mut block = catalog_service(&name, port.target, &[port.tag()]);
-                    let mut meta = Vec::from_iter(is_local.then(|| ("mesh.allow", quote("127.0.0.1"))));
-                    meta.extend((item["app_protocol"].text()? == "http").then(|| ("mesh.app_protocol", quote("http"))));
-                    meta.extend(self.admit(&name, if is_local { Audience::OwnNetworks } else { Audience::Everybody }));
-                    block.map("meta", &meta);
+                _ if self.ports.iter().any(|other| is_same_mapping(other, &port)) => {}
+                _ => {
+                    let mut block = self.fixed_port_service(item, &port)?;
                     if port.protocol == "tcp" && services.len() < CHECKED_PORTS_MAX {
                         block.add(check);
                     }
@@ -194,12 +197,33 @@ impl Draft<'_> {
         self.group.add(&network);
         Ok(services)
     }
+
+    fn fixed_port_service(&mut self, item: &Node, port: &Port) -> Result<Block> {
+        let earlier = self.ports.iter().filter(|other| other.published == port.published).count();
+        let suffix = if earlier == 0 { String::new() } else { format!("-{earlier}") };
+        let name = format!("{}-{}{suffix}", self.id, port.published);
+
+        let is_local = port.address.is_some_and(|address| address.is_loopback());
+        let mut meta = Vec::new();
+        if is_local {
+            meta.push(("mesh.allow", quote("127.0.0.1")));
+        }
+        if item["app_protocol"].text()? == "http" {
+            meta.push(("mesh.app_protocol", quote("http")));
+        }
+        meta.extend(self.admit(&name, if is_local { Audience::OwnNetworks } else { Audience::Everybody }));
+
+        let mut block = catalog_service(&name, port.target, &[port.tag()]);
+        block.map("meta", &meta);
+        Ok(block)
+    }
 }
 
 /// `published` is 0 if the node chooses it.
 fn port_of(item: &Node) -> Result<Port> {
-    let target =
-        item["target"].number()?.filter(|target| *target != 0).ok_or_else(|| item.problem("`target` is missing"))?;
+    let Some(target @ 1..) = item["target"].number::<u16>()? else {
+        return Err(item.problem("`target` is missing"));
+    };
     // Docker gives each replica a port of a range. Here all are behind the first.
     let published = item["published"].parse("a port", port_range)?.map_or(0, |range| *range.start());
     let address = item["host_ip"].parse("an IP address", |text| text.parse::<IpAddr>().ok())?;
@@ -217,6 +241,10 @@ fn port_of(item: &Node) -> Result<Port> {
         target,
         protocol,
     })
+}
+
+fn is_same_mapping(a: &Port, b: &Port) -> bool {
+    a.tag() == b.tag() && a.target == b.target && a.address.is_some() == b.address.is_some()
 }
 
 fn catalog_service(name: &str, port: u16, tags: &[impl AsRef<str>]) -> Block {

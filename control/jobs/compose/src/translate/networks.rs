@@ -34,12 +34,11 @@ impl Draft<'_> {
         // The members of an external network are those of other projects, too.
         let is_external = |name: &&str| self.project.root["networks"][*name]["external"].flag(false) != Ok(false);
         let is_open = audience == Audience::Everybody || networks.iter().any(is_external);
-        for network in networks.into_iter().filter(|_| !is_open) {
-            self.intentions.push(Intention {
-                source: Some(identity_of(network)),
-                destination: destination.to_owned(),
-                allows: true,
-            });
+        if !is_open {
+            for network in networks {
+                let source = Some(identity_of(network));
+                self.intentions.push(Intention { source, destination: destination.to_owned(), allows: true });
+            }
         }
         self.intentions.push(Intention { source: None, destination: destination.to_owned(), allows: is_open });
         self.settings.separates_networks.then(|| ("mesh.intentions", quote("enforce")))
@@ -63,17 +62,28 @@ pub(super) fn check(root: &Node, settings: &Settings, findings: &mut Findings) {
 
     let mut earlier: Vec<(&String, BTreeSet<&str>)> = Vec::new();
     let mut apart = None;
-    for (name, service) in root["services"].entries().iter().filter(|(_, service)| !service["network_mode"].is_set()) {
-        let joined = joined(service);
-        for unknown in
-            joined.iter().filter(|name| **name != "default" && !root["networks"].entries().contains_key(**name))
-        {
-            findings.errors.insert(service["networks"].problem(format!("network `{unknown}` is not in `networks`")));
+    for (name, service) in root["services"].entries() {
+        if service["network_mode"].is_set() {
+            continue;
         }
-        apart = apart.or(earlier.iter().find(|(_, other)| other.is_disjoint(&joined)).map(|(other, _)| (*other, name)));
+        let joined = joined(service);
+        for &network in &joined {
+            if network != "default" && !root["networks"].entries().contains_key(network) {
+                let message = format!("network `{network}` is not in `networks`");
+                findings.errors.insert(service["networks"].problem(message));
+            }
+        }
+        // The warning names the first two services that share no network.
+        if apart.is_none()
+            && let Some((other, _)) = earlier.iter().find(|(_, networks)| networks.is_disjoint(&joined))
+        {
+            apart = Some((*other, name));
+        }
         earlier.push((name, joined));
     }
-    if let Some((first, second)) = apart.filter(|_| !settings.separates_networks) {
+    if let Some((first, second)) = apart
+        && !settings.separates_networks
+    {
         findings.warn(&root["networks"], format!("the networks do not stay separate: `{first}` can reach `{second}`"));
     }
 }

@@ -71,14 +71,9 @@ impl Store {
     /// Adds the blocks that read the variables. Without the salt, a digest would let the job's readers guess passwords.
     pub fn finish(self, job: &str, salt: Option<&str>, task: &mut Block) -> Variables {
         let mut variables = Variables::new();
-        let mut add = |name: &str, items: Items| {
-            let digest = salt.map(|salt| format!("-{:.12}", digest(&serde_json::json!([salt, items]).to_string())));
-            let path = format!("{}{name}{}", variable_prefix(job), digest.unwrap_or_default());
-            variables.insert(path.clone(), items);
-            path
-        };
         if !self.values.is_empty() {
-            let path = add("values", self.values);
+            let path = variable_path(job, "values", salt, &self.values);
+            variables.insert(path.clone(), self.values);
             task.add(Block::named("secret", "compose").text("provider", "nomad").text("path", &path));
             let lines: String =
                 self.exported.iter().map(|key| format!("{key}={}\n", read(&path, key, "toJSON"))).collect();
@@ -91,8 +86,12 @@ impl Store {
                 );
             }
         }
-        let paths: Vec<String> =
-            self.packs.into_iter().zip(0..).map(|(pack, number)| add(&format!("files{number}"), pack)).collect();
+        let mut paths = Vec::new();
+        for (number, pack) in self.packs.into_iter().enumerate() {
+            let path = variable_path(job, &format!("files{number}"), salt, &pack);
+            variables.insert(path.clone(), pack);
+            paths.push(path);
+        }
         for (mut template, chunks) in self.templates {
             let data: String = chunks.iter().map(|(pack, key)| read(&paths[*pack], key, "base64Decode")).collect();
             task.add(template.text("data", if data.is_empty() { "{{/* empty */}}" } else { &data }));
@@ -120,6 +119,14 @@ impl Store {
         }
         self.values.insert(key.clone(), text.to_owned());
         Ok(Some(key))
+    }
+}
+
+fn variable_path(job: &str, name: &str, salt: Option<&str>, items: &Items) -> String {
+    let prefix = variable_prefix(job);
+    match salt {
+        Some(salt) => format!("{prefix}{name}-{:.12}", digest(&serde_json::json!([salt, items]).to_string())),
+        None => format!("{prefix}{name}"),
     }
 }
 
