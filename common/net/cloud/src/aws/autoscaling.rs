@@ -61,7 +61,13 @@ impl Instance {
         loop {
             let found = self.notices().await;
             match &found {
-                Ok(found) => drop(notices.send_if_modified(|known| known.replace(*found) != Some(*found))),
+                Ok(found) => {
+                    notices.send_if_modified(|known| {
+                        let has_changed = *known != Some(*found);
+                        *known = Some(*found);
+                        has_changed
+                    });
+                }
                 Err(error) if last_error.as_ref() == Some(error) => {}
                 Err(error) => tracing::warn!(%error, "failed to read termination notices from the metadata service"),
             }
