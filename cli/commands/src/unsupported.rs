@@ -100,17 +100,19 @@ pub fn commands() -> impl Iterator<Item = (&'static str, &'static str)> {
 
 /// The error message, if the arguments name an unsupported command or flag.
 pub fn command_error(arguments: &[String]) -> Option<String> {
-    let is_called = |name: &str| positionals(arguments).take(name.split(' ').count()).eq(name.split(' '));
     let program = Program::current();
-    if let Some((name, reason)) = commands().find(|(name, _)| is_called(name)) {
-        return Some(format!("`{program} {name}` is not supported; {reason}"));
+    for (name, reason) in commands() {
+        if is_called(name, arguments) {
+            return Some(format!("`{program} {name}` is not supported; {reason}"));
+        }
     }
-    let given = || arguments.iter().filter_map(|word| word.strip_prefix("--")?.split('=').next());
-    FLAGS.iter().find_map(|(commands, flags, reason)| {
-        let command = commands.iter().find(|name| is_called(name))?;
-        let flag = given().find(|flag| flags.contains(flag))?;
-        Some(format!("-{flag} of `{program} {command}` is not supported; {reason}"))
-    })
+    for (commands, flags, reason) in FLAGS {
+        let Some(command) = commands.iter().find(|name| is_called(name, arguments)) else { continue };
+        if let Some(flag) = flag_names(arguments).find(|flag| flags.contains(flag)) {
+            return Some(format!("-{flag} of `{program} {command}` is not supported; {reason}"));
+        }
+    }
+    None
 }
 
 /// The error message for an unknown flag. Most are Nomad's, and no other flag does the same.
@@ -129,6 +131,17 @@ pub fn flag_error(error: &clap::Error, arguments: &[String]) -> Option<String> {
         name = format!("{name} {word}");
     }
     Some(format!("{flag} is not supported; see `{name} --help`"))
+}
+
+/// Whether the positional arguments begin with the words of `command`.
+fn is_called(command: &str, arguments: &[String]) -> bool {
+    let words = command.split(' ');
+    positionals(arguments).take(words.clone().count()).eq(words)
+}
+
+/// The name in each `--name` and `--name=value`.
+fn flag_names(arguments: &[String]) -> impl Iterator<Item = &str> {
+    arguments.iter().filter_map(|word| word.strip_prefix("--")?.split('=').next())
 }
 
 #[cfg(test)]
