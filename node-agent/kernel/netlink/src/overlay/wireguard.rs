@@ -154,7 +154,11 @@ impl WireguardState {
         for attribute in messages.into_iter().flat_map(|message| message.attributes) {
             match attribute {
                 DeviceAttribute::PublicKey(key) => state.public_key = Some(key),
-                DeviceAttribute::Peers(peers) => peers.into_iter().for_each(|peer| state.add(peer.0)),
+                DeviceAttribute::Peers(peers) => {
+                    for peer in peers {
+                        state.add(peer.0);
+                    }
+                }
                 _ => {}
             }
         }
@@ -162,16 +166,16 @@ impl WireguardState {
     }
 
     fn add(&mut self, attributes: Vec<PeerAttribute>) {
-        let key = attributes.iter().find_map(|attribute| match attribute {
-            PeerAttribute::PublicKey(key) => Some(*key),
-            _ => None,
-        });
-        let Some(peer) = key.map(|key| self.peers.entry(key).or_default()) else { return };
-        let address = |part| if let AllowedIp::IpAddr(address) = part { Some(address) } else { None };
+        let Some(key) = public_key(&attributes) else { return };
+        let peer = self.peers.entry(key).or_default();
         for attribute in attributes {
             match attribute {
                 PeerAttribute::AllowedIps(ranges) => {
-                    peer.allowed.extend(ranges.into_iter().flat_map(|range| range.0).filter_map(address));
+                    for part in ranges.into_iter().flat_map(|range| range.0) {
+                        if let AllowedIp::IpAddr(address) = part {
+                            peer.allowed.push(address);
+                        }
+                    }
                 }
                 PeerAttribute::LastHandshake(time) if time.seconds > 0 => {
                     peer.last_handshake = UNIX_EPOCH.checked_add(Duration::from_secs(time.seconds.unsigned_abs()));
@@ -180,6 +184,13 @@ impl WireguardState {
             }
         }
     }
+}
+
+fn public_key(peer: &[PeerAttribute]) -> Option<WireguardKey> {
+    peer.iter().find_map(|attribute| match attribute {
+        PeerAttribute::PublicKey(key) => Some(*key),
+        _ => None,
+    })
 }
 
 fn peer_change(key: WireguardKey, endpoint: Option<SocketAddrV4>) -> wg::WireguardPeer {
