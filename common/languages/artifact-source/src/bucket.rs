@@ -66,15 +66,20 @@ impl Location {
 
 /// Parses `https://www.googleapis.com/storage/v1/bucket/key#generation`.
 pub fn gcs_location(address: &str) -> Result<Location, SourceProblem> {
-    let (address, generation) = address.split_once('#').map_or((address, None), |(rest, it)| (rest, Some(it)));
+    let (address, generation) = match address.split_once('#') {
+        Some((address, generation)) => (address, Some(generation)),
+        None => (address, None),
+    };
     if generation.is_some_and(|generation| generation.parse::<u64>().is_err()) {
         return Err(SourceProblem::GcsGeneration);
     }
     let (scheme, rest) = address.split_once("://").unwrap_or(("https", address));
-    let (host, path) =
-        rest.split_once('/').filter(|_| matches!(scheme, "http" | "https")).ok_or(SourceProblem::GcsAddress)?;
-    let path =
-        percent_decode_str(path.strip_prefix("storage/v1/").ok_or(SourceProblem::GcsAddress)?).decode_utf8_lossy();
+    if !matches!(scheme, "http" | "https") {
+        return Err(SourceProblem::GcsAddress);
+    }
+    let (host, path) = rest.split_once('/').ok_or(SourceProblem::GcsAddress)?;
+    let path = path.strip_prefix("storage/v1/").ok_or(SourceProblem::GcsAddress)?;
+    let path = percent_decode_str(path).decode_utf8_lossy();
     let (bucket, key) = path.split_once('/').unwrap_or((&path, ""));
     if bucket.is_empty() {
         return Err(SourceProblem::GcsAddress);
@@ -112,17 +117,24 @@ pub fn s3_location(address: &str, options: &BTreeMap<String, String>) -> Result<
         // Another store with the bucket in its host name.
         (None, None) => (format!("{scheme}://{host}"), &*path),
     };
-    let option = |name: &str| options.get(name).filter(|value| !value.is_empty()).cloned();
     let of_host = region_of(host);
     let is_amazons = of_host.is_some();
-    let region = option("region").or(of_host).unwrap_or_else(|| "us-east-1".to_owned());
-    let credentials = match (option("aws_access_key_id"), option("aws_access_key_secret"), option("aws_access_token")) {
+    let region = option(options, "region").or(of_host).unwrap_or_else(|| "us-east-1".to_owned());
+    let key_id = option(options, "aws_access_key_id");
+    let secret = option(options, "aws_access_key_secret");
+    let token = option(options, "aws_access_token");
+    let credentials = match (key_id, secret, token) {
         (Some(key), Some(secret), token) => Credentials::Job(AccessKey { key, secret, token, region }),
         (None, None, None) if is_amazons => Credentials::NodeAws { region },
         (None, None, None) => Credentials::None,
         _ => return Err(SourceProblem::S3PartialCredentials),
     };
-    Ok(Location { api: Api::S3, bucket, key: key.to_owned(), version: option("version"), credentials })
+    Ok(Location { api: Api::S3, bucket, key: key.to_owned(), version: option(options, "version"), credentials })
+}
+
+/// An empty option counts as not set.
+fn option(options: &BTreeMap<String, String>, name: &str) -> Option<String> {
+    options.get(name).filter(|value| !value.is_empty()).cloned()
 }
 
 /// Splits a host name of Amazon's S3 into the bucket, if it has one, and the endpoint. `None` for other hosts.

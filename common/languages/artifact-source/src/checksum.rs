@@ -27,14 +27,17 @@ pub enum Digest {
 impl Checksum {
     /// Parses `sha256:HEX`, or digits alone, whose number gives the algorithm.
     pub fn parse(text: &str) -> Result<Self, SourceProblem> {
-        let (name, hex) = text.split_once(':').map_or((None, text), |(name, hex)| (Some(name), hex));
-        let (name, kind, length) = match name {
-            Some(name) => KINDS
-                .into_iter()
-                .find(|(known, ..)| name.eq_ignore_ascii_case(known))
-                .ok_or_else(|| SourceProblem::UnsupportedChecksum(name.to_owned()))?,
-            None => KINDS.into_iter().find(|(.., length)| *length == hex.len()).ok_or(SourceProblem::ChecksumLength)?,
+        let (known, hex) = match text.split_once(':') {
+            Some((name, hex)) => {
+                let known = KINDS.into_iter().find(|(known, ..)| name.eq_ignore_ascii_case(known));
+                (known.ok_or_else(|| SourceProblem::UnsupportedChecksum(name.to_owned()))?, hex)
+            }
+            None => {
+                let known = KINDS.into_iter().find(|(.., length)| *length == text.len());
+                (known.ok_or(SourceProblem::ChecksumLength)?, text)
+            }
         };
+        let (name, kind, length) = known;
         if hex.len() != length || !hex.chars().all(|c| c.is_ascii_hexdigit()) {
             return Err(SourceProblem::InvalidChecksum { kind: name, digits: length });
         }
@@ -45,10 +48,9 @@ impl Checksum {
     /// of the path counts, and one without a name matches any. Other lines, such as a PGP signature, are skipped.
     pub fn find(list: &str, path: &str) -> Option<Self> {
         let entries = list.trim_start_matches('\u{feff}').lines().rev().filter_map(entry);
-        let is_match = |name: &str| {
-            name.is_empty() || path.strip_suffix(name).is_some_and(|dir| dir.is_empty() || dir.ends_with('/'))
-        };
-        entries.filter(|(name, _)| is_match(name)).max_by_key(|(name, _)| name.len()).map(|(_, checksum)| checksum)
+        let matching = entries.filter(|(name, _)| names_file(name, path));
+        let (_, checksum) = matching.max_by_key(|(name, _)| name.len())?;
+        Some(checksum)
     }
 }
 
@@ -65,6 +67,11 @@ fn entry(line: &str) -> Option<(&str, Checksum)> {
     };
     // `sha256sum < file` writes `-` as the name.
     Some((if name == "-" { "" } else { name.trim_start_matches("./") }, checksum))
+}
+
+/// Whether the name in a list's entry is empty, or is the end of `path` in whole components.
+fn names_file(name: &str, path: &str) -> bool {
+    name.is_empty() || path.strip_suffix(name).is_some_and(|dir| dir.is_empty() || dir.ends_with('/'))
 }
 
 #[cfg(test)]

@@ -7,8 +7,7 @@ use crate::redacted;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::{Artifact, ArtifactMode};
-use ordered::CollectMap;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -204,9 +203,14 @@ fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, Sour
         Protocol::Plain => plain_getter(&plain, url)?,
     };
     let has_fragment = protocol == Protocol::Gcs || matches!(getter, Getter::Http(_));
-    let address = plain.split_once('#').filter(|_| has_fragment).map_or(&*plain, |(address, _)| address).to_owned();
-    let subdirectory =
-        subdirectory.map(|inner| check_relative(&inner)).transpose().map_err(SourceProblem::Subdirectory)?;
+    let address = match plain.split_once('#') {
+        Some((address, _)) if has_fragment => address.to_owned(),
+        _ => plain,
+    };
+    let subdirectory = match subdirectory {
+        Some(inner) => Some(check_relative(&inner).map_err(SourceProblem::Subdirectory)?),
+        None => None,
+    };
     Ok(Source { getter, address, subdirectory, parameters })
 }
 
@@ -257,28 +261,31 @@ fn split_subdirectory(address: &str) -> (String, Option<String>) {
 /// Separates go-getter's parameters from the rest of the query. Options of the artifact take
 /// precedence.
 fn parameters(query: &str, options: &BTreeMap<String, String>, own: &[&str]) -> (BTreeMap<String, String>, String) {
-    let known = |name: &str| matches!(name, "checksum" | "archive" | "filename") || own.contains(&name);
-    let decoded = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
-    let pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
-    let name_of = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
-    let mut parameters: BTreeMap<String, String> = pairs
-        .iter()
-        .filter(|pair| known(&name_of(pair)))
-        .map(|pair| (name_of(pair), decoded(pair.split_once('=').map_or("", |(_, value)| value))))
-        .collect_map();
-    let mut left: Vec<String> =
-        pairs.iter().filter(|pair| !known(&name_of(pair))).map(|pair| (*pair).to_owned()).collect();
+    let mut parameters = BTreeMap::new();
+    let mut left = Vec::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        if is_parameter(name, own) {
+            let value = percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned();
+            parameters.insert(name.to_owned(), value);
+        } else {
+            left.push(pair.to_owned());
+        }
+    }
     for (name, value) in options {
-        if known(name) {
+        if is_parameter(name, own) {
             parameters.insert(name.clone(), value.clone());
         } else {
-            let escape = |text: &str| {
-                percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
-            };
-            left.push(format!("{}={}", escape(name), escape(value)));
+            let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
+            let value = utf8_percent_encode(value, NON_ALPHANUMERIC);
+            left.push(format!("{name}={value}"));
         }
     }
     (parameters, left.join("&"))
+}
+
+fn is_parameter(name: &str, own: &[&str]) -> bool {
+    matches!(name, "checksum" | "archive" | "filename") || own.contains(&name)
 }
 
 fn scheme(url: &str) -> Option<String> {
@@ -309,11 +316,21 @@ fn repository(url: String, parameters: &BTreeMap<String, String>) -> Result<Repo
     if reference.as_ref().is_some_and(|text| text.starts_with('-')) {
         return Err(SourceProblem::GitRef);
     }
-    let depth = parameter("depth").map(|text| text.parse().map_err(|_| SourceProblem::GitDepth(text.clone())));
+    let key = match parameter("sshkey") {
+        Some(text) => Some(ssh_key(text)?),
+        None => None,
+    };
+    let depth = match parameter("depth") {
+        Some(text) => Some(text.parse().map_err(|_| SourceProblem::GitDepth(text.clone()))?),
+        None => None,
+    };
+    Ok(Repository { url, reference, depth, key })
+}
+
+fn ssh_key(text: &str) -> Result<SshKey, SourceProblem> {
     // In a query, Base64's `+` reads as a space.
-    let key = parameter("sshkey").map(|text| STANDARD.decode(text.replace(['\r', '\n'], "").replace(' ', "+")));
-    let key = key.transpose().map_err(|_| SourceProblem::GitSshKey)?;
-    Ok(Repository { url, reference, depth: depth.transpose()?, key: key.map(SshKey) })
+    let base64 = text.replace(['\r', '\n'], "").replace(' ', "+");
+    STANDARD.decode(base64).map(SshKey).map_err(|_| SourceProblem::GitSshKey)
 }
 
 fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, SourceProblem> {
@@ -325,8 +342,11 @@ fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, Sou
             Ok(ENDINGS.iter().find(|(ending, _)| lower.ends_with(ending)).map(|(_, archive)| *archive))
         }
         Some(named) => {
-            let known = ENDINGS.iter().find(|(ending, _)| ending[1..] == *named.trim_start_matches('.'));
-            known.map(|(_, archive)| Some(*archive)).ok_or_else(|| SourceProblem::UnsupportedArchive(named.to_owned()))
+            let wanted = named.trim_start_matches('.');
+            match ENDINGS.iter().find(|(ending, _)| ending[1..] == *wanted) {
+                Some((_, archive)) => Ok(Some(*archive)),
+                None => Err(SourceProblem::UnsupportedArchive(named.to_owned())),
+            }
         }
     }
 }
