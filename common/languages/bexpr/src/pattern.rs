@@ -126,9 +126,13 @@ fn with_ascii_classes(pattern: &str) -> String {
 /// Whether the pattern may set the flag `i`.
 fn ignores_case(pattern: &str) -> bool {
     // Verbose mode counts, too: it allows spaces and comments that would hide a later flag from this search.
-    let is_flag = |character: &char| character.is_ascii_alphabetic() || *character == '-';
-    let flags = |rest: &str| rest.chars().take_while(is_flag).any(|flag| flag == 'i' || flag == 'x');
-    pattern.split("(?").skip(1).any(flags)
+    for group in pattern.split("(?").skip(1) {
+        let mut flags = group.chars().take_while(|flag| flag.is_ascii_alphabetic() || *flag == '-');
+        if flags.any(|flag| flag == 'i' || flag == 'x') {
+            return true;
+        }
+    }
+    false
 }
 
 /// An upper bound for the number of classes with very many characters.
