@@ -85,9 +85,13 @@ impl CronSchedule {
         if policy.schedule.is_empty() {
             return Ok(None);
         }
-        let schedule = parse_cron(&policy.schedule).ok().map(|cron| Self { crons: vec![cron], zone });
-        let schedule = schedule.filter(|schedule| schedule.next(Timestamp::from_secs(1)).is_some());
-        schedule.map(Some).ok_or_else(|| BackupScheduleError::Cron(policy.schedule.clone()))
+        if let Ok(cron) = parse_cron(&policy.schedule) {
+            let schedule = Self { crons: vec![cron], zone };
+            if schedule.next(Timestamp::from_secs(1)).is_some() {
+                return Ok(Some(schedule));
+            }
+        }
+        Err(BackupScheduleError::Cron(policy.schedule.clone()))
     }
 
     /// The first launch time after `after`; `None` if there is none.
@@ -99,11 +103,19 @@ impl CronSchedule {
     pub fn due(&self, after: Timestamp, now: Timestamp) -> Option<Timestamp> {
         // Each expression is followed on its own, so that a rare one is not searched again for each time of a frequent
         // one.
-        let newest = |cron| {
-            let next = |time: &Timestamp| self.next_of(cron, *time).filter(|next| *next <= now && next > time);
-            std::iter::successors(next(&after), next).take(MISSED_MAX.div_ceil(self.crons.len())).last()
-        };
-        self.crons.iter().filter_map(newest).max()
+        self.crons.iter().filter_map(|cron| self.due_of(cron, after, now)).max()
+    }
+
+    fn due_of(&self, cron: &Cron, after: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let mut newest = None;
+        for _ in 0..MISSED_MAX.div_ceil(self.crons.len()) {
+            let previous = newest.unwrap_or(after);
+            match self.next_of(cron, previous) {
+                Some(next) if previous < next && next <= now => newest = Some(next),
+                _ => break,
+            }
+        }
+        newest
     }
 
     fn next_of(&self, cron: &Cron, after: Timestamp) -> Option<Timestamp> {
