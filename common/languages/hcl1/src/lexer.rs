@@ -101,17 +101,16 @@ impl<'a> Lexer<'a> {
 
     fn number(&mut self) -> Result<Token, ErrorKind> {
         let text = self.take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '+' | '-'));
-        let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
-        let integer = |digits: &str, radix| {
-            let magnitude = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
-            i64::try_from(i128::from(magnitude) * sign).ok().map(Token::Int)
+        let (sign, digits) = match text.strip_prefix('-') {
+            Some(digits) => (-1, digits),
+            None => (1, text),
         };
         let token = if let Some(digits) = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
-            integer(digits, 16)
+            integer(sign, digits, 16)
         } else if digits.contains(['.', 'e', 'E']) {
             text.parse().ok().filter(|number: &f64| number.is_finite()).map(Token::Float)
         } else {
-            integer(digits, if digits.starts_with('0') { 8 } else { 10 })
+            integer(sign, digits, if digits.starts_with('0') { 8 } else { 10 })
         };
         token.ok_or(ErrorKind::InvalidNumber)
     }
@@ -204,7 +203,13 @@ impl<'a> Lexer<'a> {
             if indented && lines.iter().all(|line| line.starts_with(indentation)) { indentation.len() } else { 0 };
         // Without `-`, the indentation of the closing marker is part of the text.
         let last = if indented { "" } else { indentation };
-        Ok(lines.iter().flat_map(|line| [&line[removed..], "\n"]).chain([last]).collect())
+        let mut text = String::new();
+        for line in lines {
+            text.push_str(&line[removed..]);
+            text.push('\n');
+        }
+        text.push_str(last);
+        Ok(text)
     }
 
     fn rest(&self) -> &'a str {
@@ -246,4 +251,14 @@ impl<'a> Lexer<'a> {
 
 fn unterminated(what: &'static str, end: &str) -> ErrorKind {
     ErrorKind::Unterminated { what, end: end.to_owned() }
+}
+
+fn integer(sign: i128, digits: &str, radix: u32) -> Option<Token> {
+    // `from_str_radix` would accept a second sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+    let magnitude = u64::from_str_radix(digits, radix).ok()?;
+    let number = i64::try_from(i128::from(magnitude) * sign).ok()?;
+    Some(Token::Int(number))
 }
