@@ -33,7 +33,10 @@ impl<'a> Reader<'a> {
 
     /// The top level of all files as one section.
     pub fn top(&mut self) -> Section {
-        let entries = (0..self.files.len()).flat_map(|file| self.parse(file, Grammar::Hcl2)).collect();
+        let mut entries = Vec::new();
+        for file in 0..self.files.len() {
+            entries.extend(self.parse(file, Grammar::Hcl2));
+        }
         Section::new(TOP, Position::default(), entries)
     }
 
@@ -46,12 +49,14 @@ impl<'a> Reader<'a> {
         }
         let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
         let parsed = if is_json { syntax::parse_json(file, text) } else { syntax::parse_hcl(file, text, preferred) };
-        parsed.unwrap_or_else(|SyntaxError { at, message }| {
-            let text = self.text_of(file);
-            let line = text.get(..at.offset).and_then(|before| text.lines().nth(before.matches('\n').count()));
-            self.problem(at, message, line.and_then(lookalike_hint));
-            Vec::new()
-        })
+        let SyntaxError { at, message } = match parsed {
+            Ok(entries) => return entries,
+            Err(error) => error,
+        };
+        let text = self.text_of(file);
+        let line = text.get(..at.offset).and_then(|before| text.lines().nth(before.matches('\n').count()));
+        self.problem(at, message, line.and_then(lookalike_hint));
+        Vec::new()
     }
 
     pub fn name_of(&self, file: usize) -> &str {
@@ -254,7 +259,13 @@ impl<'a> Reader<'a> {
         let value = self.value(section, key)?;
         let at = value.at;
         let text = self.as_text(value, key)?;
-        read(&text).map_err(|reason| self.problem(at, format!("invalid value for `{key}`: {reason}"), None)).ok()
+        match read(&text) {
+            Ok(found) => Some(found),
+            Err(reason) => {
+                self.problem(at, format!("invalid value for `{key}`: {reason}"), None);
+                None
+            }
+        }
     }
 
     /// A list of texts. The last file that has the key determines the whole list.
@@ -264,8 +275,14 @@ impl<'a> Reader<'a> {
             self.problem(value.at, format!("`{key}` must be a list"), Some(format!("write `{key} = [\"…\"]`")));
             return None;
         };
-        let texts = items.into_iter().filter_map(|item| Some((item.at, self.as_text(item, key)?)));
-        Some(texts.collect())
+        let mut texts = Vec::new();
+        for item in items {
+            let at = item.at;
+            if let Some(text) = self.as_text(item, key) {
+                texts.push((at, text));
+            }
+        }
+        Some(texts)
     }
 
     pub fn strings(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<String>> {
@@ -322,7 +339,9 @@ impl<'a> Reader<'a> {
                 Kind::Bool(flag) => Some(flag.to_string()),
                 _ => self.as_text(entry.value, key),
             };
-            map.extend(text.map(|text| (entry.key, text)));
+            if let Some(text) = text {
+                map.insert(entry.key, text);
+            }
         }
         map
     }

@@ -72,7 +72,11 @@ pub fn merge_maps(entries: Vec<Entry>) -> Result<Vec<Entry>, Position> {
 fn flatten(value: Value, into: &mut Vec<Entry>) -> Result<(), Position> {
     match value.kind {
         Kind::Map(entries) => into.extend(entries),
-        Kind::List(items) => items.into_iter().try_for_each(|item| flatten(item, into))?,
+        Kind::List(items) => {
+            for item in items {
+                flatten(item, into)?;
+            }
+        }
         _ => return Err(value.at),
     }
     Ok(())

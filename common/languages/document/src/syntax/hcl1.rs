@@ -12,16 +12,21 @@ pub(super) fn parse(file: usize, text: &str) -> Result<Vec<Entry>, SyntaxError> 
 }
 
 fn entries(file: usize, object: ::hcl1::Object) -> Vec<Entry> {
-    let keyed =
-        |key: ::hcl1::Key, value| Entry { key: key.name, at: position(file, key.position), value, ignores_case: false };
-    let entry = |item: ::hcl1::Item| {
-        let nest = |inner, label| {
-            let entry = keyed(label, inner);
-            Value { at: entry.at, kind: Kind::Map(vec![entry]) }
-        };
-        keyed(item.key, item.labels.into_iter().rev().fold(value(file, item.value), nest))
-    };
-    object.items.into_iter().map(entry).collect()
+    let mut entries = Vec::with_capacity(object.items.len());
+    for item in object.items {
+        // Each label becomes a map with one key, from the innermost outwards.
+        let mut nested = value(file, item.value);
+        for label in item.labels.into_iter().rev() {
+            let inner = entry(file, label, nested);
+            nested = Value { at: inner.at, kind: Kind::Map(vec![inner]) };
+        }
+        entries.push(entry(file, item.key, nested));
+    }
+    entries
+}
+
+fn entry(file: usize, key: ::hcl1::Key, value: Value) -> Entry {
+    Entry { key: key.name, at: position(file, key.position), value, ignores_case: false }
 }
 
 fn value(file: usize, parsed: ::hcl1::Value) -> Value {

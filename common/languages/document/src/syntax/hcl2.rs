@@ -5,7 +5,7 @@ use super::tree::{Entry, Kind, Position, Value};
 use hcl_edit::Span;
 use hcl_edit::expr::{Expression, ObjectKey};
 use hcl_edit::structure::{Block, BlockLabel, Body, Structure};
-use hcl_edit::template::Element;
+use hcl_edit::template::{Element, HeredocTemplate, StringTemplate};
 
 /// Parses a whole file.
 pub(super) fn parse(file: usize, text: &str) -> Result<Vec<Entry>, SyntaxError> {
@@ -31,21 +31,27 @@ pub(super) fn parse_expression(file: usize, text: &str) -> Option<Value> {
 fn unquote_keys(text: &str) -> String {
     let mut lines = String::with_capacity(text.len());
     for line in text.split_inclusive('\n') {
-        let begins = |before: &str| before.trim().is_empty() || before.trim_end().ends_with('{');
-        let quoted = line.split_once('"').filter(|(before, _)| begins(before));
-        let key = quoted.and_then(|(before, rest)| Some((before, rest.split_once('"')?)));
-        match key {
-            Some((before, (key, rest))) if !key.is_empty() && rest.trim_start().starts_with('=') => {
-                let plain =
-                    |byte: u8| if byte.is_ascii_alphanumeric() || byte == b'-' { char::from(byte) } else { '_' };
-                lines.push_str(before);
-                lines.extend(format!("\"{key}\"").bytes().map(plain));
-                lines.push_str(rest);
-            }
-            _ => lines.push_str(line),
+        let Some((before, key, rest)) = split_at_quoted_key(line) else {
+            lines.push_str(line);
+            continue;
+        };
+        lines.push_str(before);
+        for byte in format!("\"{key}\"").bytes() {
+            let is_plain = byte.is_ascii_alphanumeric() || byte == b'-';
+            lines.push(if is_plain { char::from(byte) } else { '_' });
         }
+        lines.push_str(rest);
     }
     lines
+}
+
+/// Splits a line such as `meta { "key" = 1` at the quotes of its key.
+fn split_at_quoted_key(line: &str) -> Option<(&str, &str, &str)> {
+    let (before, rest) = line.split_once('"')?;
+    let (key, rest) = rest.split_once('"')?;
+    let begins_entry = before.trim().is_empty() || before.trim_end().ends_with('{');
+    let is_key = begins_entry && !key.is_empty() && rest.trim_start().starts_with('=');
+    is_key.then_some((before, key, rest))
 }
 
 /// Gives keys that were quoted in the file their names back.
@@ -101,34 +107,43 @@ fn value(file: usize, expression: &Expression) -> Value {
         Expression::Bool(flag) => Kind::Bool(*flag.value()),
         Expression::Array(items) => Kind::List(items.iter().map(|item| value(file, item)).collect()),
         Expression::Object(object) => {
-            let entry = |(key, found): (&ObjectKey, &hcl_edit::expr::ObjectValue)| {
-                let (name, at) = match key {
-                    ObjectKey::Ident(ident) => (ident.as_str().to_owned(), position(file, ident)),
-                    ObjectKey::Expression(Expression::String(text)) => (text.as_str().to_owned(), position(file, text)),
-                    ObjectKey::Expression(other) => ("(computed)".to_owned(), position(file, other)),
-                };
-                Entry { key: name, at, value: value(file, found.expr()), ignores_case: false }
-            };
-            Kind::Map(object.iter().map(entry).collect())
+            Kind::Map(object.iter().map(|(key, found)| object_entry(file, key, found.expr())).collect())
         }
-        Expression::HeredocTemplate(template) => {
-            let literal = |element: &Element| match element {
-                Element::Literal(text) => Some(text.as_str().to_owned()),
-                _ => None,
-            };
-            template.template.iter().map(literal).collect::<Option<String>>().map_or(Kind::Computed, Kind::Text)
-        }
-        Expression::StringTemplate(template) => {
-            let written = |element: &Element| match element {
-                Element::Literal(text) => Some(text.as_str().to_owned()),
-                Element::Interpolation(reference) => Some(format!("${{{}}}", reference.expr.to_string().trim())),
-                Element::Directive(_) => None,
-            };
-            template.iter().map(written).collect::<Option<String>>().map_or(Kind::Computed, Kind::Template)
-        }
+        Expression::HeredocTemplate(heredoc) => heredoc_text(heredoc),
+        Expression::StringTemplate(template) => template_text(template),
         _ => Kind::Computed,
     };
     Value { at: position(file, expression), kind }
+}
+
+fn object_entry(file: usize, key: &ObjectKey, expression: &Expression) -> Entry {
+    let (name, at) = match key {
+        ObjectKey::Ident(ident) => (ident.as_str().to_owned(), position(file, ident)),
+        ObjectKey::Expression(Expression::String(text)) => (text.as_str().to_owned(), position(file, text)),
+        ObjectKey::Expression(other) => ("(computed)".to_owned(), position(file, other)),
+    };
+    Entry { key: name, at, value: value(file, expression), ignores_case: false }
+}
+
+fn heredoc_text(heredoc: &HeredocTemplate) -> Kind {
+    let mut text = String::new();
+    for element in heredoc.template.iter() {
+        let Element::Literal(literal) = element else { return Kind::Computed };
+        text.push_str(literal.as_str());
+    }
+    Kind::Text(text)
+}
+
+fn template_text(template: &StringTemplate) -> Kind {
+    let mut text = String::new();
+    for element in template.iter() {
+        match element {
+            Element::Literal(literal) => text.push_str(literal.as_str()),
+            Element::Interpolation(reference) => text.push_str(&format!("${{{}}}", reference.expr.to_string().trim())),
+            Element::Directive(_) => return Kind::Computed,
+        }
+    }
+    Kind::Template(text)
 }
 
 fn position(file: usize, node: &impl Span) -> Position {

@@ -26,17 +26,25 @@ pub enum Grammar {
 
 /// Parses a file as `preferred`, or else as the other version.
 pub fn parse_hcl(file: usize, text: &str, preferred: Grammar) -> Result<Vec<Entry>, SyntaxError> {
-    let parse = |grammar| match grammar {
+    let other = if preferred == Grammar::Hcl1 { Grammar::Hcl2 } else { Grammar::Hcl1 };
+    let first = match parse_as(file, text, preferred) {
+        Ok(entries) => return Ok(entries),
+        Err(error) => error,
+    };
+    let second = match parse_as(file, text, other) {
+        Ok(entries) => return Ok(entries),
+        Err(error) => error,
+    };
+    // The parser that gets past a further line is the one that the file was written for.
+    let between = text.get(first.at.offset..second.at.offset).unwrap_or_default();
+    if between.contains('\n') && !between.trim().is_empty() { Err(second) } else { Err(first) }
+}
+
+fn parse_as(file: usize, text: &str, grammar: Grammar) -> Result<Vec<Entry>, SyntaxError> {
+    match grammar {
         Grammar::Hcl1 => hcl1::parse(file, text),
         Grammar::Hcl2 => hcl2::parse(file, text),
-    };
-    let other = if preferred == Grammar::Hcl1 { Grammar::Hcl2 } else { Grammar::Hcl1 };
-    // The parser that gets past a further line is the one that the file was written for.
-    let furthest = |first: SyntaxError, second: SyntaxError| {
-        let between = text.get(first.at.offset..second.at.offset).unwrap_or_default();
-        if between.contains('\n') && !between.trim().is_empty() { second } else { first }
-    };
-    parse(preferred).or_else(|first| parse(other).map_err(|second| furthest(first, second)))
+    }
 }
 
 pub fn parse_json(file: usize, text: &str) -> Result<Vec<Entry>, SyntaxError> {

@@ -32,7 +32,9 @@ impl Printer<'_> {
                 }
                 for label in body {
                     let head = format!("{} {}", entry.key, quoted(&label.key));
-                    bodies(&label.value).for_each(|body| self.block(&head, body, &join(&path, "NAME"), depth));
+                    for body in bodies(&label.value) {
+                        self.block(&head, body, &join(&path, "NAME"), depth);
+                    }
                 }
             }
         }
