@@ -130,15 +130,19 @@ impl<'a> Context<'a> {
         } else if self.template_count > TEMPLATES_MAX {
             return self.reader.problem(value.at, format!("the files have more than {TEMPLATES_MAX} templates"), None);
         }
-        let placeholder = format!("{PLACEHOLDER_ADDRESS}{}", if pattern.ends_with("cidr") { "/32" } else { "" });
-        *text = self.host.expand(text).unwrap_or_else(|error| {
-            if self.profile == Profile::Check && matches!(error, TemplateError::NoMatch(_)) {
-                self.reader.warn(value.at, error.to_string());
-            } else {
-                self.reader.problem(value.at, format!("failed to evaluate the template in `{pattern}`: {error}"), None);
+        let error = match self.host.expand(text) {
+            Ok(expanded) => {
+                *text = expanded;
+                return;
             }
-            placeholder
-        });
+            Err(error) => error,
+        };
+        if self.profile == Profile::Check && matches!(error, TemplateError::NoMatch(_)) {
+            self.reader.warn(value.at, error.to_string());
+        } else {
+            self.reader.problem(value.at, format!("failed to evaluate the template in `{pattern}`: {error}"), None);
+        }
+        *text = format!("{PLACEHOLDER_ADDRESS}{}", if pattern.ends_with("cidr") { "/32" } else { "" });
     }
 
     /// Resolves the relative paths at each pattern.
@@ -191,19 +195,23 @@ pub(super) fn edit_texts(document: &mut Document, pattern: &str, mut edit: impl 
 /// Adds `port` to the join addresses that have none. A template may have produced several, separated by spaces.
 pub(super) fn complete_join_addresses(document: &mut Document, path: &str, port: u16) {
     let Some(list) = document.get(path).filter(|node| node.scalar().is_none() && !node.is_empty()) else { return };
-    let complete = |item: &Value| {
-        let texts = match item.scalar() {
-            None => return vec![item.clone()],
+    let mut completed = Vec::new();
+    for item in list.items() {
+        match item.scalar() {
+            None => completed.push(item.clone()),
             Some(query) if CloudQuery::is_query(query) => {
                 let needs_port = CloudQuery::parse(query).is_ok_and(|query| query.port.is_none());
-                vec![if needs_port { format!("{query} port={port}") } else { query.to_owned() }]
+                let query = if needs_port { format!("{query} port={port}") } else { query.to_owned() };
+                completed.push(Value { at: item.at, kind: query.into() });
             }
-            Some(text) => text.split_whitespace().map(|address| with_port(address, port)).collect(),
-        };
-        texts.into_iter().map(|text| Value { at: item.at, kind: text.into() }).collect()
-    };
-    let completed = Kind::List(list.items().iter().flat_map(complete).collect());
-    document.set(path, completed);
+            Some(addresses) => {
+                for address in addresses.split_whitespace() {
+                    completed.push(Value { at: item.at, kind: with_port(address, port).into() });
+                }
+            }
+        }
+    }
+    document.set(path, Kind::List(completed));
 }
 
 /// An invalid address stays as it is, for the block parsers to report.

@@ -45,14 +45,16 @@ pub(super) fn dialects(files: &[(String, String)]) -> Vec<Dialect> {
             *known = if known == dialect { *dialect } else { Dialect::Nomad };
         }
     }
-    let resolve = |(directory, dialect): &(_, Option<Dialect>)| dialect.or(by_directory.get(directory).copied());
-    found.iter().map(|file| resolve(file).unwrap_or(Dialect::Nomad)).collect()
+    let mut dialects = Vec::new();
+    for (directory, own) in found {
+        let of_directory = by_directory.get(&directory).copied();
+        dialects.push(own.or(of_directory).unwrap_or(Dialect::Nomad));
+    }
+    dialects
 }
 
 fn evidence(name: &str, text: &str) -> Option<Dialect> {
-    let mut lines = text.lines().map(|line| line.trim_start_matches(['\u{feff}', ' ', '\t']));
-    let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '!'])).unwrap_or_default();
-    if has_extension(name, &["properties"]) || FABIO_PREFIXES.iter().any(|prefix| first.starts_with(prefix)) {
+    if has_extension(name, &["properties"]) || begins_with_fabio_key(text) {
         return Some(Dialect::Fabio);
     }
     let files = [(name.to_owned(), text.to_owned())];
@@ -68,12 +70,20 @@ fn evidence(name: &str, text: &str) -> Option<Dialect> {
             paths.extend(block.0.keys().map(|inner| format!("{key}.{inner}")));
         }
     }
-    let is_only_in =
-        |path: &String, one: &BTreeSet<String>, other: &BTreeSet<String>| one.contains(path) && !other.contains(path);
-    // Consul's table has only the whole block `telemetry`, so a key in it proves nothing against Consul.
-    if paths.iter().any(|path| is_only_in(path, nomad, consul) && !path.starts_with("telemetry.")) {
-        Some(Dialect::Nomad)
-    } else {
-        paths.iter().any(|path| is_only_in(path, consul, nomad)).then_some(Dialect::Consul)
+    let mut dialect = None;
+    for path in &paths {
+        match (nomad.contains(path), consul.contains(path)) {
+            // Consul's table has only the whole block `telemetry`, so a key in it proves nothing against Consul.
+            (true, false) if !path.starts_with("telemetry.") => return Some(Dialect::Nomad),
+            (false, true) => dialect = Some(Dialect::Consul),
+            _ => {}
+        }
     }
+    dialect
+}
+
+fn begins_with_fabio_key(text: &str) -> bool {
+    let mut lines = text.lines().map(|line| line.trim_start_matches(['\u{feff}', ' ', '\t']));
+    let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '!'])).unwrap_or_default();
+    FABIO_PREFIXES.iter().any(|prefix| first.starts_with(prefix))
 }

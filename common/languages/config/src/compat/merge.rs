@@ -4,7 +4,7 @@ use super::context::{ANY, parse_ip};
 use super::merged_tree::{Content, Document, Node};
 use document::Reader;
 use document::blocks::join;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 const CLIENT_JOIN: &str = "client.servers";
 const SERVER_JOIN: &str = "server.server_join.retry_join";
@@ -103,21 +103,24 @@ fn warn_of_choices(earlier: &Document, later: &Document, reader: &mut Reader<'_>
 
 /// Removes the keys of `earlier` that only make sense together with others, which `later` replaces.
 fn give_way(earlier: &mut Document, later: &Document) {
-    let runs = |role: &str| later.has(role) && later.flag(&format!("{role}.enabled")) != Some(false);
-    if runs("server")
-        && let Some(address) = listen_address(earlier, "rpc")
-    {
+    let runs_server = later.has("server") && later.flag("server.enabled") != Some(false);
+    let runs_client = later.has("client") && later.flag("client.enabled") != Some(false);
+    if runs_server && let Some(address) = listen_address(earlier, "rpc") {
         earlier.unite("server.rpc_aliases", &Node::list(earlier.position("ports.rpc"), [address.to_string()]));
     }
     let groups: [(bool, &[&str]); 5] = [
         (later.has("data_dir"), &PER_PROCESS),
-        (later.has("data_dir") && runs("server"), &["server.data_dir"]),
-        (later.has("data_dir") && runs("client"), &["client.state_dir"]),
+        (later.has("data_dir") && runs_server, &["server.data_dir"]),
+        (later.has("data_dir") && runs_client, &["client.state_dir"]),
         (later.has("client.network_interface"), &["advertise.http"]),
-        (later.has("bind_addr") && runs("server"), &["addresses.rpc", "ports.rpc", "advertise.rpc"]),
+        (later.has("bind_addr") && runs_server, &["addresses.rpc", "ports.rpc", "advertise.rpc"]),
     ];
-    for path in groups.into_iter().filter(|(is_replaced, _)| *is_replaced).flat_map(|(_, paths)| paths) {
-        earlier.take(path);
+    for (is_replaced, paths) in groups {
+        if is_replaced {
+            for path in paths {
+                earlier.take(path);
+            }
+        }
     }
 }
 
@@ -176,15 +179,20 @@ fn listen_address(document: &Document, listener: &str) -> Option<SocketAddr> {
 }
 
 fn check_ports(document: &Document, reader: &mut Reader<'_>) {
-    let open: Vec<_> = LISTENERS.iter().filter_map(|key| Some((key, listen_address(document, key)?))).collect();
-    let overlap = |one: IpAddr, other: IpAddr| one == other || one.is_unspecified() || other.is_unspecified();
-    for (index, (key, address)) in open.iter().enumerate() {
-        let is_same = |other: &SocketAddr| other.port() == address.port() && overlap(other.ip(), address.ip());
-        if let Some((other, _)) = open[..index].iter().find(|(_, other)| is_same(other)) {
+    let mut open = Vec::new();
+    for key in LISTENERS {
+        let Some(address) = listen_address(document, key) else { continue };
+        if let Some((other, _)) = open.iter().find(|(_, other)| addresses_conflict(*other, address)) {
             let message = format!("`ports.{key}` and `ports.{other}` are both {}", address.port());
             reader.problem(document.position(&format!("ports.{key}")), message, Some("change one of them".to_owned()));
         }
+        open.push((key, address));
     }
+}
+
+fn addresses_conflict(one: SocketAddr, other: SocketAddr) -> bool {
+    let overlap = one.ip() == other.ip() || one.ip().is_unspecified() || other.ip().is_unspecified();
+    overlap && one.port() == other.port()
 }
 
 /// Lets `meshctl server run` and `meshctl agent run` use the same file on one machine.

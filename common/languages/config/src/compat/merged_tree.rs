@@ -240,8 +240,17 @@ impl Document {
     pub(super) fn unite(&mut self, path: &str, more: &Node) {
         let mut list = self.take(path).unwrap_or_else(|| Node::new(more.at, Kind::List(Vec::new())));
         let mut seen: BTreeSet<String> = list.items().iter().filter_map(Value::scalar).map(str::to_owned).collect();
-        let is_new = |item: &&Value| item.scalar().is_none_or(|text| seen.insert(text.to_owned()));
-        list.extend(more.items().iter().filter(is_new).cloned().collect());
+        let mut added = Vec::new();
+        for item in more.items() {
+            let is_new = match item.scalar() {
+                Some(text) => seen.insert(text.to_owned()),
+                None => true,
+            };
+            if is_new {
+                added.push(item.clone());
+            }
+        }
+        list.extend(added);
         self.insert(path, list);
     }
 
@@ -264,7 +273,7 @@ impl Document {
 
     /// Removes empty strings, except in maps and in the blocks `kept`.
     pub(super) fn remove_empty_strings(&mut self, parent: &str, kept: &[&str]) {
-        self.0.retain(|key, node| {
+        for (key, node) in &mut self.0 {
             let path = join(parent, key);
             let is_kept = MAPS.contains(&path.as_str()) || kept.contains(&path.as_str());
             if let Content::Block(block) = &mut node.content
@@ -272,8 +281,8 @@ impl Document {
             {
                 block.remove_empty_strings(&path, kept);
             }
-            node.scalar() != Some("")
-        });
+        }
+        self.0.retain(|_, node| node.scalar() != Some(""));
     }
 
     /// Every value and empty block, with its path.
@@ -289,14 +298,15 @@ impl Document {
     }
 
     pub(super) fn to_entries(&self) -> Vec<Entry> {
-        let entry = |(key, node): (&String, &Node)| {
+        let mut entries = Vec::new();
+        for (key, node) in &self.0 {
             let value = match &node.content {
                 Content::Value(value) => value.clone(),
                 Content::Block(block) => Value { at: node.at, kind: Kind::Map(block.to_entries()) },
             };
-            Entry { key: key.clone(), at: node.at, value, ignores_case: false }
-        };
-        self.0.iter().map(entry).collect()
+            entries.push(Entry { key: key.clone(), at: node.at, value, ignores_case: false });
+        }
+        entries
     }
 
     pub(super) fn to_hcl(&self) -> String {

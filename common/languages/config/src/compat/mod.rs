@@ -103,10 +103,15 @@ pub fn merge_warnings(translations: &[&str]) -> Vec<String> {
 }
 
 fn merge_texts(translations: &[&str]) -> Result<(Document, Vec<Problem>), ConfigError> {
-    let named = |(index, text): (usize, &&str)| (format!("translation {}", index + 1), (*text).to_owned());
-    let files: Vec<_> = translations.iter().enumerate().map(named).collect();
+    let mut files = Vec::new();
+    for (index, text) in translations.iter().enumerate() {
+        files.push((format!("translation {}", index + 1), (*text).to_owned()));
+    }
     let mut reader = Reader::new(&files);
-    let documents = (0..files.len()).map(|file| Document::read(&mut reader, &[file], &NATIVE)).collect();
+    let mut documents = Vec::new();
+    for file in 0..files.len() {
+        documents.push(Document::read(&mut reader, &[file], &NATIVE));
+    }
     let document = merge::merge(documents, &mut reader);
     settings(&document, &mut reader);
     reader.into_result().map(|warnings| (document, warnings))

@@ -131,15 +131,15 @@ pub(super) fn take_from(document: &mut Document) -> impl FnMut(&str, &str) -> Op
 /// Whether the value at `path` is dropped or refused, by itself or with its block.
 pub(super) fn discards(table: &[Rule], path: &str) -> bool {
     let discarding = table.iter().filter(|rule| matches!(rule.action, Action::Ignore(_) | Action::Refuse(_)));
-    let covers = |(block, key): (&str, &str)| {
-        let in_block = if block.is_empty() {
-            Some(path)
-        } else {
-            path.strip_prefix(block).and_then(|rest| rest.strip_prefix('.'))
-        };
-        in_block.and_then(|rest| rest.strip_prefix(key)).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-    };
-    discarding.flat_map(Rule::members).any(covers)
+    discarding.flat_map(Rule::members).any(|(block, key)| is_at_or_below(path, block, key))
+}
+
+fn is_at_or_below(mut path: &str, block: &str, key: &str) -> bool {
+    if !block.is_empty() {
+        let Some(in_block) = path.strip_prefix(block).and_then(|rest| rest.strip_prefix('.')) else { return false };
+        path = in_block;
+    }
+    path.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 pub(super) fn paths(table: &[Rule]) -> impl Iterator<Item = String> {

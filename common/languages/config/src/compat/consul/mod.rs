@@ -110,10 +110,8 @@ fn role(context: &mut Context<'_>, source: &mut Document, native: &mut Document,
 /// Agents always answer for `.consul`, and for one more zone.
 fn domain(context: &mut Context<'_>, source: &mut Document, native: &mut Document) -> String {
     let at = source.position("alt_domain");
-    let [domain, other] = ["domain", "alt_domain"].map(|key| {
-        let zone = context.take_text(source, key).map(|zone| zone.trim_matches('.').to_ascii_lowercase());
-        zone.filter(|zone| zone != "consul")
-    });
+    let domain = take_zone(context, source, "domain");
+    let other = take_zone(context, source, "alt_domain");
     if domain.is_some() && other.is_some() {
         let hint = "agents answer for `consul` and one more zone: remove one of the two keys".to_owned();
         context.reader.problem(at, "`alt_domain` is not supported together with `domain`", Some(hint));
@@ -122,6 +120,12 @@ fn domain(context: &mut Context<'_>, source: &mut Document, native: &mut Documen
         native.set("dns.domain", zone);
     }
     domain.unwrap_or_else(|| "consul".to_owned())
+}
+
+/// `None` for `consul`, too.
+fn take_zone(context: &mut Context<'_>, source: &mut Document, key: &str) -> Option<String> {
+    let zone = context.take_text(source, key)?.trim_matches('.').to_ascii_lowercase();
+    (zone != "consul").then_some(zone)
 }
 
 fn definitions(context: &mut Context<'_>, source: &mut Document, native: &mut Document) {
@@ -143,16 +147,17 @@ fn definitions(context: &mut Context<'_>, source: &mut Document, native: &mut Do
 /// Defaults for Envoy mean nothing to the built-in proxy. Other entries route or authorize traffic.
 fn config_entries(context: &mut Context<'_>, source: &mut Document) {
     let Some(entries) = source.take("config_entries.bootstrap").filter(|entries| !entries.is_empty()) else { return };
-    let is_for_envoy = |entry: &Value| {
-        let json = crate::definitions::to_json(entry);
-        json.get("kind").or(json.get("Kind")).is_some_and(|kind| kind == "proxy-defaults")
-    };
-    if entries.items().iter().all(is_for_envoy) {
+    if entries.items().iter().all(is_proxy_defaults) {
         context.reader.warn(entries.at, "`config_entries` has no effect: the built-in proxy takes no `proxy-defaults`");
     } else {
         let hint = "create intentions with `meshctl intention create`, and remove the block".to_owned();
         context.reader.problem(entries.at, "`config_entries` is not supported yet", Some(hint));
     }
+}
+
+fn is_proxy_defaults(entry: &Value) -> bool {
+    let json = crate::definitions::to_json(entry);
+    json.get("kind").or(json.get("Kind")).is_some_and(|kind| kind == "proxy-defaults")
 }
 
 fn directories(native: &mut Document, role: &Role) {

@@ -3,7 +3,7 @@
 use super::Role;
 use crate::compat::context::{ANY, Context, DISABLED, LOOPBACK, complete_join_addresses, parse_ip};
 use crate::compat::merged_tree::{Document, Node};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 const HTTP_PORT: i32 = 8500;
 const DNS_PORT: i32 = 8600;
@@ -57,9 +57,14 @@ fn listener_port(
 ) -> bool {
     let path = format!("ports.{key}");
     let at = source.position(&path);
-    let parse = |text: &str| text.parse().ok().filter(|port| *port <= i32::from(u16::MAX));
-    let written = context.take(source, &path, "a port, or -1 for none", parse);
-    let port = written.map_or(default, |port| if port > 0 { port } else { DISABLED });
+    let written = context.take(source, &path, "a port, or -1 for none", |text| {
+        text.parse().ok().filter(|port| *port <= i32::from(u16::MAX))
+    });
+    let port = match written {
+        None => default,
+        Some(port) if port > 0 => port,
+        Some(_) => DISABLED,
+    };
     if (written.is_some() || context.is_original()) && (port, default) != (DISABLED, DISABLED) {
         native.insert(&format!("ports.{native_key}"), Node::new(at, port));
     }
@@ -69,12 +74,20 @@ fn listener_port(
 /// Removes duplicates, which Consul allows, and resolves the paths of Unix sockets.
 fn listen_addresses(context: &Context<'_>, addresses: Node) -> Node {
     let Some(text) = addresses.scalar() else { return addresses };
-    let normalize = |word: &str| match word.strip_prefix("unix://") {
-        Some(path) => format!("unix://{}", context.host.absolute(path)),
-        None => parse_ip(word).map_or_else(|| word.to_owned(), |ip| ip.to_string()),
-    };
     let mut seen = std::collections::BTreeSet::new();
-    let words: Vec<String> = text.split_whitespace().map(normalize).filter(|word| seen.insert(word.clone())).collect();
+    let mut words = Vec::new();
+    for word in text.split_whitespace() {
+        let normalized = if let Some(path) = word.strip_prefix("unix://") {
+            format!("unix://{}", context.host.absolute(path))
+        } else if let Some(ip) = parse_ip(word) {
+            ip.to_string()
+        } else {
+            word.to_owned()
+        };
+        if seen.insert(normalized.clone()) {
+            words.push(normalized);
+        }
+    }
     Node::new(addresses.at, words.join(" "))
 }
 
@@ -98,9 +111,11 @@ fn cluster_addresses(
 ) {
     let host = context.host;
     let bind = context.take_ip(source, "bind_addr").unwrap_or(if role.is_dev { LOOPBACK } else { ANY });
-    let [advertise, ipv4, serf] =
-        ["advertise_addr", "advertise_addr_ipv4", "serf_lan"].map(|key| context.take_ip(source, key));
-    let named = advertise.or(Some(bind).filter(|bind| !bind.is_unspecified())).or(ipv4);
+    let advertise = context.take_ip(source, "advertise_addr");
+    let ipv4 = context.take_ip(source, "advertise_addr_ipv4");
+    let serf = context.take_ip(source, "serf_lan");
+    let specific_bind = (!bind.is_unspecified()).then_some(bind);
+    let named = advertise.or(specific_bind).or(ipv4);
     let address = named.unwrap_or_else(|| host.private_address());
     let rpc_port = context.take_port(source, "ports.server").unwrap_or(SERVER_PORT);
     // A file that only adds definitions to a native configuration says nothing about the node.
@@ -110,19 +125,17 @@ fn cluster_addresses(
         native.set("client.network_interface", uplink.unwrap_or_default());
     }
     if role.is_server {
-        let socket = |address: IpAddr, port| SocketAddr::new(address, port).to_string();
+        let rpc_address = SocketAddr::new(address, rpc_port).to_string();
+        let serf_address = SocketAddr::new(serf.unwrap_or(bind), serf_port).to_string();
         native.set("addresses.rpc", bind.to_string());
         native.set("ports.rpc", i32::from(rpc_port));
-        native.set("advertise.rpc", socket(address, rpc_port));
-        native.insert(
-            "server.rpc_aliases",
-            Node::list(native.position("ports"), [socket(serf.unwrap_or(bind), serf_port)]),
-        );
+        native.set("advertise.rpc", rpc_address.as_str());
+        native.insert("server.rpc_aliases", Node::list(native.position("ports"), [serf_address]));
         let peers = native.get("client.servers").cloned();
         context.unite(peers, native, "server.server_join.retry_join");
         if !context.is_original() {
             native.set("client.http_port", AGENT_HTTP_PORT);
-            native.unite("client.servers", &Node::list(native.position("ports"), [socket(address, rpc_port)]));
+            native.unite("client.servers", &Node::list(native.position("ports"), [rpc_address]));
         }
     }
 }

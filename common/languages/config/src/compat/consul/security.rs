@@ -31,21 +31,17 @@ struct Tls {
 
 impl Tls {
     fn take(context: &mut Context<'_>, source: &mut Document, block: &str, defaults: &Self) -> Self {
-        let mut file =
-            |key: &str, default: &Option<Node>| source.take(&format!("{block}.{key}")).or_else(|| default.clone());
-        let ca_file = file("ca_file", &defaults.ca_file);
-        let ca_path = file("ca_path", &defaults.ca_path);
-        let cert_file = file("cert_file", &defaults.cert_file);
-        let key_file = file("key_file", &defaults.key_file);
-        let mut flag = |key: &str, default| context.take_flag(source, &format!("{block}.{key}")).or(default);
+        let path = |key: &str| format!("{block}.{key}");
         Self {
-            ca_file,
-            ca_path,
-            cert_file,
-            key_file,
-            verify_incoming: flag("verify_incoming", defaults.verify_incoming),
-            verify_outgoing: flag("verify_outgoing", defaults.verify_outgoing),
-            verify_server_hostname: flag("verify_server_hostname", defaults.verify_server_hostname),
+            ca_file: source.take(&path("ca_file")).or_else(|| defaults.ca_file.clone()),
+            ca_path: source.take(&path("ca_path")).or_else(|| defaults.ca_path.clone()),
+            cert_file: source.take(&path("cert_file")).or_else(|| defaults.cert_file.clone()),
+            key_file: source.take(&path("key_file")).or_else(|| defaults.key_file.clone()),
+            verify_incoming: context.take_flag(source, &path("verify_incoming")).or(defaults.verify_incoming),
+            verify_outgoing: context.take_flag(source, &path("verify_outgoing")).or(defaults.verify_outgoing),
+            verify_server_hostname: context
+                .take_flag(source, &path("verify_server_hostname"))
+                .or(defaults.verify_server_hostname),
         }
     }
 }
@@ -119,13 +115,12 @@ fn join_certificate(rpc: Tls, native: &mut Document, role: &Role) {
 
 /// Takes `ports.https` away if the port cannot be served.
 fn https_certificate(context: &mut Context<'_>, https: Tls, source: &mut Document, native: &mut Document) {
-    let is_open = |path| source.text(path).and_then(|port| port.parse::<i32>().ok()).map(|port| port > 0);
-    if is_open("ports.https") != Some(true) {
+    if is_open(source, "ports.https") != Some(true) {
         return;
     }
     let at = source.position("ports.https");
     let Some((certificate, key)) = https.cert_file.zip(https.key_file) else {
-        if is_open("ports.http") == Some(false) {
+        if is_open(source, "ports.http") == Some(false) {
             let hint = "`auto_encrypt` issues no certificate for the API: set `cert_file` and `key_file`".to_owned();
             context.reader.problem(at, "`ports.https` requires a certificate", Some(hint));
         } else {
@@ -140,6 +135,14 @@ fn https_certificate(context: &mut Context<'_>, https: Tls, source: &mut Documen
     native.set("consul_api.tls.required", true);
     if https.verify_incoming == Some(true) {
         native.set("consul_api.tls.verify_https_client", true);
-        https.ca_file.into_iter().for_each(|file| native.insert("consul_api.tls.ca_file", file));
+        if let Some(file) = https.ca_file {
+            native.insert("consul_api.tls.ca_file", file);
+        }
     }
+}
+
+/// `None` if the port is not set to a number.
+fn is_open(source: &Document, path: &str) -> Option<bool> {
+    let port: i32 = source.text(path)?.parse().ok()?;
+    Some(port > 0)
 }

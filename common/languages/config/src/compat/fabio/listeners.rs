@@ -72,11 +72,14 @@ fn listener(
 ) -> Result<(), ListenerError> {
     let address = options.take("").or_else(|| options.take("addr")).unwrap_or_default();
     let source = options.take("cs");
-    let protocol = options.take("proto").unwrap_or_else(|| if source.is_some() { "https" } else { "http" }.to_owned());
-    if options.take("pxyproto").is_some_and(|flag| flag == "true") {
+    let default_protocol = if source.is_some() { "https" } else { "http" };
+    let protocol = options.take("proto").unwrap_or_else(|| default_protocol.to_owned());
+    if options.take("pxyproto").as_deref() == Some("true") {
         return Err(ListenerError::ProxyProtocol);
     }
-    if let Some(version) = options.take("tlsmin").filter(|version| !TLS_UP_TO_1_2.contains(&version.as_str())) {
+    if let Some(version) = options.take("tlsmin")
+        && !TLS_UP_TO_1_2.contains(&version.as_str())
+    {
         return Err(ListenerError::TlsVersion(version));
     }
     match (protocol.as_str(), source) {
@@ -89,7 +92,7 @@ fn listener(
         ("https" | "grpcs" | "tcp+sni" | "https+tcp+sni", source) => {
             bind(context, &address, at, "ingress_tls", native)?;
             if let Some(name) = source {
-                let mut options = sources.remove(&name).ok_or_else(|| ListenerError::UnknownSource(name.clone()))?;
+                let Some(mut options) = sources.remove(&name) else { return Err(ListenerError::UnknownSource(name)) };
                 if let Some(path) = options.take("clientca") {
                     native.insert("ingress.client_certificates.ca_file", Node::new(at, context.host.absolute(&path)));
                 }
@@ -128,11 +131,11 @@ fn bind(
     native: &mut Document,
 ) -> Result<(), ListenerError> {
     let address = context.host.expand(address).map_err(|error| ListenerError::Template(error.to_string()))?;
-    let invalid = || ListenerError::Address(address.clone());
-    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
-    let port: u16 = port.parse().map_err(|_| invalid())?;
+    let Some((host, port)) = address.rsplit_once(':') else { return Err(ListenerError::Address(address)) };
+    let Ok(port) = port.parse::<u16>() else { return Err(ListenerError::Address(address)) };
     if !host.is_empty() {
-        native.insert(&format!("addresses.{key}"), Node::new(at, parse_ip(host).ok_or_else(invalid)?.to_string()));
+        let Some(ip) = parse_ip(host) else { return Err(ListenerError::Address(address)) };
+        native.insert(&format!("addresses.{key}"), Node::new(at, ip.to_string()));
     }
     native.insert(&format!("ports.{key}"), Node::new(at, i32::from(port)));
     Ok(())

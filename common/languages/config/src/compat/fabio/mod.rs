@@ -42,11 +42,15 @@ pub(super) fn translate(context: &mut Context<'_>, files: &[usize]) -> Document 
 
 fn sts(properties: &mut Properties, native: &mut Document) {
     let max_age = properties.take("proxy.header.sts.maxage").filter(|seconds| !seconds.equals("0"));
-    let flags = ["subdomains", "preload"].map(|key| (key, properties.take(&format!("proxy.header.sts.{key}"))));
+    let subdomains = properties.take("proxy.header.sts.subdomains");
+    let preload = properties.take("proxy.header.sts.preload");
     let Some(max_age) = max_age else { return };
     native.insert("ingress.sts.max_age", max_age);
-    for (key, flag) in flags {
-        flag.into_iter().for_each(|flag| native.insert(&format!("ingress.sts.{key}"), flag));
+    if let Some(subdomains) = subdomains {
+        native.insert("ingress.sts.subdomains", subdomains);
+    }
+    if let Some(preload) = preload {
+        native.insert("ingress.sts.preload", preload);
     }
 }
 
@@ -72,15 +76,20 @@ fn auth_schemes(context: &mut Context<'_>, properties: &mut Properties, native: 
             context.reader.problem(at, "`proxy.auth`: a scheme requires a `name` without dots", None);
             continue;
         };
-        let mut set = |key: &str, node| native.insert(&format!("ingress.auth.{name}.{key}"), node);
-        set("type", Node::new(at, options.take("type").unwrap_or_default()));
-        options.take("file").into_iter().for_each(|file| set("file", Node::new(at, context.host.absolute(&file))));
+        let block = format!("ingress.auth.{name}");
+        native.insert(&format!("{block}.type"), Node::new(at, options.take("type").unwrap_or_default()));
+        if let Some(file) = options.take("file") {
+            native.insert(&format!("{block}.file"), Node::new(at, context.host.absolute(&file)));
+        }
         for key in ["realm", "endpoint"] {
-            options.take(key).into_iter().for_each(|text| set(key, Node::new(at, text)));
+            if let Some(text) = options.take(key) {
+                native.insert(&format!("{block}.{key}"), Node::new(at, text));
+            }
         }
         for key in ["set-auth-headers", "append-auth-headers"] {
             if let Some(names) = options.take(key) {
-                set(&key.replace('-', "_"), Node::list(at, names.split(',').map(str::trim)));
+                let path = format!("{block}.{}", key.replace('-', "_"));
+                native.insert(&path, Node::list(at, names.split(',').map(str::trim)));
             }
         }
         // The file is always read again when it changes.

@@ -8,7 +8,6 @@ use crate::compat::rules;
 use document::Reader;
 use document::syntax::properties::{Property, parse};
 use document::syntax::tree::Position;
-use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 /// Bounds the work for references, which may be circular or multiply.
@@ -39,7 +38,9 @@ impl Properties {
         let mut budget = EXPANDED_BYTES_MAX;
         for Property { key, value, at } in written.values() {
             match expand(value, &written, &context.host.env, &mut budget) {
-                Ok(value) => drop(properties.insert(key.to_ascii_lowercase(), Node::new(*at, value.trim()))),
+                Ok(value) => {
+                    properties.insert(key.to_ascii_lowercase(), Node::new(*at, value.trim()));
+                }
                 Err(error) => context.reader.problem(*at, format!("invalid value for `{key}`: {error}"), None),
             }
         }
@@ -87,15 +88,16 @@ pub(super) struct Options(BTreeMap<String, String>);
 
 impl Options {
     pub(super) fn list(node: &Node) -> Vec<Self> {
-        let parse = |item: &str| {
-            let words = split_unquoted(item, ';').map(|word| word.split_once('=').unwrap_or(("", word)));
-            Self(
-                words
-                    .map(|(key, value)| (key.trim().to_owned(), value.trim().trim_matches('"').to_owned()))
-                    .collect_map(),
-            )
-        };
-        split_unquoted(node.scalar().unwrap_or_default(), ',').map(parse).collect()
+        split_unquoted(node.scalar().unwrap_or_default(), ',').map(Self::parse).collect()
+    }
+
+    fn parse(item: &str) -> Self {
+        let mut options = BTreeMap::new();
+        for word in split_unquoted(item, ';') {
+            let (key, value) = word.split_once('=').unwrap_or(("", word));
+            options.insert(key.trim().to_owned(), value.trim().trim_matches('"').to_owned());
+        }
+        Self(options)
     }
 
     pub(super) fn take(&mut self, key: &str) -> Option<String> {

@@ -48,20 +48,24 @@ pub(super) fn translate(context: &mut Context<'_>, document: &mut Document) {
 }
 
 fn options(document: &mut Document) {
-    let take = |document: &mut Document, option: &str| {
-        document.block_mut("client.options")?.0.remove(option).filter(|node| !node.is_empty())
-    };
     for (option, path) in OPTIONS {
-        if let Some(node) = take(document, option) {
+        if let Some(node) = take_option(document, option) {
             document.insert_default(path, node);
         }
     }
     for (option, path) in LIST_OPTIONS {
-        if let Some(node) = take(document, option) {
-            let names = node.scalar().map(|text| text.split(',').map(str::trim).filter(|name| !name.is_empty()));
-            document.insert_default(path, names.map_or_else(|| node.clone(), |names| Node::list(node.at, names)));
-        }
+        let Some(node) = take_option(document, option) else { continue };
+        let list = match node.scalar() {
+            Some(text) => Node::list(node.at, text.split(',').map(str::trim).filter(|name| !name.is_empty())),
+            None => node,
+        };
+        document.insert_default(path, list);
     }
+}
+
+fn take_option(document: &mut Document, option: &str) -> Option<Node> {
+    let node = document.block_mut("client.options")?.0.remove(option)?;
+    (!node.is_empty()).then_some(node)
 }
 
 /// Removes the options, which have no native form. Nomad ignores the options that it does not know.

@@ -3,6 +3,7 @@
 use crate::HostPort;
 use crate::compat::context::{ANY, Context, LOOPBACK, complete_join_addresses, edit_texts, parse_ip, with_port};
 use crate::compat::merged_tree::{Document, Node};
+use document::syntax::tree::Value;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,7 +35,10 @@ pub(super) fn translate(context: &mut Context<'_>, document: &mut Document, is_d
     }
     context.expand(document, &TEMPLATES);
     for pattern in ["bind_addr", "addresses.*"] {
-        edit_texts(document, pattern, |text| parse_ip(text).map_or_else(|| text.to_owned(), |ip| ip.to_string()));
+        edit_texts(document, pattern, |text| match parse_ip(text) {
+            Some(ip) => ip.to_string(),
+            None => text.to_owned(),
+        });
     }
     context.consul_address = document.text("consul.address").map(str::to_owned);
     default_host_network(context, document);
@@ -48,8 +52,11 @@ pub(super) fn translate(context: &mut Context<'_>, document: &mut Document, is_d
         listeners(context, document);
     } else if document.is_true("client.enabled") && !document.has(INTERFACE) {
         let address = local_address(context, document).unwrap_or_else(|| context.host.default_address());
-        let uplink = context.host.interface_with(address).filter(|_| !address.is_loopback());
-        uplink.into_iter().for_each(|uplink| document.set(INTERFACE, uplink));
+        if !address.is_loopback()
+            && let Some(uplink) = context.host.interface_with(address)
+        {
+            document.set(INTERFACE, uplink);
+        }
     }
 }
 
@@ -66,12 +73,16 @@ fn serf(context: &mut Context<'_>, document: &mut Document) {
     }
     let address = context.take_ip(document, "addresses.serf");
     let joins = document.get(SERVER_JOIN).map(Node::items).unwrap_or_default();
-    let is_joined = joins.iter().any(|item| item.scalar().is_some_and(|text| text.ends_with(&format!(":{SERF_PORT}"))));
+    let serf_suffix = format!(":{SERF_PORT}");
+    let is_joined = joins.iter().filter_map(Value::scalar).any(|address| address.ends_with(&serf_suffix));
     let is_needed =
         if context.is_original() { document.is_true("server.enabled") } else { port.is_some() || is_joined };
     let port = port.unwrap_or(SERF_PORT);
     let address = address.or_else(|| ip(document, "bind_addr")).or_else(|| ip(document, "addresses.rpc"));
-    if let Some(address) = address.filter(|_| is_needed && document.has("server")) {
+    if is_needed
+        && document.has("server")
+        && let Some(address) = address
+    {
         document.unite("server.rpc_aliases", &Node::list(at, [SocketAddr::new(address, port).to_string()]));
     }
     if context.is_original() {
@@ -90,17 +101,24 @@ fn listeners(context: &mut Context<'_>, document: &mut Document) {
     }
     document.set_default("addresses.rpc", bind);
     document.set_default("ports.rpc", i32::from(RPC_PORT));
-    let listen = ip(document, "addresses.rpc").filter(|address| !address.is_unspecified());
-    document.set_default("advertise.rpc", listen.unwrap_or_else(|| context.host.private_address()).to_string());
+    let advertised = match ip(document, "addresses.rpc") {
+        Some(address) if !address.is_unspecified() => address,
+        _ => context.host.private_address(),
+    };
+    document.set_default("advertise.rpc", advertised.to_string());
     let port = document.text("ports.rpc").and_then(|port| port.parse().ok()).unwrap_or(RPC_PORT);
     edit_texts(document, "advertise.rpc", |address| with_port(address, port));
 }
 
 /// The first address that the files name and the machine has, other than loopback.
 fn local_address(context: &Context<'_>, document: &Document) -> Option<IpAddr> {
-    let named = ["advertise.http", "advertise.rpc", "addresses.rpc", "bind_addr"].map(|path| ip(document, path));
-    let is_local = |address: &IpAddr| context.host.interface_with(*address).is_some();
-    named.into_iter().flatten().filter(|address| address.is_ipv4() && !address.is_loopback()).find(is_local)
+    for path in ["advertise.http", "advertise.rpc", "addresses.rpc", "bind_addr"] {
+        let Some(address) = ip(document, path) else { continue };
+        if address.is_ipv4() && !address.is_loopback() && context.host.interface_with(address).is_some() {
+            return Some(address);
+        }
+    }
+    None
 }
 
 /// A node has one address, on its uplink, for both its API and its allocations.
@@ -115,26 +133,31 @@ fn client(context: &mut Context<'_>, document: &mut Document, is_dev: bool) {
         document.take("advertise.http");
     }
     // These describe a server, and must not replace those of Consul's.
-    for path in ["addresses.rpc", "advertise.rpc", "ports.rpc"].into_iter().filter(|_| !is_server) {
-        document.take(path);
+    if !is_server {
+        for path in ["addresses.rpc", "advertise.rpc", "ports.rpc"] {
+            document.take(path);
+        }
     }
 }
 
 fn node_address(context: &mut Context<'_>, document: &mut Document, is_dev: bool) {
     let host = context.host;
     let named = local_address(context, document);
-    let address = match document.text(INTERFACE) {
-        Some(uplink) => named
-            .filter(|address| host.interface_with(*address) == Some(uplink))
-            .or_else(|| host.ipv4().find(|found| found.interface == uplink).map(|found| found.address.addr())),
-        None => Some(named.unwrap_or_else(|| if is_dev { LOOPBACK } else { host.default_address() })),
+    let address = match (document.text(INTERFACE), named) {
+        (Some(uplink), Some(named)) if host.interface_with(named) == Some(uplink) => Some(named),
+        (Some(uplink), _) => host.ipv4().find(|found| found.interface == uplink).map(|found| found.address.addr()),
+        (None, Some(named)) => Some(named),
+        (None, None) if is_dev => Some(LOOPBACK),
+        (None, None) => Some(host.default_address()),
     };
     let advertised = ip(document, "advertise.http");
     let written = document.take("advertise.http");
     // The agent itself reports an uplink without an address.
     let Some(address) = address else { return };
-    let is_own_name = |node: &Node| node.scalar().is_some_and(|text| text.split(':').next() == Some(&host.name));
-    if let Some(written) = written.filter(|node| advertised != Some(address) && !is_own_name(node)) {
+    if let Some(written) = written
+        && advertised != Some(address)
+        && !names_host(&written, &host.name)
+    {
         let reason = format!("other machines reach this node at {address}, the address of its allocations");
         context.reader.warn(written.at, format!("`advertise.http` has no effect: {reason}"));
     }
@@ -142,13 +165,15 @@ fn node_address(context: &mut Context<'_>, document: &mut Document, is_dev: bool
     document.set_default(INTERFACE, host.interface_with(address).unwrap_or_default());
 }
 
+/// Whether the address is `name`, with or without a port.
+fn names_host(address: &Node, name: &str) -> bool {
+    address.scalar().is_some_and(|text| text.split(':').next() == Some(name))
+}
+
 /// The host network `default` is the uplink's.
 fn default_host_network(context: &mut Context<'_>, document: &mut Document) {
     const PATH: &str = "client.host_network.default";
-    let range = document.text(&format!("{PATH}.cidr")).and_then(|text| text.parse::<IpNet>().ok());
-    let in_range = range.and_then(|range| context.host.ipv4().find(|found| range.contains(&found.address.addr())));
-    let named = document.text(&format!("{PATH}.interface")).map(str::to_owned);
-    let Some(uplink) = named.or_else(|| in_range.map(|found| found.interface.clone())) else { return };
+    let Some(uplink) = interface_of_network(context, document, PATH) else { return };
     if document.text(INTERFACE).is_some_and(|other| other != uplink) {
         return;
     }
@@ -157,10 +182,25 @@ fn default_host_network(context: &mut Context<'_>, document: &mut Document) {
     document.insert(INTERFACE, Node::new(at, uplink));
     if let Some(ports) = context.take_text(&mut network, "reserved_ports") {
         let reserved = "client.reserved.reserved_ports";
-        let all = document.text(reserved).map_or_else(|| ports.clone(), |others| format!("{others},{ports}"));
+        let all = match document.text(reserved) {
+            Some(others) => format!("{others},{ports}"),
+            None => ports,
+        };
         document.insert(reserved, Node::new(at, all));
     }
-    for (key, node) in network.0.iter().filter(|(key, _)| !matches!(key.as_str(), "cidr" | "interface")) {
-        context.reader.problem(node.at, format!("unknown key `{key}` in host_network"), None);
+    for (key, node) in &network.0 {
+        if key != "cidr" && key != "interface" {
+            context.reader.problem(node.at, format!("unknown key `{key}` in host_network"), None);
+        }
     }
+}
+
+/// The `interface` of the host network at `path`, or else the first one with an address in its `cidr`.
+fn interface_of_network(context: &Context<'_>, document: &Document, path: &str) -> Option<String> {
+    if let Some(interface) = document.text(&format!("{path}.interface")) {
+        return Some(interface.to_owned());
+    }
+    let range: IpNet = document.text(&format!("{path}.cidr"))?.parse().ok()?;
+    let in_range = context.host.ipv4().find(|found| range.contains(&found.address.addr()))?;
+    Some(in_range.interface.clone())
 }
