@@ -43,15 +43,17 @@ impl HostPort {
         if unbracketed.parse::<Ipv6Addr>().is_ok() {
             return Ok(Self { host: unbracketed.to_owned(), port: None });
         }
-        let invalid = || AddressError::Host(text.to_owned());
         let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) => (host, Some(port.parse().map_err(|_| invalid())?)),
+            Some((host, port)) => {
+                let Ok(port) = port.parse() else { return Err(AddressError::Host(text.to_owned())) };
+                (host, Some(port))
+            }
             None => (text, None),
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_' | ':');
-        if host.is_empty() || !host.chars().all(is_allowed) {
-            return Err(invalid());
+        let is_plain = host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".-_:".contains(letter));
+        if host.is_empty() || !is_plain {
+            return Err(AddressError::Host(text.to_owned()));
         }
         Ok(Self { host: host.to_owned(), port })
     }

@@ -132,12 +132,16 @@ impl CloudQuery {
     pub fn parse(text: &str) -> Result<Self, CloudQueryError> {
         let mut fields = parse_pairs(text)?;
         let name = fields.remove("provider").ok_or(CloudQueryError::MissingProvider)?;
-        let schema = PROVIDERS.iter().find(|schema| schema.name == name);
-        let schema = schema.ok_or_else(|| CloudQueryError::UnsupportedProvider(redact(&name)))?;
-        let port =
-            fields.remove("port").map(|port| port.parse().map_err(|_| CloudQueryError::InvalidPort(redact(&port))));
+        let Some(schema) = PROVIDERS.iter().find(|schema| schema.name == name) else {
+            return Err(CloudQueryError::UnsupportedProvider(redact(&name)));
+        };
+        let port = fields.remove("port");
         schema.check(&fields)?;
-        Ok(Self { provider: schema.provider, port: port.transpose()?, text: text.to_owned(), fields })
+        let port = match port {
+            Some(port) => Some(port.parse().map_err(|_| CloudQueryError::InvalidPort(redact(&port)))?),
+            None => None,
+        };
+        Ok(Self { provider: schema.provider, port, text: text.to_owned(), fields })
     }
 
     /// The query as it was written, with its secrets.
@@ -155,11 +159,12 @@ impl fmt::Display for CloudQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = PROVIDERS.iter().find(|known| known.provider == self.provider).map_or("", |known| known.name);
         write!(f, "provider={name}")?;
-        let shown = self
-            .fields
-            .iter()
-            .filter(|(key, value)| ![key, value].into_iter().any(|text| CloudQuery::may_hold_secrets(text)));
-        shown.into_iter().try_for_each(|(key, value)| write!(f, " {key}={value}"))
+        for (key, value) in &self.fields {
+            if !Self::may_hold_secrets(key) && !Self::may_hold_secrets(value) {
+                write!(f, " {key}={value}")?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -188,16 +193,17 @@ impl ProviderSchema {
                 });
             }
         }
-        let has = |key: &&str| fields.get(*key).is_some_and(|value| !value.is_empty());
-        if has(&"label_key") != has(&"label_value") {
+        let has = |key: &str| fields.get(key).is_some_and(|value| !value.is_empty());
+        if has("label_key") != has("label_value") {
             return Err(CloudQueryError::IncompleteLabel);
         }
         // Otherwise the machine's own role would be used, which may find the servers of another account.
-        let keys = ["access_key_id", "secret_access_key"];
-        if self.provider == Provider::Aws && (keys.iter().any(has) || has(&"session_token")) && !keys.iter().all(has) {
+        let has_any_credential = has("access_key_id") || has("secret_access_key") || has("session_token");
+        let has_key_pair = has("access_key_id") && has("secret_access_key");
+        if self.provider == Provider::Aws && has_any_credential && !has_key_pair {
             return Err(CloudQueryError::IncompleteCredentials);
         }
-        if self.required.iter().any(|set| set.iter().all(has)) {
+        if self.required.iter().any(|set| set.iter().copied().all(has)) {
             return Ok(());
         }
         let sets: Vec<String> = self.required.iter().map(|set| set.join(" and ")).collect();

@@ -65,16 +65,19 @@ fn fields(entries: Vec<Entry>, parent: &str) -> Result<Vec<Entry>, Position> {
 }
 
 fn field(key: &str, parent: &str, mut values: Vec<Value>) -> Result<Kind, Position> {
-    let has_blocks = |value: &Value| match &value.kind {
-        Kind::List(items) => items.first().is_some_and(|item| matches!(item.kind, Kind::Map(_))),
-        kind => matches!(kind, Kind::Map(_)),
-    };
     if !values.iter().all(has_blocks) {
-        return values.pop().map_or(Ok(Kind::List(Vec::new())), |value| plain(key, parent, value));
+        return match values.pop() {
+            Some(last) => plain(key, parent, last),
+            None => Ok(Kind::List(Vec::new())),
+        };
     }
-    let blocks =
-        values.into_iter().flat_map(|value| if let Kind::List(items) = value.kind { items } else { vec![value] });
-    let blocks: Vec<Value> = blocks.collect();
+    let mut blocks = Vec::new();
+    for value in values {
+        match value.kind {
+            Kind::List(items) => blocks.extend(items),
+            _ => blocks.push(value),
+        }
+    }
     if LISTS.contains(&key) || (key == "check" && blocks.len() > 1) {
         return normalize(Value { at: Position::default(), kind: Kind::List(blocks) }).map(Kind::List);
     }
@@ -86,20 +89,36 @@ fn field(key: &str, parent: &str, mut values: Vec<Value>) -> Result<Kind, Positi
     fields(entries, key).map(Kind::Map)
 }
 
+/// Whether the value is a block, or a list that begins with one.
+fn has_blocks(value: &Value) -> bool {
+    match &value.kind {
+        Kind::List(items) => items.first().is_some_and(|item| matches!(item.kind, Kind::Map(_))),
+        kind => matches!(kind, Kind::Map(_)),
+    }
+}
+
 /// A scalar or a list of them, converted to the field's type.
 fn plain(key: &str, parent: &str, value: Value) -> Result<Kind, Position> {
     let is_text = STRING_MAPS.contains(&parent) || matches!(key, "id" | "name" | "tags" | "args");
     if let Kind::List(items) = value.kind {
-        let item = |item: Value| Ok(Value { at: item.at, kind: plain(key, parent, item)? });
-        return items.into_iter().map(item).collect::<Result<_, _>>().map(Kind::List);
+        let mut converted = Vec::new();
+        for item in items {
+            converted.push(Value { at: item.at, kind: plain(key, parent, item)? });
+        }
+        return Ok(Kind::List(converted));
     }
     let text = value.scalar().ok_or(value.at)?;
-    let converted = if is_text {
-        Some(Kind::Text(text.to_owned()))
-    } else if NUMBERS.contains(&key) {
-        text.parse::<u32>().ok().map(|number| Kind::Number(number.to_string()))
+    if is_text {
+        Ok(Kind::Text(text.to_owned()))
+    } else if NUMBERS.contains(&key)
+        && let Ok(number) = text.parse::<u32>()
+    {
+        Ok(Kind::Number(number.to_string()))
+    } else if FLAGS.contains(&key)
+        && let Ok(flag) = usertext::scalar::go_bool(text)
+    {
+        Ok(Kind::Bool(flag))
     } else {
-        usertext::scalar::go_bool(text).ok().filter(|_| FLAGS.contains(&key)).map(Kind::Bool)
-    };
-    Ok(converted.unwrap_or(value.kind))
+        Ok(value.kind)
+    }
 }

@@ -25,15 +25,17 @@ pub(crate) fn discover() -> Blocks {
 
 /// A JSON object in which every supported key of the block is written as a block.
 fn to_json(blocks: &Blocks, path: &str) -> String {
-    let field = |key: &str| {
+    let mut fields = Vec::new();
+    for key in blocks.known.get(path).into_iter().flatten() {
         let path = join(path, key);
-        if !blocks.labelled.contains(&path) {
-            return format!("\"{key}\":{}", to_json(blocks, &path));
-        }
-        let labelled = |label| format!("\"{label}\":{}", to_json(blocks, &labelled_path(&path, label)));
-        format!("\"{key}\":{{{}}}", DRIVERS.map(labelled).join(","))
-    };
-    let fields: Vec<String> = blocks.known.get(path).into_iter().flatten().map(|key| field(key)).collect();
+        let body = if blocks.labelled.contains(&path) {
+            let labels = DRIVERS.map(|label| format!("\"{label}\":{}", to_json(blocks, &labelled_path(&path, label))));
+            format!("{{{}}}", labels.join(","))
+        } else {
+            to_json(blocks, &path)
+        };
+        fields.push(format!("\"{key}\":{body}"));
+    }
     format!("{{{}}}", fields.join(","))
 }
 

@@ -44,14 +44,17 @@ fn consul_mode(consul: &mut Section, reader: &mut Reader<'_>, nomad: Option<bool
 
 fn tokens(consul: &mut Section, reader: &mut Reader<'_>) -> ConsulTokens {
     let Some(mut section) = reader.section(consul, "tokens") else { return ConsulTokens::default() };
-    let mut secret = |key| reader.checked(&mut section, key, |text| check_secret(text).map(|()| text.to_owned()));
     let tokens = ConsulTokens {
-        initial_management: secret("initial_management"),
-        default: secret("default"),
-        agent: secret("agent"),
-        agent_recovery: secret("agent_recovery"),
-        dns: secret("dns"),
+        initial_management: secret(reader, &mut section, "initial_management"),
+        default: secret(reader, &mut section, "default"),
+        agent: secret(reader, &mut section, "agent"),
+        agent_recovery: secret(reader, &mut section, "agent_recovery"),
+        dns: secret(reader, &mut section, "dns"),
     };
     reader.finish(section, &[]);
     tokens
+}
+
+fn secret(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<String> {
+    reader.checked(section, key, |text| check_secret(text).map(|()| text.to_owned()))
 }

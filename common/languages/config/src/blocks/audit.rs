@@ -79,9 +79,8 @@ pub(crate) fn audit(top: &mut Section, reader: &mut Reader<'_>, settings: &Setti
     // Nomad's default.
     audit.is_enforced = enabled == Some(true) && settings.compatibility_mode == Some(true);
     audit.all_requests = reader.flag(&mut section, "all_requests") == Some(true);
-    let interval =
-        |text: &str| usertext::scalar::duration(text).ok().filter(|time| (1..=86_400).contains(&time.as_secs()));
-    let interval = reader.parsed(&mut section, "checkpoint_interval", "a duration from 1s to 24h", None, interval);
+    let expected = "a duration from 1s to 24h";
+    let interval = reader.parsed(&mut section, "checkpoint_interval", expected, None, checkpoint_interval);
     audit.checkpoint_interval = interval.unwrap_or(audit.checkpoint_interval);
     sinks(&mut section, reader, &mut audit);
     for (_, mut block) in reader.labelled(&mut section, "filter") {
@@ -96,6 +95,11 @@ pub(crate) fn audit(top: &mut Section, reader: &mut Reader<'_>, settings: &Setti
     }
     reader.finish(section, &[]);
     audit
+}
+
+fn checkpoint_interval(text: &str) -> Option<Duration> {
+    let interval = usertext::scalar::duration(text).ok()?;
+    (1..=86_400).contains(&interval.as_secs()).then_some(interval)
 }
 
 fn sinks(section: &mut Section, reader: &mut Reader<'_>, audit: &mut Audit) {
@@ -143,24 +147,35 @@ fn reject_keys_of_other_types(sink: &mut Section, reader: &mut Reader<'_>, kind:
 
 fn file(sink: &mut Section, reader: &mut Reader<'_>) -> AuditFile {
     let defaults = AuditFile::default();
-    let file_path = |text: &str| {
-        let path = PathBuf::from(text);
-        (path.is_absolute() && path.file_name().is_some() && !text.ends_with('/')).then_some(path)
-    };
-    let mode = |text: &str| u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777 && mode & 0o600 == 0o600);
     let bytes_at = sink.position_of("rotate_bytes");
     let rotate_bytes = reader.number(sink, "rotate_bytes", 0, u64::MAX).filter(|bytes| *bytes > 0);
     if rotate_bytes.is_some_and(|bytes| bytes < ROTATE_BYTES_MIN) {
         reader.problem(bytes_at, format!("`rotate_bytes` must be at least {ROTATE_BYTES_MIN}"), None);
     }
-    let rotated_max = reader.number(sink, "rotate_max_files", 0, 100_000u64);
+    let rotated_max = match reader.number(sink, "rotate_max_files", 0, 100_000u64) {
+        None => defaults.rotated_max,
+        Some(0) => None,
+        Some(count) => Some(count),
+    };
     AuditFile {
         path: reader.parsed(sink, "path", "the absolute path of a file", None, file_path),
         mode: reader.parsed(sink, "mode", "octal permissions such as \"0640\"", None, mode).unwrap_or(defaults.mode),
         rotate_bytes: rotate_bytes.unwrap_or(defaults.rotate_bytes),
         rotate_after: reader.duration(sink, "rotate_duration").filter(|time| !time.is_zero()),
-        rotated_max: rotated_max.map_or(defaults.rotated_max, |count| (count > 0).then_some(count)),
+        rotated_max,
     }
+}
+
+fn file_path(text: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(text);
+    let is_file = path.is_absolute() && path.file_name().is_some() && !text.ends_with('/');
+    is_file.then_some(path)
+}
+
+/// Octal permissions that let the owner read and write.
+fn mode(text: &str) -> Option<u32> {
+    let mode = u32::from_str_radix(text, 8).ok()?;
+    (mode <= 0o777 && mode & 0o600 == 0o600).then_some(mode)
 }
 
 fn export(sink: &mut Section, reader: &mut Reader<'_>, kind: &str) -> Option<LogSink> {
@@ -173,19 +188,22 @@ fn export(sink: &mut Section, reader: &mut Reader<'_>, kind: &str) -> Option<Log
 
 fn filter(block: &mut Section, reader: &mut Reader<'_>) -> AuditFilter {
     reader.one_of(block, "type", &["HTTPEvent"]);
-    let endpoint = |text: &str| {
-        let is_path = text.starts_with(['/', '*']);
-        is_path.then(|| text.to_owned()).ok_or_else(|| format!("`{text}` must begin with `/` or `*`"))
-    };
     let filter = AuditFilter {
-        endpoints: reader.parsed_list(block, "endpoints", endpoint).unwrap_or_default(),
+        endpoints: reader.parsed_list(block, "endpoints", endpoint_pattern).unwrap_or_default(),
         stages: reader.parsed_list(block, "stages", |text| known(&STAGES, text)).unwrap_or_default(),
         operations: reader.parsed_list(block, "operations", |text| known(&METHODS, text)).unwrap_or_default(),
     };
-    if [&filter.endpoints, &filter.stages, &filter.operations].iter().any(|list| list.is_empty()) {
+    if filter.endpoints.is_empty() || filter.stages.is_empty() || filter.operations.is_empty() {
         reader.warn(block.at, "this `filter` has no effect: it needs `endpoints`, `stages` and `operations`");
     }
     filter
+}
+
+fn endpoint_pattern(text: &str) -> Result<String, String> {
+    if !text.starts_with(['/', '*']) {
+        return Err(format!("`{text}` must begin with `/` or `*`"));
+    }
+    Ok(text.to_owned())
 }
 
 fn known(names: &[&str], text: &str) -> Result<String, String> {

@@ -27,18 +27,15 @@ pub struct Aws {
 /// Reads the block, and checks it against the other settings.
 pub(crate) fn aws(top: &mut Section, reader: &mut Reader<'_>, settings: &Settings) -> Option<Aws> {
     let mut section = reader.section(top, "aws")?;
-    let mut name = |key| {
-        reader.parsed(&mut section, key, "a name", None, |text| (!text.trim().is_empty()).then(|| text.to_owned()))
-    };
     let aws = Aws {
-        region: name("region"),
-        cluster_secret: name("cluster_secret"),
-        seal_key_secret: name("seal_key_secret"),
-        join_token_secret: name("join_token_secret"),
-        management_token_secret: name("management_token_secret"),
-        autoscaling_group: name("autoscaling_group"),
-        launch_hook: name("launch_hook"),
-        termination_hook: name("termination_hook"),
+        region: name(reader, &mut section, "region"),
+        cluster_secret: name(reader, &mut section, "cluster_secret"),
+        seal_key_secret: name(reader, &mut section, "seal_key_secret"),
+        join_token_secret: name(reader, &mut section, "join_token_secret"),
+        management_token_secret: name(reader, &mut section, "management_token_secret"),
+        autoscaling_group: name(reader, &mut section, "autoscaling_group"),
+        launch_hook: name(reader, &mut section, "launch_hook"),
+        termination_hook: name(reader, &mut section, "termination_hook"),
         jwks_bucket: reader.parsed(&mut section, "jwks_bucket", "the name of a bucket", None, |text| {
             is_bucket_name(text).then(|| text.to_owned())
         }),
@@ -48,6 +45,10 @@ pub(crate) fn aws(top: &mut Section, reader: &mut Reader<'_>, settings: &Setting
     check(&aws, settings, section.at, reader);
     reader.finish(section, &[]);
     Some(aws)
+}
+
+fn name(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<String> {
+    reader.parsed(section, key, "a name", None, |text| (!text.trim().is_empty()).then(|| text.to_owned()))
 }
 
 pub(super) fn is_bucket_name(name: &str) -> bool {

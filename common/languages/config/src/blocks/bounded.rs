@@ -2,6 +2,7 @@
 
 use document::{Reader, Section};
 use std::time::Duration;
+use usertext::scalar::duration;
 
 /// Reads a duration from `min` to `max`, which are written as the error shows them.
 pub(crate) fn duration_within(
@@ -11,11 +12,23 @@ pub(crate) fn duration_within(
     min: &str,
     max: &str,
 ) -> Option<Duration> {
-    let parse = |text: &str| usertext::scalar::duration(text).ok();
     reader.checked(section, key, |text| {
-        let is_within = |time: &Duration| (parse(min)..=parse(max)).contains(&Some(*time));
-        parse(text).filter(is_within).ok_or_else(|| format!("expected a duration from {min} to {max}"))
+        let allowed = duration(min).ok()..=duration(max).ok();
+        match duration(text) {
+            Ok(time) if allowed.contains(&Some(time)) => Ok(time),
+            _ => Err(format!("expected a duration from {min} to {max}")),
+        }
     })
+}
+
+pub(crate) fn duration_at_least(
+    reader: &mut Reader<'_>,
+    section: &mut Section,
+    key: &'static str,
+    seconds: u64,
+) -> Option<Duration> {
+    let expected = format!("a duration of at least {seconds}s");
+    reader.parsed(section, key, &expected, None, |text| duration(text).ok().filter(|time| time.as_secs() >= seconds))
 }
 
 /// Reads a size such as `100MB` or `2GiB`. As in Nomad, 0 is no limit.

@@ -73,16 +73,8 @@ pub(crate) fn certificates(server: &mut Section, reader: &mut Reader<'_>) -> Cer
 fn acme(parent: &mut Section, reader: &mut Reader<'_>) -> Option<Acme> {
     let mut section = reader.section(parent, "acme")?;
     let hint = require(&section, reader, "directory", "\"https://acme-v02.api.letsencrypt.org/directory\"");
-    let directory = reader.parsed(&mut section, "directory", "an https:// URL", hint, |text| {
-        let rest = text.strip_prefix("https://")?;
-        let is_url = rest.starts_with(|first| first != '/') && rest.bytes().all(|byte| byte.is_ascii_graphic());
-        is_url.then(|| text.to_owned())
-    });
-    let email = reader.parsed(&mut section, "email", "one email address", None, |text| {
-        let (user, host) = text.split_once('@')?;
-        let is_user = !user.is_empty() && user.bytes().all(|byte| byte.is_ascii_graphic() && !b",:".contains(&byte));
-        (is_user && is_host_name(&host.to_ascii_lowercase())).then(|| text.to_owned())
-    });
+    let directory = reader.parsed(&mut section, "directory", "an https:// URL", hint, https_url);
+    let email = reader.parsed(&mut section, "email", "one email address", None, email_address);
     if reader.flag(&mut section, "accept_terms") != Some(true) {
         let hint = Some("it says that you agree to the CA's terms of service".to_owned());
         reader.problem(section.at, "`acme` requires `accept_terms = true`", hint);
@@ -91,6 +83,18 @@ fn acme(parent: &mut Section, reader: &mut Reader<'_>) -> Option<Acme> {
     let hosts = hosts(&mut section, reader);
     reader.finish(section, &[]);
     Some(Acme { directory: directory?, email, ca_file, hosts })
+}
+
+fn https_url(text: &str) -> Option<String> {
+    let rest = text.strip_prefix("https://")?;
+    let is_url = !rest.is_empty() && !rest.starts_with('/') && rest.bytes().all(|byte| byte.is_ascii_graphic());
+    is_url.then(|| text.to_owned())
+}
+
+fn email_address(text: &str) -> Option<String> {
+    let (user, host) = text.split_once('@')?;
+    let is_user = !user.is_empty() && user.bytes().all(|byte| byte.is_ascii_graphic() && !b",:".contains(&byte));
+    (is_user && is_host_name(&host.to_ascii_lowercase())).then(|| text.to_owned())
 }
 
 fn vault_kv(parent: &mut Section, reader: &mut Reader<'_>) -> Option<VaultKv> {
@@ -149,11 +153,13 @@ fn require(section: &Section, reader: &mut Reader<'_>, key: &str, example: &str)
 
 /// Whether this is a DNS name in lower case, and not an IP address.
 fn is_host_name(name: &str) -> bool {
-    let is_label = |label: &str| {
-        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        (1..=63).contains(&label.len()) && label.bytes().all(is_allowed) && label.trim_matches('-') == label
-    };
     name.len() <= 253 && name.split('.').all(is_label) && name.parse::<std::net::IpAddr>().is_err()
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && label.trim_matches('-') == label
 }
 
 #[cfg(test)]

@@ -37,11 +37,6 @@ impl Federation {
 
 pub(crate) fn federation(server: &mut Section, reader: &mut Reader<'_>) -> Federation {
     let Some(mut section) = reader.section(server, "federation") else { return Federation::default() };
-    let replica = |name: &str| {
-        let valid = (name == ANY_REGION || is_region_name(name)).then(|| name.to_owned());
-        valid.ok_or_else(|| format!("invalid region `{name}`: expected a region's name or `*`"))
-    };
-    let gateway = |node: &str| (!node.is_empty()).then(|| node.to_owned()).ok_or("expected a node's name or id");
     let federation = Federation {
         transitive: reader.flag(&mut section, "transitive").unwrap_or_default(),
         advertise: advertise(&mut section, reader),
@@ -55,14 +50,20 @@ pub(crate) fn federation(server: &mut Section, reader: &mut Reader<'_>) -> Feder
     federation
 }
 
+fn replica(name: &str) -> Result<String, String> {
+    if name != ANY_REGION && !is_region_name(name) {
+        return Err(format!("invalid region `{name}`: expected a region's name or `*`"));
+    }
+    Ok(name.to_owned())
+}
+
+fn gateway(node: &str) -> Result<String, &'static str> {
+    if node.is_empty() { Err("expected a node's name or id") } else { Ok(node.to_owned()) }
+}
+
 fn advertise(section: &mut Section, reader: &mut Reader<'_>) -> Vec<SocketAddr> {
-    let parse = |text: &str| {
-        let address = text.parse::<SocketAddr>().ok();
-        let address = address.filter(|address| !address.ip().is_unspecified() && address.port() != 0);
-        address.ok_or_else(|| format!("invalid address `{text}`: expected IP:PORT"))
-    };
     let at = section.position_of("advertise");
-    let mut addresses = reader.parsed_list(section, "advertise", parse).unwrap_or_default();
+    let mut addresses = reader.parsed_list(section, "advertise", advertised_address).unwrap_or_default();
     // Servers that list them in another order must not look like a change to other regions.
     addresses.sort_unstable();
     addresses.dedup();
@@ -70,6 +71,13 @@ fn advertise(section: &mut Section, reader: &mut Reader<'_>) -> Vec<SocketAddr> 
         reader.problem(at, format!("`advertise`: expected at most {ADDRESSES_MAX} addresses"), None);
     }
     addresses
+}
+
+fn advertised_address(text: &str) -> Result<SocketAddr, String> {
+    match text.parse::<SocketAddr>() {
+        Ok(address) if !address.ip().is_unspecified() && address.port() != 0 => Ok(address),
+        _ => Err(format!("invalid address `{text}`: expected IP:PORT")),
+    }
 }
 
 fn is_region_name(name: &str) -> bool {

@@ -255,9 +255,10 @@ fn regular_expression(text: &str) -> Result<String, ExpressionError> {
     if text.is_empty() {
         return Err(ExpressionError::Empty);
     }
+    let Err(error) = regex::bytes::Regex::new(text) else { return Ok(text.to_owned()) };
     // The error draws the expression on several lines, and ends with the reason.
-    let reason = |error: regex::Error| error.to_string().lines().last().unwrap_or_default().replace("error: ", "");
-    regex::bytes::Regex::new(text).map(|_| text.to_owned()).map_err(|error| ExpressionError::Syntax(reason(error)))
+    let reason = error.to_string().lines().last().unwrap_or_default().replace("error: ", "");
+    Err(ExpressionError::Syntax(reason))
 }
 
 fn ports(text: &str) -> Option<Vec<u16>> {

@@ -107,20 +107,29 @@ impl Sections {
 
     /// A listener that can be disabled, and can have several addresses.
     fn optional(&mut self, reader: &mut Reader<'_>, key: &'static str) -> (Option<IpAddr>, Option<u16>, Listener) {
-        let allows_sockets = key == "consul";
-        let expected = if allows_sockets { "IP addresses or unix:// paths" } else { "IP addresses" };
-        let parse = |text: &str| address_list(text).filter(|(_, sockets)| allows_sockets || sockets.is_empty());
-        let parsed = self.addresses.as_mut().and_then(|section| reader.parsed(section, key, expected, None, parse));
-        let (ips, mut unix_sockets) = parsed.unwrap_or_default();
-        let port = self.ports.as_mut().and_then(|section| reader.number(section, key, -1, i32::from(u16::MAX)));
+        let addresses = match &mut self.addresses {
+            Some(section) if key == "consul" => {
+                reader.parsed(section, key, "IP addresses or unix:// paths", None, address_list)
+            }
+            Some(section) => reader.parsed(section, key, "IP addresses", None, |text| {
+                address_list(text).filter(|(_, sockets)| sockets.is_empty())
+            }),
+            None => None,
+        };
+        let (mut ips, mut unix_sockets) = addresses.unwrap_or_default();
+        let port = match &mut self.ports {
+            Some(section) => reader.number(section, key, -1, i32::from(u16::MAX)),
+            None => None,
+        };
         let is_disabled = port == Some(-1) || (ips.is_empty() && !unix_sockets.is_empty());
         if port == Some(-1) {
+            ips.clear();
             unix_sockets.clear();
         }
+        let port = port.and_then(|port| u16::try_from(port).ok());
         let mut ips = ips.into_iter();
-        let first = ips.next().filter(|_| !is_disabled);
-        let more_addresses = ips.filter(|_| !is_disabled).collect();
-        (first, port.and_then(|port| port.try_into().ok()), Listener { is_disabled, more_addresses, unix_sockets })
+        let first = ips.next();
+        (first, port, Listener { is_disabled, more_addresses: ips.collect(), unix_sockets })
     }
 }
 

@@ -58,8 +58,14 @@ fn log_sink(section: &mut Section, reader: &mut Reader<'_>) -> Option<LogSink> {
         reader.problem(section.at, "`log_sink` requires `type`", Some("use one of otlp, syslog, journald".to_owned()));
     }
     let kind = reader.one_of(section, "type", &["otlp", "syslog", "journald"]);
-    for (key, owner) in KEYS_OF_TYPES.into_iter().filter(|(_, owner)| kind.as_deref() != Some(owner)) {
-        if let Some(entry) = section.take(key).first().filter(|_| kind.is_some()) {
+    for (key, owner) in KEYS_OF_TYPES {
+        if kind.as_deref() == Some(owner) {
+            continue;
+        }
+        let misplaced = section.take(key);
+        if kind.is_some()
+            && let Some(entry) = misplaced.first()
+        {
             reader.problem(entry.at, format!("`{key}` requires `type = \"{owner}\"`"), None);
         }
     }
@@ -72,7 +78,8 @@ fn log_sink(section: &mut Section, reader: &mut Reader<'_>) -> Option<LogSink> {
         Some(_) => Some(journald(section, reader)),
         None => {
             // What these mean depends on the type, but they are not unknown.
-            ["endpoint", "timeout"].into_iter().for_each(|key| drop(section.take(key)));
+            section.take("endpoint");
+            section.take("timeout");
             otlp::client_tls(section, reader, true);
             None
         }

@@ -59,10 +59,14 @@ pub(crate) fn tracing(ingress: &mut Section, reader: &mut Reader<'_>) -> Option<
     let collector = collector(&mut section, reader);
     let sample_ratio = reader.number(&mut section, "sample_ratio", 0.0, 1.0);
     let parent_based = reader.flag(&mut section, "parent_based");
-    let name = |text: &str| (!text.is_empty() && !text.contains(char::is_control)).then(|| text.to_owned());
-    let service_name = reader.parsed(&mut section, "service_name", "one line of text", None, name);
+    let service_name = reader.parsed(&mut section, "service_name", "one line of text", None, one_line);
     reader.finish(section, &[]);
     Some(Tracing { collector, sample_ratio, parent_based, service_name })
+}
+
+fn one_line(text: &str) -> Option<String> {
+    let is_line = !text.is_empty() && !text.contains(char::is_control);
+    is_line.then(|| text.to_owned())
 }
 
 pub(super) fn require_endpoint(section: &Section, reader: &mut Reader<'_>) {
@@ -87,7 +91,7 @@ pub(super) fn timeout(section: &mut Section, reader: &mut Reader<'_>) -> Duratio
 
 /// Unless the endpoint `uses_tls`, the keys are a problem: whoever sets them expects encryption.
 pub(super) fn client_tls(section: &mut Section, reader: &mut Reader<'_>, uses_tls: bool) -> ClientTls {
-    if let Some(key) = TLS_KEYS.iter().find(|key| !uses_tls && section.has(key)) {
+    if !uses_tls && let Some(key) = TLS_KEYS.iter().find(|key| section.has(key)) {
         let hint = Some("use https:// for OTLP or tls:// for syslog, or remove the key".to_owned());
         reader.problem(section.position_of(key), format!("`{key}` requires an endpoint with TLS"), hint);
     }
@@ -95,12 +99,16 @@ pub(super) fn client_tls(section: &mut Section, reader: &mut Reader<'_>, uses_tl
         let message = format!("`{}` requires both `cert_file` and `key_file`, or neither", section.name);
         reader.problem(section.at, message, None);
     }
-    let host = |text: &str| crate::HostPort::parse(text).ok().filter(|name| name.port.is_none()).map(|name| name.host);
     ClientTls {
         ca_file: reader.path(section, "ca_file"),
         certificate: reader.path(section, "cert_file").zip(reader.path(section, "key_file")),
-        server_name: reader.parsed(section, "tls_server_name", "a host name", None, host),
+        server_name: reader.parsed(section, "tls_server_name", "a host name", None, host_without_port),
     }
+}
+
+fn host_without_port(text: &str) -> Option<String> {
+    let address = crate::HostPort::parse(text).ok()?;
+    address.port.is_none().then_some(address.host)
 }
 
 fn endpoint(text: &str) -> Result<String, &'static str> {
@@ -121,20 +129,27 @@ fn headers(section: &mut Section, reader: &mut Reader<'_>) -> (BTreeMap<String, 
     let values = reader.text_map(section, "headers");
     let files = reader.text_map(section, "header_files");
     let mut names = BTreeSet::new();
-    for (at, name) in values.keys().map(|name| (values_at, name)).chain(files.keys().map(|name| (files_at, name))) {
-        let lower = name.to_ascii_lowercase();
-        if !is_token(name) || is_reserved(name) || lower.starts_with("content-") {
-            let hint = "`Host` and headers that describe the body or the connection cannot be set".to_owned();
-            reader.problem(at, format!("invalid header `{name}`"), is_token(name).then_some(hint));
-        } else if !names.insert(lower) {
-            reader.problem(at, format!("duplicate header `{name}`"), None);
+    for (at, headers) in [(values_at, &values), (files_at, &files)] {
+        for name in headers.keys() {
+            let lower = name.to_ascii_lowercase();
+            if !is_token(name) || is_reserved(name) || lower.starts_with("content-") {
+                let hint = "`Host` and headers that describe the body or the connection cannot be set".to_owned();
+                reader.problem(at, format!("invalid header `{name}`"), is_token(name).then_some(hint));
+            } else if !names.insert(lower) {
+                reader.problem(at, format!("duplicate header `{name}`"), None);
+            }
         }
     }
-    for (name, _) in values.iter().filter(|(_, value)| value.contains(char::is_control)) {
-        reader.problem(values_at, format!("invalid value for the header `{name}`: expected one line of text"), None);
+    for (name, value) in &values {
+        if value.contains(char::is_control) {
+            let message = format!("invalid value for the header `{name}`: expected one line of text");
+            reader.problem(values_at, message, None);
+        }
     }
-    for (name, _) in files.iter().filter(|(_, path)| !path.starts_with('/')) {
-        reader.problem(files_at, format!("invalid file for the header `{name}`: expected an absolute path"), None);
+    for (name, path) in &files {
+        if !path.starts_with('/') {
+            reader.problem(files_at, format!("invalid file for the header `{name}`: expected an absolute path"), None);
+        }
     }
     (values, files.into_iter().map(|(name, path)| (name, path.into())).collect_map())
 }

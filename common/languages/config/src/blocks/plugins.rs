@@ -72,13 +72,11 @@ fn raw_exec(mut config: Section, reader: &mut Reader<'_>) -> Option<bool> {
 }
 
 fn engine(mut config: Section, reader: &mut Reader<'_>) -> ContainerEngine {
-    let hint = Some("for example \"unix:///var/run/docker.sock\"".to_owned());
-    let socket = |text: &str| text.strip_prefix("unix://").filter(|path| path.starts_with('/')).map(PathBuf::from);
     let (auth_config, auth_helper) = auth(&mut config, reader);
     let mut engine = ContainerEngine {
         auth_config,
         auth_helper,
-        socket: reader.parsed(&mut config, "endpoint", "a unix socket", hint.clone(), socket),
+        socket: unix_socket(reader, &mut config, "endpoint"),
         allow_privileged: reader.flag(&mut config, "allow_privileged"),
         allow_devices: reader.paths(&mut config, "allow_devices"),
         volumes: volumes(&mut config, reader),
@@ -90,9 +88,17 @@ fn engine(mut config: Section, reader: &mut Reader<'_>) -> ContainerEngine {
         pids_limit: reader.number(&mut config, "pids_limit", 0, 1 << 22).filter(|limit| *limit > 0),
     };
     // The name that podman's plugin uses.
-    engine.socket = engine.socket.or(reader.parsed(&mut config, "socket_path", "a unix socket", hint, socket));
+    engine.socket = engine.socket.or(unix_socket(reader, &mut config, "socket_path"));
     reader.finish(config, &[]);
     engine
+}
+
+fn unix_socket(reader: &mut Reader<'_>, config: &mut Section, key: &'static str) -> Option<PathBuf> {
+    let hint = Some("for example \"unix:///var/run/docker.sock\"".to_owned());
+    reader.parsed(config, key, "a unix socket", hint, |text| {
+        let path = text.strip_prefix("unix://")?;
+        path.starts_with('/').then(|| PathBuf::from(path))
+    })
 }
 
 fn allow_caps(config: &mut Section, reader: &mut Reader<'_>) -> Option<BTreeSet<String>> {

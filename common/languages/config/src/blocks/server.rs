@@ -1,7 +1,7 @@
 //! Server settings: `server {}`.
 
 use crate::JoinAddress;
-use crate::blocks::bounded::duration_within;
+use crate::blocks::bounded::{duration_at_least, duration_within};
 use crate::blocks::client::retry_join;
 use document::Reader;
 use document::Section;
@@ -142,10 +142,6 @@ fn nonzero_duration(reader: &mut Reader<'_>, section: &mut Section, key: &'stati
 
 pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Server> {
     let mut section = reader.section(top, "server")?;
-    let range = |key, reader: &mut Reader<'_>, section: &mut Section| {
-        let hint = Some("for example \"10.64.0.0/11\"".to_owned());
-        reader.parsed(section, key, "a CIDR block", hint, |text| text.parse().ok())
-    };
     let server = Server {
         enabled: reader.flag(&mut section, "enabled"),
         data_dir: reader.path(&mut section, "data_dir"),
@@ -153,8 +149,8 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         bootstrap_expect: reader.number(&mut section, "bootstrap_expect", 1, 9),
         retry_join: retry_join(&mut section, reader),
         secret_file: reader.path(&mut section, "secret_file"),
-        alloc_range: range("alloc_range", reader, &mut section),
-        vip_range: range("vip_range", reader, &mut section),
+        alloc_range: cidr(reader, &mut section, "alloc_range"),
+        vip_range: cidr(reader, &mut section, "vip_range"),
         certificate_validity: reader.duration(&mut section, "certificate_validity"),
         storm_share: reader.number(&mut section, "storm_share", 0.0, 1.0),
         storm_hold: reader.duration(&mut section, "storm_hold"),
@@ -175,26 +171,38 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         certificates: crate::blocks::certificates::certificates(&mut section, reader),
         federation: crate::blocks::federation::federation(&mut section, reader),
         heartbeat_grace: duration_within(reader, &mut section, "heartbeat_grace", "0s", "720h"),
-        raft: RaftTuning {
-            multiplier: reader.number(&mut section, "raft_multiplier", 0, 10).filter(|factor| *factor > 0),
-            snapshot_threshold: reader.number(&mut section, "raft_snapshot_threshold", 0, 1 << 32).filter(|n| *n > 0),
-            trailing_logs: reader.number(&mut section, "raft_trailing_logs", 0, 1 << 32).filter(|n| *n > 0),
-        },
+        raft: raft_tuning(&mut section, reader),
         search: search_limits(&mut section, reader),
         session_ttl_min: duration_within(reader, &mut section, "session_ttl_min", "1s", "24h"),
-        gc: ServerGc {
-            interval: reader.parsed(&mut section, "job_gc_interval", "a duration of at least 1s", None, |text| {
-                usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
-            }),
-            job: reader.duration(&mut section, "job_gc_threshold"),
-            eval: reader.duration(&mut section, "eval_gc_threshold"),
-            batch_eval: reader.duration(&mut section, "batch_eval_gc_threshold"),
-            deployment: reader.duration(&mut section, "deployment_gc_threshold"),
-            node: reader.duration(&mut section, "node_gc_threshold"),
-        },
+        gc: gc(&mut section, reader),
     };
     reader.finish(section, &[]);
     Some(server)
+}
+
+fn cidr(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<IpNet> {
+    let hint = Some("for example \"10.64.0.0/11\"".to_owned());
+    reader.parsed(section, key, "a CIDR block", hint, |text| text.parse().ok())
+}
+
+/// A value of 0 counts as not set.
+fn raft_tuning(server: &mut Section, reader: &mut Reader<'_>) -> RaftTuning {
+    RaftTuning {
+        multiplier: reader.number(server, "raft_multiplier", 0, 10).filter(|factor| *factor > 0),
+        snapshot_threshold: reader.number(server, "raft_snapshot_threshold", 0, 1 << 32).filter(|count| *count > 0),
+        trailing_logs: reader.number(server, "raft_trailing_logs", 0, 1 << 32).filter(|count| *count > 0),
+    }
+}
+
+fn gc(server: &mut Section, reader: &mut Reader<'_>) -> ServerGc {
+    ServerGc {
+        interval: duration_at_least(reader, server, "job_gc_interval", 1),
+        job: reader.duration(server, "job_gc_threshold"),
+        eval: reader.duration(server, "eval_gc_threshold"),
+        batch_eval: reader.duration(server, "batch_eval_gc_threshold"),
+        deployment: reader.duration(server, "deployment_gc_threshold"),
+        node: reader.duration(server, "node_gc_threshold"),
+    }
 }
 
 fn search_limits(server: &mut Section, reader: &mut Reader<'_>) -> SearchLimits {
@@ -214,12 +222,14 @@ fn rpc_aliases(server: &mut Section, reader: &mut Reader<'_>) -> Vec<SocketAddr>
 }
 
 fn enabled_schedulers(server: &mut Section, reader: &mut Reader<'_>) -> Option<Vec<String>> {
-    const KNOWN: [&str; 5] = ["service", "batch", "system", "sysbatch", "_core"];
-    let parse = |name: &str| {
-        let known = KNOWN.contains(&name).then(|| name.to_owned());
-        known.ok_or_else(|| format!("unknown scheduler `{name}`: expected service, batch, system or sysbatch"))
-    };
-    reader.parsed_list(server, "enabled_schedulers", parse).filter(|names| !names.is_empty())
+    reader.parsed_list(server, "enabled_schedulers", scheduler_name).filter(|names| !names.is_empty())
+}
+
+fn scheduler_name(name: &str) -> Result<String, String> {
+    match name {
+        "service" | "batch" | "system" | "sysbatch" | "_core" => Ok(name.to_owned()),
+        _ => Err(format!("unknown scheduler `{name}`: expected service, batch, system or sysbatch")),
+    }
 }
 
 fn scheduler_defaults(server: &mut Section, reader: &mut Reader<'_>) -> Option<SchedulerDefaults> {

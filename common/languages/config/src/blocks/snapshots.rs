@@ -1,6 +1,7 @@
 //! `server { snapshots {} }`: where and how often the leader saves snapshots.
 
 use super::aws::is_bucket_name;
+use super::bounded::duration_at_least;
 use document::Reader;
 use document::Section;
 use std::path::PathBuf;
@@ -50,15 +51,13 @@ impl std::fmt::Display for SnapshotDestination {
 
 pub(crate) fn snapshots(server: &mut Section, reader: &mut Reader<'_>) -> Option<Snapshots> {
     let mut section = reader.section(server, "snapshots")?;
-    let hint = || Some("for example \"s3://bucket/prefix\" or \"/srv/snapshots\"".to_owned());
+    let hint = Some("for example \"s3://bucket/prefix\" or \"/srv/snapshots\"".to_owned());
     if !section.has("destination") {
-        reader.problem(section.at, "`snapshots` requires `destination`", hint());
+        reader.problem(section.at, "`snapshots` requires `destination`", hint.clone());
     }
     let what = "a bucket or an absolute path";
-    let destination = reader.parsed(&mut section, "destination", what, hint(), SnapshotDestination::parse);
-    let interval = reader.parsed(&mut section, "interval", "a duration of at least 1s", None, |text| {
-        usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
-    });
+    let destination = reader.parsed(&mut section, "destination", what, hint, SnapshotDestination::parse);
+    let interval = duration_at_least(reader, &mut section, "interval", 1);
     let retain = reader.number(&mut section, "retain", 1, 10_000);
     reader.finish(section, &[]);
     Some(Snapshots {

@@ -62,8 +62,10 @@ fn log_file(top: &mut Section, reader: &mut Reader<'_>) -> Option<LogFile> {
     let rotate_bytes = reader.number(top, "log_rotate_bytes", 0, u64::MAX).filter(|bytes| *bytes > 0);
     let rotate_after = reader.duration(top, "log_rotate_duration").filter(|time| !time.is_zero()).unwrap_or(DAY);
     // Consul's -1 keeps no rotated file, and 0 keeps all.
-    let rotated_max = reader.number(top, "log_rotate_max_files", -1, i32::MAX).filter(|count| *count != 0);
-    let rotated_max = rotated_max.map(|count| usize::try_from(count).unwrap_or_default());
+    let rotated_max = match reader.number(top, "log_rotate_max_files", -1, i32::MAX) {
+        None | Some(0) => None,
+        Some(count) => Some(usize::try_from(count).unwrap_or(0)),
+    };
     Some(LogFile { path: reader.path(top, "log_file")?, rotate_bytes, rotate_after, rotated_max })
 }
 

@@ -1,5 +1,6 @@
 //! `vault {}`: where Vault is, for nodes, and how the servers identify tasks there.
 
+use super::bounded::duration_at_least;
 use document::Reader;
 use document::Section;
 use document::syntax::tree::Kind;
@@ -38,23 +39,20 @@ pub(crate) fn vault(top: &mut Section, reader: &mut Reader<'_>) -> Option<Vault>
         let hint = Some("remove `name`".to_owned());
         reader.problem(at, "multiple Vault clusters are not supported yet", hint);
     }
-    let address = |text: &str| {
-        let rest = text.strip_prefix("https://").or(text.strip_prefix("http://"))?;
-        (!rest.is_empty() && !rest.trim_end_matches('/').contains(['/', '@', ' '])).then(|| text.to_owned())
-    };
     let hint = Some("for example \"https://vault.example:8200\"".to_owned());
-    let files = (reader.path(&mut section, "cert_file"), reader.path(&mut section, "key_file"));
-    if files.0.is_some() != files.1.is_some() {
+    let cert_file = reader.path(&mut section, "cert_file");
+    let key_file = reader.path(&mut section, "key_file");
+    if cert_file.is_some() != key_file.is_some() {
         reader.problem(at, "`vault` requires both `cert_file` and `key_file`, or neither", None);
     }
     let vault = Vault {
         enabled: reader.flag(&mut section, "enabled"),
-        address: reader.parsed(&mut section, "address", "a URL", hint, address),
+        address: reader.parsed(&mut section, "address", "a URL", hint, base_url),
         namespace: reader.text(&mut section, "namespace"),
         jwt_auth_backend_path: reader.text(&mut section, "jwt_auth_backend_path"),
         create_from_role: reader.text(&mut section, "create_from_role"),
         ca_file: reader.path(&mut section, "ca_file"),
-        certificate: files.0.zip(files.1),
+        certificate: cert_file.zip(key_file),
         tls_server_name: reader.text(&mut section, "tls_server_name"),
         tls_skip_verify: reader.flag(&mut section, "tls_skip_verify"),
         default_identity: default_identity(&mut section, reader),
@@ -63,14 +61,18 @@ pub(crate) fn vault(top: &mut Section, reader: &mut Reader<'_>) -> Option<Vault>
     Some(vault)
 }
 
+/// An HTTP or HTTPS URL without credentials and without a path.
+fn base_url(text: &str) -> Option<String> {
+    let rest = text.strip_prefix("https://").or(text.strip_prefix("http://"))?;
+    let is_host = !rest.is_empty() && !rest.trim_end_matches('/').contains(['/', '@', ' ']);
+    is_host.then(|| text.to_owned())
+}
+
 fn default_identity(section: &mut Section, reader: &mut Reader<'_>) -> Option<DefaultIdentity> {
     let mut section = reader.section(section, "default_identity")?;
-    let audience = reader.texts(&mut section, "aud");
     let identity = DefaultIdentity {
-        audience: audience.map(|texts| texts.into_iter().map(|(_, text)| text).collect()),
-        ttl: reader.parsed(&mut section, "ttl", "a duration of at least 10s", None, |text| {
-            usertext::scalar::duration(text).ok().filter(|ttl| *ttl >= Duration::from_secs(10))
-        }),
+        audience: reader.strings(&mut section, "aud"),
+        ttl: duration_at_least(reader, &mut section, "ttl", 10),
         extra_claims: extra_claims(&mut section, reader),
     };
     for key in ["env", "file"] {
@@ -87,9 +89,12 @@ fn default_identity(section: &mut Section, reader: &mut Reader<'_>) -> Option<De
 /// Interpolations are kept as text for the servers to resolve.
 fn extra_claims(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, String> {
     let mut claims = BTreeMap::new();
-    for entry in reader.section(section, "extra_claims").iter_mut().flat_map(Section::take_remaining) {
+    let Some(mut block) = reader.section(section, "extra_claims") else { return claims };
+    for entry in block.take_remaining() {
         match entry.value.kind {
-            Kind::Text(text) | Kind::Template(text) => drop(claims.insert(entry.key, text)),
+            Kind::Text(text) | Kind::Template(text) => {
+                claims.insert(entry.key, text);
+            }
             _ => reader.problem(entry.value.at, format!("`{}` must be a quoted string", entry.key), None),
         }
     }
