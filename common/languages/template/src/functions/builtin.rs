@@ -122,19 +122,22 @@ fn index(context: &mut Context<'_>, args: &[Value]) -> CallResult {
 }
 
 fn element(value: &Value, key: &Value) -> CallResult {
-    let at = |length: usize| -> Result<usize, EvalError> {
-        let index = int(key)?;
-        let found = usize::try_from(index).ok().filter(|index| *index < length);
-        found.ok_or_else(|| EvalError::new(format!("index out of range: {index}")))
-    };
     match value.plain() {
-        Value::List(list) => Ok(list.items()[at(list.items().len())?].clone()),
-        Value::Text(text) => Ok(Value::Int(i64::from(text[at(text.len())?]))),
+        Value::List(list) => Ok(list.items()[index_below(list.items().len(), key)?].clone()),
+        Value::Text(text) => Ok(Value::Int(i64::from(text[index_below(text.len(), key)?]))),
         Value::Map(map) if map.has_integer_keys() => Ok(map.get(&int(key)?.to_string()).unwrap_or(Value::Nil)),
         // As in Go, a missing key is no error here, whatever `error_on_missing_key` says.
         Value::Map(map) => Ok(map.get(string(key)?).unwrap_or_else(|| map.absent())),
         Value::Nil => Err(EvalError::new("index of nil")),
         other => Err(EvalError::new(format!("can't index a {}", other.kind()))),
+    }
+}
+
+fn index_below(length: usize, key: &Value) -> Result<usize, EvalError> {
+    let index = int(key)?;
+    match usize::try_from(index) {
+        Ok(index) if index < length => Ok(index),
+        _ => Err(EvalError::new(format!("index out of range: {index}"))),
     }
 }
 

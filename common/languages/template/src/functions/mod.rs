@@ -115,8 +115,12 @@ pub fn find(name: &str) -> Option<Function> {
 /// Why there is no function of this name.
 pub fn undefined_reason(name: &str) -> String {
     let plain = name.strip_prefix("sprig_").unwrap_or(name);
-    let known = UNSUPPORTED.iter().find(|(names, _)| names.split(' ').any(|refused| refused == plain));
-    known.map_or_else(|| format!("function {name:?} is not defined"), |(_, reason)| format!("{name}: {reason}"))
+    for (names, reason) in UNSUPPORTED {
+        if names.split(' ').any(|refused| refused == plain) {
+            return format!("{name}: {reason}");
+        }
+    }
+    format!("function {name:?} is not defined")
 }
 
 /// One name of each function, with the numbers of arguments that it accepts.
@@ -138,7 +142,8 @@ pub fn call_method(context: &mut Context<'_>, receiver: &Value, name: &str, args
         Value::Record(record) => {
             charge(context, Cost::Scan, args)?;
             if let Some(result) = time::method(context, receiver, name, args)? {
-                return context.budget.allocate_value(result.new_bytes()).map(|()| result);
+                context.budget.allocate_value(result.new_bytes())?;
+                return Ok(result);
             }
             if record.field(name).is_some() {
                 return Err(EvalError(format!("`.{name}` takes no arguments: it is not a function")));
@@ -182,14 +187,18 @@ impl Function {
     }
 
     fn query(self, context: &mut Context<'_>, args: &[Value]) -> CallResult {
-        let text_of = |arg: &Value| if let Value::Text(text) = arg { Some(Arc::clone(text)) } else { None };
-        let key = args.iter().map(text_of).collect::<Option<Vec<_>>>().map(|texts| (self.name, texts));
-        if let Some(result) = key.as_ref().and_then(|key| context.query_results.get(key)) {
+        // Only calls whose arguments are all texts are cached.
+        let key = all_texts(args).map(|texts| (self.name, texts));
+        if let Some(key) = &key
+            && let Some(result) = context.query_results.get(key)
+        {
             return Ok(result.clone());
         }
         let result = (self.entry.3)(context, args)?;
         context.budget.allocate_deep(&result)?;
-        context.query_results.extend(key.map(|key| (key, result.clone())));
+        if let Some(key) = key {
+            context.query_results.insert(key, result.clone());
+        }
         Ok(result)
     }
 }
@@ -199,23 +208,50 @@ fn functions_of<'a>(groups: &'a [&'static [Table]]) -> impl Iterator<Item = Func
     tables.flat_map(|&(cost, entries)| entries.iter().map(move |entry| Function { name: entry.0, entry, cost }))
 }
 
+fn all_texts(args: &[Value]) -> Option<Vec<Arc<[u8]>>> {
+    let mut texts = Vec::new();
+    for arg in args {
+        let Value::Text(text) = arg else { return None };
+        texts.push(Arc::clone(text));
+    }
+    Some(texts)
+}
+
 /// Charges for a call. Returns how many bytes of text it has charged as scanned.
 fn charge(context: &mut Context<'_>, cost: Cost, args: &[Value]) -> Result<usize, EvalError> {
-    let outermost = |arg: &Value| match (arg.plain(), cost) {
+    let budget = &mut context.budget;
+    budget.step(3)?;
+    match cost {
+        Cost::Constant | Cost::Shallow => {
+            for arg in args {
+                budget.step(outermost_steps(arg, cost))?;
+            }
+            Ok(0)
+        }
+        Cost::Deep => {
+            let extent = budget.traverse(args)?;
+            budget.step(4 + 2 * extent.values)?;
+            Ok(0)
+        }
+        Cost::Stream => {
+            let extent = budget.traverse(args)?;
+            budget.step(16 + extent.text_bytes / 16)?;
+            Ok(0)
+        }
+        Cost::Scan | Cost::Query => {
+            let extent = budget.traverse(args)?;
+            budget.step(4 + extent.values * 3 + extent.text_bytes / 2)?;
+            Ok(extent.text_bytes)
+        }
+    }
+}
+
+/// The steps for an argument itself, without the values in it.
+fn outermost_steps(arg: &Value, cost: Cost) -> usize {
+    match (arg.plain(), cost) {
         (Value::Text(text), _) => text.len() / COPIED_BYTES_PER_STEP,
         (Value::List(list), Cost::Shallow) => list.items().len() / 2,
         (Value::Map(map), Cost::Shallow) => map.entries().keys().map(|key| 3 + key.len() / COPIED_BYTES_PER_STEP).sum(),
         _ => 0,
-    };
-    let budget = &mut context.budget;
-    budget.step(3)?;
-    match cost {
-        Cost::Constant | Cost::Shallow => args.iter().try_for_each(|arg| budget.step(outermost(arg))).map(|()| 0),
-        Cost::Deep => budget.traverse(args).and_then(|extent| budget.step(4 + 2 * extent.values)).map(|()| 0),
-        Cost::Stream => budget.traverse(args).and_then(|extent| budget.step(16 + extent.text_bytes / 16)).map(|()| 0),
-        Cost::Scan | Cost::Query => {
-            let extent = budget.traverse(args)?;
-            budget.step(4 + extent.values * 3 + extent.text_bytes / 2).map(|()| extent.text_bytes)
-        }
     }
 }

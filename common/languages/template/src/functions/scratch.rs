@@ -17,13 +17,20 @@ pub fn call(context: &mut Context<'_>, scratch: &Scratch, method: &str, args: &[
     let (key, rest) = args.split_first().ok_or_else(wrong_count)?;
     let key = string(key)?;
     context.budget.step(4)?;
-    match (method, rest, scratch.with(|values| values.get(key).cloned())) {
+    let stored = scratch.with(|values| values.get(key).cloned());
+    match (method, rest, stored) {
         ("Key", [], stored) => Ok(Value::Bool(stored.is_some())),
         ("Get", [], stored) => Ok(stored.unwrap_or(Value::Nil)),
         ("SetX", [_], Some(_)) => text(""),
-        ("Set" | "SetX", [value], _) => store(context, scratch, key, value.clone()).and_then(|_| text("")),
+        ("Set" | "SetX", [value], _) => {
+            store(context, scratch, key, value.clone())?;
+            text("")
+        }
         ("MapSet" | "MapSetX", [field, value], stored) => {
-            let target = stored.map_or_else(|| store(context, scratch, key, Value::map(Entries::new())?), Ok)?;
+            let target = match stored {
+                Some(stored) => stored,
+                None => store(context, scratch, key, Value::map(Entries::new())?)?,
+            };
             let target = map(&target)?;
             let field = string(field)?;
             if method == "MapSet" || target.get(field).is_none() {

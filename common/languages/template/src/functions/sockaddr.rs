@@ -75,18 +75,28 @@ fn filtered(context: &mut Context<'_>, mut found: Addresses, command: &[&str]) -
             found.retain(|one| !is_private(one.address.addr()));
         }
         [verb @ ("include" | "exclude"), property, value] => {
-            let mut matches = matching(context, &found, &property.to_ascii_lowercase(), value)?.into_iter();
-            found.retain(|_| matches.next() == Some(*verb == "include"));
+            let matches = matching(context, &found, &property.to_ascii_lowercase(), value)?;
+            let keeps_matches = *verb == "include";
+            for (one, is_match) in std::mem::take(&mut found).into_iter().zip(matches) {
+                if is_match == keeps_matches {
+                    found.push(one);
+                }
+            }
         }
         ["sort", keys] => {
             context.budget.step(keys.len() * found.len())?;
             // The sort is stable, so the first key decides if it is applied last.
-            keys.rsplit(',').try_for_each(|key| sort(&mut found, &key.trim().to_ascii_lowercase()))?;
+            for key in keys.rsplit(',') {
+                sort(&mut found, &key.trim().to_ascii_lowercase())?;
+            }
         }
         ["unique", name] => {
-            let mut values = found.iter().map(|one| attribute(one, name)).collect::<Result<Vec<_>, _>>()?.into_iter();
             let mut seen = BTreeSet::new();
-            found.retain(|_| seen.insert(values.next()));
+            for one in std::mem::take(&mut found) {
+                if seen.insert(attribute(&one, name)?) {
+                    found.push(one);
+                }
+            }
         }
         ["limit", count] => found.truncate(integer(count)?),
         ["offset", count] => {
@@ -144,24 +154,35 @@ fn moved(address: IpNet, base: &str, offset: i32) -> Result<IpNet, EvalError> {
 
 /// The output of a pipeline's last command.
 fn shown(context: &mut Context<'_>, found: Addresses, command: &[&str]) -> Result<String, EvalError> {
-    let first = |found: Addresses, name| found.first().map_or(Ok(String::new()), |one| attribute(one, name));
-    let all = |found: Addresses, name, between: &str| {
-        found.iter().map(|one| attribute(one, name)).collect::<Result<Vec<_>, _>>().map(|all| all.join(between))
-    };
     match command {
-        ["GetPrivateIP"] => first(filtered(context, found, &["GetPrivateInterfaces"])?, "address"),
-        ["GetPublicIP"] => first(filtered(context, found, &["GetPublicInterfaces"])?, "address"),
-        ["GetInterfaceIP", name] => first(in_order(filtered(context, found, &["include", "name", name])?), "address"),
-        ["GetPrivateIPs"] => all(filtered(context, found, &["GetPrivateInterfaces"])?, "address", " "),
-        ["GetPublicIPs"] => all(filtered(context, found, &["GetPublicInterfaces"])?, "address", " "),
+        ["GetPrivateIP"] => attribute_of_first(&filtered(context, found, &["GetPrivateInterfaces"])?, "address"),
+        ["GetPublicIP"] => attribute_of_first(&filtered(context, found, &["GetPublicInterfaces"])?, "address"),
+        ["GetInterfaceIP", name] => {
+            let named = filtered(context, found, &["include", "name", name])?;
+            attribute_of_first(&in_order(named), "address")
+        }
+        ["GetPrivateIPs"] => join_attribute(&filtered(context, found, &["GetPrivateInterfaces"])?, "address", " "),
+        ["GetPublicIPs"] => join_attribute(&filtered(context, found, &["GetPublicInterfaces"])?, "address", " "),
         ["GetInterfaceIPs", name] => {
             let named = filtered(context, found, &["include", "name", name])?;
-            all(filtered(context, named, &["sort", "type,size"])?, "address", " ")
+            join_attribute(&filtered(context, named, &["sort", "type,size"])?, "address", " ")
         }
-        ["attr", name] => first(found, name),
-        ["join", name, between] => all(found, name, between),
+        ["attr", name] => attribute_of_first(&found, name),
+        ["join", name, between] => join_attribute(&found, name, between),
         _ => Err(unsupported_command(command)),
     }
+}
+
+fn attribute_of_first(found: &[InterfaceAddress], name: &str) -> Result<String, EvalError> {
+    match found.first() {
+        Some(first) => attribute(first, name),
+        None => Ok(String::new()),
+    }
+}
+
+fn join_attribute(found: &[InterfaceAddress], name: &str, between: &str) -> Result<String, EvalError> {
+    let values = found.iter().map(|one| attribute(one, name)).collect::<Result<Vec<_>, _>>()?;
+    Ok(values.join(between))
 }
 
 fn unsupported_command(command: &[&str]) -> EvalError {
@@ -203,29 +224,30 @@ fn is_private(address: IpAddr) -> bool {
 /// For each address, whether the selector of `include` or `exclude` matches it. Names and addresses are regular
 /// expressions.
 fn matching(context: &mut Context<'_>, found: &Addresses, property: &str, value: &str) -> Result<Vec<bool>, EvalError> {
-    match property {
-        "name" | "address" => {
-            let pattern = context.pattern(value)?;
-            let subject = |one: &InterfaceAddress| {
-                if property == "name" { one.interface.clone() } else { one.address.to_string() }
-            };
-            found.iter().map(|one| pattern.is_match(&subject(one), &mut context.budget)).collect()
+    let mut matches = Vec::new();
+    if matches!(property, "name" | "address") {
+        let pattern = context.pattern(value)?;
+        for one in found {
+            let subject = if property == "name" { one.interface.clone() } else { one.address.to_string() };
+            matches.push(pattern.is_match(&subject, &mut context.budget)?);
         }
-        _ => {
-            let is_match = |one: &InterfaceAddress| {
-                value.split('|').try_fold(false, |any, word| Ok(has_property(one.address, property, word)? || any))
-            };
-            found.iter().map(is_match).collect()
+    } else {
+        for one in found {
+            // An invalid word is an error even after one that matches.
+            let mut is_match = false;
+            for word in value.split('|') {
+                is_match |= has_property(one.address, property, word)?;
+            }
+            matches.push(is_match);
         }
     }
+    Ok(matches)
 }
 
 fn has_property(address: IpNet, property: &str, word: &str) -> Result<bool, EvalError> {
     let ip = address.addr();
-    let is_in =
-        |networks: &str| networks.split(' ').try_fold(false, |any, text| Ok(network(text)?.contains(&ip) || any));
     match (property, word.to_ascii_lowercase().as_str()) {
-        ("network", _) => is_in(word),
+        ("network", _) => is_in(ip, word),
         ("size", _) => Ok(address.prefix_len() == integer::<u8>(word)?),
         ("type", "ip") | ("flag" | "flags", "up") => Ok(true),
         ("type", "unix") | ("flag" | "flags", "down") => Ok(false),
@@ -234,17 +256,26 @@ fn has_property(address: IpNet, property: &str, word: &str) -> Result<bool, Eval
         ("flag" | "flags", "loopback") => Ok(ip.is_loopback()),
         ("flag" | "flags", "forwardable" | "global unicast") => Ok(is_forwardable(ip)),
         ("flag" | "flags", "link-local unicast") => Ok(is_link_local(ip)),
-        ("rfc", "1918") => is_in("10.0.0.0/8 172.16.0.0/12 192.168.0.0/16"),
-        ("rfc", "3927") => is_in("169.254.0.0/16"),
-        ("rfc", "4193") => is_in("fc00::/7"),
-        ("rfc", "6598") => is_in("100.64.0.0/10"),
-        ("rfc", "6890") => Ok(is_private(ip) || !is_forwardable(ip) || is_in(DOCUMENTATION_NETWORKS)?),
+        ("rfc", "1918") => is_in(ip, "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16"),
+        ("rfc", "3927") => is_in(ip, "169.254.0.0/16"),
+        ("rfc", "4193") => is_in(ip, "fc00::/7"),
+        ("rfc", "6598") => is_in(ip, "100.64.0.0/10"),
+        ("rfc", "6890") => Ok(is_private(ip) || !is_forwardable(ip) || is_in(ip, DOCUMENTATION_NETWORKS)?),
         ("type" | "flag" | "flags" | "rfc", _) => Err(EvalError::new(format!("unsupported {property} {word:?}"))),
         _ => {
             let expected = "name, address, network, size, type, flags or rfc";
             Err(EvalError::new(format!("unsupported selector {property:?}: expected {expected}")))
         }
     }
+}
+
+/// Whether one of the networks, which are separated by spaces, contains `ip`. All of them must be valid.
+fn is_in(ip: IpAddr, networks: &str) -> Result<bool, EvalError> {
+    let mut is_contained = false;
+    for text in networks.split(' ') {
+        is_contained |= network(text)?.contains(&ip);
+    }
+    Ok(is_contained)
 }
 
 fn network(text: &str) -> Result<IpNet, EvalError> {

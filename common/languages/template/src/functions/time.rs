@@ -103,9 +103,11 @@ pub fn of(value: &Value) -> Result<OffsetDateTime, EvalError> {
         _ if value.kind() == TIME => (number("Unix")?, number("Nanosecond")?, number("Offset")?),
         other => return Err(expected("a time", other)),
     };
-    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(seconds) * 1_000_000_000 + i128::from(nanos));
-    let offset = i32::try_from(offset).ok().and_then(|offset| UtcOffset::from_whole_seconds(offset).ok());
-    time.ok().zip(offset).and_then(|(time, offset)| time.checked_to_offset(offset)).ok_or_else(out_of_range)
+    let nanos = i128::from(seconds) * 1_000_000_000 + i128::from(nanos);
+    let Ok(time) = OffsetDateTime::from_unix_timestamp_nanos(nanos) else { return Err(out_of_range()) };
+    let Ok(offset) = i32::try_from(offset) else { return Err(out_of_range()) };
+    let Ok(offset) = UtcOffset::from_whole_seconds(offset) else { return Err(out_of_range()) };
+    time.checked_to_offset(offset).ok_or_else(out_of_range)
 }
 
 pub fn in_utc(value: &Value) -> Result<OffsetDateTime, EvalError> {
@@ -168,12 +170,8 @@ pub fn parse(layout: &str, mut text: &str) -> Option<OffsetDateTime> {
 fn tokens(mut layout: &str) -> impl Iterator<Item = Token<'_>> {
     std::iter::from_fn(move || {
         let first = layout.chars().next()?;
-        let is_element = |element: &&str| match (*element, layout.strip_prefix(element)) {
-            ("Jan" | "Mon", Some(rest)) => !rest.starts_with(|c: char| c.is_ascii_lowercase()),
-            ("_2", Some(rest)) => !rest.starts_with("006"),
-            (_, rest) => rest.is_some(),
-        };
-        let (token, length) = match (fraction_length(layout), ELEMENTS.into_iter().find(is_element)) {
+        let element = ELEMENTS.into_iter().find(|element| begins_with_element(layout, element));
+        let (token, length) = match (fraction_length(layout), element) {
             (Some(length), _) => (Token::Fraction(&layout[..length]), length),
             (None, Some(element)) => (Token::Element(element), element.len()),
             (None, None) => (Token::Literal(&layout[..first.len_utf8()]), first.len_utf8()),
@@ -181,6 +179,15 @@ fn tokens(mut layout: &str) -> impl Iterator<Item = Token<'_>> {
         layout = &layout[length..];
         Some(token)
     })
+}
+
+fn begins_with_element(layout: &str, element: &str) -> bool {
+    let Some(rest) = layout.strip_prefix(element) else { return false };
+    match element {
+        "Jan" | "Mon" => !rest.starts_with(|c: char| c.is_ascii_lowercase()),
+        "_2" => !rest.starts_with("006"),
+        _ => true,
+    }
 }
 
 fn fraction_length(layout: &str) -> Option<usize> {
@@ -284,12 +291,19 @@ impl Parts {
             "05" | "5" => self.second = read_digits(text, digits_min, 2)?,
             "January" => self.month = read_name(text, MONTHS, usize::MAX)? + 1,
             "Jan" => self.month = read_name(text, MONTHS, 3)? + 1,
-            "Monday" | "Mon" => drop(read_name(text, WEEKDAYS, if element == "Mon" { 3 } else { usize::MAX })?),
+            "Monday" | "Mon" => {
+                let length = if element == "Mon" { 3 } else { usize::MAX };
+                read_name(text, WEEKDAYS, length)?;
+            }
             "PM" | "pm" => self.is_afternoon = Some(read_name(text, "AM PM", 2)? == 1),
             "MST" => {
                 let rest = text.trim_start_matches(|c: char| c.is_ascii_uppercase());
-                let name = Some(&text[..text.len() - rest.len()]).filter(|name| name.len() >= 3)?;
-                (self.has_unknown_zone, *text) = (!matches!(name, "UTC" | "GMT"), rest);
+                let name = &text[..text.len() - rest.len()];
+                if name.len() < 3 {
+                    return None;
+                }
+                self.has_unknown_zone = !matches!(name, "UTC" | "GMT");
+                *text = rest;
             }
             zone => self.offset_seconds = Some(read_offset(text, zone)?),
         }

@@ -39,14 +39,21 @@ fn pki_cert(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let Some(response) = response_of(context.require(&write_of(args)?)?)? else { return Ok(Value::Nil) };
     let data = &response["data"];
     let first = |name: &str, label: &str| first_pem_block(data[name].as_str().unwrap_or_default(), label);
-    let certificate = first("certificate", "CERTIFICATE").ok_or_else(|| {
-        EvalError::new(
+    let Some(certificate) = first("certificate", "CERTIFICATE") else {
+        return Err(EvalError::new(
             "Vault's response has no certificate in PEM format; use a path such as pki/issue/ROLE without format=der",
-        )
-    })?;
+        ));
+    };
+    // The chain begins with the issuer, and has it only once.
     let issuer = first("issuing_ca", "CERTIFICATE");
-    let rest = strings(&data["ca_chain"]).filter_map(|text| first_pem_block(text, "CERTIFICATE"));
-    let chain = issuer.clone().into_iter().chain(rest.filter(|block| Some(block) != issuer.as_ref()));
+    let mut chain = Vec::from_iter(issuer.clone());
+    for text in strings(&data["ca_chain"]) {
+        if let Some(block) = first_pem_block(text, "CERTIFICATE")
+            && issuer.as_ref() != Some(&block)
+        {
+            chain.push(block);
+        }
+    }
     let mut fields = vec![
         ("Cert", Value::text(certificate)),
         ("Key", Value::text(first("private_key", "PRIVATE KEY").unwrap_or_default())),
@@ -96,7 +103,9 @@ fn write_of(args: &[Value]) -> Result<Dependency, EvalError> {
     let mut data = BTreeMap::new();
     for (position, arg) in (2..).zip(&args[1..]) {
         match string(arg)?.split_once('=') {
-            Some((key, value)) => drop(data.insert(key.trim().to_owned(), value.trim().to_owned())),
+            Some((key, value)) => {
+                data.insert(key.trim().to_owned(), value.trim().to_owned());
+            }
             None if !arg.is_true() => {}
             // The argument may be a secret, so the error does not quote it.
             None => return Err(EvalError(format!("invalid argument {position}: expected \"key=value\""))),
@@ -107,30 +116,41 @@ fn write_of(args: &[Value]) -> Result<Dependency, EvalError> {
 
 /// The response with the field names of Vault's Go client.
 fn secret_record(response: &Json) -> CallResult {
-    let value = |json: &Json| value_of(json, |json| exact_json::number_text(json).as_deref().map(Value::exact_number));
-    let text = |json: &Json| Value::text(json.as_str().unwrap_or_default());
-    let number = |json: &Json| Value::Int(json.as_i64().unwrap_or_default());
-    let auth = match &response["auth"] {
-        Json::Null => Value::Nil,
-        auth => Value::record(
-            "SecretAuth",
-            vec![
-                ("ClientToken", text(&auth["client_token"])),
-                ("Accessor", text(&auth["accessor"])),
-                ("Policies", value(&auth["policies"])?),
-                ("Metadata", value(&auth["metadata"])?),
-                ("LeaseDuration", number(&auth["lease_duration"])),
-                ("Renewable", Value::Bool(auth["renewable"] == true)),
-            ],
-        ),
-    };
+    let auth = auth_record(&response["auth"])?;
     let fields = vec![
-        ("LeaseID", text(&response["lease_id"])),
-        ("LeaseDuration", number(&response["lease_duration"])),
+        ("LeaseID", text_or_empty(&response["lease_id"])),
+        ("LeaseDuration", int_or_zero(&response["lease_duration"])),
         ("Renewable", Value::Bool(response["renewable"] == true)),
-        ("Data", value(&response["data"])?),
-        ("Warnings", value(&response["warnings"])?),
+        ("Data", exact_value(&response["data"])?),
+        ("Warnings", exact_value(&response["warnings"])?),
         ("Auth", auth),
     ];
     Ok(Value::record("Secret", fields))
+}
+
+fn auth_record(auth: &Json) -> CallResult {
+    if auth.is_null() {
+        return Ok(Value::Nil);
+    }
+    let fields = vec![
+        ("ClientToken", text_or_empty(&auth["client_token"])),
+        ("Accessor", text_or_empty(&auth["accessor"])),
+        ("Policies", exact_value(&auth["policies"])?),
+        ("Metadata", exact_value(&auth["metadata"])?),
+        ("LeaseDuration", int_or_zero(&auth["lease_duration"])),
+        ("Renewable", Value::Bool(auth["renewable"] == true)),
+    ];
+    Ok(Value::record("SecretAuth", fields))
+}
+
+fn exact_value(json: &Json) -> CallResult {
+    value_of(json, |json| exact_json::number_text(json).as_deref().map(Value::exact_number))
+}
+
+fn text_or_empty(json: &Json) -> Value {
+    Value::text(json.as_str().unwrap_or_default())
+}
+
+fn int_or_zero(json: &Json) -> Value {
+    Value::Int(json.as_i64().unwrap_or_default())
 }

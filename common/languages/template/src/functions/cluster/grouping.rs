@@ -85,16 +85,23 @@ fn by_meta(context: &mut Context<'_>, args: &[Value]) -> CallResult {
 
 /// Part of a group's name, in consul-template's format.
 fn group_part(meta: &Map, key: &str) -> Result<String, EvalError> {
-    let (name, is_number) = key.strip_suffix("|int").map_or((key, false), |name| (name, true));
-    let value = meta.get(name).filter(Value::is_true);
-    let value = value.as_ref().map(string).transpose()?;
-    if is_number {
-        let value = value.unwrap_or("0");
-        let number: i64 =
-            value.parse().map_err(|_| EvalError(format!("invalid meta {name} {value:?}: expected an integer")))?;
-        return Ok(format!("{number:05}"));
+    let (name, is_number) = match key.strip_suffix("|int") {
+        Some(name) => (name, true),
+        None => (key, false),
+    };
+    let Some(value) = meta.get(name).filter(Value::is_true) else {
+        return Ok(if is_number { "00000".to_owned() } else { sanitized(&format!("_no_{name}_")) });
+    };
+    let value = string(&value)?;
+    if !is_number {
+        return Ok(sanitized(value));
     }
-    let value = value.map_or_else(|| format!("_no_{name}_"), str::to_owned);
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-');
-    Ok(value.chars().map(|letter| if is_plain(letter) { letter } else { '_' }).collect())
+    match value.parse::<i64>() {
+        Ok(number) => Ok(format!("{number:05}")),
+        Err(_) => Err(EvalError(format!("invalid meta {name} {value:?}: expected an integer"))),
+    }
+}
+
+fn sanitized(text: &str) -> String {
+    text.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-', "_")
 }

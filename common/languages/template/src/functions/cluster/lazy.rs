@@ -38,10 +38,10 @@ pub fn lazy_field(context: &mut Context<'_>, value: &Value, name: &str) -> Resul
         ("HealthService", "ServiceTaggedAddresses") => detail(context, value, "TaggedAddresses", addresses),
         (_, "AggregatedStatus") if let Value::List(checks) = value => aggregated_status(context, checks.items()),
         ("CatalogNode", "Services") => services::of_node(context, string(field(field(value, "Node")?, "ID")?)?),
-        ("KeyPair" | "NomadVarMeta", "CreateIndex") => metadata(context, value).map(number(|of| of.create_index)),
-        ("KeyPair" | "NomadVarMeta", "ModifyIndex") => metadata(context, value).map(number(|of| of.modify_index)),
-        ("KeyPair", "LockIndex") => metadata(context, value).map(number(|of| of.lock_index)),
-        ("KeyPair", "Flags") => metadata(context, value).map(number(|of| of.flags)),
+        ("KeyPair" | "NomadVarMeta", "CreateIndex") => metadata(context, value).map(|of| number(of.create_index)),
+        ("KeyPair" | "NomadVarMeta", "ModifyIndex") => metadata(context, value).map(|of| number(of.modify_index)),
+        ("KeyPair", "LockIndex") => metadata(context, value).map(|of| number(of.lock_index)),
+        ("KeyPair", "Flags") => metadata(context, value).map(|of| number(of.flags)),
         ("KeyPair", "Session") => metadata(context, value).map(|of| Value::text(of.session)),
         ("NomadVarMeta", "CreateTime") => metadata(context, value).and_then(|of| nano_time(context, of.create_time)),
         ("NomadVarMeta", "ModifyTime") => metadata(context, value).and_then(|of| nano_time(context, of.modify_time)),
@@ -128,8 +128,11 @@ fn metadata(context: &mut Context<'_>, entry: &Value) -> Result<EntryMetadata, E
 }
 
 /// Flags use all 64 bits, which integers of templates do not have.
-fn number(select: fn(&EntryMetadata) -> u64) -> impl Fn(EntryMetadata) -> Value {
-    move |of| i64::try_from(select(&of)).map_or_else(|_| Value::exact_number(&select(&of).to_string()), Value::Int)
+fn number(number: u64) -> Value {
+    match i64::try_from(number) {
+        Ok(number) => Value::Int(number),
+        Err(_) => Value::exact_number(&number.to_string()),
+    }
 }
 
 /// Is shown as a time, and has that time as `.Time`.

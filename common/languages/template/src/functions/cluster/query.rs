@@ -21,23 +21,23 @@ impl<'a> Query<'a> {
     /// subject.
     pub fn parse(text: &'a str, markers: &str) -> Result<Self, EvalError> {
         let mut subject = text;
-        let mut take = |marker: char| {
-            let (before, part) = subject.split_once(marker).filter(|_| markers.contains(marker))?;
-            subject = before;
-            Some(part)
-        };
-        let states = take('|');
-        let near = take('~');
-        let location = take('@');
-        let parameters = take('?');
+        let states = split_off(&mut subject, '|', markers);
+        let near = split_off(&mut subject, '~', markers);
+        let location = split_off(&mut subject, '@', markers);
+        let parameters = split_off(&mut subject, '?', markers);
         for (what, part) in [("~", near), ("@", location.filter(|location| *location != "*"))] {
-            if let Some(part) = part.filter(|part| !is_name(part, "._-")) {
+            if let Some(part) = part
+                && !is_name(part, "._-")
+            {
                 return Err(EvalError(format!(
                     "invalid query {text:?}: expected a name after `{what}`, found {part:?}"
                 )));
             }
         }
-        let namespace = parameters.map(namespace_of).transpose()?.flatten();
+        let namespace = match parameters {
+            Some(parameters) => namespace_of(parameters)?,
+            None => None,
+        };
         Ok(Self { subject, namespace, location, near, states })
     }
 
@@ -133,4 +133,14 @@ fn namespace_of(parameters: &str) -> Result<Option<&str>, EvalError> {
         }
     }
     Ok(namespace)
+}
+
+/// Shortens `subject` to what precedes `marker` and returns what follows it, if the marker is among the `allowed`.
+fn split_off<'a>(subject: &mut &'a str, marker: char, allowed: &str) -> Option<&'a str> {
+    if !allowed.contains(marker) {
+        return None;
+    }
+    let (before, part) = subject.split_once(marker)?;
+    *subject = before;
+    Some(part)
 }

@@ -39,11 +39,17 @@ fn tag_and_name<'a>(query: &Query<'a>) -> Result<(Option<&'a str>, String), Eval
         }
         (None, namespace) => (query.subject, namespace),
     };
-    let (tag, name) = subject.rsplit_once('.').map_or((None, subject), |(tag, name)| (Some(tag), name));
+    let (tag, name) = match subject.rsplit_once('.') {
+        Some((tag, name)) => (Some(tag), name),
+        None => (None, subject),
+    };
     if !is_name(name, "_-") || tag == Some("") || namespace.is_some_and(|namespace| !is_name(namespace, "_-")) {
         return Err(EvalError(format!("invalid service {:?}: expected NAME or TAG.NAME", query.subject)));
     }
-    Ok((tag, namespace.map_or_else(|| name.to_owned(), |namespace| format!("{name}.{namespace}.ns"))))
+    match namespace {
+        Some(namespace) => Ok((tag, format!("{name}.{namespace}.ns"))),
+        None => Ok((tag, name.to_owned())),
+    }
 }
 
 fn instances(context: &mut Context<'_>, wanted: &Dependency) -> Result<Vec<ServiceEntry>, EvalError> {
@@ -61,11 +67,12 @@ fn states<'a>(query: &Query<'a>, argument: Option<&'a Value>) -> Result<Vec<&'st
         (None, Some(argument)) => string(argument)?,
         (states, None) => states.unwrap_or("passing"),
     };
-    let named = || text.split(',').map(str::trim);
-    if let Some(unknown) = named().find(|state| !STATES.contains(state)) {
+    let named = text.split(',').map(str::trim);
+    if let Some(unknown) = named.clone().find(|state| !STATES.contains(state)) {
         return Err(EvalError(format!("invalid state {unknown:?}: expected one of {}", STATES.join(", "))));
     }
-    Ok(STATES.into_iter().filter(|known| named().any(|state| state == *known)).collect())
+    // In the order of `STATES`, and each only once.
+    Ok(STATES.into_iter().filter(|known| named.clone().any(|state| state == *known)).collect())
 }
 
 /// `service` and `connect`. Instances are sorted by node and ID, after their distance if the query has `~near`.
@@ -77,20 +84,26 @@ fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool
     let is_imported = matches!(*source, Dependency::Imported { .. });
     let found = instances(context, &source)?;
     let origin = Origin::of(context, &query)?;
-    let is_wanted = |entry: &&ServiceEntry| {
-        (states.contains(&"any") || states.contains(&entry.status.as_str()))
-            && tag.is_none_or(|tag| entry.tags.iter().any(|has| has.eq_ignore_ascii_case(tag)))
-            && (is_imported || query.is_in_datacenter(&entry.datacenter))
-    };
-    let mut found: Vec<&ServiceEntry> = found.iter().filter(is_wanted).collect();
-    found.shared_sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
-    list_of(found.into_iter().map(|entry| health_record(entry).with_source(&source)).collect())
+    let mut wanted = Vec::new();
+    for entry in &found {
+        if !states.contains(&"any") && !states.contains(&entry.status.as_str()) {
+            continue;
+        }
+        let has_tag = tag.is_none_or(|tag| entry.tags.iter().any(|has| has.eq_ignore_ascii_case(tag)));
+        if has_tag && (is_imported || query.is_in_datacenter(&entry.datacenter)) {
+            wanted.push(entry);
+        }
+    }
+    wanted.shared_sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
+    list_of(wanted.into_iter().map(|entry| health_record(entry).with_source(&source)).collect())
 }
 
 /// What to read for a query's `@`. Once regions are linked, an unknown name finds nothing and is no error: another
 /// region must not be able to fail a task by giving up a datacenter.
 fn located(context: &mut Context<'_>, query: &Query<'_>, local: Dependency) -> Result<Dependency, EvalError> {
-    if let (Some(place), Dependency::Service { name, any }) = (query.location.filter(|place| *place != "*"), &local)
+    if let Some(place) = query.location
+        && place != "*"
+        && let Dependency::Service { name, any } = &local
         && datacenters(context)?.is_some_and(|known| !known.iter().any(|name| name == place))
     {
         let imported = Dependency::Imported { name: name.clone(), any: *any, place: place.to_owned() };
@@ -98,7 +111,8 @@ fn located(context: &mut Context<'_>, query: &Query<'_>, local: Dependency) -> R
             return Ok(imported);
         }
     }
-    query.check_datacenter(context).map(|()| local)
+    query.check_datacenter(context)?;
+    Ok(local)
 }
 
 fn health_record(entry: &ServiceEntry) -> Value {
@@ -151,16 +165,19 @@ fn nomad_service(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let (tag, name) = tag_and_name(&query)?;
     check_region(context, query.location)?;
     let mut found = instances(context, &Dependency::Service { name, any: false })?;
-    found.retain(|entry| tag.is_none_or(|tag| entry.tags.iter().any(|has| has == tag)));
+    if let Some(tag) = tag {
+        found.retain(|entry| entry.tags.iter().any(|has| has == tag));
+    }
     if let Some((count, key)) = choice {
         context.budget.step(found.len() * (20 + key.len() / 8))?;
-        let rank = |entry: &ServiceEntry| {
-            ring::digest::digest(&ring::digest::SHA256, format!("{key}:{}", entry.id).as_bytes())
-        };
-        found.sort_by_cached_key(|entry| rank(entry).as_ref().to_vec());
+        found.sort_by_cached_key(|entry| rendezvous_hash(key, &entry.id));
         found.truncate(count);
     }
     list_of(found.iter().map(nomad_record).collect())
+}
+
+fn rendezvous_hash(key: &str, id: &str) -> Vec<u8> {
+    ring::digest::digest(&ring::digest::SHA256, format!("{key}:{id}").as_bytes()).as_ref().to_vec()
 }
 
 fn nomad_record(entry: &ServiceEntry) -> Value {

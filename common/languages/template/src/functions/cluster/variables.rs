@@ -36,11 +36,10 @@ pub fn items_method(context: &mut Context<'_>, items: &Map, name: &str) -> Resul
     }
     let entries = items.entries();
     let pairs = entries.iter().map(|(key, item)| (key, item.plain().clone()));
-    let tuple = |(key, value)| Value::record("tuple", vec![("K", Value::text(key)), ("V", value)]);
     let result = match name {
         "Keys" => Value::texts(entries.keys()),
         "Values" => Value::list(pairs.map(|(_, value)| value).collect())?,
-        "Tuples" => Value::list(pairs.map(tuple).collect())?,
+        "Tuples" => Value::list(pairs.map(|(key, value)| tuple(key, value)).collect())?,
         _ if entries.contains_key(name) => return Ok(None),
         "ItemsMap" => Value::map(pairs.map(|(key, value)| (key.clone(), value)).collect_map())?,
         "Metadata" | "Parent" => match entries.values().next() {
@@ -51,6 +50,10 @@ pub fn items_method(context: &mut Context<'_>, items: &Map, name: &str) -> Resul
     };
     context.budget.allocate_deep(&result)?;
     Ok(Some(result))
+}
+
+fn tuple(key: &str, value: Value) -> Value {
+    Value::record("tuple", vec![("K", Value::text(key)), ("V", value)])
 }
 
 /// The variable that an item belongs to.

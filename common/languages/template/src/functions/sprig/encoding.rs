@@ -54,9 +54,12 @@ fn base32_decode(coded: &[u8]) -> Option<Vec<u8>> {
     }
     let mut out = Vec::new();
     for group in coded[..coded.len() - padding].chunks(8) {
-        let digit = |byte: &u8| BASE32.iter().position(|known| known == byte);
-        let bits =
-            group.iter().try_fold(0, |bits, byte| Some(bits << 5 | digit(byte)? as u64))? << (64 - 5 * group.len());
+        let mut bits = 0_u64;
+        for byte in group {
+            let digit = BASE32.iter().position(|known| known == byte)?;
+            bits = bits << 5 | digit as u64;
+        }
+        bits <<= 64 - 5 * group.len();
         out.extend_from_slice(&bits.to_be_bytes()[..5 * group.len() / 8]);
     }
     Some(out)

@@ -32,12 +32,14 @@ fn expand(context: &mut Context<'_>, args: &[Value]) -> CallResult {
 fn split_name(text: &str) -> (Option<&str>, &str) {
     if let Some(inner) = text.strip_prefix('{') {
         // The search ends at the next `$`, so that the time stays linear.
-        let end = inner.find(['}', '$']).filter(|end| inner[*end..].starts_with('}'));
-        return end.map_or((Some(""), inner), |end| (Some(&inner[..end]), &inner[end + 1..]));
+        return match inner.find(['}', '$']) {
+            Some(end) if inner[end..].starts_with('}') => (Some(&inner[..end]), &inner[end + 1..]),
+            _ => (Some(""), inner),
+        };
     }
     let is_special = text.starts_with(|c: char| c.is_ascii_digit() || "*#$@!?-".contains(c));
     let length =
         if is_special { 1 } else { text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()) };
     let (name, rest) = text.split_at(length);
-    (Some(name).filter(|name| !name.is_empty()), rest)
+    if name.is_empty() { (None, rest) } else { (Some(name), rest) }
 }

@@ -53,7 +53,9 @@ fn clean(path: &str) -> String {
     for part in path.split('/') {
         match part {
             "" | "." => {}
-            ".." if parts.last().is_some_and(|last| *last != "..") => drop(parts.pop()),
+            ".." if parts.last().is_some_and(|last| *last != "..") => {
+                parts.pop();
+            }
             ".." if !root.is_empty() => {}
             part => parts.push(part),
         }
@@ -67,15 +69,20 @@ fn url_parse(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     let url = string(&args[0])?;
     let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (scheme, rest) = rest.split_once(':').filter(|(scheme, _)| !scheme.contains('/')).unwrap_or(("", rest));
-    let is_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-        && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-    if url.contains(|c: char| c.is_ascii_control()) || url.starts_with(':') || !(is_scheme || scheme.is_empty()) {
+    let (scheme, rest) = match rest.split_once(':') {
+        Some((scheme, rest)) if !scheme.contains('/') => (scheme, rest),
+        _ => ("", rest),
+    };
+    let has_scheme = !scheme.is_empty();
+    if url.contains(|c: char| c.is_ascii_control()) || url.starts_with(':') || (has_scheme && !is_scheme(scheme)) {
         return Err(EvalError::new("invalid URL: expected scheme://host/path without control characters"));
     }
     let (opaque, authority, path) = match rest.strip_prefix("//") {
-        Some(rest) => rest.find('/').map_or(("", rest, ""), |slash| ("", &rest[..slash], &rest[slash..])),
-        None if is_scheme && !rest.starts_with('/') => (rest, "", ""),
+        Some(rest) => {
+            let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            ("", authority, path)
+        }
+        None if has_scheme && !rest.starts_with('/') => (rest, "", ""),
         None => ("", "", rest),
     };
     let (credentials, host) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -92,17 +99,35 @@ fn url_parse(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     Ok(Value::map(parts.into_iter().map(|(name, part)| (name.to_owned(), Value::text(part))).collect_map())?)
 }
 
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+}
+
 fn hostname(host: &str) -> Result<&str, EvalError> {
-    let (name, port) = host.rsplit_once(':').filter(|_| !host.ends_with(']')).unwrap_or((host, ""));
-    let name = name.strip_prefix('[').map_or(Some(name), |address| address.strip_suffix(']'));
-    let name = name.filter(|name| !name.contains(' ') && port.bytes().all(|byte| byte.is_ascii_digit()));
-    name.ok_or_else(|| EvalError::new("invalid URL: expected host or host:port"))
+    let (name, port) = match host.rsplit_once(':') {
+        Some((name, port)) if !host.ends_with(']') => (name, port),
+        _ => (host, ""),
+    };
+    let unbracketed = match name.strip_prefix('[') {
+        Some(address) => address.strip_suffix(']'),
+        None => Some(name),
+    };
+    match unbracketed {
+        Some(name) if !name.contains(' ') && port.bytes().all(|byte| byte.is_ascii_digit()) => Ok(name),
+        _ => Err(EvalError::new("invalid URL: expected host or host:port")),
+    }
 }
 
 fn unescape(text: &str) -> Result<String, EvalError> {
-    let is_escape = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let decoded = percent_decode_str(text).decode_utf8().ok().filter(|_| text.split('%').skip(1).all(is_escape));
-    decoded.map(String::from).ok_or_else(|| EvalError::new("invalid URL: invalid escape sequence; write %25 for %"))
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(starts_with_hex_pair) => Ok(decoded.into_owned()),
+        _ => Err(EvalError::new("invalid URL: invalid escape sequence; write %25 for %")),
+    }
+}
+
+fn starts_with_hex_pair(text: &str) -> bool {
+    matches!(text.as_bytes(), [high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit())
 }
 
 /// Escapes `user:password` in the canonical way.
@@ -115,19 +140,20 @@ fn url_join(context: &mut Context<'_>, args: &[Value]) -> CallResult {
     context.budget.step(120)?;
     let parts = map(&args[0])?;
     let [scheme, opaque, credentials, host, path, query, fragment] =
-        ["scheme", "opaque", "userinfo", "host", "path", "query", "fragment"].map(|name| {
-            let part = parts.get(name).filter(|part| !matches!(part, Value::Nil));
-            part.map_or(String::new(), |part| String::from_utf8_lossy(&part.show_nested()).into_owned())
+        ["scheme", "opaque", "userinfo", "host", "path", "query", "fragment"].map(|name| match parts.get(name) {
+            None | Some(Value::Nil) => String::new(),
+            Some(part) => String::from_utf8_lossy(&part.show_nested()).into_owned(),
         });
-    let with = |before: &str, part: &str, after: &str| match part {
-        "" => String::new(),
-        part => format!("{before}{part}{after}"),
-    };
-    let authority = with("", &normalize_credentials(&credentials)?, "@") + &host;
+    let authority = delimited("", &normalize_credentials(&credentials)?, "@") + &host;
     let slashes = if authority.is_empty() && (scheme.is_empty() || path.is_empty()) { "" } else { "//" };
     let slash = if host.is_empty() || path.is_empty() || path.starts_with('/') { "" } else { "/" };
     let hierarchy = format!("{slashes}{authority}{slash}{}", utf8_percent_encode(&path, OF_PATHS));
     let fragment = utf8_percent_encode(&fragment, OF_FRAGMENTS).to_string();
     let middle = if opaque.is_empty() { hierarchy } else { opaque };
-    text([with("", &scheme, ":"), middle, with("?", &query, ""), with("#", &fragment, "")].concat())
+    text([delimited("", &scheme, ":"), middle, delimited("?", &query, ""), delimited("#", &fragment, "")].concat())
+}
+
+/// An empty part of a URL has no delimiters either.
+fn delimited(before: &str, part: &str, after: &str) -> String {
+    if part.is_empty() { String::new() } else { format!("{before}{part}{after}") }
 }

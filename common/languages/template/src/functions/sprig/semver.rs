@@ -23,12 +23,8 @@ struct Version<'a> {
 
 impl<'a> Version<'a> {
     fn parse(text: &'a str, wildcards: &[&str]) -> Option<Self> {
-        let suffix = |text: &'a str, marker| match text.split_once(marker) {
-            Some((before, after)) => after.split('.').all(is_identifier).then_some((before, after)),
-            None => Some((text, "")),
-        };
-        let (rest, metadata) = suffix(text.strip_prefix('v').unwrap_or(text), '+')?;
-        let (rest, prerelease) = suffix(rest, '-')?;
+        let (rest, metadata) = split_suffix(text.strip_prefix('v').unwrap_or(text), '+')?;
+        let (rest, prerelease) = split_suffix(rest, '-')?;
         let mut version = Self { numbers: [0; 3], given: 0, prerelease, metadata };
         for (index, part) in rest.split('.').enumerate() {
             let slot = version.numbers.get_mut(index)?;
@@ -44,10 +40,11 @@ impl<'a> Version<'a> {
 
     /// Precedence by Semantic Versioning 2.0.0, section 11.
     fn compare(&self, other: &Self) -> Ordering {
-        let rank = |part: &'a str| part.parse::<u64>().map_err(|_| part);
-        let is_release = |version: &Self| version.prerelease.is_empty();
-        let prerelease = || self.prerelease.split('.').map(rank).cmp(other.prerelease.split('.').map(rank));
-        (self.numbers, is_release(self)).cmp(&(other.numbers, is_release(other))).then_with(prerelease)
+        let by_numbers = self.numbers.cmp(&other.numbers);
+        let releases_last = self.prerelease.is_empty().cmp(&other.prerelease.is_empty());
+        let own_identifiers = self.prerelease.split('.').map(identifier_rank);
+        let other_identifiers = other.prerelease.split('.').map(identifier_rank);
+        by_numbers.then(releases_last).then_with(|| own_identifiers.cmp(other_identifiers))
     }
 
     /// A prerelease satisfies only constraints that have one.
@@ -129,4 +126,17 @@ fn terms(text: &str) -> Option<Vec<(&'static str, Version<'_>)>> {
         }
     }
     (!terms.is_empty()).then_some(terms)
+}
+
+/// Splits off the identifiers after `marker`, if there are any. `None` if one of them is invalid.
+fn split_suffix(text: &str, marker: char) -> Option<(&str, &str)> {
+    match text.split_once(marker) {
+        Some((before, after)) => after.split('.').all(is_identifier).then_some((before, after)),
+        None => Some((text, "")),
+    }
+}
+
+/// Numeric identifiers come before the others, because `Ok` is less than `Err`.
+fn identifier_rank(identifier: &str) -> Result<u64, &str> {
+    identifier.parse().map_err(|_| identifier)
 }
