@@ -151,26 +151,24 @@ pub enum Content {
 impl Content {
     /// Approximately what it has cost the data source to produce this, in steps of the budget.
     pub(crate) fn steps(&self) -> usize {
-        let text = |length: usize| 2 + length / 32;
-        let map = |map: &BTreeMap<String, String>| -> usize {
-            map.iter().map(|(key, value)| text(key.len()) + text(value.len())).sum()
-        };
-        let list = |list: &Vec<String>| -> usize { list.iter().map(|item| text(item.len())).sum() };
         match self {
-            Content::Bytes(bytes) => text(bytes.len()),
-            Content::Keys(keys) => keys.iter().map(|key| text(key.path.len()) + text(key.value.len())).sum(),
-            Content::Items(items) => map(items),
-            Content::Services(all) => {
-                all.iter().map(|one| 30 + list(&one.tags) + map(&one.meta) + map(&one.node_meta)).sum()
+            Content::Bytes(bytes) => text_steps(bytes.len()),
+            Content::Keys(keys) => {
+                keys.iter().map(|key| text_steps(key.path.len()) + text_steps(key.value.len())).sum()
             }
-            Content::ServiceNames(names) => names.values().map(|tags| 10 + list(tags)).sum(),
-            Content::Paths(names) | Content::Datacenters(names) => list(names),
-            Content::Nodes(nodes) => nodes.iter().map(|node| 10 + map(&node.meta)).sum(),
+            Content::Items(items) => map_steps(items),
+            Content::Services(all) => all
+                .iter()
+                .map(|one| 30 + list_steps(&one.tags) + map_steps(&one.meta) + map_steps(&one.node_meta))
+                .sum(),
+            Content::ServiceNames(names) => names.values().map(|tags| 10 + list_steps(tags)).sum(),
+            Content::Paths(names) | Content::Datacenters(names) => list_steps(names),
+            Content::Nodes(nodes) => nodes.iter().map(|node| 10 + map_steps(&node.meta)).sum(),
             Content::Addresses(addresses) => 5000 + 100 * addresses.len(),
             Content::Scope(_) => 0,
             Content::Secret(answer) => json_steps(answer),
             Content::InstanceDetails(all) => all.values().map(|details| 4 + json_steps(details)).sum(),
-            Content::Metadata(all) => all.keys().map(|path| 4 + text(path.len())).sum(),
+            Content::Metadata(all) => all.keys().map(|path| 4 + text_steps(path.len())).sum(),
         }
     }
 }
@@ -182,6 +180,18 @@ fn json_steps(json: &serde_json::Value) -> usize {
         serde_json::Value::Object(fields) => fields.iter().map(|(key, value)| key.len() / 32 + json_steps(value)).sum(),
         _ => 0,
     }
+}
+
+fn text_steps(length: usize) -> usize {
+    2 + length / 32
+}
+
+fn list_steps(list: &[String]) -> usize {
+    list.iter().map(|item| text_steps(item.len())).sum()
+}
+
+fn map_steps(map: &BTreeMap<String, String>) -> usize {
+    map.iter().map(|(key, value)| text_steps(key.len()) + text_steps(value.len())).sum()
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -122,13 +122,17 @@ impl<'t> Reader<'t> {
                 Value::Array(_) | Value::Object(_) => return None,
                 plain => plain.to_string(),
             };
-            let value = self.item()??;
-            match (key.as_str(), self.value(value)?) {
+            // The map must not end between a key and its value.
+            let node = self.item()?;
+            let value = self.value(node?)?;
+            match (key.as_str(), value) {
                 ("<<", Value::Object(more)) => merged.push(more),
                 ("<<", Value::Array(maps)) => {
                     merged.extend(maps.into_iter().filter_map(|map| map.as_object().cloned()));
                 }
-                (_, value) => drop(fields.insert(key, value)),
+                (_, value) => {
+                    fields.insert(key, value);
+                }
             }
         }
         for (key, value) in merged.into_iter().flatten() {
@@ -159,18 +163,27 @@ impl Node {
 
 /// A scalar without quotes, by the core schema of YAML 1.2.
 fn core_scalar(text: &str) -> Value {
-    let radix = |prefix: &str, radix| i64::from_str_radix(text.strip_prefix(prefix)?, radix).ok();
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "true" | "True" | "TRUE" => true.into(),
         "false" | "False" | "FALSE" => false.into(),
-        _ => {
-            let whole = radix("0x", 16).or_else(|| radix("0o", 8)).or_else(|| text.parse().ok()).map(Value::from);
-            let is_number = text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte));
-            let number = || text.parse::<f64>().ok().filter(|number| is_number && number.is_finite()).map(Value::from);
-            whole.or_else(number).unwrap_or_else(|| text.into())
+        _ => core_number(text).unwrap_or_else(|| text.into()),
+    }
+}
+
+fn core_number(text: &str) -> Option<Value> {
+    for (prefix, radix) in [("0x", 16), ("0o", 8), ("", 10)] {
+        if let Some(digits) = text.strip_prefix(prefix)
+            && let Ok(whole) = i64::from_str_radix(digits, radix)
+        {
+            return Some(whole.into());
         }
     }
+    if !text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte)) {
+        return None;
+    }
+    let number: f64 = text.parse().ok()?;
+    number.is_finite().then(|| number.into())
 }
 
 /// A scalar without quotes as consul-template reads it: with the booleans and integers of YAML 1.1.

@@ -56,7 +56,9 @@ impl Budget {
     /// although maps can be made to contain themselves.
     pub fn traverse(&mut self, values: &[Value]) -> Result<Extent, EvalError> {
         let mut extent = Extent::default();
-        values.iter().try_for_each(|value| self.visit(value, 0, &mut extent))?;
+        for value in values {
+            self.visit(value, 0, &mut extent)?;
+        }
         self.step(extent.text_bytes / COPIED_BYTES_PER_STEP)?;
         Ok(extent)
     }
@@ -77,7 +79,11 @@ impl Budget {
             Value::Text(text) => extent.text_bytes += text.len(),
             // Formatting one takes much longer than anything else.
             Value::Float(_) => self.step(12)?,
-            Value::List(list) => list.items().iter().try_for_each(|item| self.visit(item, depth + 1, extent))?,
+            Value::List(list) => {
+                for item in list.items() {
+                    self.visit(item, depth + 1, extent)?;
+                }
+            }
             Value::Map(map) => {
                 for (key, item) in map.entries().iter() {
                     extent.text_bytes += key.len();
@@ -86,8 +92,15 @@ impl Budget {
             }
             Value::Record(record) => match &record.shown_as {
                 // JSON has another text for a time, which is made from its fields.
-                Some(shown) => self.step(record.fields.len() * 8).and_then(|()| self.visit(shown, depth, extent))?,
-                None => record.fields.iter().try_for_each(|(_, item)| self.visit(item, depth + 1, extent))?,
+                Some(shown) => {
+                    self.step(record.fields.len() * 8)?;
+                    self.visit(shown, depth, extent)?;
+                }
+                None => {
+                    for (_, item) in &record.fields {
+                        self.visit(item, depth + 1, extent)?;
+                    }
+                }
             },
             Value::Nil | Value::Bool(_) | Value::Int(_) | Value::Scratch(_) => {}
         }

@@ -134,7 +134,10 @@ impl<'a> Walker<'a> {
             Node::Continue => Ok(Flow::Continue),
             Node::Template { name, dot: pipe, line } => {
                 self.line = *line;
-                let inner = pipe.as_ref().map_or(Ok(Value::Nil), |pipe| self.pipe(pipe, dot))?;
+                let inner = match pipe {
+                    Some(pipe) => self.pipe(pipe, dot)?,
+                    None => Value::Nil,
+                };
                 self.line = *line;
                 self.template(name, inner)
             }
@@ -186,15 +189,15 @@ impl<'a> Walker<'a> {
             Value::Map(map) => {
                 let entries = map.entries();
                 if !map.has_integer_keys() {
-                    return self.run_iterations(
-                        branch,
-                        &mut entries.iter().map(|(key, item)| (Value::text(key), item.clone())),
-                    );
+                    let mut items = entries.iter().map(|(key, item)| (Value::text(key), item.clone()));
+                    return self.run_iterations(branch, &mut items);
                 }
+                // Integer keys are stored as text, which would put 10 before 2.
                 self.context.budget.step(entries.len() * 4)?;
                 let mut pairs: Vec<_> = entries.iter().map(|(key, item)| (key.parse().unwrap_or(0), item)).collect();
                 pairs.shared_sort_by_key(|(key, _)| *key);
-                self.run_iterations(branch, &mut pairs.into_iter().map(|(key, item)| (Value::Int(key), item.clone())))
+                let mut items = pairs.into_iter().map(|(key, item)| (Value::Int(key), item.clone()));
+                self.run_iterations(branch, &mut items)
             }
             Value::Int(_) if branch.pipe.names.len() > 1 => {
                 Err(EvalError::new("a range over a number can set only one variable"))

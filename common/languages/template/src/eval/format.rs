@@ -114,8 +114,12 @@ fn float_scientific(number: f64, precision: usize) -> String {
 pub fn quote(text: &[u8], ascii: bool) -> String {
     let mut out = String::from("\"");
     for chunk in text.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| quote_char(&mut out, c, '"', ascii));
-        chunk.invalid().iter().for_each(|byte| out.push_str(&format!("\\x{byte:02x}")));
+        for c in chunk.valid().chars() {
+            quote_char(&mut out, c, '"', ascii);
+        }
+        for byte in chunk.invalid() {
+            out.push_str(&format!("\\x{byte:02x}"));
+        }
     }
     out.push('"');
     out

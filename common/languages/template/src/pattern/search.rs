@@ -134,9 +134,15 @@ impl<'a> Searcher<'a> {
                 }
                 State::Sparse(ranges) => {
                     self.uncharged += ranges.transitions.len() / 8;
-                    self.threads.extend(byte.and_then(|byte| ranges.matches_byte(byte)).map(to));
+                    if let Some(next) = byte.and_then(|byte| ranges.matches_byte(byte)) {
+                        self.threads.push(to(next));
+                    }
                 }
-                State::Dense(table) => self.threads.extend(byte.and_then(|byte| table.matches_byte(byte)).map(to)),
+                State::Dense(table) => {
+                    if let Some(next) = byte.and_then(|byte| table.matches_byte(byte)) {
+                        self.threads.push(to(next));
+                    }
+                }
                 State::Look { look, next } if nfa.look_matcher().matches(*look, text, at) => self.stack.push(to(*next)),
                 State::Union { alternates } => {
                     self.uncharged += alternates.len() / 4;

@@ -56,7 +56,9 @@ impl Translator<'_> {
         match c {
             '\\' if self.rest.starts_with('Q') => {
                 let (quoted, rest) = self.rest[1..].split_once("\\E").unwrap_or((&self.rest[1..], ""));
-                quoted.chars().for_each(|c| self.literal(c));
+                for c in quoted.chars() {
+                    self.literal(c);
+                }
                 self.rest = rest;
             }
             '\\' => {

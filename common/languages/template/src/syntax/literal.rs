@@ -33,15 +33,16 @@ pub fn signed_integer(text: &str) -> Option<i64> {
 
 fn integer(text: &str) -> Option<i128> {
     let lower = text.to_ascii_lowercase();
-    let radix = [("0x", 16), ("0o", 8), ("0b", 2)].into_iter().find_map(|(prefix, radix)| {
-        let digits = lower.strip_prefix(prefix)?;
-        Some((digits.to_owned(), radix))
-    });
-    let (digits, radix) = radix.unwrap_or_else(|| match lower.strip_prefix('0') {
-        Some(rest) if !rest.is_empty() && rest.chars().all(|c| c.is_ascii_digit() || c == '_') => (rest.to_owned(), 8),
-        _ => (lower.clone(), 10),
-    });
-    let digits: String = digits.chars().filter(|c| *c != '_').collect();
+    let (digits, radix) = match lower.split_at_checked(2) {
+        Some(("0x", digits)) => (digits, 16),
+        Some(("0o", digits)) => (digits, 8),
+        Some(("0b", digits)) => (digits, 2),
+        _ => match lower.strip_prefix('0') {
+            Some(rest) if !rest.is_empty() && rest.chars().all(|c| c.is_ascii_digit() || c == '_') => (rest, 8),
+            _ => (lower.as_str(), 10),
+        },
+    };
+    let digits = digits.replace('_', "");
     if digits.starts_with(['+', '-']) {
         return None;
     }

@@ -415,7 +415,9 @@ impl Parser {
         }
         pipe.assigns = self.next() == Token::Assign;
         if !pipe.assigns {
-            pipe.names.iter().for_each(|name| self.variables.declare(name));
+            for name in &pipe.names {
+                self.variables.declare(name);
+            }
         }
         Ok(None)
     }
