@@ -138,6 +138,8 @@ pub fn regex(pattern: &str) -> Result<Regex, ValidationError> {
 pub fn storage_name(text: &str) -> Rule {
     let usable = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '[' | ']');
     let fits = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.starts_with('.') && text.chars().all(usable);
-    let reason = || format!("`{text}` must be 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and inner `.`");
-    if fits { Ok(()) } else { invalid(reason()) }
+    if !fits {
+        return invalid(format!("`{text}` must be 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and inner `.`"));
+    }
+    Ok(())
 }

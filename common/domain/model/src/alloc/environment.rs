@@ -1,7 +1,7 @@
 //! Nomad's environment variables, derived from an allocation and its node. They are also the values of `${…}`
 //! references in the allocation's job.
 
-use crate::alloc::{AllocatedPort, Allocation};
+use crate::alloc::Allocation;
 use crate::interpolation::{Values, interpolate, meta_variables, sanitize, variable_name, within_budget};
 use crate::job::{Task, TaskGroup};
 use crate::node::{Node, node_values};
@@ -124,7 +124,7 @@ impl Scope<'_> {
         for port in &self.alloc.ports {
             let label = sanitize(&port.label);
             let host = port.socket_addr(self.node.address);
-            let mut put = |name: &str, value: String| drop(env.insert(format!("NOMAD_{name}_{label}"), value));
+            let mut put = |name: &str, value: String| env.insert(format!("NOMAD_{name}_{label}"), value);
             put("IP", host.ip().to_string());
             put("PORT", port.to.to_string());
             put("ADDR", host.to_string());
@@ -142,19 +142,21 @@ impl Scope<'_> {
 
     /// Ports under the names of the group's other tasks. Legacy job files with task-level networks expect those.
     fn ports_by_task(&self) -> Values {
-        let tasks = self.alloc.task_group().into_iter().flat_map(|group| &group.tasks);
-        let others = tasks.filter(|task| self.task.is_none_or(|own| own.name != task.name));
-        let names = others.flat_map(|task| self.alloc.ports.iter().map(move |port| (port, &task.name)));
-        let of_port = |(port, task): (&AllocatedPort, &String)| {
-            let host = port.socket_addr(self.node.address);
-            let name = format!("{}_{}", sanitize(task), sanitize(&port.label));
-            [
-                (format!("NOMAD_IP_{name}"), host.ip().to_string()),
-                (format!("NOMAD_PORT_{name}"), port.to.to_string()),
-                (format!("NOMAD_ADDR_{name}"), host.to_string()),
-            ]
-        };
-        names.flat_map(of_port).collect_map()
+        let mut env = Values::new();
+        let Some(group) = self.alloc.task_group() else { return env };
+        for task in &group.tasks {
+            if self.task.is_some_and(|own| own.name == task.name) {
+                continue;
+            }
+            for port in &self.alloc.ports {
+                let host = port.socket_addr(self.node.address);
+                let name = format!("{}_{}", sanitize(&task.name), sanitize(&port.label));
+                env.insert(format!("NOMAD_IP_{name}"), host.ip().to_string());
+                env.insert(format!("NOMAD_PORT_{name}"), port.to.to_string());
+                env.insert(format!("NOMAD_ADDR_{name}"), host.to_string());
+            }
+        }
+        env
     }
 }
 

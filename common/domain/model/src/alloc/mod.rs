@@ -201,36 +201,44 @@ impl AllocUpdate {
     /// clocks showed `sent_at` and `now`; a `sent_at` of `NEVER` is unknown. A `stored` timestamp of the same event is
     /// kept, because two conversions never agree exactly. No result is later than `now`.
     pub fn adjust_for_clock_skew(&mut self, stored: Option<&Allocation>, sent_at: Timestamp, now: Timestamp) {
-        let differs = now.since(sent_at).max(sent_at.since(now)) > CLOCK_SKEW_TOLERANCE;
-        let skewed = (sent_at != Timestamp::NEVER && differs).then_some(sent_at);
-        let translate = |time: &mut Timestamp, before: Option<Timestamp>| {
-            if *time == Timestamp::NEVER || (skewed.is_none() && *time <= now) {
-                return;
-            }
-            let translated = now.minus(skewed.map_or(Duration::ZERO, |sent_at| sent_at.since(*time)));
-            let is_same = |before: &Timestamp| {
-                let apart = before.since(translated).max(translated.since(*before));
-                *before != Timestamp::NEVER && (skewed.is_none() || apart < SAME_EVENT_TOLERANCE)
-            };
-            *time = before.filter(is_same).unwrap_or(translated).min(now);
-        };
         for (name, state) in self.task_states.iter_mut() {
             let before = stored.and_then(|stored| stored.task_states.get(name));
             let before = before.filter(|before| (before.restarts, before.phase) == (state.restarts, state.phase));
-            translate(&mut state.started_at, before.map(|before| before.started_at));
-            translate(&mut state.finished_at, before.map(|before| before.finished_at));
+            state.started_at = to_server_clock(state.started_at, before.map(|old| old.started_at), sent_at, now);
+            state.finished_at = to_server_clock(state.finished_at, before.map(|old| old.finished_at), sent_at, now);
             if let Some(reload) = &mut state.reload {
                 let before = before.and_then(|before| before.reload.as_deref());
                 let before = before.filter(|old| (old.count, old.job_version) == (reload.count, reload.job_version));
-                translate(&mut reload.verified_at, before.map(|before| before.verified_at));
+                reload.verified_at =
+                    to_server_clock(reload.verified_at, before.map(|old| old.verified_at), sent_at, now);
             }
         }
         for (name, check) in self.checks.iter_mut() {
-            let before =
-                stored.and_then(|stored| stored.checks.get(name)).filter(|before| before.health == check.health);
-            translate(&mut check.changed_at, before.map(|before| before.changed_at));
+            let before = stored.and_then(|stored| stored.checks.get(name));
+            let before = before.filter(|before| before.health == check.health);
+            check.changed_at = to_server_clock(check.changed_at, before.map(|old| old.changed_at), sent_at, now);
         }
     }
+}
+
+/// Converts one timestamp for [`AllocUpdate::adjust_for_clock_skew`].
+fn to_server_clock(time: Timestamp, stored: Option<Timestamp>, sent_at: Timestamp, now: Timestamp) -> Timestamp {
+    let is_skewed = sent_at != Timestamp::NEVER && time_between(sent_at, now) > CLOCK_SKEW_TOLERANCE;
+    if time == Timestamp::NEVER || (!is_skewed && time <= now) {
+        return time;
+    }
+    let converted = if is_skewed { now.minus(sent_at.since(time)) } else { now };
+    if let Some(stored) = stored
+        && stored != Timestamp::NEVER
+        && (!is_skewed || time_between(stored, converted) < SAME_EVENT_TOLERANCE)
+    {
+        return stored.min(now);
+    }
+    converted
+}
+
+fn time_between(one: Timestamp, other: Timestamp) -> Duration {
+    one.since(other).max(other.since(one))
 }
 
 impl Allocation {

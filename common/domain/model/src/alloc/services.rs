@@ -17,14 +17,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 impl Allocation {
     /// The service block from which the instance is derived.
     pub fn declared_service(&self, instance: &Instance) -> Option<&Service> {
-        let services = || {
-            let all = self.task_group().into_iter().flat_map(|group| group.all_services());
-            all.filter(|service| self.backend_port(service, instance.address) == Some(instance.port))
-        };
         let name = instance.service_name();
-        services()
-            .find(|service| service.name == name)
-            .or_else(|| services().find(|service| may_resolve_to(&service.name, name)))
+        if let Some(service) = self.services_at_port_of(instance).find(|service| service.name == name) {
+            return Some(service);
+        }
+        self.services_at_port_of(instance).find(|service| may_resolve_to(&service.name, name))
+    }
+
+    fn services_at_port_of(&self, instance: &Instance) -> impl Iterator<Item = &Service> {
+        let all = self.task_group().into_iter().flat_map(|group| group.all_services());
+        all.filter(move |service| self.backend_port(service, instance.address) == Some(instance.port))
     }
 
     /// The port of the service at an address; zero if it registers no port.
@@ -136,11 +138,18 @@ impl Allocation {
 
 /// Whether `written` has references, and its text around them fits `name`.
 fn may_resolve_to(written: &str, name: &str) -> bool {
-    let literals = written.split("${").map(|part| part.split_once('}').map_or(part, |(_, literal)| literal));
-    let mut literals = literals.collect::<Vec<_>>().into_iter();
-    let (Some(first), Some(last)) = (literals.next(), literals.next_back()) else { return false };
-    let inner = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
-    inner.and_then(|inner| literals.try_fold(inner, |rest, literal| Some(rest.split_once(literal)?.1))).is_some()
+    let mut literals = Vec::new();
+    for part in written.split("${") {
+        literals.push(part.split_once('}').map_or(part, |(_, literal)| literal));
+    }
+    let [first, middle @ .., last] = literals.as_slice() else { return false };
+    let Some(rest) = name.strip_prefix(first) else { return false };
+    let Some(mut rest) = rest.strip_suffix(last) else { return false };
+    for literal in middle {
+        let Some((_, after)) = rest.split_once(literal) else { return false };
+        rest = after;
+    }
+    true
 }
 
 #[cfg(test)]

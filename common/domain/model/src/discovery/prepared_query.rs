@@ -140,9 +140,7 @@ impl PreparedQuery {
 
     /// Whether tags and meta of an instance are as asked for.
     pub fn matches_tags_and_meta(&self, tags: &[String], meta: &BTreeMap<String, String>) -> bool {
-        let has_tag = |wanted: &str| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted));
-        let fits = |tag: &String| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |unwanted| !has_tag(unwanted));
-        self.tags.iter().all(fits) && contains_all(meta, &self.service_meta)
+        self.tags.iter().all(|condition| meets_tag_condition(tags, condition)) && contains_all(meta, &self.service_meta)
     }
 
     /// The datacenters to look in, one after the other until there are answers; `None` stands for all of the cluster.
@@ -160,8 +158,21 @@ impl PreparedQuery {
         let first = requested.unwrap_or(own);
         let others = others.iter().map(String::as_str).filter(|other| *other != first).take(*nearest as usize);
         let mut seen = BTreeSet::new();
-        let all = [first].into_iter().chain(others).chain(datacenters.iter().map(String::as_str));
-        all.filter(|place| seen.insert(*place)).map(Some).collect()
+        let mut places = Vec::new();
+        for place in [first].into_iter().chain(others).chain(datacenters.iter().map(String::as_str)) {
+            if seen.insert(place) {
+                places.push(Some(place));
+            }
+        }
+        places
+    }
+}
+
+/// A condition is a tag that must be present, or `!` and a tag that must be absent.
+fn meets_tag_condition(tags: &[String], condition: &str) -> bool {
+    match condition.strip_prefix('!') {
+        Some(unwanted) => !tags.iter().any(|tag| tag.eq_ignore_ascii_case(unwanted)),
+        None => tags.iter().any(|tag| tag.eq_ignore_ascii_case(condition)),
     }
 }
 
@@ -199,19 +210,20 @@ pub fn find<'a>(
     pattern: impl FnOnce(&PreparedQuery) -> Option<Regex>,
 ) -> Option<PreparedQuery> {
     let id = requested.parse::<QueryId>().ok();
-    let is_exact_match = |query: &&Arc<PreparedQuery>| {
+    for query in queries.clone() {
         let is_named = !requested.is_empty() && query.name.eq_ignore_ascii_case(requested);
-        query.template.is_none() && (is_named || id == Some(query.id))
-    };
-    if let Some(query) = queries.clone().find(is_exact_match) {
-        return Some(PreparedQuery::clone(query));
+        if query.template.is_none() && (is_named || id == Some(query.id)) {
+            return Some(PreparedQuery::clone(query));
+        }
     }
-    let begins = |query: &PreparedQuery| {
-        requested.get(..query.name.len()).is_some_and(|beginning| beginning.eq_ignore_ascii_case(&query.name))
-    };
-    let templates = queries.filter_map(|query| Some((query, query.template.as_ref()?)));
-    let (query, template) = templates.filter(|(query, _)| begins(query)).max_by_key(|(query, _)| query.name.len())?;
-    Some(query.render(template, requested, pattern(query).as_ref()))
+    let query = queries
+        .filter(|query| query.template.is_some() && starts_with_ignoring_case(requested, &query.name))
+        .max_by_key(|query| query.name.len())?;
+    Some(query.render(query.template.as_ref()?, requested, pattern(query).as_ref()))
+}
+
+fn starts_with_ignoring_case(text: &str, prefix: &str) -> bool {
+    text.get(..prefix.len()).is_some_and(|beginning| beginning.eq_ignore_ascii_case(prefix))
 }
 
 pub type Pattern = Regex;

@@ -21,26 +21,31 @@ pub struct DeclaredPolicy {
 impl RegionPolicy {
     /// Each share falls back on the local instances, and then on the failover regions.
     pub fn plan(&self, service: &str, federation: &RoutedFederation) -> RegionPlan {
-        let destination = |name: &str| {
-            if name == LOCAL || name == federation.local_region {
-                return Some(Destination::Local);
-            }
-            federation.target_named(service, name).map(Destination::Remote)
-        };
-        let share = |first: &str, weight| {
-            let mut order = Vec::new();
-            let names = [first, LOCAL].into_iter().chain(self.failover.iter().map(String::as_str));
-            for next in names.filter_map(destination) {
-                if !order.contains(&next) {
-                    order.push(next);
-                }
-            }
-            Share { weight, order }
-        };
-        let mut shares: Vec<Share> = self.weights.iter().map(|(name, weight)| share(name, *weight)).collect();
+        let mut shares = Vec::with_capacity(self.weights.len());
+        for (name, weight) in &self.weights {
+            shares.push(Share { weight: *weight, order: self.destinations(name, service, federation) });
+        }
         if shares.is_empty() {
-            shares.push(share(LOCAL, WEIGHT_MAX));
+            shares.push(Share { weight: WEIGHT_MAX, order: self.destinations(LOCAL, service, federation) });
         }
         RegionPlan { shares }
+    }
+
+    /// The destinations of the share for region `first`, in the order in which they are tried.
+    fn destinations(&self, first: &str, service: &str, federation: &RoutedFederation) -> Vec<Destination> {
+        let mut order = Vec::new();
+        for name in [first, LOCAL].into_iter().chain(self.failover.iter().map(String::as_str)) {
+            let destination = if name == LOCAL || name == federation.local_region {
+                Destination::Local
+            } else if let Some(target) = federation.target_named(service, name) {
+                Destination::Remote(target)
+            } else {
+                continue;
+            };
+            if !order.contains(&destination) {
+                order.push(destination);
+            }
+        }
+        order
     }
 }

@@ -458,9 +458,10 @@ impl TaskGroup {
         let mut known: BTreeSet<String> = network.ports.iter().map(|port| port.label.clone()).collect();
         for service in self.all_services() {
             let checks = service.checks.iter().filter_map(|check| check.port_label.as_ref());
-            let new = service.port_label.iter().chain(checks).filter(|label| known.insert((*label).clone()));
-            for label in new {
-                network.add_numeric_port(label);
+            for label in service.port_label.iter().chain(checks) {
+                if known.insert(label.clone()) {
+                    network.add_numeric_port(label);
+                }
             }
         }
         self.network = Some(network);

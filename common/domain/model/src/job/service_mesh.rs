@@ -22,11 +22,14 @@ impl TaskGroup {
     /// The native services whose certificates a task may have: its own, and those of the group unless they name another
     /// of its tasks.
     pub fn native_services_of<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Service> {
-        let is_other = move |name: &String| *name != task.name && self.tasks.iter().any(|other| other.name == *name);
-        let of_group = self.services.iter().filter(move |service| {
-            service.native.as_ref().is_some_and(|native| !native.task.as_ref().is_some_and(is_other))
-        });
+        let of_group = self.services.iter().filter(move |service| self.is_native_for(service, task));
         of_group.chain(task.services.iter().filter(|service| service.native.is_some()))
+    }
+
+    fn is_native_for(&self, service: &Service, task: &Task) -> bool {
+        let Some(native) = &service.native else { return false };
+        let Some(named) = &native.task else { return true };
+        *named == task.name || !self.tasks.iter().any(|other| other.name == *named)
     }
 
     /// The token with which the task of a native service asks for certificates. Jobs do not declare it.
@@ -96,12 +99,19 @@ impl TaskGroup {
 
     /// What the group's services list together, and its upstreams. `namespace` is the job's. `None`: no limits.
     pub fn egress_policy(&self, namespace: &str) -> Option<EgressPolicy> {
-        let lists = self.all_services().filter_map(|service| service.meta.get(KEY));
-        // A list that this release cannot read allows nothing.
-        let listed = lists.flat_map(|text| EgressPolicy::parse(text, namespace).unwrap_or_default().rules);
-        let upstreams = self.connect_services().flat_map(|(_, connect, _)| &connect.upstreams);
-        let upstreams = upstreams.map(|upstream| EgressRule::Service(upstream.service_key(namespace)));
-        self.has_egress_policy().then(|| EgressPolicy { rules: listed.chain(upstreams).collect() })
+        if !self.has_egress_policy() {
+            return None;
+        }
+        let mut policy = EgressPolicy::default();
+        for text in self.all_services().filter_map(|service| service.meta.get(KEY)) {
+            // A list that this release cannot read allows nothing.
+            policy.rules.extend(EgressPolicy::parse(text, namespace).unwrap_or_default().rules);
+        }
+        for (_, connect, _) in self.connect_services() {
+            let upstreams = connect.upstreams.iter();
+            policy.rules.extend(upstreams.map(|upstream| EgressRule::Service(upstream.service_key(namespace))));
+        }
+        Some(policy)
     }
 
     pub fn is_guarded(&self) -> bool {

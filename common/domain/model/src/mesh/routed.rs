@@ -197,30 +197,36 @@ impl Allocation {
 
     pub fn in_mesh(&self, node: &Node) -> MeshAlloc {
         let group = self.task_group();
-        let port = |port: &AllocatedPort, service| MeshPort {
-            host_port: port.host_port,
-            host_address: port.address,
-            to: port.to,
-            service,
-        };
-        let services = || group.into_iter().flat_map(|group| group.all_services());
-        let of_services = services().filter_map(|service| {
-            let own = self.service_port(service.port_label.as_ref()?)?;
-            Some(port(&own, Some(self.service_identity(node, service)?)))
-        });
-        let mut ports: Vec<MeshPort> = of_services.collect();
-        let is_listed =
-            |own: &AllocatedPort| ports.iter().any(|one| (one.host_port, one.to) == (own.host_port, own.to));
-        let others: Vec<MeshPort> =
-            self.ports.iter().filter(|own| !is_listed(own)).map(|own| port(own, None)).collect();
-        ports.extend(others);
+        let mut ports = Vec::new();
+        for service in group.into_iter().flat_map(|group| group.all_services()) {
+            if let Some(label) = &service.port_label
+                && let Some(port) = self.service_port(label)
+                && let Some(identity) = self.service_identity(node, service)
+            {
+                ports.push(mesh_port(&port, Some(identity)));
+            }
+        }
+
+        // The remaining ports belong to no service.
+        let with_service = ports.len();
+        for port in &self.ports {
+            if !ports[..with_service].iter().any(|one| one.host_port == port.host_port && one.to == port.to) {
+                ports.push(mesh_port(port, None));
+            }
+        }
+
+        let is_bridged = group.is_some_and(|group| group.network_mode() == NetworkMode::Bridge);
         MeshAlloc {
             id: self.id,
             node_id: self.node_id,
             namespace: self.job_id().namespace().to_owned(),
-            address: self.address.filter(|_| group.is_some_and(|group| group.network_mode() == NetworkMode::Bridge)),
+            address: if is_bridged { self.address } else { None },
             identities: self.identities(node),
             ports,
         }
     }
+}
+
+fn mesh_port(port: &AllocatedPort, service: Option<String>) -> MeshPort {
+    MeshPort { host_port: port.host_port, host_address: port.address, to: port.to, service }
 }

@@ -42,7 +42,9 @@ impl MeshScope {
     }
 
     pub fn check(&self) -> Result<(), ValidationError> {
-        self.namespace().into_iter().try_for_each(check_name)?;
+        if let Some(namespace) = self.namespace() {
+            check_name(namespace)?;
+        }
         let Self::Service(service) = self else { return Ok(()) };
         let (namespace, name) = split(service);
         let is_unusable = |character: char| character.is_control() || character.is_whitespace() || character == '*';

@@ -2,7 +2,6 @@
 //! Nomad's. They travel in the node's meta under reserved keys, because the routing carries that to every DNS server.
 
 use crate::node::Node;
-use ordered::CollectMap;
 use std::collections::BTreeMap;
 
 pub const DATACENTER_KEY: &str = "consul.datacenter";
@@ -18,11 +17,14 @@ type Meta = BTreeMap<String, String>;
 
 /// The node's meta without the reserved keys, and with Consul's `node_meta`, which takes precedence.
 pub fn consul_meta(meta: &Meta) -> BTreeMap<&str, &str> {
-    let is_reserved = |key: &str| [DATACENTER_KEY, ID_KEY, LOCALITY_KEY].contains(&key) || key.starts_with(META_PREFIX);
-    let pairs = || meta.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let of_consul = pairs().filter_map(|(key, value)| Some((key.strip_prefix(META_PREFIX)?, value)));
-    let mut visible: BTreeMap<&str, &str> = pairs().filter(|(key, _)| !is_reserved(key)).collect_map();
-    visible.extend(of_consul);
+    let mut visible = BTreeMap::new();
+    for (key, value) in meta {
+        if let Some(consul_key) = key.strip_prefix(META_PREFIX) {
+            visible.insert(consul_key, value.as_str());
+        } else if ![DATACENTER_KEY, ID_KEY, LOCALITY_KEY].contains(&key.as_str()) {
+            visible.entry(key.as_str()).or_insert(value.as_str());
+        }
+    }
     visible
 }
 

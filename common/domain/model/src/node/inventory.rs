@@ -175,15 +175,15 @@ impl fmt::Display for DeviceName {
 impl Inventory {
     /// The properties in which nodes must agree so that the same groups fit on them.
     pub fn class_key(&self) -> impl Hash + PartialEq + use<'_> {
-        let devices = self.devices.iter().map(|(name, device)| (name, device.units.len(), &device.attributes));
-        let volumes = self.volumes.iter().map(|(name, volume)| (name, volume.read_only));
-        let dynamic = self.dynamic_volumes.iter().map(|(name, volume)| (name, &volume.namespace, &volume.access));
-        let volumes = (volumes.collect::<Vec<_>>(), dynamic.collect::<Vec<_>>());
-        let plugins = self.plugins.iter().map(|(name, plugin)| (name, plugin.class_key()));
-        let plugins = plugins.collect::<Vec<_>>();
-        let networks = self.networks.iter().map(|(name, network)| (name, network.address.is_loopback()));
-        let ports = (&self.ports, networks.collect::<Vec<_>>());
-        (self.cores.len(), devices.collect::<Vec<_>>(), volumes, plugins, ports)
+        let devices: Vec<_> =
+            self.devices.iter().map(|(name, device)| (name, device.units.len(), &device.attributes)).collect();
+        let volumes: Vec<_> = self.volumes.iter().map(|(name, volume)| (name, volume.read_only)).collect();
+        let dynamic_volumes: Vec<_> =
+            self.dynamic_volumes.iter().map(|(name, volume)| (name, &volume.namespace, &volume.access)).collect();
+        let plugins: Vec<_> = self.plugins.iter().map(|(name, plugin)| (name, plugin.class_key())).collect();
+        let networks: Vec<_> =
+            self.networks.iter().map(|(name, network)| (name, network.address.is_loopback())).collect();
+        (self.cores.len(), devices, volumes, dynamic_volumes, plugins, &self.ports, networks)
     }
 
     /// Checks that the node has the host volume `name`, and that a job of the namespace may mount it as requested.

@@ -189,7 +189,11 @@ impl Node {
         const ENTRIES_MAX: usize = 4096;
         const BYTES_MAX: usize = 256 << 10;
         let NodeResources { cpu_mhz, memory_mb, disk_mb } = self.resources;
-        let sizes = [("cpu", cpu_mhz), ("memory", memory_mb), ("disk", disk_mb)];
+        for (name, size) in [("cpu", cpu_mhz), ("memory", memory_mb), ("disk", disk_mb)] {
+            if size > SIZE_MAX {
+                return invalid(format!("implausible {name} size {size}"));
+            }
+        }
         let texts = self.attributes.iter().chain(&self.meta);
         let bytes: usize = texts.clone().map(|(key, value)| key.len() + value.len()).sum();
         let units = self.inventory.devices.values().map(|device| device.units.len()).sum();
@@ -203,13 +207,15 @@ impl Node {
             ("storage plugins", self.inventory.plugins.len()),
             ("host networks", self.inventory.networks.len()),
         ];
-        let size = sizes.into_iter().find(|(_, size)| *size > SIZE_MAX);
-        let size = size.map(|(name, size)| format!("implausible {name} size {size}"));
-        let count = counts.into_iter().find(|(_, count)| *count > ENTRIES_MAX);
-        let count = || count.map(|(name, count)| format!("{count} {name} exceed the limit of {ENTRIES_MAX}"));
-        let long =
-            || (bytes > BYTES_MAX).then(|| format!("attributes and meta have {bytes} bytes; the limit is {BYTES_MAX}"));
-        size.or_else(count).or_else(long).map_or(Ok(()), invalid)
+        for (name, count) in counts {
+            if count > ENTRIES_MAX {
+                return invalid(format!("{count} {name} exceed the limit of {ENTRIES_MAX}"));
+            }
+        }
+        if bytes > BYTES_MAX {
+            return invalid(format!("attributes and meta have {bytes} bytes; the limit is {BYTES_MAX}"));
+        }
+        Ok(())
     }
 
     /// The address of a host network as [`crate::AllocatedPort::address`] has it: `None` for the node's own, also

@@ -7,6 +7,7 @@ use super::{RoutedService, RoutingSnapshot};
 use crate::ids::NodeId;
 use crate::node::topology::is_remote_endpoint;
 use crate::service::instance::Instance;
+use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,39 +19,51 @@ impl RoutingSnapshot {
 
     /// Replaces what this routing says about awaited nodes with what `previous` does, the last routing of node `own`.
     pub fn keep_awaited_from(&mut self, previous: &Self, own: NodeId) {
-        // The routing that a node saves lacks the instances of other networks.
-        let Some(network) = previous.nodes.iter().find(|node| node.id == own).map(|node| node.network()) else {
-            return;
-        };
+        let Some(own_node) = previous.nodes.iter().find(|node| node.id == own) else { return };
         if previous.ipv6_prefix != self.ipv6_prefix {
             return;
         }
+
+        // The routing that a node saves lacks the instances of other networks.
+        let network = own_node.network();
         let known: BTreeSet<NodeId> =
             previous.nodes.iter().filter(|node| node.network() == network).map(|node| node.id).collect();
-        let awaited = || self.nodes.iter().filter(|node| node.is_awaited && known.contains(&node.id));
-        let ids: BTreeSet<NodeId> = awaited().map(|node| node.id).collect();
-        let blocks: Vec<_> = awaited().flat_map(|node| node.blocks.iter().copied()).collect();
+        let mut awaited = BTreeSet::new();
+        let mut blocks = Vec::new();
+        for node in self.nodes.iter() {
+            if node.is_awaited && known.contains(&node.id) {
+                awaited.insert(node.id);
+                blocks.extend_from_slice(&node.blocks);
+            }
+        }
 
-        self.keep_instances(previous, &ids);
+        self.keep_instances(previous, &awaited);
+        self.keep_allocs(previous, &blocks);
+        self.keep_mesh_allocs(previous, &awaited);
+    }
 
-        let is_on_awaited = |address: IpAddr| blocks.iter().any(|block| block.contains(&address));
+    fn keep_allocs(&mut self, previous: &Self, awaited_blocks: &[IpNet]) {
+        let is_on_awaited = |address: IpAddr| awaited_blocks.iter().any(|block| block.contains(&address));
         let joined = self.allocs.values().filter(|alloc| !is_on_awaited(alloc.address));
         let kept = previous.allocs.values().filter(|alloc| is_on_awaited(alloc.address));
         self.allocs = joined.chain(kept).map(|alloc| (alloc.id, Arc::clone(alloc))).collect();
+    }
 
-        let joined = self.mesh.allocs.values().filter(|alloc| !ids.contains(&alloc.node_id));
-        let kept = previous.mesh.allocs.values().filter(|alloc| ids.contains(&alloc.node_id));
+    fn keep_mesh_allocs(&mut self, previous: &Self, awaited: &BTreeSet<NodeId>) {
+        let joined = self.mesh.allocs.values().filter(|alloc| !awaited.contains(&alloc.node_id));
+        let kept = previous.mesh.allocs.values().filter(|alloc| awaited.contains(&alloc.node_id));
         self.mesh.allocs = joined.chain(kept).map(|alloc| (alloc.id, Arc::clone(alloc))).collect();
     }
 
     fn keep_instances(&mut self, previous: &Self, awaited: &BTreeSet<NodeId>) {
-        let is_on_awaited =
-            |instance: &&Arc<Instance>| awaited.contains(&instance.node_id) && !is_remote_endpoint(instance);
         let taken_vips: BTreeSet<IpAddr> = self.services.values().map(|service| service.vip).collect();
         let names: BTreeSet<String> = self.services.keys().chain(previous.services.keys()).cloned().collect();
         for name in names {
             let before = previous.services.get(&name);
-            let kept: Vec<_> = before.iter().flat_map(|before| &before.instances).filter(is_on_awaited).collect();
+            let kept = match before {
+                Some(before) => before.instances.iter().filter(|instance| runs_on(instance, awaited)).collect(),
+                None => Vec::new(),
+            };
             let mut service = match (self.services.get(&name), before) {
                 (Some(service), _) => RoutedService::clone(service),
                 // The service is newer than the snapshot, and runs only on nodes that have not joined.
@@ -60,13 +73,16 @@ impl RoutingSnapshot {
                 }
                 (None, _) => continue,
             };
-            service.instances.retain(|instance| !is_on_awaited(&instance));
+            service.instances.retain(|instance| !runs_on(instance, awaited));
             service.instances.extend(kept.into_iter().cloned());
             service.instances.sort_by_key(|instance| (instance.alloc_id, instance.port));
 
             // Consumers recognise an unchanged service by its pointer.
-            let unchanged = before.filter(|before| ***before == service).cloned();
-            self.services.insert(name, unchanged.unwrap_or_else(|| Arc::new(service)));
+            let service = match before {
+                Some(before) if **before == service => Arc::clone(before),
+                _ => Arc::new(service),
+            };
+            self.services.insert(name, service);
         }
     }
 
@@ -77,4 +93,8 @@ impl RoutingSnapshot {
             }
         }
     }
+}
+
+fn runs_on(instance: &Instance, nodes: &BTreeSet<NodeId>) -> bool {
+    nodes.contains(&instance.node_id) && !is_remote_endpoint(instance)
 }

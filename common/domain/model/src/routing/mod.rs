@@ -190,12 +190,13 @@ impl RoutedService {
         let mut current = current.into_iter();
         let mut new = new.into_iter();
         for id in changed {
-            let leading = |rest: &[Arc<Instance>]| rest.iter().take_while(|instance| instance.alloc_id == id).count();
-            let before = current.as_slice().partition_point(|instance| instance.alloc_id < id);
-            let replaced = leading(&current.as_slice()[before..]);
-            let added = leading(new.as_slice());
-            self.instances.extend(current.by_ref().take(before));
-            current.by_ref().take(replaced).for_each(drop);
+            let unchanged = current.as_slice().partition_point(|instance| instance.alloc_id < id);
+            self.instances.extend(current.by_ref().take(unchanged));
+            // Skip the allocation's old instances, and take its new ones.
+            while current.as_slice().first().is_some_and(|instance| instance.alloc_id == id) {
+                current.next();
+            }
+            let added = new.as_slice().iter().take_while(|instance| instance.alloc_id == id).count();
             self.instances.extend(new.by_ref().take(added));
         }
         self.instances.extend(current);

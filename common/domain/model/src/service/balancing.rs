@@ -157,7 +157,9 @@ impl Balancing {
                 (INTENTIONS, "enforce" | "off") => {}
                 (INTENTIONS, _) => return invalid("expected \"enforce\" or \"off\""),
                 (EGRESS, _) => egress::check_meta(meta)?,
-                (FAILOVER | REGIONS, _) => drop(RegionPolicy::parse(meta)?),
+                (FAILOVER | REGIONS, _) => {
+                    RegionPolicy::parse(meta)?;
+                }
                 _ if ConnectionPolicy::KEYS.contains(&key) => {
                     if let Err(error) = ConnectionPolicy::default().with(key, value) {
                         return validation::invalid(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));

@@ -93,26 +93,30 @@ impl Service {
         let mut blocks = Vec::new();
         let mut configs = Vec::new();
         if let Some(sidecar) = &self.connect {
-            blocks.extend(
-                sidecar.transparent.iter().map(|block| ("transparent_proxy", block, schema::TRANSPARENT_PROXY)),
-            );
+            if let Some(block) = &sidecar.transparent {
+                blocks.push(("transparent_proxy", block, schema::TRANSPARENT_PROXY));
+            }
             configs.push(("proxy", &sidecar.config, ProxySide::Inbound));
-            configs
-                .extend(sidecar.upstreams.iter().map(|upstream| ("upstreams", &upstream.config, ProxySide::Upstream)));
+            for upstream in &sidecar.upstreams {
+                configs.push(("upstreams", &upstream.config, ProxySide::Upstream));
+            }
         }
         if let Some(Gateway { kind, entry, proxy }) = self.gateway.as_deref() {
             blocks.extend([("gateway", entry, kind.schema()), ("gateway", proxy, schema::GATEWAY_PROXY)]);
         }
-        let of_blocks = blocks.into_iter().flat_map(|(name, block, keys)| {
-            let ignored = schema::ignored_fields(block, keys).into_iter();
-            ignored
-                .map(move |field| format!("`{}` of `{name}` has no effect: {}", field.hcl, field.ignored.unwrap_or("")))
-        });
-        let of_configs = configs.into_iter().flat_map(|(name, config, side)| {
+
+        let mut warnings = BTreeSet::new();
+        for (name, block, keys) in blocks {
+            for field in schema::ignored_fields(block, keys) {
+                warnings.insert(format!("`{}` of `{name}` has no effect: {}", field.hcl, field.ignored.unwrap_or("")));
+            }
+        }
+        for (name, config, side) in configs {
             let known = side.keys().collect::<Vec<_>>().join(", ");
-            let ignored = config.ignored_keys(side).into_iter();
-            ignored.map(move |key| format!("`{key}` in the `config` of `{name}` has no effect: only these do: {known}"))
-        });
-        of_blocks.chain(of_configs).collect()
+            for key in config.ignored_keys(side) {
+                warnings.insert(format!("`{key}` in the `config` of `{name}` has no effect: only these do: {known}"));
+            }
+        }
+        warnings
     }
 }

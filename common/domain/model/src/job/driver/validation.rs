@@ -42,5 +42,8 @@ pub fn ulimit(name: &str, text: &str) -> Result<(u64, u64), ValidationError> {
 
 /// Validates the `config` of `exec` and `raw_exec` as a whole.
 pub fn exec(config: &ExecConfig) -> Rule {
-    config.ulimits.iter().try_for_each(|(name, text)| ulimit(name, text).map(drop))
+    for (name, text) in &config.ulimits {
+        ulimit(name, text)?;
+    }
+    Ok(())
 }

@@ -117,16 +117,16 @@ impl ProxyConfig {
     }
 
     pub fn settings(&self, side: ProxySide) -> ProxySettings {
-        let [connect_ms, request_ms, idle_ms, connections, failures] =
-            side.numbers().map(|path| self.number(path?).flatten());
+        let [connect_ms, request_ms, idle_ms, max_connections, max_failures] =
+            side.numbers().map(|path| self.number(path?).flatten().filter(|number| *number > 0));
         let millis = |ms: u32| Duration::from_millis(ms.into());
         ProxySettings {
             protocol: text(&self.0, PROTOCOL).and_then(|text| text.parse().ok()),
-            connect_timeout: connect_ms.filter(|ms| *ms > 0).map(millis),
-            request_timeout: request_ms.filter(|ms| *ms > 0).map(millis),
-            idle_timeout: idle_ms.filter(|ms| *ms > 0).map(millis),
-            max_connections: connections.filter(|count| *count > 0),
-            max_failures: failures.filter(|count| *count > 0),
+            connect_timeout: connect_ms.map(millis),
+            request_timeout: request_ms.map(millis),
+            idle_timeout: idle_ms.map(millis),
+            max_connections,
+            max_failures,
         }
     }
 
@@ -176,16 +176,13 @@ pub struct ExposePath {
 impl ExposePath {
     /// Reads a block with the keys of [`crate::service::connect::schema::EXPOSE`].
     pub fn from_block(expose: &Fields) -> Vec<Self> {
-        let read = |path: &Fields| {
-            let text = |key| text(path, key).unwrap_or_default().to_owned();
-            Self {
-                path: text("Path"),
-                protocol: text("Protocol"),
-                local_port: number(path, "LocalPathPort").unwrap_or(0),
-                listener_port: text("ListenerPort"),
-            }
-        };
-        blocks(expose, "Paths").map(read).collect()
+        let paths = blocks(expose, "Paths").map(|path| Self {
+            path: text(path, "Path").unwrap_or_default().to_owned(),
+            protocol: text(path, "Protocol").unwrap_or_default().to_owned(),
+            local_port: number(path, "LocalPathPort").unwrap_or(0),
+            listener_port: text(path, "ListenerPort").unwrap_or_default().to_owned(),
+        });
+        paths.collect()
     }
 
     pub fn to_block(paths: &[Self]) -> Fields {
