@@ -4,7 +4,7 @@
 use model::interpolation::has_references;
 use model::namespace::{DEFAULT, check_name};
 use model::validation::invalid;
-use model::{Index, Job, Network, Task, TaskDriver, TaskGroup, ValidationError};
+use model::{Index, Job, Network, Task, TaskDriver, ValidationError};
 use scalar::matches_glob;
 use std::collections::BTreeMap;
 
@@ -130,25 +130,31 @@ impl Namespace {
 
     /// Why the job is not allowed in this namespace. `None` if it is allowed.
     pub fn refusal_of(&self, job: &Job) -> Option<String> {
-        let refuse = |what: String| {
-            let name = &self.name;
-            Some(format!("{what} is not allowed in namespace {name:?}; see `meshctl namespace status {name}`"))
-        };
+        let what = self.first_forbidden_setting(job)?;
+        let name = &self.name;
+        Some(format!("{what} is not allowed in namespace {name:?}; see `meshctl namespace status {name}`"))
+    }
+
+    fn first_forbidden_setting(&self, job: &Job) -> Option<String> {
         if job.node_pool != self.default_pool() && !self.pools.allows(&job.node_pool) {
-            return refuse(format!("node pool {:?}", job.node_pool));
+            return Some(format!("node pool {:?}", job.node_pool));
         }
-        let mode = |group: &TaskGroup| group.network.as_ref().map_or_else(|| HOST.to_owned(), Network::mode_name);
-        if let Some(group) = job.groups.iter().find(|group| !self.network_modes.allows(&mode(group))) {
-            return refuse(format!("network mode {:?} of group {:?}", mode(group), group.name));
+        for group in &job.groups {
+            let mode = group.network.as_ref().map_or_else(|| HOST.to_owned(), Network::mode_name);
+            if !self.network_modes.allows(&mode) {
+                return Some(format!("network mode {mode:?} of group {:?}", group.name));
+            }
         }
-        let tasks = || job.groups.iter().flat_map(|group| &group.tasks);
-        let is_open = self.network_modes.allows(HOST);
-        if let Some((task, mode)) = tasks().filter(|_| !is_open).find_map(|task| Some((task, host_network_mode(task)?)))
-        {
-            return refuse(format!("network_mode {mode:?} of task {:?}", task.name));
+        let mut tasks = job.groups.iter().flat_map(|group| &group.tasks);
+        if !self.network_modes.allows(HOST) {
+            for task in tasks.clone() {
+                if let Some(mode) = host_network_mode(task) {
+                    return Some(format!("network_mode {mode:?} of task {:?}", task.name));
+                }
+            }
         }
-        let task = tasks().find(|task| !self.drivers.allows(task.driver.name()))?;
-        refuse(format!("driver {} of task {:?}", task.driver.name(), task.name))
+        let task = tasks.find(|task| !self.drivers.allows(task.driver.name()))?;
+        Some(format!("driver {} of task {:?}", task.driver.name(), task.name))
     }
 }
 

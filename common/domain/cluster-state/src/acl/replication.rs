@@ -5,7 +5,6 @@ use crate::acl::{AclPolicy, AclRole, AclToken};
 use crate::namespace::Namespace;
 use model::ids::PolicyId;
 use model::{AccessorId, Index, RoleId};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The order is that of dependencies: an object refers only to kinds before its own.
@@ -94,22 +93,20 @@ impl ReplicatedObject {
 
     /// The policies and roles that it grants.
     pub fn references(&self) -> Vec<ReplicatedKey> {
-        let named = |names: &BTreeSet<String>| names.iter().cloned().map(ReplicatedKey::Policy).collect::<Vec<_>>();
-        let by_id = |ids: &[PolicyId]| ids.iter().copied().map(ReplicatedKey::ConsulPolicy).collect::<Vec<_>>();
         match self {
             Self::Namespace(_) | Self::Policy(_) | Self::ConsulPolicy(_) => Vec::new(),
-            Self::Role(role) => named(&role.policies),
-            Self::ConsulRole(role) => by_id(&role.grants.policies),
+            Self::Role(role) => role.policies.iter().cloned().map(ReplicatedKey::Policy).collect(),
+            Self::ConsulRole(role) => role.grants.policies.iter().copied().map(ReplicatedKey::ConsulPolicy).collect(),
             Self::Token(token) => {
-                token.roles.iter().copied().map(ReplicatedKey::Role).chain(named(&token.policies)).collect()
+                let roles = token.roles.iter().copied().map(ReplicatedKey::Role);
+                let policies = token.policies.iter().cloned().map(ReplicatedKey::Policy);
+                roles.chain(policies).collect()
             }
-            Self::ConsulToken(token) => token
-                .roles
-                .iter()
-                .copied()
-                .map(ReplicatedKey::ConsulRole)
-                .chain(by_id(&token.grants.policies))
-                .collect(),
+            Self::ConsulToken(token) => {
+                let roles = token.roles.iter().copied().map(ReplicatedKey::ConsulRole);
+                let policies = token.grants.policies.iter().copied().map(ReplicatedKey::ConsulPolicy);
+                roles.chain(policies).collect()
+            }
         }
     }
 

@@ -5,14 +5,14 @@ use model::interpolation::has_references;
 use model::service::balancing::prefers_node;
 use model::service::region_policy::RegionPolicy;
 use model::{ConnectionPolicy, Job, Service, ServiceProvider, TaskGroup};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The feature level that a cluster must have so that every server stores all of the job, and derives the same from
 /// it. The first condition that holds decides, so they go from the highest level to the lowest.
 pub fn job_level(job: &Job) -> u32 {
-    let has_policy = |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
     let repeats_dispatches = job.periodic.is_some() && (job.parameterized.is_some() || job.parent.is_some());
-    if services(job).any(|one| prefers_node(&one.meta) || prefers_node(&one.canary_meta)) {
+    if service_metas(job).any(prefers_node) {
         features::NODE_PREFERENCE
     } else if job.groups.iter().any(|group| group.update.is_some_and(|policy| policy.limit_explicit.is_some())) {
         features::DISRUPTION_GATE
@@ -22,7 +22,7 @@ pub fn job_level(job: &Job) -> u32 {
         features::AUTOSCALING
     } else if job.multiregion.is_some() {
         features::MULTIREGION_JOBS
-    } else if services(job).any(|one| [&one.meta, &one.canary_meta].into_iter().any(RegionPolicy::is_in)) {
+    } else if service_metas(job).any(RegionPolicy::is_in) {
         features::REGION_SERVICES
     } else if job.groups.iter().any(|group| group.analysis().is_some()) {
         features::CANARY_ANALYSIS
@@ -32,7 +32,7 @@ pub fn job_level(job: &Job) -> u32 {
         features::CONNECT_JOB_FORMS
     } else if job.interpolates_fully || repeats_dispatches || job.groups.iter().any(has_nomad_forms) {
         features::NOMAD_JOB_FORMS
-    } else if services(job).any(has_policy) {
+    } else if service_metas(job).any(ConnectionPolicy::is_in) {
         features::CONNECTION_POLICIES
     } else if job.groups.iter().any(|group| group.disk_explicit.is_some()) {
         features::EXPLICIT_DISK_SIZES
@@ -54,20 +54,32 @@ pub fn adapt_job(job: &mut Job, level: u32, default_provider: ServiceProvider) {
             let provider = service.provider.unwrap_or(default_provider);
             service.provider = (is_supported && provider != ServiceProvider::default()).then_some(provider);
             // Older releases accept `native` and ignore it.
-            service.native.take_if(|_| level < features::CONNECT_JOB_FORMS);
+            if level < features::CONNECT_JOB_FORMS {
+                service.native = None;
+            }
         }
     }
 }
 
 fn needs_full_interpolation(job: &Job) -> bool {
-    let tasks = job.groups.iter().flat_map(|group| &group.tasks);
-    let metas = job.groups.iter().map(|group| &group.meta).chain(tasks.clone().map(|task| &task.meta));
-    let in_meta = metas.chain([&job.meta]).flatten().any(|(key, value)| has_references(key) || has_references(value));
-    let in_service = |service: &Service| {
-        service.meta.keys().chain(service.canary_meta.keys()).any(|key| has_references(key))
-            || service.address.as_ref().is_some_and(|address| address.parse::<IpAddr>().is_err())
-    };
-    in_meta || services(job).any(in_service)
+    let mut tasks = job.groups.iter().flat_map(|group| &group.tasks);
+    job.groups.iter().any(|group| meta_has_references(&group.meta))
+        || tasks.any(|task| meta_has_references(&task.meta))
+        || meta_has_references(&job.meta)
+        || services(job).any(service_needs_full_interpolation)
+}
+
+fn meta_has_references(meta: &BTreeMap<String, String>) -> bool {
+    meta.iter().any(|(key, value)| has_references(key) || has_references(value))
+}
+
+fn service_needs_full_interpolation(service: &Service) -> bool {
+    service.meta.keys().chain(service.canary_meta.keys()).any(|key| has_references(key))
+        || service.address.as_ref().is_some_and(|address| address.parse::<IpAddr>().is_err())
+}
+
+fn service_metas(job: &Job) -> impl Iterator<Item = &BTreeMap<String, String>> {
+    services(job).flat_map(|service| [&service.meta, &service.canary_meta])
 }
 
 fn services(job: &Job) -> impl Iterator<Item = &Service> {
@@ -75,16 +87,20 @@ fn services(job: &Job) -> impl Iterator<Item = &Service> {
 }
 
 fn has_nomad_forms(group: &TaskGroup) -> bool {
-    let is_host_name = |address: &String| !has_references(address) && address.parse::<IpAddr>().is_err();
-    let in_service = |service: &Service| {
-        service.provider.is_some()
-            || has_references(&service.name)
-            || service.address.as_ref().is_some_and(is_host_name)
-            || service.port_label.as_ref().is_some_and(|label| group.unreserved_port(label).is_some())
-    };
-    group.all_services().any(in_service)
+    group.all_services().any(|service| service_has_nomad_forms(service, group))
         || group.tasks.iter().any(|task| !task.scaling.is_empty())
         || group.ports().iter().any(|port| port.host_network.as_deref().is_some_and(has_references))
+}
+
+fn service_has_nomad_forms(service: &Service, group: &TaskGroup) -> bool {
+    service.provider.is_some()
+        || has_references(&service.name)
+        || service.address.as_deref().is_some_and(is_host_name)
+        || service.port_label.as_ref().is_some_and(|label| group.unreserved_port(label).is_some())
+}
+
+fn is_host_name(address: &str) -> bool {
+    !has_references(address) && address.parse::<IpAddr>().is_err()
 }
 
 #[cfg(test)]

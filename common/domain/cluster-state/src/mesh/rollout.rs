@@ -111,10 +111,12 @@ impl Rollout {
     pub fn advanced(&self, modes: &Scoped<MtlsMode>, nodes: &[NodeProgress<'_>]) -> Option<Rollout> {
         // An upgraded agent stays plain until it is ready to accept tunnels. A new node need not be listed, because it
         // has no instances before it is ready.
-        let is_plain = |node: &&NodeProgress<'_>| {
-            !node.supports_tunnels || self.plain_nodes.contains(&node.id) && !self.is_ready(node)
-        };
-        let plain_nodes: BTreeSet<NodeId> = nodes.iter().filter(is_plain).map(|node| node.id).collect();
+        let mut plain_nodes = BTreeSet::new();
+        for node in nodes {
+            if !node.supports_tunnels || (self.plain_nodes.contains(&node.id) && !self.is_ready(node)) {
+                plain_nodes.insert(node.id);
+            }
+        }
         let mut holds: BTreeSet<Hold> = nodes.iter().filter_map(|node| self.hold(node)).collect();
         // Callers must know that a node takes tunnels before it refuses everything else.
         if nodes.iter().any(|node| node.is_reachable && self.plain_nodes.contains(&node.id)) {

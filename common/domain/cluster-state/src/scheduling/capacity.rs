@@ -5,10 +5,7 @@ use crate::scheduling::inventory::InventoryUsage;
 use ipnet::IpNet;
 use model::alloc::resources::{HostPort, demand, demand_of, with_cores};
 use model::node::inventory::DYNAMIC_PORTS;
-use model::{
-    AllocatedPort, Allocation, DeviceName, DeviceRequest, GrantedDevice, Grants, NetworkMode, Node, NodeResources,
-    PortRequest, TaskGroup, VolumeRequest,
-};
+use model::{AllocatedPort, Allocation, Grants, NetworkMode, Node, NodeResources, TaskGroup, VolumeRequest};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
@@ -126,14 +123,13 @@ impl Usage {
 
 /// Host networks that the node does not have at the addresses which the allocation's ports are to have.
 fn changed_host_networks(node: &Node, group: &TaskGroup, alloc: &Allocation) -> impl Iterator<Item = Exhausted> {
-    let named = group.ports().iter().filter_map(|port| Some((port, port.host_network.as_ref()?)));
-    let is_there = |port: &PortRequest, name: &String| {
-        let network = node.host_network(name);
-        network.is_some_and(|network| {
-            alloc.port(&port.label).is_some_and(|port| port.socket_addr(node.address).ip() == network.address)
-        })
-    };
-    named.filter(move |(port, name)| !is_there(port, name)).map(|(_, name)| Exhausted::Network(name.clone()))
+    group.ports().iter().filter_map(move |request| {
+        let name = request.host_network.as_ref()?;
+        match (node.host_network(name), alloc.port(&request.label)) {
+            (Some(network), Some(port)) if port.socket_addr(node.address).ip() == network.address => None,
+            _ => Some(Exhausted::Network(name.clone())),
+        }
+    })
 }
 
 /// The resources in which `total` exceeds `capacity`.
@@ -201,33 +197,57 @@ pub fn invalid_grants(node: &Node, usage: &InventoryUsage, group: &TaskGroup, al
 }
 
 fn cores_are_valid(node: &Node, usage: &InventoryUsage, group: &TaskGroup, grants: &Grants) -> bool {
-    let requested = group.tasks.iter().filter(|task| task.resources.cores > 0);
-    let matches_request = requested
-        .clone()
-        .all(|task| grants.cores_of(&task.name).is_some_and(|cores| cores.len() == task.resources.cores as usize));
+    // Each task has as many cores as it asks for.
+    let mut tasks_with_cores = 0;
+    for task in group.tasks.iter().filter(|task| task.resources.cores > 0) {
+        if grants.cores_of(&task.name).is_none_or(|cores| cores.len() != task.resources.cores as usize) {
+            return false;
+        }
+        tasks_with_cores += 1;
+    }
+    if grants.cores.len() != tasks_with_cores {
+        return false;
+    }
+
+    // Each core is free, and is granted once.
     let mut seen = BTreeSet::new();
-    let free = |core: u16| node.inventory.cores.contains(&core) && !usage.cores.contains(&core);
-    let count = grants.all_cores().count() as u64;
-    matches_request
-        && grants.cores.len() == requested.count()
-        && grants.all_cores().all(|core| free(core) && seen.insert(core))
-        && grants.cpu_mhz == node.core_mhz().saturating_mul(count)
+    for core in grants.all_cores() {
+        let is_free = node.inventory.cores.contains(&core) && !usage.cores.contains(&core);
+        if !is_free || !seen.insert(core) {
+            return false;
+        }
+    }
+    grants.cpu_mhz == node.core_mhz().saturating_mul(seen.len() as u64)
 }
 
 /// Grants must be in the order of the requests.
 fn devices_are_valid(node: &Node, usage: &InventoryUsage, group: &TaskGroup, grants: &Grants) -> bool {
-    let requested = group.tasks.iter().flat_map(|task| task.devices.iter().map(move |request| (&task.name, request)));
-    let matches_request = |((task, request), granted): ((&String, &DeviceRequest), &GrantedDevice)| {
-        granted.task == *task && granted.units.len() == request.count as usize && granted.device.matches(&request.name)
-    };
+    // Each request has its grant, and no grant is left over.
+    let mut unmatched = grants.devices.iter();
+    for task in &group.tasks {
+        for request in &task.devices {
+            let Some(granted) = unmatched.next() else { return false };
+            if granted.task != task.name
+                || granted.units.len() != request.count as usize
+                || !granted.device.matches(&request.name)
+            {
+                return false;
+            }
+        }
+    }
+    if unmatched.next().is_some() {
+        return false;
+    }
+
+    // Each unit is free, and is granted once.
     let mut seen = BTreeSet::new();
-    let free = |device: &DeviceName, unit: &String| {
+    for (device, unit) in grants.all_units() {
         let exists = node.inventory.devices.get(device).is_some_and(|known| known.units.contains(unit));
-        exists && !usage.has_unit(device, unit)
-    };
-    requested.clone().count() == grants.devices.len()
-        && requested.zip(&grants.devices).all(matches_request)
-        && grants.all_units().all(|(device, unit)| free(device, unit) && seen.insert((device, unit)))
+        if !exists || usage.has_unit(device, unit) || !seen.insert((device, unit)) {
+            return false;
+        }
+    }
+    true
 }
 
 fn may_mount(node: &Node, usage: &InventoryUsage, volume: &VolumeRequest, alloc: &Allocation) -> bool {

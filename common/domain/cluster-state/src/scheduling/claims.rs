@@ -92,39 +92,44 @@ fn check_request(
     claimant: VolumeClaimant<'_>,
     request: &VolumeRequest,
 ) -> Vec<VolumeUnavailable> {
-    let id_of = |request: &VolumeRequest| request.volume_of(claimant.namespace, claimant.slot);
-    let id = id_of(request);
+    let id = request.volume_of(claimant.namespace, claimant.slot);
     let Some(volume) = volumes.volume(&id) else { return vec![VolumeUnavailable::Unknown { volume: id }] };
     let claims = volumes.claims(&id);
-    let claim = Claim::of(node.id, request);
-    let plugin = || volume.plugin.clone();
-    let access = request.access;
-    let requested = || claimant.group.csi_volumes().map(id_of);
-    let by_node = match node.inventory.plugins.get(&volume.plugin).and_then(|plugin| plugin.node.as_ref()) {
-        None => Some(VolumeUnavailable::NoPlugin { plugin: plugin() }),
-        Some(plugin_node) if !plugin_node.healthy => Some(VolumeUnavailable::Unhealthy { plugin: plugin() }),
+    let mut reasons = Vec::new();
+
+    // The node's plugin must be able to attach the volume.
+    match node.inventory.plugins.get(&volume.plugin).and_then(|plugin| plugin.node.as_ref()) {
+        None => reasons.push(VolumeUnavailable::NoPlugin { plugin: volume.plugin.clone() }),
+        Some(plugin_node) if !plugin_node.healthy => {
+            reasons.push(VolumeUnavailable::Unhealthy { plugin: volume.plugin.clone() });
+        }
         Some(plugin_node) if !volume.is_reachable_from(&plugin_node.topology) => {
-            Some(VolumeUnavailable::Unreachable { volume: id.clone() })
+            reasons.push(VolumeUnavailable::Unreachable { volume: id.clone() });
         }
-        Some(plugin_node)
-            if plugin_node.volumes_max > 0
-                && volume_count(volumes, usage, requested(), volume) > plugin_node.volumes_max =>
-        {
-            Some(VolumeUnavailable::Full { plugin: plugin(), volumes_max: plugin_node.volumes_max })
+        Some(plugin_node) => {
+            let volumes_max = plugin_node.volumes_max;
+            let requested = claimant.group.csi_volumes().map(|one| one.volume_of(claimant.namespace, claimant.slot));
+            if volumes_max > 0 && volume_count(volumes, usage, requested, volume) > volumes_max {
+                reasons.push(VolumeUnavailable::Full { plugin: volume.plugin.clone(), volumes_max });
+            }
         }
-        Some(_) => None,
-    };
-    let elsewhere = volume.attached.keys().any(|other| *other != node.id);
-    let by_volume = [
-        (!volume.access.contains(&access), VolumeUnavailable::Access { volume: id.clone(), access }),
-        (claims.is_some_and(|claims| !claims.admit(claim)), VolumeUnavailable::InUse { volume: id.clone() }),
-        (elsewhere && access.is_single_node(), VolumeUnavailable::Attached { volume: id.clone() }),
-        (
-            volume.attached.get(&node.id).is_some_and(|plugin_node| plugin_node.detaching),
-            VolumeUnavailable::Detaching { volume: id },
-        ),
-    ];
-    by_node.into_iter().chain(by_volume.into_iter().filter(|(holds, _)| *holds).map(|(_, reason)| reason)).collect()
+    }
+
+    // The volume must admit the claim.
+    let access = request.access;
+    if !volume.access.contains(&access) {
+        reasons.push(VolumeUnavailable::Access { volume: id.clone(), access });
+    }
+    if claims.is_some_and(|claims| !claims.admit(Claim::of(node.id, request))) {
+        reasons.push(VolumeUnavailable::InUse { volume: id.clone() });
+    }
+    if access.is_single_node() && volume.attached.keys().any(|other| *other != node.id) {
+        reasons.push(VolumeUnavailable::Attached { volume: id.clone() });
+    }
+    if volume.attached.get(&node.id).is_some_and(|attachment| attachment.detaching) {
+        reasons.push(VolumeUnavailable::Detaching { volume: id });
+    }
+    reasons
 }
 
 /// How many volumes of the same plugin the node would then have.

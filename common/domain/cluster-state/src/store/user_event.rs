@@ -43,7 +43,10 @@ impl UserEvent {
     /// Validates the filters. Only the server that receives the request does this: releases may differ in the regular
     /// expressions that they accept, but not in what they store.
     pub fn check_filters(&self) -> Result<(), ValidationError> {
-        [&self.node, &self.service, &self.tag].into_iter().try_for_each(|filter| validation::regex(filter).map(drop))
+        for filter in [&self.node, &self.service, &self.tag] {
+            validation::regex(filter)?;
+        }
+        Ok(())
     }
 
     /// Whether the event is for a node with these services, each with the tags of an instance.
@@ -53,9 +56,18 @@ impl UserEvent {
         }
         let filters = [&self.node, &self.service, &self.tag].map(|filter| validation::regex(filter));
         let [Ok(of_nodes), Ok(of_services), Ok(of_tags)] = filters else { return false };
-        let has_tag = |tags: &[String]| self.tag.is_empty() || tags.iter().any(|tag| of_tags.is_match(tag));
-        let serves = |(name, tags): (&str, &[String])| of_services.is_match(name) && has_tag(tags);
-        of_nodes.is_match(node) && (self.service.is_empty() || services.into_iter().any(serves))
+        if !of_nodes.is_match(node) {
+            return false;
+        }
+        if self.service.is_empty() {
+            return true;
+        }
+        for (name, tags) in services {
+            if of_services.is_match(name) && (self.tag.is_empty() || tags.iter().any(|tag| of_tags.is_match(tag))) {
+                return true;
+            }
+        }
+        false
     }
 
     /// The id that clients get. Consul's clients find the event that they saw last by the index of the answer, which

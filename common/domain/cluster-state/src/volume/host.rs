@@ -91,10 +91,13 @@ pub enum HostVolumeChange {
 
 impl HostVolumeSpec {
     pub fn validate(&self) -> Result<(), ValidationError> {
-        let named = |field: &str, reason| ValidationError::new(format!("{field}: {reason}"));
-        validation::storage_name(&self.name).map_err(|reason| named("name", reason))?;
-        if !self.plugin.is_empty() {
-            validation::storage_name(&self.plugin).map_err(|reason| named("plugin_id", reason))?;
+        if let Err(reason) = validation::storage_name(&self.name) {
+            return invalid(format!("name: {reason}"));
+        }
+        if !self.plugin.is_empty()
+            && let Err(reason) = validation::storage_name(&self.plugin)
+        {
+            return invalid(format!("plugin_id: {reason}"));
         }
         if !self.path.is_empty() && (!self.path.starts_with('/') || self.path.contains('\0')) {
             return invalid(format!("host_path: expected an absolute path, got {:?}", self.path));
@@ -105,12 +108,10 @@ impl HostVolumeSpec {
         if self.capacity_max > 0 && self.capacity_min > self.capacity_max {
             return invalid("capacity_min must not exceed capacity_max");
         }
-        let counts_allocs = |operator| matches!(operator, Operator::DistinctHosts | Operator::DistinctProperty);
-        if let Some(constraint) = self.constraints.iter().find(|constraint| counts_allocs(constraint.operator)) {
-            return invalid(format!(
-                "constraint: `{}` does not apply to volumes; remove it",
-                constraint.operator.as_str()
-            ));
+        for Constraint { operator, .. } in &self.constraints {
+            if matches!(operator, Operator::DistinctHosts | Operator::DistinctProperty) {
+                return invalid(format!("constraint: `{}` does not apply to volumes; remove it", operator.as_str()));
+            }
         }
         if self.bytes() > SPEC_BYTES_MAX {
             return invalid(format!("the volume specification exceeds the limit of {SPEC_BYTES_MAX} bytes"));

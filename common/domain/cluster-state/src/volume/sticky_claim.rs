@@ -58,9 +58,12 @@ pub fn binding_claims<'a>(
     let mut binding = Vec::new();
     for request in group.host_volumes().filter(|request| request.sticky) {
         let volume = request.source_of(slot);
-        let candidates = || of_slot.iter().copied().filter(|claim| claim.slot == slot && claim.volume == volume);
-        let own = candidates().find(|claim| claim.group == group.name);
-        binding.extend(own.or_else(|| candidates().find(|claim| job.group(&claim.group).is_none())));
+        let mut candidates = of_slot.iter().copied().filter(|claim| claim.slot == slot && claim.volume == volume);
+        if let Some(own) = candidates.clone().find(|claim| claim.group == group.name) {
+            binding.push(own);
+        } else if let Some(orphaned) = candidates.find(|claim| job.group(&claim.group).is_none()) {
+            binding.push(orphaned);
+        }
     }
     binding
 }
