@@ -41,13 +41,17 @@ pub fn scaling_schedule(
 }
 
 fn minute_of_day(key: &str, text: &str) -> Result<u16, ValidationError> {
-    let parse = || {
-        let (hour, minute) = text.split_once(':').filter(|(_, minute)| minute.len() == 2)?;
-        let hour: u8 = hour.parse().ok()?;
-        let minute: u8 = minute.parse().ok().filter(|minute| *minute < 60)?;
-        Some(u16::from(hour) * 60 + u16::from(minute)).filter(|total| *total <= 24 * 60)
-    };
-    parse().ok_or_else(|| ValidationError::new(format!("invalid {key} `{text}`: expected a time such as \"08:30\"")))
+    if let Some((hour, minute)) = text.split_once(':')
+        && minute.len() == 2
+        && let Ok(hour) = hour.parse::<u8>()
+        && let Ok(minute @ 0..60) = minute.parse::<u8>()
+    {
+        let total = u16::from(hour) * 60 + u16::from(minute);
+        if total <= 24 * 60 {
+            return Ok(total);
+        }
+    }
+    invalid(format!("invalid {key} `{text}`: expected a time such as \"08:30\""))
 }
 
 /// Validates the block against the bounds beside it.
@@ -116,10 +120,19 @@ pub(super) fn group(group: &TaskGroup) -> Rule {
 
 /// A route or a restriction that only an allocation can resolve.
 fn needs_instance(service: &Service) -> Option<&String> {
-    let is_dynamic = |tag: &&String| has_references(tag) || tag.contains("$DC");
-    let route = service.tags.iter().filter(|tag| tag.trim_start().starts_with("urlprefix-")).find(is_dynamic);
-    let settings = service.meta.iter().filter(|(key, _)| key.starts_with("mesh.") || *key == "vip_port");
-    route.or_else(|| settings.map(|(_, value)| value).find(|value| has_references(value)))
+    for tag in &service.tags {
+        let is_route = tag.trim_start().starts_with("urlprefix-");
+        if is_route && (has_references(tag) || tag.contains("$DC")) {
+            return Some(tag);
+        }
+    }
+    for (key, value) in &service.meta {
+        let is_setting = key.starts_with("mesh.") || key == "vip_port";
+        if is_setting && has_references(value) {
+            return Some(value);
+        }
+    }
+    None
 }
 
 pub(super) fn job(job: &Job) -> Rule {

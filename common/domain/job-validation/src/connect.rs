@@ -2,68 +2,90 @@
 
 use model::namespace::check_name;
 use model::validation::{self, invalid};
-use model::{Check, CheckKind, Gateway, NetworkMode, ProxySide, Service, TaskGroup, ValidationError};
+use model::{CheckKind, Gateway, NetworkMode, ProxySide, Service, TaskGroup, Upstream, ValidationError};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::net::SocketAddr;
 
 /// Validates the `connect` blocks of a group.
 pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
-    let is_proxied = |service: &&Service| service.connect.is_some() || service.gateway.is_some();
-    if let Some(service) = group.tasks.iter().flat_map(|task| &task.services).find(is_proxied) {
-        return invalid(format!(
-            "service `{}`: `connect` is only valid in group services, not in task services",
-            service.name
-        ));
+    for service in group.tasks.iter().flat_map(|task| &task.services) {
+        if service.connect.is_some() || service.gateway.is_some() {
+            return refuse(service, "`connect` is only valid in group services, not in task services");
+        }
     }
-    let is_exposable = |service: &Service, check: &Check| {
-        service.connect.is_some() && matches!(check.kind, CheckKind::Http { .. } | CheckKind::Grpc { .. })
-    };
-    let mut checks = group.all_services().flat_map(|service| service.checks.iter().map(move |check| (service, check)));
-    if let Some((service, check)) = checks.find(|(service, check)| check.expose && !is_exposable(service, check)) {
-        let service = &service.name;
-        let check = &check.name;
-        return invalid(format!(
-            "check `{check}` of service `{service}`: `expose` requires a check of type \"http\" or \"grpc\" and a \
-             service with `connect`"
-        ));
+    for service in group.all_services() {
+        check_exposed_checks(service)?;
     }
-    let mut bound = BTreeSet::new();
-    let mut ports = BTreeSet::new();
+
+    let mut upstream_addresses = BTreeSet::new();
+    let mut sidecar_ports = BTreeSet::new();
     let numbers: BTreeMap<&String, u16> =
         group.ports().iter().filter_map(|port| Some((&port.label, port.to.or(port.static_port)?))).collect();
     // The port in the allocation's network, or the label if the scheduler chooses the port.
     let port_of = |label: &String| numbers.get(label).map_or_else(|| label.clone(), u16::to_string);
     for (service, connect, port) in group.connect_services() {
-        let refuse = |reason: String| invalid(format!("service `{}`: {reason}", service.name));
         if group.network_mode() != NetworkMode::Bridge {
-            return refuse("`connect` requires network mode \"bridge\"".to_owned());
+            return refuse(service, "`connect` requires network mode \"bridge\"");
         }
         let port = connect.port_label.as_ref().map_or(port.to_string(), port_of);
-        if !ports.insert(port.clone()) {
-            return refuse(format!(
-                "sidecar port {port} is used by another service; set a different port in `sidecar_service`"
-            ));
+        if !sidecar_ports.insert(port.clone()) {
+            return refuse(
+                service,
+                format!("sidecar port {port} is used by another service; set a different port in `sidecar_service`"),
+            );
         }
         for upstream in &connect.upstreams {
-            if let Err(reason) = validation::service_name(&upstream.destination) {
-                return refuse(format!("upstream {:?}: destination_name {reason}", upstream.destination));
-            }
-            if let Some(Err(reason)) = upstream.namespace.as_deref().map(check_name) {
-                return refuse(format!("upstream {:?}: destination_namespace {reason}", upstream.destination));
-            }
-            let address = upstream.local_bind_addr();
-            if !bound.insert(address) {
-                return refuse(format!("two upstreams listen at {address}; give each its own local_bind_port"));
-            }
-            if let Err(reason) = upstream.config.check(ProxySide::Upstream) {
-                return refuse(format!("upstream {:?}: {reason}", upstream.destination));
+            if let Err(reason) = check_upstream(upstream, &mut upstream_addresses) {
+                return refuse(service, reason);
             }
         }
-        connect.config.check(ProxySide::Inbound).or_else(|reason| refuse(reason.to_string()))?;
+        if let Err(reason) = connect.config.check(ProxySide::Inbound) {
+            return refuse(service, reason);
+        }
     }
+
     for (service, gateway) in group.gateways() {
-        check_gateway(gateway, group).or_else(|reason| invalid(format!("service `{}`: {reason}", service.name)))?;
+        if let Err(reason) = check_gateway(gateway, group) {
+            return refuse(service, reason);
+        }
     }
-    check_exposed_paths(group, |label| Some(port_of(label)).filter(|port| !ports.contains(port)))
+    check_exposed_paths(group, |label| Some(port_of(label)).filter(|port| !sidecar_ports.contains(port)))
+}
+
+fn refuse(service: &Service, reason: impl Display) -> Result<(), ValidationError> {
+    invalid(format!("service `{}`: {reason}", service.name))
+}
+
+fn check_exposed_checks(service: &Service) -> Result<(), ValidationError> {
+    for check in service.checks.iter().filter(|check| check.expose) {
+        if service.connect.is_none() || !matches!(check.kind, CheckKind::Http { .. } | CheckKind::Grpc { .. }) {
+            return invalid(format!(
+                "check `{}` of service `{}`: `expose` requires a check of type \"http\" or \"grpc\" and a service with \
+                 `connect`",
+                check.name, service.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the upstream's local address to `bound`, the addresses of the group's earlier upstreams.
+fn check_upstream(upstream: &Upstream, bound: &mut BTreeSet<SocketAddr>) -> Result<(), ValidationError> {
+    if let Err(reason) = validation::service_name(&upstream.destination) {
+        return invalid(format!("upstream {:?}: destination_name {reason}", upstream.destination));
+    }
+    if let Some(Err(reason)) = upstream.namespace.as_deref().map(check_name) {
+        return invalid(format!("upstream {:?}: destination_namespace {reason}", upstream.destination));
+    }
+    let address = upstream.local_bind_addr();
+    if !bound.insert(address) {
+        return invalid(format!("two upstreams listen at {address}; give each its own local_bind_port"));
+    }
+    if let Err(reason) = upstream.config.check(ProxySide::Upstream) {
+        return invalid(format!("upstream {:?}: {reason}", upstream.destination));
+    }
+    Ok(())
 }
 
 fn check_gateway(gateway: &Gateway, group: &TaskGroup) -> Result<(), ValidationError> {

@@ -6,11 +6,12 @@ use model::{GatewayKind, NetworkMode, Service, Task, TaskDriver, TaskGroup, Vali
 
 /// Refuses a policy that could not be enforced for all of the group's tasks.
 pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
-    let refuse = |service: &Service, reason: &str| invalid(format!("service `{}`: {KEY} {reason}", service.name));
-    let differs =
-        |service: &&Service| service.canary_meta.get(KEY).is_some_and(|own| service.meta.get(KEY) != Some(own));
-    if let Some(service) = group.all_services().find(differs) {
-        return refuse(service, "cannot differ for canaries; set it in `meta` only");
+    for service in group.all_services() {
+        if let Some(of_canaries) = service.canary_meta.get(KEY)
+            && service.meta.get(KEY) != Some(of_canaries)
+        {
+            return refuse(service, "cannot differ for canaries; set it in `meta` only");
+        }
     }
     let Some(service) = group.all_services().find(|service| service.meta.contains_key(KEY)) else { return Ok(()) };
     if group.network_mode() != NetworkMode::Bridge {
@@ -19,14 +20,19 @@ pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
     if group.gateways().any(|(_, gateway)| gateway.kind == GatewayKind::Ingress) {
         return refuse(service, "cannot be combined with an ingress gateway, whose listeners name its destinations");
     }
-    let leaves_network = |task: &&Task| match &task.driver {
-        TaskDriver::Plugin(config) => config.text("network_mode").is_some_and(|mode| mode != "none"),
-        _ => false,
-    };
-    if let Some(task) = group.tasks.iter().find(leaves_network) {
+    if let Some(task) = group.tasks.iter().find(|task| leaves_group_network(task)) {
         return refuse(service, &format!("cannot be enforced for task `{}`; remove its `network_mode`", task.name));
     }
     Ok(())
+}
+
+fn refuse(service: &Service, reason: &str) -> Result<(), ValidationError> {
+    invalid(format!("service `{}`: {KEY} {reason}", service.name))
+}
+
+fn leaves_group_network(task: &Task) -> bool {
+    let TaskDriver::Plugin(config) = &task.driver else { return false };
+    config.text("network_mode").is_some_and(|mode| mode != "none")
 }
 
 #[cfg(test)]

@@ -33,5 +33,8 @@ fn obstacle(job: &Job, group: &TaskGroup) -> Option<String> {
     }
     let mut constraints = job.constraints.iter().chain(&group.constraints);
     let is_distinct = constraints.any(|one| one.operator == Operator::DistinctHosts && one.value != "false");
-    is_distinct.then(|| format!("`distinct_hosts` keeps it off the node of volume `{sticky}`"))
+    if is_distinct {
+        return Some(format!("`distinct_hosts` keeps it off the node of volume `{sticky}`"));
+    }
+    None
 }

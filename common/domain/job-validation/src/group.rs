@@ -10,7 +10,7 @@ use model::service::validation::requested_vip_port;
 use model::validation::{NAME_BYTES_MAX, Rule, invalid};
 use model::{
     AddressMode, CniNetwork, EVERY_PORT, Network, NetworkMode, Plugin, PluginConfig, Resources, SecretProvider,
-    Service, Task, TaskDriver, TaskGroup, TaskSecret, UpdateOrder, WorkloadIdentity,
+    Service, Task, TaskDriver, TaskGroup, UpdateOrder, WorkloadIdentity,
 };
 use std::collections::BTreeSet;
 
@@ -21,71 +21,26 @@ const HOST_MOUNTED_DIRS: [&str; 11] =
 /// Validates the combination of `network`, `lifecycle`, `leader`, volumes, disk and `update` of a group and
 /// its tasks.
 pub fn tasks(group: &TaskGroup) -> Rule {
-    group.network.as_ref().map_or(Ok(()), |network| self::network(network, &group.tasks))?;
+    if let Some(network) = &group.network {
+        self::network(network, &group.tasks)?;
+    }
     analysis::canaries_get_traffic(group)?;
     autoscaling::group(group)?;
     let starts_first = group.update.is_some_and(|update| update.order == UpdateOrder::StartFirst);
     if starts_first && (group.disk_sticky || group.disk_migrate) {
         let reason = "order \"start-first\" cannot be combined with a sticky or migrating ephemeral_disk: the old \
-             allocation still writes to its disk when the new one starts; remove one of them";
+                      allocation still writes to its disk when the new one starts; remove one of them";
         return invalid(reason);
     }
-    if balancing::socket_lb_disabled(&group.meta)? && group.network_mode() != NetworkMode::Bridge {
-        let reason =
-            "meta mesh.sockets = \"off\" requires network mode \"bridge\": host sockets are not balanced per packet";
-        return invalid(reason);
-    }
-    if let Some(service) = group.all_services().find(|service| service.is_guarded()) {
-        let refuse =
-            |reason: &str| invalid(format!("service `{}`: mesh.intentions = \"enforce\" {reason}", service.name));
-        if group.network_mode() != NetworkMode::Bridge {
-            return refuse("requires network mode \"bridge\": clients cannot be identified on the host network");
-        }
-        if group.all_services().any(|service| service.is_guarded() && service.port_label.is_none()) {
-            return refuse("requires the service's `port`");
-        }
-    }
-    let has_every_port = |service: &Service| {
-        [&service.meta, &service.canary_meta].iter().any(|meta| requested_vip_port(meta) == Ok(Some(EVERY_PORT)))
-    };
-    if let Some(service) = group.all_services().find(|service| has_every_port(service))
-        && group.network_mode() != NetworkMode::Bridge
-    {
-        let name = &service.name;
-        return invalid(format!(
-            "service `{name}`: vip_port = \"any\" requires network mode \"bridge\": a service cannot claim every host \
-             port"
-        ));
-    }
-    let has_own = |mode: AddressMode| mode != AddressMode::Alloc || group.network_mode().has_address();
-    let has_address = |service: &&Service| {
-        has_own(service.address_mode) && service.checks.iter().all(|check| has_own(check.address_mode))
-    };
-    if let Some(service) = group.all_services().find(|service| !has_address(service)) {
-        let name = &service.name;
-        return invalid(format!(
-            "service `{name}`: address_mode = \"alloc\" requires network mode \"bridge\", which gives allocations an \
-             address; set that mode or use \"host\""
-        ));
-    }
-    let is_identity =
-        |service: &&Service| service.connect.is_some() || service.gateway.is_some() || service.is_guarded();
-    if let Some(service) = group.all_services().filter(is_identity).find(|service| has_references(&service.name)) {
-        return invalid(format!(
-            "service `{}`: with `connect` or mesh.intentions, all allocations must share the name, because intentions \
-             refer to it",
-            service.name
-        ));
-    }
-    let upstreams = group.connect_services().flat_map(|(_, connect, _)| &connect.upstreams);
-    let mut datacenters = upstreams.filter_map(|upstream| upstream.datacenter.as_ref());
-    if let Some(text) = datacenters.find(|text| has_references(&with_datacenter(text, ""))) {
-        return invalid(format!(
-            "an upstream's datacenter `{text}` may refer only to names, meta, ${{node.datacenter}} and ${{NOMAD_DC}}"
-        ));
-    }
+
+    socket_lb(group)?;
+    enforced_intentions(group)?;
+    vip_ports(group)?;
+    address_modes(group)?;
+    mesh_references(group)?;
     connect::check(group)?;
     egress::check(group)?;
+
     group.tasks.iter().try_for_each(missing_token)?;
     group.tasks.iter().try_for_each(identities)?;
     group.tasks.iter().try_for_each(actions)?;
@@ -97,6 +52,88 @@ pub fn tasks(group: &TaskGroup) -> Rule {
     if leaders > 1 {
         return invalid("only one task of a group can be its leader");
     }
+    volume_mounts(group)
+}
+
+fn socket_lb(group: &TaskGroup) -> Rule {
+    if balancing::socket_lb_disabled(&group.meta)? && group.network_mode() != NetworkMode::Bridge {
+        let reason =
+            "meta mesh.sockets = \"off\" requires network mode \"bridge\": host sockets are not balanced per packet";
+        return invalid(reason);
+    }
+    Ok(())
+}
+
+fn enforced_intentions(group: &TaskGroup) -> Rule {
+    let Some(service) = group.all_services().find(|service| service.is_guarded()) else { return Ok(()) };
+    let reason = if group.network_mode() != NetworkMode::Bridge {
+        "requires network mode \"bridge\": clients cannot be identified on the host network"
+    } else if group.all_services().any(|service| service.is_guarded() && service.port_label.is_none()) {
+        "requires the service's `port`"
+    } else {
+        return Ok(());
+    };
+    invalid(format!("service `{}`: mesh.intentions = \"enforce\" {reason}", service.name))
+}
+
+fn vip_ports(group: &TaskGroup) -> Rule {
+    for service in group.all_services() {
+        if has_every_port(service) && group.network_mode() != NetworkMode::Bridge {
+            let name = &service.name;
+            return invalid(format!(
+                "service `{name}`: vip_port = \"any\" requires network mode \"bridge\": a service cannot claim every \
+                 host port"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn has_every_port(service: &Service) -> bool {
+    [&service.meta, &service.canary_meta].iter().any(|meta| requested_vip_port(meta) == Ok(Some(EVERY_PORT)))
+}
+
+fn address_modes(group: &TaskGroup) -> Rule {
+    for service in group.all_services() {
+        let needs_address = service.address_mode == AddressMode::Alloc
+            || service.checks.iter().any(|check| check.address_mode == AddressMode::Alloc);
+        if needs_address && !group.network_mode().has_address() {
+            let name = &service.name;
+            return invalid(format!(
+                "service `{name}`: address_mode = \"alloc\" requires network mode \"bridge\", which gives allocations \
+                 an address; set that mode or use \"host\""
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Limits the `${…}` references in the names of mesh services and in the datacenters of upstreams.
+fn mesh_references(group: &TaskGroup) -> Rule {
+    for service in group.all_services() {
+        let is_identity = service.connect.is_some() || service.gateway.is_some() || service.is_guarded();
+        if is_identity && has_references(&service.name) {
+            return invalid(format!(
+                "service `{}`: with `connect` or mesh.intentions, all allocations must share the name, because \
+                 intentions refer to it",
+                service.name
+            ));
+        }
+    }
+    for upstream in group.connect_services().flat_map(|(_, connect, _)| &connect.upstreams) {
+        if let Some(text) = &upstream.datacenter
+            && has_references(&with_datacenter(text, ""))
+        {
+            return invalid(format!(
+                "an upstream's datacenter `{text}` may refer only to names, meta, ${{node.datacenter}} and \
+                 ${{NOMAD_DC}}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn volume_mounts(group: &TaskGroup) -> Rule {
     let volumes: BTreeSet<&String> = group.volumes.iter().map(|volume| &volume.name).collect();
     let mut mounts = group.tasks.iter().flat_map(|task| &task.volume_mounts);
     if let Some(mount) = mounts.find(|mount| !volumes.contains(&mount.volume)) {
@@ -105,9 +142,10 @@ pub fn tasks(group: &TaskGroup) -> Rule {
     if let Some(source) = duplicate(group.csi_volumes().map(|volume| volume.source.as_str())) {
         return invalid(format!("two volumes have the CSI source `{source}`; declare it once and mount it twice"));
     }
-    let plain = |task: &&Task| matches!(task.driver, TaskDriver::RawExec(_)) && !task.volume_mounts.is_empty();
-    if let Some(task) = group.tasks.iter().find(plain) {
-        return invalid(format!("task `{}` mounts a volume, which raw_exec does not support; use exec", task.name));
+    for task in &group.tasks {
+        if matches!(task.driver, TaskDriver::RawExec(_)) && !task.volume_mounts.is_empty() {
+            return invalid(format!("task `{}` mounts a volume, which raw_exec does not support; use exec", task.name));
+        }
     }
     Ok(())
 }
@@ -119,17 +157,21 @@ fn destinations(task: &Task) -> Rule {
         TaskDriver::RawExec(_) => false,
         TaskDriver::Plugin(config) => !config.driver.is_engine(),
     };
-    let templates = task.templates.iter().map(|template| &template.destination);
-    let mut paths = templates.chain(task.artifacts.iter().map(|artifact| &artifact.destination));
-    let top = |path: &str| path.split('/').find(|part| !matches!(*part, "" | ".")).map(str::to_owned);
-    let is_hidden = |path: &&String| top(path).is_some_and(|top| HOST_MOUNTED_DIRS.contains(&top.as_str()));
-    match paths.find(is_hidden).filter(|_| is_isolated) {
-        Some(path) => invalid(format!(
-            "task `{}`: `{path}` is in a directory that is mounted from the host; use a path in local/ instead",
-            task.name
-        )),
-        None => Ok(()),
+    if !is_isolated {
+        return Ok(());
     }
+    let templates = task.templates.iter().map(|template| &template.destination);
+    let artifacts = task.artifacts.iter().map(|artifact| &artifact.destination);
+    for path in templates.chain(artifacts) {
+        let Some(top_dir) = path.split('/').find(|part| !matches!(*part, "" | ".")) else { continue };
+        if HOST_MOUNTED_DIRS.contains(&top_dir) {
+            return invalid(format!(
+                "task `{}`: `{path}` is in a directory that is mounted from the host; use a path in local/ instead",
+                task.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn identities(task: &Task) -> Rule {
@@ -147,20 +189,18 @@ fn actions(task: &Task) -> Rule {
 }
 
 fn secrets(task: &Task) -> Rule {
-    let refuse = |secret: &TaskSecret, reason: &str| {
-        invalid(format!("secret `{}` of task `{}` {reason}", secret.name, task.name))
-    };
     for secret in &task.secrets {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        if !(1..=NAME_BYTES_MAX).contains(&secret.name.len()) || !secret.name.bytes().all(is_plain) {
-            return refuse(secret, "needs a name of letters, digits, `-` and `_`");
-        }
-        if secret.path.is_empty() {
-            return refuse(secret, "needs `path`");
-        }
-        if secret.provider == SecretProvider::Vault && task.vault.is_none() {
-            return refuse(secret, "requires access to Vault; add a `vault` block");
-        }
+        let is_plain = secret.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
+        let reason = if !(1..=NAME_BYTES_MAX).contains(&secret.name.len()) || !is_plain {
+            "needs a name of letters, digits, `-` and `_`"
+        } else if secret.path.is_empty() {
+            "needs `path`"
+        } else if secret.provider == SecretProvider::Vault && task.vault.is_none() {
+            "requires access to Vault; add a `vault` block"
+        } else {
+            continue;
+        };
+        return invalid(format!("secret `{}` of task `{}` {reason}", secret.name, task.name));
     }
     match duplicate(task.secrets.iter().map(|secret| secret.name.as_str())) {
         Some(name) => invalid(format!("task `{}` has two secrets named `{name}`", task.name)),
@@ -253,14 +293,16 @@ pub fn plugin(config: &PluginConfig) -> Rule {
             invalid("the java driver requires exactly one of `jar_path` and `class`")
         }
         Plugin::Java => {
-            config.map("ulimit").into_iter().try_for_each(|(name, text)| ulimit(name, text).map(drop))?;
+            for (name, text) in config.map("ulimit") {
+                ulimit(name, text)?;
+            }
             if config.integer("pids_limit").is_some_and(|most| most < 0) {
                 return invalid("`pids_limit` must not be negative");
             }
-            let modes = ["pid_mode", "ipc_mode"].into_iter();
-            modes
-                .map(|key| (key, config.text(key).unwrap_or_default()))
-                .try_for_each(|(key, mode)| private_namespace(key, mode))
+            for key in ["pid_mode", "ipc_mode"] {
+                private_namespace(key, config.text(key).unwrap_or_default())?;
+            }
+            Ok(())
         }
         _ => Ok(()),
     }

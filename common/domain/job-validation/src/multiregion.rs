@@ -15,17 +15,23 @@ pub(super) fn multiregion(job: &Job, multiregion: &Multiregion) -> Rule {
     let (counted, fixed): (Vec<&TaskGroup>, Vec<&TaskGroup>) =
         job.groups.iter().partition(|group| multiregion.counts(group));
     for region in &multiregion.regions {
-        counted.iter().try_for_each(|group| within_scaling(region, group))?;
+        for group in &counted {
+            within_scaling(region, group)?;
+        }
     }
     let counts = multiregion.regions.iter().map(|region| u64::from(region.count));
     let most: u64 = if multiregion.takeover.is_some() { counts.sum() } else { counts.max().unwrap_or(0) };
-    let total = most * counted.len() as u64 + fixed.iter().map(|group| u64::from(group.count)).sum::<u64>();
+    let fixed_total: u64 = fixed.iter().map(|group| u64::from(group.count)).sum();
+    let total = most * counted.len() as u64 + fixed_total;
     if total > u64::from(ALLOCS_PER_JOB_MAX) {
         return invalid(format!(
             "multiregion: a region may have to run {total} allocations; a job may have {ALLOCS_PER_JOB_MAX}"
         ));
     }
-    multiregion.takeover.map_or(Ok(()), |policy| takeover(job, multiregion, policy))
+    match multiregion.takeover {
+        Some(policy) => takeover(job, multiregion, policy),
+        None => Ok(()),
+    }
 }
 
 /// Validates the names of a job's regions.

@@ -55,10 +55,11 @@ impl SharedValues {
 
     fn with(mut self, default: String, own: &[(&str, &str)], more: impl Iterator<Item = (String, String)>) -> Self {
         self.default_service_name = default;
-        self.values.extend(own.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
-        let short = |text: String| Some(text).filter(|text| text.len() <= VALUE_BYTES_MAX);
-        let resolved: Vec<_> =
-            more.map(|(key, text)| (key, short(text).and_then(|text| short(self.resolve(&text))))).collect();
+        for (key, value) in own {
+            self.values.insert((*key).to_owned(), (*value).to_owned());
+        }
+        // All of `more` is resolved before any of it is stored, so its values do not see each other.
+        let resolved: Vec<_> = more.map(|(key, text)| (key, self.resolve_within_limit(&text))).collect();
         for (key, value) in resolved {
             match value {
                 Some(value) => self.values.insert(key, value),
@@ -66,6 +67,14 @@ impl SharedValues {
             };
         }
         self
+    }
+
+    fn resolve_within_limit(&self, text: &str) -> Option<String> {
+        if text.len() > VALUE_BYTES_MAX {
+            return None;
+        }
+        let resolved = self.resolve(text);
+        (resolved.len() <= VALUE_BYTES_MAX).then_some(resolved)
     }
 }
 
