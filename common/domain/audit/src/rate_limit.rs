@@ -81,26 +81,32 @@ impl RateLimit {
 
     /// Takes the counts: an entry for each of the busiest clients, and one for all others.
     pub fn take_summaries(&mut self, now: Duration, result: AuditOutcome) -> Vec<Entry> {
-        let summary = |count| Entry {
-            kind: Kind::Summary,
-            result,
-            count,
-            reason: "requests beyond the rate limit, which have no line of their own".to_owned(),
-            ..Entry::default()
-        };
         let mut entries = Vec::new();
         for ((source, via, _), client) in self.clients.iter_mut().filter(|(_, client)| client.suppressed > 0) {
-            let source = source.clone();
-            let via = via.clone();
+            let count = std::mem::take(&mut client.suppressed);
             let identity = client.identity.clone();
-            entries.push(Entry { source, via, identity, ..summary(std::mem::take(&mut client.suppressed)) });
+            entries.push(Entry { source: source.clone(), via: via.clone(), identity, ..summary(result, count) });
         }
         self.clients.retain(|_, client| client.bucket.0 > now);
+
         entries.shared_sort_by_key(|entry| std::cmp::Reverse(entry.count));
-        let rest: u64 = entries.drain(entries.len().min(SUMMARIES_MAX)..).map(|entry| entry.count).sum();
-        let others = rest + std::mem::take(&mut self.others);
-        entries.extend((others > 0).then(|| summary(others)));
+        let mut others = std::mem::take(&mut self.others);
+        others += entries.iter().skip(SUMMARIES_MAX).map(|entry| entry.count).sum::<u64>();
+        entries.truncate(SUMMARIES_MAX);
+        if others > 0 {
+            entries.push(summary(result, others));
+        }
         entries
+    }
+}
+
+fn summary(result: AuditOutcome, count: u64) -> Entry {
+    Entry {
+        kind: Kind::Summary,
+        result,
+        count,
+        reason: "requests beyond the rate limit, which have no line of their own".to_owned(),
+        ..Entry::default()
     }
 }
 

@@ -92,9 +92,14 @@ pub fn describe_unrouted(method: &str, path: &str) -> Entry {
 }
 
 fn area(path: &str) -> String {
-    let first = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
-    let is_word = |word: &&str| word.len() <= 16 && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
-    first.filter(is_word).map_or_else(|| "/*".to_owned(), |word| format!("/v1/{word}*"))
+    if let Some(rest) = path.strip_prefix("/v1/")
+        && let Some(word) = rest.split('/').next()
+        && word.len() <= 16
+        && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
+    {
+        return format!("/v1/{word}*");
+    }
+    "/*".to_owned()
 }
 
 /// Whether the route's object is named in the body, as [`BodyNames`] reads it.

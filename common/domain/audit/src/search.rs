@@ -78,23 +78,24 @@ pub struct Unanswered {
 
 impl Search {
     pub fn new(query: &Query, now: Time) -> Result<Self, QueryError> {
-        let time = |name, text| {
-            let parse =
-                |text: &str| Time::parse(text).or_else(|| Some(now.minus(humantime::parse_duration(text).ok()?)));
-            field(name, text, parse, || "a duration such as 2h, or a UTC time such as 2026-01-31T12:00:00Z".to_owned())
-        };
-        let kind = |text: &str| Kind::ALL.into_iter().find(|kind| kind.as_str() == text);
-        let result = |text: &str| AuditOutcome::ALL.into_iter().find(|result| result.as_str() == text);
-        let limit = |text: &str| text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit));
-        let limit = field("limit", &query.limit, limit, || format!("a number from 1 to {LIMIT_MAX}"))?;
-        let [identity, object, text] = [&query.identity, &query.object, &query.text].map(|text| text.to_lowercase());
+        let limit = field("limit", &query.limit, parse_limit, || format!("a number from 1 to {LIMIT_MAX}"))?;
+        let since = time_field("since", &query.since, now)?;
+        let until = time_field("until", &query.until, now)?;
+        let kind = field("kind", &query.kind, parse_kind, || Kind::ALL.map(Kind::as_str).join(", "))?;
+        let result =
+            field("result", &query.result, parse_outcome, || AuditOutcome::ALL.map(AuditOutcome::as_str).join(", "))?;
         Ok(Self {
-            since: time("since", &query.since)?.unwrap_or_default(),
-            until: time("until", &query.until)?,
-            kind: field("kind", &query.kind, kind, || Kind::ALL.map(Kind::as_str).join(", "))?,
-            result: field("result", &query.result, result, || AuditOutcome::ALL.map(AuditOutcome::as_str).join(", "))?,
+            since: since.unwrap_or_default(),
+            until,
+            kind,
+            result,
             limit: limit.unwrap_or(LIMIT_DEFAULT),
-            query: Query { identity, object, text, ..query.clone() },
+            query: Query {
+                identity: query.identity.to_lowercase(),
+                object: query.object.to_lowercase(),
+                text: query.text.to_lowercase(),
+                ..query.clone()
+            },
             reached: None,
             lines: Vec::new(),
         })
@@ -168,6 +169,31 @@ impl Search {
             && has(&query.object, &[&entry.object])
             && (has(&query.text, &identity) || has(&query.text, &others))
     }
+}
+
+fn parse_limit(text: &str) -> Option<usize> {
+    text.parse().ok().filter(|limit| (1..=LIMIT_MAX).contains(limit))
+}
+
+fn parse_kind(text: &str) -> Option<Kind> {
+    Kind::ALL.into_iter().find(|kind| kind.as_str() == text)
+}
+
+fn parse_outcome(text: &str) -> Option<AuditOutcome> {
+    AuditOutcome::ALL.into_iter().find(|outcome| outcome.as_str() == text)
+}
+
+fn parse_time(text: &str, now: Time) -> Option<Time> {
+    if let Some(time) = Time::parse(text) {
+        return Some(time);
+    }
+    let ago = humantime::parse_duration(text).ok()?;
+    Some(now.minus(ago))
+}
+
+fn time_field(name: &'static str, text: &str, now: Time) -> Result<Option<Time>, QueryError> {
+    let expected = "a duration such as 2h, or a UTC time such as 2026-01-31T12:00:00Z";
+    field(name, text, |text| parse_time(text, now), || expected.to_owned())
 }
 
 fn field<T>(

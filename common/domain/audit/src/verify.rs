@@ -61,7 +61,7 @@ impl Verifier {
         };
         self.result.lines += 1;
         let own = about_the_log(line);
-        let header = own.as_ref().and_then(|_| self.key.verified_header(line));
+        let header = if own.is_some() { self.key.verified_header(line) } else { None };
         let seq = head.seq;
         let problem = match self.previous.replace(head) {
             None => {
@@ -77,7 +77,9 @@ impl Verifier {
             }
             Some(_) => None,
         };
-        self.oldest_kept = header.map_or(self.oldest_kept, |header| header.oldest);
+        if let Some(header) = header {
+            self.oldest_kept = header.oldest;
+        }
         match (problem, own) {
             (Some(problem), _) => self.problem(format!("{file}:{number}: {problem}")),
             (None, Some(line)) => self.on_own_line(line),
