@@ -199,7 +199,9 @@ pub(crate) fn namespace_policy(keyword: &str) -> Option<Grant<Capability>> {
         return Some(Grant::denied());
     }
     let mut grant = Grant::default();
-    find(POLICIES, keyword)?.iter().filter_map(|keyword| capability(keyword)).for_each(|part| grant.add(part));
+    for part in find(POLICIES, keyword)?.iter().filter_map(|keyword| capability(keyword)) {
+        grant.add(part);
+    }
     Some(grant)
 }
 

@@ -98,7 +98,9 @@ fn parse(text: &str, check: impl FnOnce(&Rules, &mut Reader<'_>)) -> Result<Rule
     top.name = "a policy";
     let mut rules = Rules::default();
     namespaces(&mut top, &mut reader, &mut rules);
-    RULES.iter().for_each(|rule| resources(rule, &mut top, &mut reader, &mut rules));
+    for rule in RULES.iter() {
+        resources(rule, &mut top, &mut reader, &mut rules);
+    }
     reader.finish(top, &[]);
     check(&rules, &mut reader);
     match reader.into_problems() {

@@ -89,7 +89,9 @@ impl<T: Ord + Copy> RuleSet<T> {
     }
 
     pub fn add_all(&mut self, other: RuleSet<T>) {
-        other.0.into_iter().for_each(|(scope, grant)| self.add(scope, grant));
+        for (scope, grant) in other.0 {
+            self.add(scope, grant);
+        }
     }
 
     pub fn get(&self, scope: &Scope) -> Option<&Grant<T>> {
