@@ -102,16 +102,24 @@ pub fn parse(tag: &str) -> Option<Result<KernelPortRoute, TagProblem>> {
 /// A warning if one of a service's routes restricts its clients, and a TCP kernel port leads to the same instances for
 /// everybody. Only for a service without `mesh.allow`.
 pub fn unrestricted_port(tags: &[String]) -> Option<String> {
-    let ingress_tags = tags.iter().filter_map(|tag| Tag::parse(tag)).filter(Tag::is_for_ingress);
-    let mut option_names =
-        ingress_tags.flat_map(|tag| tag.options).filter_map(|option| Some(option.split_once('=')?.0));
-    let restriction = option_names.find(|name| matches!(*name, "auth" | "allow" | "deny"))?;
-    let mut ports = tags.iter().filter_map(|tag| parse(tag)?.ok()).map(|route| route.port);
-    let port = ports.find(|port| port.proto == Proto::Tcp)?.port;
+    let restriction = tags.iter().find_map(|tag| client_restriction(tag))?;
+    let mut routes = tags.iter().filter_map(|tag| parse(tag)?.ok());
+    let port = routes.find(|route| route.port.proto == Proto::Tcp)?.port.port;
     Some(format!(
         "kernel port {port} is open to everyone, because the `{restriction}` option of a route applies only at the \
          ingress; set `mesh.allow` in the service's meta, or remove the port"
     ))
+}
+
+/// The name of the first option with which an ingress tag restricts its clients.
+fn client_restriction(tag: &str) -> Option<&str> {
+    let tag = Tag::parse(tag).filter(Tag::is_for_ingress)?;
+    for option in tag.options {
+        if let Some((name @ ("auth" | "allow" | "deny"), _)) = option.split_once('=') {
+            return Some(name);
+        }
+    }
+    None
 }
 
 /// The policy with the options of a tag for a TCP port applied. Other tags, and invalid ones, change nothing.
@@ -140,16 +148,19 @@ fn parse_route(tag: &Tag<'_>) -> Result<KernelPortRoute, TagProblem> {
 
 fn parse_target(target: &str) -> Result<(Option<IpAddr>, u16), TagProblem> {
     let Some((address, port)) = target.rsplit_once(':') else { return Err(TagProblem::Port(Excerpt::of(target))) };
-    let number = port.parse().ok().filter(|number| *number != 0 && port.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = number.ok_or_else(|| TagProblem::Port(Excerpt::of(port)))?;
+    let number = match port.parse::<u16>() {
+        Ok(number @ 1..) if port.bytes().all(|byte| byte.is_ascii_digit()) => number,
+        _ => return Err(TagProblem::Port(Excerpt::of(port))),
+    };
     if address.is_empty() {
         return Ok((None, number));
     }
     let parsed = match address.strip_prefix('[').and_then(|address| address.strip_suffix(']')) {
-        Some(address) => address.parse().ok().map(|address: Ipv6Addr| address.into()),
-        None => address.parse().ok().map(|address: Ipv4Addr| address.into()),
+        Some(address) => address.parse::<Ipv6Addr>().map(IpAddr::V6),
+        None => address.parse::<Ipv4Addr>().map(IpAddr::V4),
     };
-    parsed.map(|address| (Some(address), number)).ok_or_else(|| TagProblem::Address(Excerpt::of(address)))
+    let Ok(parsed) = parsed else { return Err(TagProblem::Address(Excerpt::of(address))) };
+    Ok((Some(parsed), number))
 }
 
 /// Refuses unknown options. fabio ignores them, but here a misspelt `allow=` would open a port to

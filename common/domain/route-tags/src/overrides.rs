@@ -151,21 +151,21 @@ impl Command {
             }
             Self::Add { .. } => BTreeSet::new(),
             Self::Remove { selector, to } => {
-                let fits = |entry: &mut Entry| {
+                let removed = entries.extract_if(.., |entry| {
                     selector.matches(service, entry) && to.as_ref().is_none_or(|to| to.matches(entry))
-                };
-                entries.extract_if(.., fits).map(|entry| entry.tag).collect()
+                });
+                removed.map(|entry| entry.tag).collect()
             }
             Self::Weight { selector, weight } => {
-                let fits = |entry: &Entry| selector.matches(service, entry);
-                let count = entries.iter().filter(|entry| fits(entry) && entry.instance.is_some()).count();
+                let count =
+                    entries.iter().filter(|entry| selector.matches(service, entry) && entry.instance.is_some()).count();
                 let value = match selector.service {
                     Some(_) => (weight / count.max(1) as f64).to_string(),
                     // Only the table knows how many instances of other services share the weight.
                     None => format!("{weight},pool:{number}"),
                 };
                 let mut changed = BTreeSet::new();
-                for entry in entries.iter_mut().filter(|entry| fits(entry)) {
+                for entry in entries.iter_mut().filter(|entry| selector.matches(service, entry)) {
                     set_weight(entry, &value);
                     changed.insert(entry.tag.clone());
                 }
@@ -182,11 +182,9 @@ fn set_weight(entry: &mut Entry, value: &str) {
 
 impl Destination {
     fn matches(&self, entry: &Entry) -> bool {
-        let options = || Tag::parse(&entry.tag).into_iter().flat_map(|tag| tag.options);
-        let redirect = options().filter_map(|option| option.strip_prefix("redirect=")?.split_once(',')).next_back();
-        match (self, redirect) {
-            (Self::Redirect(wanted), Some((_, url))) => wanted == url,
-            (Self::Instance(wanted), Some((_, url))) => target(url).is_ok_and(|(_, address)| address == *wanted),
+        match (self, redirect_url(&entry.tag)) {
+            (Self::Redirect(wanted), Some(url)) => wanted == url,
+            (Self::Instance(wanted), Some(url)) => target(url).is_ok_and(|(_, address)| address == *wanted),
             (Self::Instance(wanted), None) => entry.instance.as_ref().is_some_and(|one| one.address == *wanted),
             (Self::Redirect(_), None) => false,
         }
@@ -199,6 +197,13 @@ impl Destination {
             Err(error) => Err(error),
         }
     }
+}
+
+/// The URL of the tag's last `redirect=STATUS,URL` option.
+fn redirect_url(tag: &str) -> Option<&str> {
+    let options = Tag::parse(tag)?.options;
+    let (_, url) = options.into_iter().rev().find_map(|option| option.strip_prefix("redirect=")?.split_once(','))?;
+    Some(url)
 }
 
 impl Selector {
@@ -265,27 +270,33 @@ fn command(line: &str) -> Result<Command, CommandError> {
     let mut words = words(line)?;
     let clauses = Clauses::take(&mut words)?;
     let args: Vec<&str> = words.iter().map(String::as_str).collect();
-    let selector = |service: Option<&&str>, src: Option<&&str>| {
-        let location = src.map(|src| parse_location(src).ok_or(CommandError::Source)).transpose()?;
-        let service = service.map(|name| (*name).to_owned());
-        Ok::<_, CommandError>(Selector { service, location, tags: clauses.tags.clone() })
-    };
     match args.as_slice() {
         ["route", "add", service, src, dst] => add(service, src, dst, &clauses),
         ["route", "del", args @ ..] if args.len() <= 3 && !(args.is_empty() && clauses.tags.is_empty()) => {
-            let to = args.get(2).map(|dst| Destination::parse(dst)).transpose()?;
-            Ok(Command::Remove { selector: selector(args.first(), args.get(1))?, to })
+            let to = match args.get(2) {
+                Some(dst) => Some(Destination::parse(dst)?),
+                None => None,
+            };
+            Ok(Command::Remove { selector: selector(args.first().copied(), args.get(1).copied(), &clauses)?, to })
         }
         ["route", "weight", service, src] => {
             let weight = clauses.weight.ok_or(CommandError::MissingWeight)?;
-            Ok(Command::Weight { selector: selector(Some(service), Some(src))?, weight })
+            Ok(Command::Weight { selector: selector(Some(service), Some(src), &clauses)?, weight })
         }
         ["route", "weight", src] if !clauses.tags.is_empty() => {
             let weight = clauses.weight.ok_or(CommandError::MissingWeight)?;
-            Ok(Command::Weight { selector: selector(None, Some(src))?, weight })
+            Ok(Command::Weight { selector: selector(None, Some(src), &clauses)?, weight })
         }
         _ => Err(CommandError::Command),
     }
+}
+
+fn selector(service: Option<&str>, src: Option<&str>, clauses: &Clauses) -> Result<Selector, CommandError> {
+    let location = match src {
+        Some(src) => Some(parse_location(src).ok_or(CommandError::Source)?),
+        None => None,
+    };
+    Ok(Selector { service: service.map(str::to_owned), location, tags: clauses.tags.clone() })
 }
 
 fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command, CommandError> {

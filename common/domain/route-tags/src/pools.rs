@@ -36,10 +36,22 @@ pub fn routes(tag: &str, service: &str, addresses: &Addresses) -> Option<Result<
         Ok(route) => route,
         Err(problem) => return Some(Err(problem)),
     };
-    let containing = || Some(addresses.pool_of(route.address?)?.name.as_str());
-    let Some(name) = named_pool(&Tag::parse(tag)?).or_else(containing) else { return Some(Ok(vec![route])) };
-    let assigned = addresses.pools.get(name).into_iter().flat_map(|pool| addresses.of_service(service, pool));
-    let wanted = assigned.filter(|address| route.address.is_none_or(|exact| exact == *address));
-    let routes: Vec<_> = wanted.map(|address| KernelPortRoute { address: Some(address), ..route }).collect();
+    let name = if let Some(name) = named_pool(&Tag::parse(tag)?) {
+        name
+    } else if let Some(address) = route.address
+        && let Some(pool) = addresses.pool_of(address)
+    {
+        pool.name.as_str()
+    } else {
+        return Some(Ok(vec![route]));
+    };
+    let mut routes = Vec::new();
+    if let Some(pool) = addresses.pools.get(name) {
+        for address in addresses.of_service(service, pool) {
+            if route.address.is_none_or(|exact| exact == address) {
+                routes.push(KernelPortRoute { address: Some(address), ..route });
+            }
+        }
+    }
     Some(if routes.is_empty() { Err(TagProblem::NotAssigned(Excerpt::of(name))) } else { Ok(routes) })
 }

@@ -78,12 +78,9 @@ impl Endpoints {
     fn parse_binary(bytes: &[u8]) -> Option<Self> {
         let (addresses, ports) = bytes.split_at_checked(bytes.len().checked_sub(4)?)?;
         let (client, destination) = addresses.split_at(addresses.len() / 2);
-        let address = |bytes: &[u8]| match bytes.len() {
-            4 => Some(IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?)),
-            _ => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?)),
-        };
-        let port = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
-        Some(Self { client: (address(client)?, port(0)).into(), destination: (address(destination)?, port(2)).into() })
+        let client = SocketAddr::new(binary_address(client)?, u16::from_be_bytes([ports[0], ports[1]]));
+        let destination = SocketAddr::new(binary_address(destination)?, u16::from_be_bytes([ports[2], ports[3]]));
+        Some(Self { client, destination })
     }
 
     fn parse_text(text: &str) -> Result<Option<Self>, Malformed> {
@@ -96,10 +93,9 @@ impl Endpoints {
         };
         let words: Vec<&str> = words.collect();
         let [client, destination, client_port, destination_port] = words[..] else { return Err(Malformed) };
-        let address = |text: &str| text.parse().ok().filter(|address: &IpAddr| address.is_ipv6() == is_ipv6);
-        let end = |text: &str, port: &str| Some(SocketAddr::new(address(text)?, port.parse().ok()?));
-        let ends = end(client, client_port).zip(end(destination, destination_port)).ok_or(Malformed)?;
-        Ok(Some(Self { client: ends.0, destination: ends.1 }))
+        let client = text_address(client, client_port, is_ipv6)?;
+        let destination = text_address(destination, destination_port, is_ipv6)?;
+        Ok(Some(Self { client, destination }))
     }
 
     /// The header of version 1, for an instance that expects it.
@@ -112,6 +108,20 @@ impl Endpoints {
             _ => return "PROXY UNKNOWN\r\n".to_owned(),
         };
         format!("PROXY {family} {client} {destination} {} {}\r\n", self.client.port(), self.destination.port())
+    }
+}
+
+fn binary_address(bytes: &[u8]) -> Option<IpAddr> {
+    match bytes.len() {
+        4 => Some(IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?)),
+        _ => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?)),
+    }
+}
+
+fn text_address(address: &str, port: &str, is_ipv6: bool) -> Result<SocketAddr, Malformed> {
+    match (address.parse::<IpAddr>(), port.parse()) {
+        (Ok(address), Ok(port)) if address.is_ipv6() == is_ipv6 => Ok(SocketAddr::new(address, port)),
+        _ => Err(Malformed),
     }
 }
 

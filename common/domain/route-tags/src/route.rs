@@ -254,6 +254,10 @@ fn host_and_path(target: &str, is_passthrough: bool) -> Result<(String, &str), T
 }
 
 impl Rules {
+    pub(crate) fn is_sticky(&self) -> bool {
+        self.filters.as_ref().is_some_and(|filters| filters.sticky.is_some())
+    }
+
     /// `route` is the host and path.
     fn of(options: &[&str], route: &str, is_passthrough: bool) -> Result<Self, TagProblem> {
         let mut rules = Rules { options: options.join(" "), ..Rules::default() };

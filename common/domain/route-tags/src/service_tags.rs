@@ -65,42 +65,41 @@ impl ServiceTags {
         overrides: &Overrides,
         loopback_node: Option<NodeId>,
     ) -> Option<Self> {
+        // Collect the tags of the instances, and those that the service declares while it is scaled to zero.
         let instances = service.into_iter().flat_map(|service| &service.instances);
         let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance, loopback_node)).collect();
         let standby = service.and_then(RoutedService::standby);
         if let Some(standby) = standby {
-            let declared = standby.tags.iter().filter(|tag| is_relevant(tag));
-            let entry = |tag: &String| Entry {
-                tag: tag.trim().to_owned(),
-                instance: None,
-                labels: standby.tags.clone(),
-                is_starting: false,
-            };
-            entries.extend(declared.map(entry));
+            for tag in standby.tags.iter().filter(|tag| is_relevant(tag)) {
+                let tag = tag.trim().to_owned();
+                entries.push(Entry { tag, instance: None, labels: standby.tags.clone(), is_starting: false });
+            }
         }
         let overrides = overrides.apply(name, &mut entries);
-        let mut starting: BTreeSet<String> =
-            entries.iter().filter(|entry| entry.is_starting).map(|entry| entry.tag.clone()).collect();
-        for entry in entries.iter().filter(|entry| !entry.is_starting) {
-            starting.remove(&entry.tag);
+        if entries.is_empty() {
+            return None;
         }
+
+        let starting = starting_tags(&entries);
         let mut tags: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
         for Entry { tag, instance, .. } in entries {
             tags.entry(tag).or_default().extend(instance);
         }
-        let allow = service.map(RoutedService::balancing).unwrap_or_default().allow;
-        let wake_timeout = standby.map(|standby| standby.wake_timeout);
-        let is_sticky = tags.keys().any(|tag| tag.contains("sticky="));
-        let salted = service.into_iter().filter(|_| is_sticky).flat_map(|service| &service.instances);
-        let salts = salted.filter(|one| one.is_active()).map(|one| ((one.address, one.port).into(), one.alloc_id));
-        let sticky_salts = salts.map(|(address, alloc_id)| (address, alloc_id.to_string())).collect();
-        (!tags.is_empty()).then(|| Self {
+        let mut sticky_salts = BTreeMap::new();
+        if let Some(service) = service
+            && tags.keys().any(|tag| tag.contains("sticky="))
+        {
+            for instance in service.instances.iter().filter(|instance| instance.is_active()) {
+                sticky_salts.insert(SocketAddr::new(instance.address, instance.port), instance.alloc_id.to_string());
+            }
+        }
+        Some(Self {
             service: name.to_owned(),
             tags,
-            allow,
+            allow: service.map(RoutedService::balancing).unwrap_or_default().allow,
             sticky_salts,
             overrides,
-            wake_timeout,
+            wake_timeout: standby.map(|standby| standby.wake_timeout),
             preferred: BTreeMap::new(),
             starting,
         })
@@ -160,6 +159,16 @@ impl ServiceTags {
             Some((Excerpt::of(tag), problem))
         })
     }
+}
+
+/// The tags of which all entries are starting.
+fn starting_tags(entries: &[Entry]) -> BTreeSet<String> {
+    let mut starting: BTreeSet<String> =
+        entries.iter().filter(|entry| entry.is_starting).map(|entry| entry.tag.clone()).collect();
+    for entry in entries.iter().filter(|entry| !entry.is_starting) {
+        starting.remove(&entry.tag);
+    }
+    starting
 }
 
 fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl Iterator<Item = Entry> {

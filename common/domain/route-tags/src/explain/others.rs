@@ -33,12 +33,18 @@ impl Lookup<'_> {
             losers.map(|route| (route, self.reason(&candidates, candidate, route)))
         });
         let mut seen = BTreeSet::new();
-        let others = shadowed.chain(self.near_misses()).filter_map(|(route, reason)| {
+        let mut others = Vec::new();
+        for (route, reason) in shadowed.chain(self.near_misses()) {
             let services: Vec<_> = route.services().filter(|name| (self.is_visible)(name)).map(str::to_owned).collect();
-            let is_listed = !services.is_empty() && seen.insert(Arc::as_ptr(route));
-            is_listed.then(|| OtherRoute { route: route.name.to_string(), services, reason })
-        });
-        others.take(OTHERS_MAX).collect()
+            if services.is_empty() || !seen.insert(Arc::as_ptr(route)) {
+                continue;
+            }
+            others.push(OtherRoute { route: route.name.to_string(), services, reason });
+            if others.len() == OTHERS_MAX {
+                break;
+            }
+        }
+        others
     }
 
     fn near_misses(&self) -> Vec<(&Arc<RouteNode>, String)> {
@@ -73,9 +79,9 @@ impl Lookup<'_> {
     /// Why a route that the lookup can reach has lost.
     fn precedence(&self, all: &[Candidate<'_>], candidate: &Candidate<'_>, route: &RouteNode) -> &'static str {
         const REDIRECT_LOOP: &str = "it would redirect to the same URL";
-        let place = |one: &Candidate<'_>| (one.host_order, !one.has_port);
-        let is_reachable = |one: &&Candidate<'_>| one.obstacle.is_none() && one.node.applies_to(self.request.headers);
-        let best_path = all.iter().filter(is_reachable).find(|one| place(one) == place(candidate));
+        let mut reachable =
+            all.iter().filter(|one| one.obstacle.is_none() && one.node.applies_to(self.request.headers));
+        let best_path = reachable.find(|one| place(one) == place(candidate));
         let has_best_path = best_path.is_some_and(|best| Arc::ptr_eq(best.node, candidate.node));
         match all.iter().find(|one| self.has_winner(one)) {
             _ if self.is_passthrough => "TLS connections to this host are passed through",
@@ -94,4 +100,9 @@ impl Lookup<'_> {
             _ => "the request meets the conditions of a route that is tried first",
         }
     }
+}
+
+/// Sort key of a candidate's host and port: the lookup tries the least first.
+fn place(candidate: &Candidate<'_>) -> (usize, bool) {
+    (candidate.host_order, !candidate.has_port)
 }

@@ -98,10 +98,14 @@ impl Sticky {
 
     /// The target that the request's cookie names, if it still gets requests.
     pub fn find<'a>(&self, targets: &'a [Target], request: &Headers) -> Option<&'a Target> {
-        let is_sticky = |target: &Target| target.rules.filters.as_ref().is_some_and(|filters| filters.sticky.is_some());
-        let with_id =
-            |id| targets.iter().find(|target| target.sticky_id == id && target.share > 0.0 && is_sticky(target));
-        self.requested_ids(request).find_map(with_id)
+        for id in self.requested_ids(request) {
+            for target in targets {
+                if target.sticky_id == id && target.share > 0.0 && target.rules.is_sticky() {
+                    return Some(target);
+                }
+            }
+        }
+        None
     }
 
     /// The [`Target::sticky_id`]s in the request's cookie. It has several, separated by dots, if routes of one host with

@@ -105,8 +105,6 @@ impl<'a> FilterOptions<'a> {
 
     fn cors(&mut self) -> Result<Option<Cors>, TagProblem> {
         let Some(origins) = self.one("cors_origins", EXPECT_ORIGINS, origins)? else { return Ok(None) };
-        let names = |text: &str| Some(list(text, token)?.join(", "));
-        let methods = |text: &str| names(&text.to_ascii_uppercase()).filter(|methods| !methods.contains('*'));
         let methods = self.one("cors_methods", "expected methods, such as `GET,POST`", methods)?;
         let cors = Cors {
             origins,
@@ -188,6 +186,14 @@ fn token(text: &str) -> Option<String> {
 
 fn list(text: &str, item: fn(&str) -> Option<String>) -> Option<Vec<String>> {
     text.split(',').map(item).collect::<Option<Vec<_>>>().filter(|items| items.len() <= ITEMS_MAX)
+}
+
+fn names(text: &str) -> Option<String> {
+    Some(list(text, token)?.join(", "))
+}
+
+fn methods(text: &str) -> Option<String> {
+    names(&text.to_ascii_uppercase()).filter(|methods| !methods.contains('*'))
 }
 
 fn header(text: &str) -> Option<(String, String)> {

@@ -36,7 +36,10 @@ impl<V: Clone> GlobMap<V> {
         for text in texts {
             self.buckets.visit_prefixes(text.bytes().rev(), |by_prefix| {
                 by_prefix.visit_prefixes(text.bytes(), |bucket| {
-                    for entry in bucket.iter().filter(|entry| previous.is_none_or(|last| entry.rank < last.rank)) {
+                    for entry in bucket.iter() {
+                        if previous.is_some_and(|previous| entry.rank >= previous.rank) {
+                            continue;
+                        }
                         if best.is_none_or(|best| entry.rank > best.rank) && entry.glob.matches_between_ends(text) {
                             best = Some(entry);
                         }
@@ -58,9 +61,14 @@ impl<V: Clone> GlobMap<V> {
         let (suffix, prefix) = keys(pattern);
         let mut by_prefix = self.buckets.get(&suffix).cloned().unwrap_or_default();
         let mut bucket = by_prefix.get(prefix).map(|bucket| bucket.to_vec()).unwrap_or_default();
-        let previous = bucket.iter().position(|entry| entry.glob.pattern == pattern).map(|at| bucket.swap_remove(at));
-        let glob = || previous.map_or_else(|| Arc::new(Glob::new(pattern)), |entry| entry.glob);
-        bucket.extend(value.map(|value| Entry { glob: glob(), rank: rank.into(), value }));
+        let mut compiled = None;
+        if let Some(at) = bucket.iter().position(|entry| entry.glob.pattern == pattern) {
+            compiled = Some(bucket.swap_remove(at).glob);
+        }
+        if let Some(value) = value {
+            let glob = compiled.unwrap_or_else(|| Arc::new(Glob::new(pattern)));
+            bucket.push(Entry { glob, rank: rank.into(), value });
+        }
         by_prefix.set(prefix, (!bucket.is_empty()).then(|| bucket.into()));
         self.buckets.set(&suffix, (!by_prefix.is_empty()).then_some(by_prefix));
     }

@@ -42,14 +42,15 @@ impl Host {
         accept: &impl Fn(&'a Arc<RouteNode>) -> Option<T>,
     ) -> Option<T> {
         let owner = self.0.first()?;
-        let found = |paths: &'a Paths| accept(paths.find(path, matcher, headers)?);
-        let with_port = || owner.paths(Port::Number(port.parse().ok()?));
         if !owner.ports.is_empty()
-            && let Some(found) = with_port().and_then(found)
+            && let Ok(port) = port.parse()
+            && let Some(paths) = owner.paths(Port::Number(port))
+            && let Some(route) = paths.find(path, matcher, headers)
+            && let Some(accepted) = accept(route)
         {
-            return Some(found);
+            return Some(accepted);
         }
-        found(&owner.any_port)
+        accept(owner.any_port.find(path, matcher, headers)?)
     }
 
     /// The routes of all namespaces and ports whose paths match, with their ranks and ports, the preferred ones first.

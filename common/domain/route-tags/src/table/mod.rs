@@ -123,7 +123,9 @@ impl Table {
     /// A table with the routes of these services.
     pub fn of(matcher: Matcher, services: impl IntoIterator<Item = impl Borrow<ServiceTags>>) -> Self {
         let mut table = Self::new(matcher);
-        services.into_iter().for_each(|tags| table.update(tags.borrow()));
+        for tags in services {
+            table.update(tags.borrow());
+        }
         table
     }
 
@@ -304,14 +306,21 @@ impl Table {
                 is_starting,
             });
             member.is_starting &= is_starting;
-            if let Err(problem) = &route.rules {
-                member.problem.get_or_insert_with(|| problem.clone());
+            match route.rules {
+                Ok(rules) => {
+                    if rules.is_sticky() {
+                        for instance in instances {
+                            member.sticky_ids.insert(instance.address, tags.sticky_id(instance.address));
+                        }
+                    }
+                    let rules = Rules { service_access: service_access.clone(), ..rules };
+                    member.tags.push(Some((Arc::new(rules), instances.clone())));
+                }
+                Err(problem) => {
+                    member.problem.get_or_insert(problem);
+                    member.tags.push(None);
+                }
             }
-            let rules = route.rules.ok().map(|rules| Rules { service_access: service_access.clone(), ..rules });
-            if rules.as_ref().and_then(|rules| rules.filters.as_ref()).is_some_and(|filters| filters.sticky.is_some()) {
-                member.sticky_ids.extend(instances.iter().map(|one| (one.address, tags.sticky_id(one.address))));
-            }
-            member.tags.push(rules.map(|rules| (Arc::new(rules), instances.clone())));
         }
         members
     }
@@ -342,11 +351,10 @@ impl Table {
 
     /// Updates the counters for a route before and after its change.
     fn recount(&mut self, versions: [Option<&Arc<RouteNode>>; 2]) {
-        let names = |route: &Arc<RouteNode>| route.with_groups().map(|route| route.name.clone()).collect();
-        recount(&mut self.names, versions.map(|route| route.map(names).unwrap_or_default()));
+        recount(&mut self.names, versions.map(names_with_groups));
         recount(&mut self.addresses, versions.map(|route| route.map(|route| route.addresses()).unwrap_or_default()));
-        let [before, after] = versions.map(|route| usize::from(route.is_some_and(|route| route.is_grpc())));
-        self.grpc_routes = self.grpc_routes + after - before;
+        let [was_grpc, is_grpc] = versions.map(|route| route.is_some_and(|route| route.is_grpc()));
+        self.grpc_routes = self.grpc_routes + usize::from(is_grpc) - usize::from(was_grpc);
     }
 }
 
@@ -363,33 +371,43 @@ impl Key {
 
 /// Tags that have no effect because their host belongs to another namespace, by service.
 pub fn host_conflicts(services: &[ServiceTags]) -> BTreeMap<&str, Vec<(Excerpt, TagProblem)>> {
-    let hosts_of = |tags: &'_ ServiceTags| -> Vec<(String, String)> {
-        let host = |tag: &String| Some(Key::of(&Route::parse(tag)?.ok()?, Matcher::Prefix).host);
-        tags.tags.keys().filter_map(|tag| Some((host(tag)?, tag.clone()))).collect()
-    };
     let mut owners: BTreeMap<String, &str> = BTreeMap::new();
     for tags in services {
-        for (host, _) in hosts_of(tags) {
+        for tag in tags.tags.keys() {
+            let Some(host) = host_of(tag) else { continue };
             let owner = owners.entry(host).or_insert(&tags.service);
-            *owner = if rank(&tags.service) < rank(owner) { &tags.service } else { owner };
+            if rank(&tags.service) < rank(owner) {
+                *owner = &tags.service;
+            }
         }
     }
     let mut conflicts: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for tags in services {
-        for (host, tag) in hosts_of(tags) {
+        for tag in tags.tags.keys() {
+            let Some(host) = host_of(tag) else { continue };
             let owner = namespace::split(owners[&host]).0;
             if namespace::split(&tags.service).0 != owner {
                 let problem = TagProblem::HostOwned(Excerpt::of(owner));
-                conflicts.entry(&tags.service).or_default().push((Excerpt::of(&tag), problem));
+                conflicts.entry(&tags.service).or_default().push((Excerpt::of(tag), problem));
             }
         }
     }
     conflicts
 }
 
+fn host_of(tag: &str) -> Option<String> {
+    let route = Route::parse(tag)?.ok()?;
+    Some(Key::of(&route, Matcher::Prefix).host)
+}
+
 /// Sort key of a service's namespace: `default` comes first, then all others by name.
 fn rank(service: &str) -> &str {
     Some(namespace::split(service).0).filter(|name| *name != namespace::DEFAULT).unwrap_or_default()
+}
+
+fn names_with_groups(route: Option<&Arc<RouteNode>>) -> BTreeSet<Arc<str>> {
+    let Some(route) = route else { return BTreeSet::new() };
+    route.with_groups().map(|route| route.name.clone()).collect()
 }
 
 fn recount<K: Clone + Ord + Hash>(counts: &mut HashMap<K, u32>, [before, after]: [BTreeSet<K>; 2]) {

@@ -182,8 +182,12 @@ impl RouteNode {
         let mut members = previous.map(|route| route.members.clone()).unwrap_or_default();
         members.retain(|other| &*other.service != service);
         let index = members.partition_point(|other| &*other.service < service);
-        members.splice(index..index, member.map(Arc::new));
+        if let Some(member) = member {
+            members.insert(index, Arc::new(member));
+        }
         let first = members.first()?;
+
+        // Tags without conditions make the route itself; each set of conditions makes a group.
         let mut by_conditions: BTreeMap<&[Condition], Vec<MemberTag<'_>>> = BTreeMap::new();
         for member in &members {
             for tag in member.tags.iter().map(Option::as_ref) {
@@ -256,17 +260,35 @@ impl RouteNode {
     }
 
     fn of(spelling: &Member, conditions: &[Condition], tags: &[MemberTag<'_>]) -> Self {
-        let rules = || tags.iter().filter_map(|(member, tag)| Some((&member.service, &(*tag)?.0)));
-        let redirects = rules().filter(|(_, rules)| rules.redirect.is_some());
-        let redirects: Vec<_> = redirects.map(|(service, rules)| (service.clone(), rules.clone())).collect();
+        let mut name = spelling.name.clone();
+        for condition in conditions {
+            name = format!("{name} {condition}").into();
+        }
+
+        let mut services = Vec::with_capacity(tags.len());
+        let mut overrides = Vec::new();
+        let mut seen_overrides = BTreeSet::new();
+        let mut redirects = Vec::new();
+        let mut is_grpc = false;
+        for (member, tag) in tags {
+            services.push(Arc::clone(&member.service));
+            for command in &member.overrides {
+                if seen_overrides.insert(command) {
+                    overrides.push(command.clone());
+                }
+            }
+            let Some((rules, _)) = tag else { continue };
+            is_grpc |= rules.upstream.is_http2();
+            if rules.redirect.is_some() {
+                redirects.push((Arc::clone(&member.service), Arc::clone(rules)));
+            }
+        }
+        services.dedup();
+
         let (targets, bounds) = targets(tags);
         let filters = || targets.iter().filter_map(|target| target.rules.filters.as_deref());
-        let mut services: Vec<_> = tags.iter().map(|(member, _)| Arc::clone(&member.service)).collect();
-        services.dedup();
-        let mut seen = BTreeSet::new();
-        let overrides = tags.iter().flat_map(|(member, _)| &member.overrides).filter(|command| seen.insert(*command));
         Self {
-            name: conditions.iter().fold(spelling.name.clone(), |name, next| format!("{name} {next}").into()),
+            name,
             host: spelling.host.clone(),
             path: spelling.path.clone(),
             sticky: filters().find_map(|filters| filters.sticky.clone()),
@@ -274,7 +296,7 @@ impl RouteNode {
             has_ejection: filters().any(|filters| filters.ejection.is_some()),
             is_plain: redirects.is_empty(),
             forwards: redirects.len() < tags.len(),
-            is_grpc: rules().any(|(_, rules)| rules.upstream.is_http2()),
+            is_grpc,
             is_starting: tags.iter().all(|(member, _)| member.is_starting),
             sleeping: if targets.is_empty() { tags.iter().find_map(sleeping) } else { None },
             targets,
@@ -282,7 +304,7 @@ impl RouteNode {
             redirects,
             services,
             conditions: conditions.to_vec(),
-            overrides: overrides.cloned().collect(),
+            overrides,
             groups: Vec::new(),
             members: Vec::new(),
         }
@@ -305,20 +327,34 @@ fn sleeping((member, tag): &MemberTag<'_>) -> Option<Box<Sleeping>> {
 
 /// The targets, and the bounds for picking one.
 fn targets(tags: &[MemberTag<'_>]) -> (Vec<Target>, Vec<u32>) {
-    let forwarding = tags.iter().filter_map(|(member, tag)| Some((*member, (*tag)?)));
-    let instances: Vec<_> = forwarding
-        .filter(|(_, (rules, _))| rules.redirect.is_none())
-        .flat_map(|(member, (rules, instances))| instances.iter().map(move |instance| (member, rules, instance)))
-        .collect();
-    let mut pool_sizes: BTreeMap<Option<u32>, f64> = BTreeMap::new();
-    for (_, rules, _) in instances.iter().filter(|(_, rules, _)| rules.weight_pool.is_some()) {
-        *pool_sizes.entry(rules.weight_pool).or_default() += 1.0;
+    let mut instances = Vec::new();
+    let mut pool_sizes: BTreeMap<u32, f64> = BTreeMap::new();
+    for (member, tag) in tags {
+        let Some((rules, of_tag)) = tag else { continue };
+        if rules.redirect.is_some() {
+            continue;
+        }
+        for instance in of_tag {
+            instances.push((member, rules, instance));
+            if let Some(pool) = rules.weight_pool {
+                *pool_sizes.entry(pool).or_default() += 1.0;
+            }
+        }
     }
-    let fixed = |rules: &Rules| Some(rules.weight? / pool_sizes.get(&rules.weight_pool).unwrap_or(&1.0));
-    let shares = shares(&instances.iter().map(|(_, rules, one)| (fixed(rules), one.weight)).collect::<Vec<_>>());
+
+    // The instances of a pool divide its fixed weight among them.
+    let mut weights = Vec::with_capacity(instances.len());
+    for (_, rules, instance) in &instances {
+        let pool_size = rules.weight_pool.map_or(1.0, |pool| pool_sizes[&pool]);
+        weights.push((rules.weight.map(|fixed| fixed / pool_size), instance.weight));
+    }
+    let shares = shares(&weights);
+
     let preferred = instances.iter().map(|(member, _, one)| member.preferred.get(&one.address).copied());
-    let local = local_shares(&shares.iter().copied().zip(preferred).collect::<Vec<_>>());
+    let with_preference: Vec<_> = shares.iter().copied().zip(preferred).collect();
+    let local = local_shares(&with_preference);
     let local = local.as_ref().unwrap_or(&shares);
+
     let targets = instances.iter().enumerate().map(|(index, (member, rules, instance))| Target {
         service: Arc::clone(&member.service),
         sticky_id: member.sticky_ids.get(&instance.address).copied().unwrap_or_default(),

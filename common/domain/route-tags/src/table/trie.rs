@@ -25,7 +25,9 @@ impl Label {
     /// As much of the beginning as fits.
     fn of(text: &[u8]) -> Self {
         let mut label = Self { length: text.len().min(LABEL_BYTES_MAX) as u8, ..Self::default() };
-        label.bytes.iter_mut().zip(text).for_each(|(to, from)| *to = *from);
+        for (to, from) in label.bytes.iter_mut().zip(text) {
+            *to = *from;
+        }
         label
     }
 
@@ -83,8 +85,11 @@ impl<V: Clone> Trie<V> {
     /// All values, sorted by key.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         let mut pending = vec![self];
-        let nodes =
-            std::iter::from_fn(move || pending.pop().inspect(|node| pending.extend(node.children().iter().rev())));
+        let nodes = std::iter::from_fn(move || {
+            let node = pending.pop()?;
+            pending.extend(node.children().iter().rev());
+            Some(node)
+        });
         nodes.filter_map(|node| node.value.as_ref())
     }
 
