@@ -71,7 +71,10 @@ impl Entry {
         mut intentions: Vec<SourceIntention>,
     ) -> Result<Self, EntryError> {
         let (namespace, name) = namespace::split(destination);
-        let mut header = header.map(read_json).transpose()?.unwrap_or_default();
+        let mut header = match header {
+            Some(header) => read_json(header)?,
+            None => Value::Null,
+        };
         let meta = header.get_mut("Meta").map(Value::take);
         let order = header[SOURCE_ORDER].as_array().into_iter().flatten().filter_map(Value::as_str);
         let positions: HashMap<&str, usize> = order.zip(0..).collect();
@@ -131,7 +134,9 @@ impl Entry {
     /// What the catalog's table of entries gets. Sources go to its table of intentions.
     pub fn without_sources(&self) -> String {
         let mut canonical = self.to_value();
-        canonical.as_object_mut().and_then(|object| object.remove("Sources"));
+        if let Some(object) = canonical.as_object_mut() {
+            object.remove("Sources");
+        }
         let order: Vec<String> = self.intentions().into_iter().map(|one| one.source).collect();
         if !order.is_sorted() {
             canonical[SOURCE_ORDER] = order.into();
@@ -206,30 +211,22 @@ fn kind_of(value: &Value) -> Result<Kind, EntryError> {
 /// Checks the name and the namespace, and spells both in one way.
 fn set_identity(kind: Kind, canonical: &mut Value, requested: Option<&str>) -> Result<(), EntryError> {
     let Some(object) = canonical.as_object_mut() else { return Ok(()) };
-    let mut take = |field: &str| object.remove(field).and_then(|value| value.as_str().map(str::to_owned));
-    let name = take("Name");
-    let written = take("Namespace");
+    let name = object.remove("Name");
+    let written = object.remove("Namespace");
     // A namespace from the environment must not get in the way of entries that apply to all of them.
     let requested = requested.filter(|requested| !requested.is_empty() && kind.only_name().is_none());
-    let namespace = written.as_deref().or(requested).unwrap_or(DEFAULT);
-    if let Some(other) = requested.filter(|requested| *requested != namespace) {
+    let namespace = written.as_ref().and_then(Value::as_str).or(requested).unwrap_or(DEFAULT);
+    if let Some(other) = requested
+        && other != namespace
+    {
         return invalid("Namespace", format!("is {namespace:?}, but the request is for {}; use one", quoted(other)));
     }
-    namespace::check_name(namespace).or_else(|reason| invalid("Namespace", reason.as_str()))?;
-    let name = name.as_deref().or(kind.only_name()).unwrap_or_default();
-    let refuse_name = |reason: String| invalid("Name", format!("invalid value {}; {reason}", quoted(name)));
-    match (kind, kind.only_name()) {
-        _ if name.is_empty() => return invalid("Name", "is required"),
-        (_, Some(only)) if name != only => return refuse_name(format!("the only {kind} entry is named {only:?}")),
-        (_, Some(_)) => require(namespace == DEFAULT, "Namespace", "the entry applies to all namespaces; remove it")?,
-        (Kind::ServiceIntentions, _) if name == ANY => {
-            require(namespace == DEFAULT, "Namespace", "the destination `*` is in all namespaces; use `default`")?;
-        }
-        (Kind::ServiceIntentions, _) => {
-            model::validation::service_name(name).or_else(|reason| refuse_name(reason.to_string()))?;
-        }
-        _ => check_name(name).or_else(|expected| refuse_name(format!("expected {expected}")))?,
+    if let Err(reason) = namespace::check_name(namespace) {
+        return invalid("Namespace", reason.as_str());
     }
+    let name = name.as_ref().and_then(Value::as_str).or(kind.only_name()).unwrap_or_default();
+    check_entry_name(kind, name, namespace)?;
+
     // Consul's `mesh` entry has no name, and its client refuses fields that it does not know.
     if kind != Kind::Mesh {
         object.insert("Name".to_owned(), name.into());
@@ -238,6 +235,22 @@ fn set_identity(kind: Kind, canonical: &mut Value, requested: Option<&str>) -> R
         object.insert("Namespace".to_owned(), namespace.into());
     }
     Ok(())
+}
+
+fn check_entry_name(kind: Kind, name: &str, namespace: &str) -> Result<(), EntryError> {
+    let refuse = |reason: String| invalid("Name", format!("invalid value {}; {reason}", quoted(name)));
+    match (kind, kind.only_name()) {
+        _ if name.is_empty() => invalid("Name", "is required"),
+        (_, Some(only)) if name != only => refuse(format!("the only {kind} entry is named {only:?}")),
+        (_, Some(_)) => require(namespace == DEFAULT, "Namespace", "the entry applies to all namespaces; remove it"),
+        (Kind::ServiceIntentions, _) if name == ANY => {
+            require(namespace == DEFAULT, "Namespace", "the destination `*` is in all namespaces; use `default`")
+        }
+        (Kind::ServiceIntentions, _) => {
+            model::validation::service_name(name).or_else(|reason| refuse(reason.to_string()))
+        }
+        _ => check_name(name).or_else(|expected| refuse(format!("expected {expected}"))),
+    }
 }
 
 fn check_meta(meta: &Value) -> Result<(), EntryError> {
@@ -269,7 +282,9 @@ fn fill_in_defaults(kind: Kind, canonical: &mut Value) {
             }
         }
         Kind::IngressGateway => {
-            items(canonical, "Listeners").for_each(|listener| fill(Some(listener), "Protocol", "tcp".into()));
+            for listener in items(canonical, "Listeners") {
+                fill(Some(listener), "Protocol", "tcp".into());
+            }
             fill(Some(canonical), "TLS", json!({ "Enabled": false }));
         }
         Kind::Mesh => fill(Some(canonical), "TransparentProxy", json!({ "MeshDestinationsOnly": false })),

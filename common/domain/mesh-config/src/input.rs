@@ -15,33 +15,46 @@ pub(crate) fn parse(text: &str) -> Result<Value, EntryError> {
         return Err(EntryError::TooLarge { bytes_max: TEXT_BYTES_MAX });
     }
     let text = usertext::encoding::normalize(text);
-    let syntax = |line: usize, column, reason: String| {
-        let hint = text.lines().nth(line.saturating_sub(1)).and_then(usertext::encoding::lookalike_hint);
-        let reason = hint.map_or_else(|| reason.clone(), |hint| format!("{reason}; {hint}"));
-        EntryError::Syntax { line, column, reason }
-    };
     if text.trim_start().starts_with(['{', '[']) {
-        serde_json::from_str(&text).map(|UniqueKeys(value)| value).map_err(|error| {
-            let message = error.to_string();
-            let reason = message.rsplit_once(" at line ").map_or(message.as_str(), |(reason, _)| reason);
-            syntax(error.line(), error.column(), format!("invalid JSON: {reason}"))
-        })
+        match serde_json::from_str(&text) {
+            Ok(UniqueKeys(value)) => Ok(value),
+            Err(error) => {
+                let message = error.to_string();
+                let reason = message.rsplit_once(" at line ").map_or(message.as_str(), |(reason, _)| reason);
+                Err(syntax_error(&text, error.line(), error.column(), format!("invalid JSON: {reason}")))
+            }
+        }
     } else {
-        let file = hcl1::parse(&text);
-        file.map(from_object).map_err(|error| syntax(error.position.line, error.position.column, error.to_string()))
+        match hcl1::parse(&text) {
+            Ok(file) => Ok(from_object(file)),
+            Err(error) => Err(syntax_error(&text, error.position.line, error.position.column, error.to_string())),
+        }
     }
+}
+
+fn syntax_error(text: &str, line: usize, column: usize, mut reason: String) -> EntryError {
+    if let Some(hint) = text.lines().nth(line.saturating_sub(1)).and_then(usertext::encoding::lookalike_hint) {
+        reason = format!("{reason}; {hint}");
+    }
+    EntryError::Syntax { line, column, reason }
 }
 
 /// A label abbreviates a nested object, and a repeated key a list.
 fn from_object(object: hcl1::Object) -> Value {
     let mut by_key: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for item in object.items {
-        let wrap = |inner, label: hcl1::Key| Value::Object(Map::from_iter([(label.name, inner)]));
-        let value = item.labels.into_iter().rev().fold(from_hcl(item.value), wrap);
+        let mut value = from_hcl(item.value);
+        for label in item.labels.into_iter().rev() {
+            value = Value::Object(Map::from_iter([(label.name, value)]));
+        }
         by_key.entry(item.key.name).or_default().push(value);
     }
-    let single = |values: Vec<Value>| <[Value; 1]>::try_from(values).map_or_else(Value::Array, |[only]| only);
-    Value::Object(by_key.into_iter().map(|(key, values)| (key, single(values))).collect())
+    let mut members = Map::new();
+    for (key, mut values) in by_key {
+        let value = if values.len() == 1 { values.remove(0) } else { Value::Array(values) };
+        members.insert(key, value);
+    }
+    Value::Object(members)
 }
 
 fn from_hcl(value: hcl1::Value) -> Value {

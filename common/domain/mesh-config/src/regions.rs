@@ -31,12 +31,20 @@ impl ConfigEntries {
     /// only the route for all remaining requests counts.
     pub fn region_plan(&self, service: &str, routing: &RoutingSnapshot, datacenter: &str) -> Option<RegionPlan> {
         let federation = &routing.federation;
-        let leaves_region = |plan: &RegionPlan| plan.targets().next().is_some();
         let options = ChainOptions { datacenter: datacenter.to_owned(), ..ChainOptions::default() };
-        let of_entries = self.chain(service, &options).ok().and_then(|chain| chain.region_plan(federation));
-        let of_meta = || Some(federation.policies.get(service)?.policy.plan(service, federation));
-        of_entries.filter(leaves_region).or_else(of_meta).filter(leaves_region)
+        if let Ok(chain) = self.chain(service, &options)
+            && let Some(of_entries) = chain.region_plan(federation)
+            && leaves_region(&of_entries)
+        {
+            return Some(of_entries);
+        }
+        let of_meta = federation.policies.get(service)?.policy.plan(service, federation);
+        leaves_region(&of_meta).then_some(of_meta)
     }
+}
+
+fn leaves_region(plan: &RegionPlan) -> bool {
+    plan.targets().next().is_some()
 }
 
 impl Chain {

@@ -67,7 +67,9 @@ impl ConfigEntries {
         all: impl IntoIterator<Item = (&'a str, SourceIntention)>,
     ) -> Vec<EntryError> {
         let mut by_destination: BTreeMap<&str, Vec<SourceIntention>> = BTreeMap::new();
-        all.into_iter().for_each(|(destination, source)| by_destination.entry(destination).or_default().push(source));
+        for (destination, source) in all {
+            by_destination.entry(destination).or_default().push(source);
+        }
         by_destination.retain(|_, sources| sources.iter().any(|source| !source.permissions.is_empty()));
         self.insert_readable(by_destination.into_iter().map(|(to, sources)| Entry::from_intentions(to, None, sources)))
     }
@@ -194,7 +196,14 @@ impl ConfigEntries {
     }
 
     fn insert_readable(&mut self, entries: impl Iterator<Item = Result<Entry, EntryError>>) -> Vec<EntryError> {
-        entries.filter_map(|entry| entry.map(|entry| self.insert(entry)).err()).collect()
+        let mut errors = Vec::new();
+        for entry in entries {
+            match entry {
+                Ok(entry) => self.insert(entry),
+                Err(error) => errors.push(error),
+            }
+        }
+        errors
     }
 
     fn global_defaults(&self) -> Option<&Defaults> {

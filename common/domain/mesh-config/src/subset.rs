@@ -37,16 +37,19 @@ pub(crate) fn check_filter(text: &str, at: &str) -> Result<(), EntryError> {
         return Ok(());
     }
     let filter = Filter::parse(text).or_else(|error| invalid(at, error.to_string()))?;
-    let is_known = |selector: &[String]| {
-        SELECTORS.iter().any(|known| {
-            let names: Vec<&str> = known.split('.').collect();
-            names.len() == selector.len() && names.iter().zip(selector).all(|(known, name)| [name, "*"].contains(known))
-        })
-    };
-    let unknown = filter.selectors().into_iter().find(|selector| !is_known(selector)).map(|names| names.join("."));
-    unknown.map_or(Ok(()), |selector| {
-        invalid(at, format!("selector {} is not supported; use {}", quoted(&selector), SELECTORS.join(", ")))
-    })
+    for selector in filter.selectors() {
+        if !SELECTORS.iter().any(|pattern| selector_matches(pattern, selector)) {
+            let selector = quoted(&selector.join("."));
+            return invalid(at, format!("selector {selector} is not supported; use {}", SELECTORS.join(", ")));
+        }
+    }
+    Ok(())
+}
+
+/// A `*` in the dotted `pattern` stands for any one name.
+fn selector_matches(pattern: &str, selector: &[String]) -> bool {
+    let parts: Vec<&str> = pattern.split('.').collect();
+    parts.len() == selector.len() && parts.iter().zip(selector).all(|(part, name)| part == name || *part == "*")
 }
 
 /// A filter that cannot be evaluated selects nothing.

@@ -177,13 +177,8 @@ impl<'a> Compiler<'a, '_> {
 
     fn primary_target(&mut self, to: Address, origin: &str) -> Result<usize, ChainError> {
         let mut address = self.resolve(to, origin)?;
-        let by_subset = self.entries.resolver(&address.service).filter(|_| address.region.is_none());
-        let by_subset = by_subset.map(|resolver| &resolver.failover);
-        let failover =
-            [address.subset.as_deref().unwrap_or("*"), "*"].into_iter().find_map(|key| by_subset?.get_key_value(key));
-        let origin =
-            format!("service-resolver {:?}, Failover.{}", address.service, failover.map_or("", |(key, _)| key));
-        let references = failover.map(|(_, failover)| failover.references()).unwrap_or_default();
+        let (key, references) = failover_of(self.entries, &address).unwrap_or_default();
+        let origin = format!("service-resolver {:?}, Failover.{key}", address.service);
         // A target spans all datacenters, which would leave nothing to fail over to.
         if references.iter().any(|reference| reference.datacenter.is_some()) && !self.options.datacenter.is_empty() {
             address.datacenter.get_or_insert_with(|| self.options.datacenter.clone());
@@ -289,6 +284,17 @@ impl<'a> Compiler<'a, '_> {
     fn limit(&self, used: usize, max: usize, what: &'static str) -> Result<(), ChainError> {
         if used <= max { Ok(()) } else { Err(ChainError::TooLarge { chain: self.service.to_owned(), max, what }) }
     }
+}
+
+/// The key and the destinations of the `Failover` that applies to an address: its subset's, or else that for `*`.
+fn failover_of<'a>(entries: &'a ConfigEntries, address: &Address) -> Option<(&'a str, Vec<Reference>)> {
+    if address.region.is_some() {
+        return None;
+    }
+    let by_subset = &entries.resolver(&address.service)?.failover;
+    let subset = address.subset.as_deref().unwrap_or("*");
+    let (key, failover) = by_subset.get_key_value(subset).or_else(|| by_subset.get_key_value("*"))?;
+    Some((key, failover.references()))
 }
 
 impl Address {

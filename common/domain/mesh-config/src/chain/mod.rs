@@ -150,15 +150,24 @@ impl Target {
         instances: impl IntoIterator<Item = &'a Instance>,
         node_meta: impl Fn(NodeId) -> Option<&'a BTreeMap<String, String>>,
     ) -> Vec<&'a Instance> {
-        let text = self.subset.as_ref().map(|subset| subset.filter.trim()).filter(|text| !text.is_empty());
-        let Ok(filter) = text.map(bexpr::Filter::parse).transpose() else { return Vec::new() };
+        let mut filter = None;
+        if let Some(subset) = &self.subset
+            && !subset.filter.trim().is_empty()
+        {
+            let Ok(parsed) = bexpr::Filter::parse(subset.filter.trim()) else { return Vec::new() };
+            filter = Some(parsed);
+        }
         let only_passing = self.subset.as_ref().is_some_and(|subset| subset.only_passing);
-        let is_selected = |instance: &&Instance| {
-            self.region.is_none()
+        let mut selected = Vec::new();
+        for instance in instances {
+            let is_selected = self.region.is_none()
                 && self.datacenter.as_ref().is_none_or(|datacenter| *datacenter == instance.datacenter)
                 && (!only_passing || instance.health == Health::Passing)
-                && filter.as_ref().is_none_or(|filter| subset::selects(filter, instance, node_meta(instance.node_id)))
-        };
-        instances.into_iter().filter(is_selected).collect()
+                && filter.as_ref().is_none_or(|filter| subset::selects(filter, instance, node_meta(instance.node_id)));
+            if is_selected {
+                selected.push(instance);
+            }
+        }
+        selected
     }
 }

@@ -286,13 +286,19 @@ fn to_target(
 }
 
 fn customization_hash(compiled: &Compiled<'_>, options: &ChainOptions) -> Option<String> {
-    let protocol = Some(compiled.protocol).filter(|protocol| *protocol != compiled.declared_protocol);
-    let declared = |one: &Resolved<'_>| one.resolver.and_then(|one| one.connect_timeout).unwrap_or(CONNECT_TIMEOUT);
+    let protocol = (compiled.protocol != compiled.declared_protocol).then_some(compiled.protocol);
     let timeout =
-        options.connect_timeout.filter(|timeout| compiled.targets.iter().any(|one| declared(one) != *timeout));
+        options.connect_timeout.filter(|timeout| compiled.targets.iter().any(|one| declared_timeout(one) != *timeout));
+    if protocol.is_none() && timeout.is_none() {
+        return None;
+    }
     let mut hasher = DefaultHasher::new();
     (protocol, timeout).hash(&mut hasher);
-    (protocol.is_some() || timeout.is_some()).then(|| format!("{:08x}", hasher.finish() >> 32))
+    Some(format!("{:08x}", hasher.finish() >> 32))
+}
+
+fn declared_timeout(target: &Resolved<'_>) -> Duration {
+    target.resolver.and_then(|resolver| resolver.connect_timeout).unwrap_or(CONNECT_TIMEOUT)
 }
 
 impl ChainIds {

@@ -105,24 +105,30 @@ pub(crate) fn canonical(value: Value, expected: Type, at: &str) -> Result<Value,
 
 /// The paths of the inert fields that a canonical value sets.
 pub(crate) fn inert_fields(value: &Value, expected: Type, at: &str) -> Vec<String> {
+    let mut paths = Vec::new();
     match (expected, value) {
         (Type::Object(fields) | Type::Open(fields), Value::Object(object)) => {
-            let of_member = |(key, member): (&String, &Value)| match fields.iter().find(|field| field.name == key) {
-                Some(field) if !field.is_inert => inert_fields(member, field.value, &join(at, key)),
-                _ if is_blank(member) => Vec::new(),
-                _ => vec![join(at, key)],
-            };
-            object.iter().flat_map(of_member).collect()
+            for (key, member) in object {
+                match fields.iter().find(|field| field.name == key) {
+                    Some(field) if !field.is_inert => paths.extend(inert_fields(member, field.value, &join(at, key))),
+                    _ if is_blank(member) => {}
+                    _ => paths.push(join(at, key)),
+                }
+            }
         }
         (Type::List(item) | Type::LongList(item), Value::Array(items)) => {
-            let of_item = |(index, value)| inert_fields(value, *item, &format!("{at}[{index}]"));
-            items.iter().enumerate().flat_map(of_item).collect()
+            for (index, value) in items.iter().enumerate() {
+                paths.extend(inert_fields(value, *item, &format!("{at}[{index}]")));
+            }
         }
         (Type::Map(_, item), Value::Object(object)) => {
-            object.iter().flat_map(|(key, value)| inert_fields(value, *item, &join(at, key))).collect()
+            for (key, value) in object {
+                paths.extend(inert_fields(value, *item, &join(at, key)));
+            }
         }
-        _ => Vec::new(),
+        _ => {}
     }
+    paths
 }
 
 #[derive(Default)]

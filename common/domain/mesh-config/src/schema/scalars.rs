@@ -66,12 +66,10 @@ pub(super) fn text(value: &Value, kind: Text) -> Result<String, Expected> {
 }
 
 fn check_text(text: &str, kind: Text) -> Result<(), Expected> {
-    let one_of = |all: &[&str]| expect(all.contains(&text), &format!("one of {}", all.join(", ")));
-    let is_among = |all: &[&str]| all.iter().any(|name| name.eq_ignore_ascii_case(text));
     match kind {
         Text::Any => Ok(()),
-        Text::OneOf(all) => one_of(all),
-        Text::Method => one_of(&METHODS),
+        Text::OneOf(all) => expect_one_of(text, all),
+        Text::Method => expect_one_of(text, &METHODS),
         Text::NameOrWildcard if text == "*" => Ok(()),
         Text::Name | Text::NameOrWildcard => check_name(text),
         Text::Namespace => expect(model::namespace::check_name(text).is_ok(), "1 to 63 letters, digits and `-`"),
@@ -84,25 +82,34 @@ fn check_text(text: &str, kind: Text) -> Result<(), Expected> {
             "a path that begins with `/`, without a query",
         ),
         Text::Pattern => Pattern::check(text).map_err(|reason| Expected(format!("a regular expression ({reason})"))),
-        Text::MatchedHeader => {
-            expect(is_token(text) || is_among(&[":authority", ":method"]), "a header name, `:authority` or `:method`")
-        }
+        Text::MatchedHeader => expect(
+            is_token(text) || is_among(text, &[":authority", ":method"]),
+            "a header name, `:authority` or `:method`",
+        ),
         Text::ModifiedHeader => expect(
-            is_token(text) && !is_among(&PROTECTED_HEADERS),
+            is_token(text) && !is_among(text, &PROTECTED_HEADERS),
             &format!("a header name other than {}", PROTECTED_HEADERS.join(", ")),
         ),
         Text::HeaderValue => expect(!text.contains(char::is_control), "a header value without control characters"),
-        Text::Host => {
-            let host =
-                text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(text, |(host, _)| host);
-            let is_valid = host == "*" || is_host_name(host.strip_prefix("*.").unwrap_or(host));
-            expect(
-                is_valid || host.parse::<std::net::Ipv4Addr>().is_ok(),
-                "a host name, with `*` only as its first label",
-            )
-        }
+        Text::Host => expect(is_host_pattern(text), "a host name, with `*` only as its first label"),
         Text::ServerName => expect(is_host_name(text), "a host name"),
     }
+}
+
+fn expect_one_of(text: &str, all: &[&str]) -> Result<(), Expected> {
+    expect(all.contains(&text), &format!("one of {}", all.join(", ")))
+}
+
+fn is_among(header: &str, names: &[&str]) -> bool {
+    names.iter().any(|name| name.eq_ignore_ascii_case(header))
+}
+
+fn is_host_pattern(text: &str) -> bool {
+    let host = match text.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() => host,
+        _ => text,
+    };
+    host == "*" || is_host_name(host.strip_prefix("*.").unwrap_or(host)) || host.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
 pub(super) fn boolean(value: &Value) -> Result<Value, Expected> {

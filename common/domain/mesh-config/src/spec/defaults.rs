@@ -125,18 +125,26 @@ impl Defaults {
 
     /// Fields whose value, rather than their name, is not acted on.
     pub(crate) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
         let UpstreamConfig { defaults, overrides } = &self.upstream_config;
         let overrides = overrides.iter().enumerate().map(|(index, one)| (format!("Overrides[{index}]"), one));
-        let partial = [("Defaults".to_owned(), defaults)].into_iter().chain(overrides).filter_map(|(at, upstream)| {
-            let percent = upstream.passive_health_check.as_ref()?.enforcing_consecutive_5xx?;
-            let field = format!("UpstreamConfig.{at}.PassiveHealthCheck.EnforcingConsecutive5xx");
-            (1..100).contains(&percent).then(|| format!("{field} acts as 100: ejection is either on or, with 0, off"))
-        });
-        let direct = "Mode \"direct\" is stored but has no effect: `meshctl mesh mode off` turns encryption off";
-        let limit = "the limit on inbound connections applies only to the sidecar port of a `connect` block";
-        let has_limit = self.setting(|settings| settings.max_inbound_connections).is_some();
-        let others = [(self.mode == "direct", direct), (has_limit, limit)];
-        partial.chain(others.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned())).collect()
+        for (at, upstream) in [("Defaults".to_owned(), defaults)].into_iter().chain(overrides) {
+            if let Some(check) = &upstream.passive_health_check
+                && matches!(check.enforcing_consecutive_5xx, Some(1..100))
+            {
+                let field = format!("UpstreamConfig.{at}.PassiveHealthCheck.EnforcingConsecutive5xx");
+                warnings.push(format!("{field} acts as 100: ejection is either on or, with 0, off"));
+            }
+        }
+        if self.mode == "direct" {
+            let text = "Mode \"direct\" is stored but has no effect: `meshctl mesh mode off` turns encryption off";
+            warnings.push(text.to_owned());
+        }
+        if self.setting(|settings| settings.max_inbound_connections).is_some() {
+            let text = "the limit on inbound connections applies only to the sidecar port of a `connect` block";
+            warnings.push(text.to_owned());
+        }
+        warnings
     }
 
     pub(super) fn check(&self, own: &str) -> Result<(), EntryError> {

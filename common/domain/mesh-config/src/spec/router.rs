@@ -73,21 +73,25 @@ impl Router {
 
     /// Fields whose value, rather than their name, is not acted on.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let limited = |route: &RouteSpec| route.destination.retry_on.iter().any(|on| on == "envoy-ratelimited");
-        let routes = self.routes.iter().enumerate().filter(|(_, route)| limited(route));
-        let warn =
-            |index| format!("Routes[{index}].Destination.RetryOn \"envoy-ratelimited\" is stored but has no effect");
-        routes.map(|(index, _)| warn(index)).collect()
+        let mut warnings = Vec::new();
+        for (index, route) in self.routes.iter().enumerate() {
+            if route.destination.retries_on_any(&["envoy-ratelimited"]) {
+                let field = format!("Routes[{index}].Destination.RetryOn");
+                warnings.push(format!("{field} \"envoy-ratelimited\" is stored but has no effect"));
+            }
+        }
+        warnings
     }
 }
 
 impl Destination {
     /// The conditions mean what they do in Envoy, where a failed connection counts as a 5xx answer.
     pub(crate) fn retry(&self) -> Retry {
-        let has = |conditions: &[&str]| self.retry_on.iter().any(|on| conditions.contains(&on.as_str()));
         let mut statuses: BTreeSet<u16> = self.retry_on_status_codes.iter().copied().collect();
         for (condition, range) in [("5xx", 500..=599), ("gateway-error", 502..=504), ("retriable-4xx", 409..=409)] {
-            statuses.extend(range.filter(|_| has(&[condition])));
+            if self.retries_on_any(&[condition]) {
+                statuses.extend(range);
+            }
         }
         let grpc = [
             ("cancelled", 1),
@@ -96,16 +100,22 @@ impl Destination {
             ("internal", 13),
             ("unavailable", 14),
         ];
-        let on_reset = has(&["5xx", "gateway-error", "reset"]);
+        let grpc_statuses = grpc.into_iter().filter(|(name, _)| self.retries_on_any(&[name])).map(|(_, code)| code);
+        let on_reset = self.retries_on_any(&["5xx", "gateway-error", "reset"]);
         let retry = Retry {
             attempts: 0,
             on_connect_failure: self.retry_on_connect_failure
                 || on_reset
-                || has(&["connect-failure", "refused-stream"]),
+                || self.retries_on_any(&["connect-failure", "refused-stream"]),
             on_reset,
             on_statuses: statuses.into_iter().collect(),
-            on_grpc_statuses: grpc.into_iter().filter(|(name, _)| has(&[name])).map(|(_, code)| code).collect(),
+            on_grpc_statuses: grpc_statuses.collect(),
         };
-        Retry { attempts: self.num_retries.max((retry != Retry::default()).into()), ..retry }
+        let attempts_min = if retry == Retry::default() { 0 } else { 1 };
+        Retry { attempts: self.num_retries.max(attempts_min), ..retry }
+    }
+
+    fn retries_on_any(&self, conditions: &[&str]) -> bool {
+        self.retry_on.iter().any(|on| conditions.contains(&on.as_str()))
     }
 }
