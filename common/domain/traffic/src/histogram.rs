@@ -58,7 +58,9 @@ impl Histogram {
         if self.counts.is_empty() {
             return self.counts.clone_from(&other.counts);
         }
-        other.buckets().for_each(|(bucket, count)| self.add_bucket(bucket, count));
+        for (bucket, count) in other.buckets() {
+            self.add_bucket(bucket, count);
+        }
     }
 
     /// What was recorded after `earlier`, an older state of the same histogram.
@@ -114,7 +116,9 @@ impl Histogram {
 impl FromIterator<(usize, u64)> for Histogram {
     fn from_iter<T: IntoIterator<Item = (usize, u64)>>(buckets: T) -> Self {
         let mut histogram = Self::default();
-        buckets.into_iter().for_each(|(bucket, count)| histogram.add_bucket(bucket, count));
+        for (bucket, count) in buckets {
+            histogram.add_bucket(bucket, count);
+        }
         histogram
     }
 }

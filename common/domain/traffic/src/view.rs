@@ -61,12 +61,19 @@ impl Total {
 
     /// Adds the traffic of other series during the same window, such that their rates add up.
     pub fn add(&mut self, other: &Self) {
-        let calls = |total: &Self| total.stats.counters.calls() as f64;
-        let rate = |total: &Self| if total.seconds > 0.0 { calls(total) / total.seconds } else { 0.0 };
-        let rates = rate(self) + rate(other);
-        self.seconds = if rates > 0.0 { (calls(self) + calls(other)) / rates } else { self.seconds.max(other.seconds) };
+        let rates = self.rate() + other.rate();
+        self.seconds =
+            if rates > 0.0 { (self.calls() + other.calls()) / rates } else { self.seconds.max(other.seconds) };
         self.stats.add(&other.stats);
         self.transports.add(other.transports);
+    }
+
+    fn calls(&self) -> f64 {
+        self.stats.counters.calls() as f64
+    }
+
+    fn rate(&self) -> f64 {
+        if self.seconds > 0.0 { self.calls() / self.seconds } else { 0.0 }
     }
 }
 
@@ -85,10 +92,7 @@ impl View {
 
     /// The start of the oldest point.
     pub fn oldest(&self) -> Option<Timestamp> {
-        let first_covered = |block: &Arc<Block>| {
-            block.span().point_starts().zip(block.coverage()).find_map(|(start, steps)| (*steps > 0).then_some(start))
-        };
-        self.snapshot.blocks.iter().filter_map(first_covered).min().map(start_of)
+        self.snapshot.blocks.iter().filter_map(|block| first_covered(block)).min().map(start_of)
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &SeriesKey> {
@@ -102,7 +106,8 @@ impl View {
         let mut are_paths = true;
         for (id, key) in self.snapshot.keys.iter().filter(|(_, key)| is_selected(key)) {
             let before = reader.volume();
-            if reader.add_series(*id) && reader.volume() > before {
+            let is_found = reader.add_series(*id);
+            if is_found && reader.volume() > before {
                 transports.add(key.transports());
                 are_paths &= key.family() == Family::Paths;
             }
@@ -120,7 +125,11 @@ impl View {
         let mut reader = WindowReader::new(self, window);
         let mut groups = BTreeMap::<G, Total>::new();
         for (id, key) in self.snapshot.keys.iter().filter(|(_, key)| key.family() == family) {
-            let Some(group) = group_of(key).filter(|_| reader.add_series(*id)) else { continue };
+            let Some(group) = group_of(key) else { continue };
+            let is_found = reader.add_series(*id);
+            if !is_found {
+                continue;
+            }
             let total = Total { transports: key.transports(), ..reader.take() };
             if !total.stats.is_empty() {
                 groups.entry(group).or_default().add(&total);
@@ -139,15 +148,17 @@ impl View {
         let (_, first, fine_from) = self.tiers_for(range);
         let coarse = self.readers(Tier::Coarse, first..fine_from, |_| 0);
         let fine = self.readers(Tier::Fine, fine_from..self.open + 1, |_| 0);
-        let readers = || coarse.iter().chain(&fine);
+        let mut steps = [0];
+        add_coverage(&coarse, &mut steps);
+        add_coverage(&fine, &mut steps);
+
         let mut groups = BTreeMap::<G, Counters>::new();
         let mut sums = [Sum::default()];
-        let mut steps = [0];
-        readers().for_each(|reader| reader.add_coverage(&mut steps));
         for (id, key) in self.snapshot.keys.iter() {
             let SeriesKey::Path(path) = &**key else { continue };
             let Some(group) = group_of(path) else { continue };
-            readers().for_each(|reader| _ = reader.add_series(*id, &mut sums));
+            add_series(&coarse, *id, &mut sums);
+            add_series(&fine, *id, &mut sums);
             let counters = std::mem::take(&mut sums[0]).counters();
             if !counters.is_zero() {
                 groups.entry(group).or_default().add(&counters);
@@ -169,7 +180,7 @@ impl View {
         let readers = self.readers(Tier::Fine, step_at(since)..Step::MAX, |_| 0);
         let mut sums = [Sum::default()];
         for id in self.select(|key| matches!(key, SeriesKey::Instance { alloc: Some(id), .. } if allocs.contains(id))) {
-            readers.iter().for_each(|reader| _ = reader.add_series(id, &mut sums));
+            add_series(&readers, id, &mut sums);
         }
         sums[0].take().stats
     }
@@ -179,7 +190,7 @@ impl View {
         let current = step_at(self.now);
         let mut steps = [0, 0];
         let readers = self.readers(Tier::Fine, step_at(since)..current + 1, |step| usize::from(step == current));
-        readers.iter().for_each(|reader| reader.add_coverage(&mut steps));
+        add_coverage(&readers, &mut steps);
         STEP * steps[0] as u32 + self.now.since(start_of(current)) * steps[1] as u32
     }
 
@@ -190,7 +201,7 @@ impl View {
         let mut total = None;
         for id in self.select(is_selected) {
             let mut sums = [Sum::default(), Sum::default()];
-            readers.iter().for_each(|reader| _ = reader.add_series(id, &mut sums));
+            add_series(&readers, id, &mut sums);
             if let Some(usage) = sums.iter().map(Sum::usage).rfind(|usage| *usage != Usage::default()) {
                 total.get_or_insert_with(Usage::default).add(&usage);
             }
@@ -212,14 +223,20 @@ impl View {
         let target = |step: Step| ((step - first) / width) as usize;
         let coarse = self.readers(Tier::Coarse, first..fine_from.min(self.open + 1), target);
         let fine = self.readers(Tier::Fine, fine_from..self.open + u64::from(tier == Tier::Fine), target);
-        let readers = || coarse.iter().chain(&fine);
 
         let mut traffic = vec![Sum::default(); points];
         let mut usage = vec![Sum::default(); points];
         let mut coverage = vec![0; points];
-        readers().for_each(|reader| reader.add_coverage(&mut coverage));
-        self.select(is_traffic).for_each(|id| readers().for_each(|reader| _ = reader.add_series(id, &mut traffic)));
-        self.select(&is_usage).for_each(|id| readers().for_each(|reader| _ = reader.add_series(id, &mut usage)));
+        add_coverage(&coarse, &mut coverage);
+        add_coverage(&fine, &mut coverage);
+        for id in self.select(is_traffic) {
+            add_series(&coarse, id, &mut traffic);
+            add_series(&fine, id, &mut traffic);
+        }
+        for id in self.select(&is_usage) {
+            add_series(&coarse, id, &mut usage);
+            add_series(&fine, id, &mut usage);
+        }
 
         let mut series = api::Series { step_seconds: width * STEP.as_secs(), ..api::Series::default() };
         let mut previous = Counters::default();
@@ -242,9 +259,12 @@ impl View {
     fn tiers_for(&self, range: Duration) -> (Tier, Step, Step) {
         let tier = if range <= Tier::Fine.retention() { Tier::Fine } else { Tier::Coarse };
         let first = align(self.open.saturating_sub(steps_in(range.min(tier.retention()))), tier.point_steps());
+        if tier == Tier::Fine {
+            return (tier, first, first);
+        }
         // Coarse points are made some time after their end. Until then, fine ones stand in for them.
-        let ends = self.blocks(Tier::Coarse).filter(|_| tier == Tier::Coarse).map(rolled_up_until);
-        (tier, first, ends.max().unwrap_or(first).max(first))
+        let rolled_up = self.blocks(Tier::Coarse).map(rolled_up_until).max().unwrap_or(first);
+        (tier, first, rolled_up.max(first))
     }
 
     /// The time that the open step's counts stand for. The rate is taken to be that of the previous step, unless the
@@ -277,6 +297,27 @@ impl View {
     }
 }
 
+/// Adds a series to `sums` from each block. Returns whether any block has the series.
+fn add_series(readers: &[BlockReader<'_>], id: SeriesId, sums: &mut [Sum]) -> bool {
+    let mut is_found = false;
+    for reader in readers {
+        is_found |= reader.add_series(id, sums);
+    }
+    is_found
+}
+
+fn add_coverage(readers: &[BlockReader<'_>], steps: &mut [u64]) {
+    for reader in readers {
+        reader.add_coverage(steps);
+    }
+}
+
+/// The start of a block's first point with data.
+fn first_covered(block: &Block) -> Option<Step> {
+    let (start, _) = block.span().point_starts().zip(block.coverage()).find(|(_, steps)| **steps > 0)?;
+    Some(start)
+}
+
 /// The end of a coarse block's last point with data.
 fn rolled_up_until(block: &Block) -> Step {
     let points = block.coverage().iter().rposition(|steps| *steps > 0).map_or(0, |last| last + 1);
@@ -288,13 +329,13 @@ impl<'a> WindowReader<'a> {
         let steps = view.open.saturating_sub(steps_in(window))..view.open + 1;
         let readers = view.readers(Tier::Fine, steps, |step| 2 - (view.open - step).min(2) as usize);
         let mut coverage = [0; 3];
-        readers.iter().for_each(|reader| reader.add_coverage(&mut coverage));
+        add_coverage(&readers, &mut coverage);
         Self { view, readers, sums: Default::default(), coverage }
     }
 
     /// Returns whether any block has the series.
     fn add_series(&mut self, id: SeriesId) -> bool {
-        self.readers.iter().filter(|reader| reader.add_series(id, &mut self.sums)).count() > 0
+        add_series(&self.readers, id, &mut self.sums)
     }
 
     /// A number that grows when a series with traffic is added. A block may have a series outside the window only.

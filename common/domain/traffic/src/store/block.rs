@@ -82,9 +82,17 @@ impl Span {
 impl BlockSummary {
     /// The weight of the blocks that this one would replace; `None` if it is only part of one.
     pub(super) fn replaced_weight(&self, held: impl IntoIterator<Item = Self>) -> Option<u64> {
-        let is_replaced = |held: &Self| held.span.tier == self.span.tier && held.span.overlaps(&self.span.steps());
-        let weight = |held: Self| (held.span.points <= self.span.points).then_some(held.weight);
-        held.into_iter().filter(is_replaced).try_fold(0u64, |sum, held| Some(sum.saturating_add(weight(held)?)))
+        let mut weight: u64 = 0;
+        for other in held {
+            if other.span.tier != self.span.tier || !other.span.overlaps(&self.span.steps()) {
+                continue;
+            }
+            if other.span.points > self.span.points {
+                return None;
+            }
+            weight = weight.saturating_add(other.weight);
+        }
+        Some(weight)
     }
 }
 
@@ -150,20 +158,26 @@ impl<'a> BlockReader<'a> {
     /// `target` says to which sum the point that starts at a step is added, if to any.
     pub fn new(block: &'a Block, target: impl Fn(Step) -> Option<usize>) -> Self {
         let mut targets = [None; POINTS_MAX];
-        targets.iter_mut().zip(block.span().point_starts()).for_each(|(slot, start)| *slot = target(start));
+        for (slot, start) in targets.iter_mut().zip(block.span().point_starts()) {
+            *slot = target(start);
+        }
         Self { block, targets }
     }
 
     /// Returns whether the block has the series.
     pub fn add_series(&self, id: SeriesId, sums: &mut [Sum]) -> bool {
         let targets = &self.targets[..self.block.coverage.len()];
-        self.block.get(id).map(|bytes| codec::decode(bytes, targets, sums)).is_some()
+        let Some(bytes) = self.block.get(id) else { return false };
+        codec::decode(bytes, targets, sums);
+        true
     }
 
     /// Adds the number of steps with data to each target.
     pub fn add_coverage(&self, steps: &mut [u64]) {
         for (target, covered) in self.targets.iter().zip(&self.block.coverage) {
-            target.iter().for_each(|target| steps[*target] += u64::from(*covered));
+            if let Some(target) = target {
+                steps[*target] += u64::from(*covered);
+            }
         }
     }
 }

@@ -133,7 +133,9 @@ impl Encoder {
         self.writer.clear();
         let mut columns = [[0; POINTS_MAX]; SCALARS];
         for (point, sample) in samples.iter().enumerate() {
-            columns.iter_mut().zip(sample.scalars()).for_each(|(column, value)| column[point] = value);
+            for (column, value) in columns.iter_mut().zip(sample.scalars()) {
+                column[point] = value;
+            }
         }
         for (column, bits) in columns.iter_mut().zip(SCALAR_BITS) {
             let column = &mut column[..samples.len()];
@@ -149,13 +151,21 @@ impl Encoder {
 
     fn write_latency(&mut self, samples: &[Sample], buckets_max: usize) {
         let mut occupied = [false; Histogram::BUCKETS];
-        samples.iter().flat_map(|sample| sample.stats.latency.buckets()).for_each(|(at, _)| occupied[at] = true);
-        let needed = |merges: u32| occupied.chunks(1 << merges).filter(|parts| parts.contains(&true)).count();
+        for sample in samples {
+            for (bucket, _) in sample.stats.latency.buckets() {
+                occupied[bucket] = true;
+            }
+        }
         if !occupied.contains(&true) {
             return self.writer.number(0, 0);
         }
-        let merges = (0..MERGES_MAX).find(|merges| needed(*merges) <= buckets_max).unwrap_or(MERGES_MAX);
-        self.writer.number(needed(merges) as u64, 0);
+
+        // Merge neighbouring buckets in pairs until few enough are occupied.
+        let mut merges = 0;
+        while merges < MERGES_MAX && occupied_after(merges, &occupied) > buckets_max {
+            merges += 1;
+        }
+        self.writer.number(occupied_after(merges, &occupied) as u64, 0);
         self.writer.number(merges.into(), 1);
 
         self.counts.clear();
@@ -177,6 +187,10 @@ impl Encoder {
     }
 }
 
+fn occupied_after(merges: u32, occupied: &[bool]) -> usize {
+    occupied.chunks(1 << merges).filter(|parts| parts.contains(&true)).count()
+}
+
 /// Adds each of a series' points to the sum that `targets` names for it, if any. There is a target for every point.
 pub(super) fn decode(bytes: &[u8], targets: &[Option<usize>], sums: &mut [Sum]) {
     let mut reader = BitReader::new(bytes);
@@ -196,7 +210,9 @@ pub(super) fn decode(bytes: &[u8], targets: &[Option<usize>], sums: &mut [Sum]) 
     for at in 0..buckets {
         let Some(slot) = slots.nth(reader.number(if at == 0 { 4 } else { 0 }) as usize) else { return };
         read_column(&mut reader, column, bucket_bits(merges));
-        wanted(targets, column).for_each(|(target, count)| sums[target].add_bucket(slot, count));
+        for (target, count) in wanted(targets, column) {
+            sums[target].add_bucket(slot, count);
+        }
     }
 }
 
@@ -208,7 +224,9 @@ fn write_column(writer: &mut BitWriter, column: &mut [u64], bits: u32) {
     if let [value] = column {
         return write_magnitude(writer, (*value).min(VALUE_MAX));
     }
-    column.iter_mut().for_each(|value| *value = to_level((*value).min(VALUE_MAX), bits));
+    for value in column.iter_mut() {
+        *value = to_level((*value).min(VALUE_MAX), bits);
+    }
     let column = &*column;
     let is_constant = column.iter().all(|level| *level == column[0]);
     let mean = (column.iter().sum::<u64>() + column.len() as u64 / 2) / column.len() as u64;
@@ -217,23 +235,33 @@ fn write_column(writer: &mut BitWriter, column: &mut [u64], bits: u32) {
     if is_constant {
         return;
     }
+
+    // Each level is written as its residual from the mean or from the previous level, whichever is less in total.
     let mut from_mean = [0; POINTS_MAX];
     let mut from_previous = [0; POINTS_MAX];
     let mut previous = mean;
     for ((level, from_mean), from_previous) in column.iter().zip(&mut from_mean).zip(&mut from_previous) {
-        (*from_mean, *from_previous, previous) = (residual(*level, mean), residual(*level, previous), *level);
+        *from_mean = residual(*level, mean);
+        *from_previous = residual(*level, previous);
+        previous = *level;
     }
     let from_mean = &from_mean[..column.len()];
     let from_previous = &from_previous[..column.len()];
     let uses_previous = from_previous.iter().sum::<u64>() < from_mean.iter().sum();
     let residuals = if uses_previous { from_previous } else { from_mean };
-    let length = |order: &u32| residuals.iter().map(|residual| rice_bits(*residual, *order)).sum::<u32>();
-    let typical = (residuals.iter().sum::<u64>() / column.len() as u64).max(1).ilog2();
-    // Order 0 is best for a column that is constant but for a few jumps.
-    let order = [0, typical.saturating_sub(1), typical].into_iter().min_by_key(length).unwrap_or(typical);
+    let order = best_rice_order(residuals);
     writer.bits(uses_previous.into(), 1);
     writer.number(order.into(), 0);
-    residuals.iter().for_each(|residual| writer.rice(*residual, order));
+    for residual in residuals {
+        writer.rice(*residual, order);
+    }
+}
+
+fn best_rice_order(residuals: &[u64]) -> u32 {
+    let length = |order: &u32| residuals.iter().map(|residual| rice_bits(*residual, *order)).sum::<u32>();
+    let typical = (residuals.iter().sum::<u64>() / residuals.len() as u64).max(1).ilog2();
+    // Order 0 is best for a column that is constant but for a few jumps.
+    [0, typical.saturating_sub(1), typical].into_iter().min_by_key(length).unwrap_or(typical)
 }
 
 fn read_column(reader: &mut BitReader<'_>, column: &mut [u64], bits: u32) {

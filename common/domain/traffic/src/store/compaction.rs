@@ -21,16 +21,30 @@ pub struct Compaction {
 impl Store {
     /// The next compaction that is due. Its result goes to [`Store::install`].
     pub fn next_compaction(&self, now: Timestamp) -> Option<Compaction> {
-        let compactions =
-            |tier: Tier| tier.compacted_points().into_iter().rev().map(move |points| (tier, tier, points));
-        let rollup = (Tier::Fine, Tier::Coarse, 1);
-        compactions(Tier::Fine).chain([rollup]).chain(compactions(Tier::Coarse)).find_map(|(source, tier, points)| {
-            let is_input = |span: &Span| span.tier == source && (source != tier || span.points < points);
-            let output = |input: Span| Span { tier, start: align(input.start, points * tier.point_steps()), points };
-            let is_due = |span: &Span| span.end() + DELAY_STEPS <= step_at(now) && span.end() > self.floor(tier);
-            let inputs = self.blocks.iter().map(|block| block.span()).filter(is_input);
-            inputs.map(output).filter(is_due).find_map(|span| self.plan(source, span))
-        })
+        let [fine_short, fine_long] = Tier::Fine.compacted_points();
+        let [coarse_short, coarse_long] = Tier::Coarse.compacted_points();
+        // The tier of the inputs, then the tier and the points of the output.
+        let by_priority = [
+            (Tier::Fine, Tier::Fine, fine_long),
+            (Tier::Fine, Tier::Fine, fine_short),
+            (Tier::Fine, Tier::Coarse, 1),
+            (Tier::Coarse, Tier::Coarse, coarse_long),
+            (Tier::Coarse, Tier::Coarse, coarse_short),
+        ];
+        for (source, tier, points) in by_priority {
+            for block in &self.blocks {
+                let input = block.span();
+                if input.tier != source || (source == tier && input.points >= points) {
+                    continue;
+                }
+                let output = Span { tier, start: align(input.start, points * tier.point_steps()), points };
+                let is_due = output.end() + DELAY_STEPS <= step_at(now) && output.end() > self.floor(tier);
+                if is_due && let Some(compaction) = self.plan(source, output) {
+                    return Some(compaction);
+                }
+            }
+        }
+        None
     }
 
     /// `None` if the result would be no better than what the store has.
@@ -50,14 +64,18 @@ impl Compaction {
         let target = |step: Step| Some(((step - span.start) / span.tier.point_steps()) as usize);
         let readers: Vec<_> = self.inputs.iter().map(|block| BlockReader::new(block, target)).collect();
         let mut coverage = vec![0; span.points as usize];
-        readers.iter().for_each(|reader| reader.add_coverage(&mut coverage));
+        for reader in &readers {
+            reader.add_coverage(&mut coverage);
+        }
         let is_rollup = self.inputs.iter().any(|block| block.span().tier != span.tier);
 
         let mut builder = BlockBuilder::default();
         let mut encoder = Encoder::default();
         let mut sums = vec![Sum::default(); coverage.len()];
         for id in self.series() {
-            readers.iter().for_each(|reader| _ = reader.add_series(id, &mut sums));
+            for reader in &readers {
+                reader.add_series(id, &mut sums);
+            }
             let mut samples: Vec<Sample> = sums.iter_mut().map(Sum::take).collect();
             if is_rollup {
                 samples[0].usage = samples[0].usage.divided_by(coverage[0]);
@@ -72,7 +90,9 @@ impl Compaction {
         let mut inputs: Vec<_> = self.inputs.iter().map(|block| block.entries().map(|(id, _)| id).peekable()).collect();
         std::iter::from_fn(move || {
             let next = inputs.iter_mut().filter_map(|ids| ids.peek().copied()).min()?;
-            inputs.iter_mut().for_each(|ids| _ = ids.next_if_eq(&next));
+            for ids in &mut inputs {
+                ids.next_if_eq(&next);
+            }
             Some(next)
         })
     }

@@ -153,7 +153,9 @@ impl ActiveCounts {
         if let Some(name) = key.namespace() {
             match self.by_namespace.get_mut(name) {
                 Some(count) => *count += 1,
-                None => drop(self.by_namespace.insert(name.to_owned(), 1)),
+                None => {
+                    self.by_namespace.insert(name.to_owned(), 1);
+                }
             }
         }
         if let Some(node) = owner {

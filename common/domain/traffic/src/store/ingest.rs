@@ -105,9 +105,8 @@ impl<D: Directory> Ingestion<'_, D> {
         let key = |alloc, job| SeriesKey::Instance { service: flow.service.clone(), alloc, job };
         let Some(alloc) = flow.instance else { return self.add(&key(None, None), Priority::Normal, stats) };
         // An allocation that has just stopped is no instance any more, but its last calls are still to be reported.
-        let is_possible = |found: &Placement| found.job.namespace() == namespace::split(&flow.service).0;
-        match self.directory.placement(alloc).filter(is_possible) {
-            Some(Placement { job, is_canary, .. }) => {
+        match self.directory.placement(alloc) {
+            Some(Placement { job, is_canary, .. }) if job.namespace() == namespace::split(&flow.service).0 => {
                 let priority = if is_canary { Priority::High } else { Priority::Normal };
                 let is_whole = self.add(&key(Some(alloc), Some(job.clone())), priority, stats);
                 if !is_whole {
@@ -115,7 +114,7 @@ impl<D: Directory> Ingestion<'_, D> {
                 }
                 is_whole
             }
-            None => {
+            _ => {
                 self.directory.has_instance(&flow.service, alloc)
                     && self.add(&key(Some(alloc), None), Priority::Normal, stats)
             }

@@ -106,12 +106,18 @@ impl Mirror {
     /// The block with the receiver's ids.
     fn renumber(&self, block: &Block, store: &mut Store, now: Step) -> Block {
         let last_step = block.span().end().saturating_sub(1).min(now);
-        let own_id = |(id, bytes)| Some((store.index.adopt(self.keys.get(&id)?, last_step, now), bytes));
-        let mut entries: Vec<(SeriesId, &[u8])> = block.entries().filter_map(own_id).collect();
+        let mut entries: Vec<(SeriesId, &[u8])> = Vec::new();
+        for (id, bytes) in block.entries() {
+            let Some(key) = self.keys.get(&id) else { continue };
+            let own_id = store.index.adopt(key, last_step, now);
+            entries.push((own_id, bytes));
+        }
         entries.sort_by_key(|(id, _)| *id);
         entries.dedup_by_key(|(id, _)| *id);
         let mut builder = BlockBuilder::default();
-        entries.into_iter().for_each(|(id, bytes)| builder.push(id, bytes));
+        for (id, bytes) in entries {
+            builder.push(id, bytes);
+        }
         builder.finish(block.summary(), block.coverage().to_vec())
     }
 }

@@ -198,7 +198,9 @@ impl Pending {
             sum.update(sample);
             builder.push(*id, encoder.encode(&[sum], buckets_max));
         }
-        entries.for_each(|(unchanged, bytes)| builder.push(unchanged, bytes));
+        for (unchanged, bytes) in entries {
+            builder.push(unchanged, bytes);
+        }
         let weight = earlier.map_or(1, |block| block.summary().weight).saturating_add(self.reports);
         builder.finish(BlockSummary { span, weight }, vec![1])
     }

@@ -235,7 +235,11 @@ impl<'a> Question<'a> {
         }
         // In `_web._v1`, the tag comes second.
         let is_rfc_2782 = relative.starts_with('_');
-        let service = labels.remove(if is_rfc_2782 { 0 } else { kind.map_or(0, |at| at - 1) });
+        let service_at = match kind {
+            Some(at) if !is_rfc_2782 => at - 1,
+            _ => 0,
+        };
+        let service = labels.remove(service_at);
         let filters =
             labels.into_iter().filter(|label| *label != "_tcp").map(|label| label.trim_start_matches('_')).collect();
         Self { service: service.trim_start_matches('_'), namespace, has_kind: kind.is_some() || is_rfc_2782, filters }
