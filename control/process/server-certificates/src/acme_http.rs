@@ -70,24 +70,33 @@ impl From<http_client::Error> for TransportError {
 
 async fn send(tls: &Tls, mut request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, TransportError> {
     let url = request.uri().clone();
-    let invalid = || TransportError::Url(url.to_string());
-    let authority = url.authority().filter(|_| url.scheme_str() == Some("https")).ok_or_else(invalid)?;
+    let authority = match url.authority() {
+        Some(authority) if url.scheme_str() == Some("https") => authority,
+        _ => return Err(TransportError::Url(url.to_string())),
+    };
+    let Ok(host_header) = HeaderValue::from_str(authority.as_str()) else {
+        return Err(TransportError::Url(url.to_string()));
+    };
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-    request.headers_mut().insert(HOST, HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?);
+    request.headers_mut().insert(HOST, host_header);
     request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+
     let host = authority.host().trim_matches(['[', ']']);
     let port = authority.port_u16().unwrap_or(443);
     let stream = http_client::open(&Proxies::from_env(), Some(tls), host, port).await?;
     let (mut parts, body) = http_client::exchange(stream, request, Some(HEAD_BYTES_MAX)).await?.into_parts();
     let body = http_client::read_body(body, BODY_BYTES_MAX).await?;
+
     let retry_after = take_retry_after(&mut parts.headers, SystemTime::now());
     if parts.status.is_server_error() || parts.status == StatusCode::TOO_MANY_REQUESTS {
         let detail = serde_json::from_slice::<instant_acme::Problem>(&body).ok().and_then(|problem| problem.detail);
         let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
         return Err(TransportError::Busy { status: parts.status, detail, retry_after });
     }
-    // `instant-acme` adds the value to the clock without a check for overflow.
-    parts.headers.extend(retry_after.map(|seconds| (RETRY_AFTER, HeaderValue::from(seconds.clamp(1, 60)))));
+    if let Some(seconds) = retry_after {
+        // `instant-acme` adds the value to the clock without a check for overflow.
+        parts.headers.append(RETRY_AFTER, HeaderValue::from(seconds.clamp(1, 60)));
+    }
     Ok(BytesResponse { parts, body: Box::new(body) })
 }
 

@@ -5,7 +5,6 @@ use catalog::Catalog;
 use cluster_state::{Table, Variable};
 use model::namespace::DEFAULT;
 use model::{Index, NodeId, NodeStatus};
-use ordered::CollectMap;
 use parking_lot::Mutex;
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::auth::variables::{self, SUPPLIED_PREFIX};
@@ -47,8 +46,10 @@ impl CertificateFeed {
         let is_news = |catalog: &Catalog| request.index != Some(list_index(catalog));
         let catalog = self.wait(node_id, vec![Topic::Table(Table::Variables)], request.wait_ms, is_news).await?;
         let published = store::published(&catalog);
-        let entry = |variable: &Variable| pb::CertificateVersion { id: id(variable), version: version(variable) };
-        let certificates = published.iter().map(|(_, variable)| entry(variable)).collect();
+        let certificates = published
+            .iter()
+            .map(|(_, variable)| pb::CertificateVersion { id: id(variable), version: version(variable) })
+            .collect();
         Ok(pb::ListCertificatesReply { index: list_index(&catalog), certificates })
     }
 
@@ -89,9 +90,15 @@ impl CertificateFeed {
         let catalog = self.store.replica.snapshot();
         let mut confirmed = self.confirmed.lock();
         confirmed.retain(|id, _| catalog.nodes().get(*id).is_some());
-        let ready = catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready);
-        let behind = ready.filter(|node| confirmed.get(&node.id).is_none_or(|index| *index < written.0));
-        behind.map(|node| node.name.clone()).collect()
+
+        let mut behind = Vec::new();
+        for node in catalog.nodes().iter() {
+            let has_confirmed = confirmed.get(&node.id).is_some_and(|index| *index >= written.0);
+            if node.status == NodeStatus::Ready && !has_confirmed {
+                behind.push(node.name.clone());
+            }
+        }
+        behind
     }
 
     /// Returns the state once it has news for the node, or the time is over.
@@ -172,23 +179,22 @@ fn pages_index(catalog: &Catalog) -> pb::PagesIndex {
 }
 
 pub(super) fn pages(catalog: &Catalog, seal: &pki::SealKey) -> pb::GetPagesReply {
-    let prefix = store::orders_prefix();
-    let orders =
-        catalog.store().variables_below(DEFAULT, &prefix).filter_map(|order| variables::open(seal, order).ok());
-    let challenges =
-        orders.filter_map(|order| Some((order.get("token")?.clone(), item(&order, "response").to_owned())));
-    let page = catalog
-        .store()
-        .kv(NO_ROUTE_KEY)
-        .filter(|entry| !entry.value.is_empty())
-        .map(|entry| no_route_page(&entry.value));
-    let problem = page.as_ref().and_then(|page| page.as_ref().err());
-    pb::GetPagesReply {
-        index: Some(pages_index(catalog)),
-        acme_challenges: challenges.collect_map(),
-        problem: problem.map(|problem| format!("the page in key {NO_ROUTE_KEY} is not used: {problem}")),
-        no_route: page.and_then(Result::ok),
+    let mut reply = pb::GetPagesReply { index: Some(pages_index(catalog)), ..Default::default() };
+    for order in catalog.store().variables_below(DEFAULT, &store::orders_prefix()) {
+        let Ok(order) = variables::open(seal, order) else { continue };
+        if let Some(token) = order.get("token") {
+            reply.acme_challenges.insert(token.clone(), item(&order, "response").to_owned());
+        }
     }
+    if let Some(entry) = catalog.store().kv(NO_ROUTE_KEY)
+        && !entry.value.is_empty()
+    {
+        match no_route_page(&entry.value) {
+            Ok(page) => reply.no_route = Some(page),
+            Err(problem) => reply.problem = Some(format!("the page in key {NO_ROUTE_KEY} is not used: {problem}")),
+        }
+    }
+    reply
 }
 
 #[derive(Debug, thiserror::Error)]

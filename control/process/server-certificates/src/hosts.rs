@@ -38,14 +38,15 @@ pub(super) struct SuppliedNames(pub BTreeSet<(String, String)>);
 impl Selection {
     /// The hosts that need a certificate, those that the configuration names first.
     pub fn wanted(&self, routed: &RoutedHosts, supplied: &SuppliedNames) -> Vec<String> {
-        // Without an HTTP route, no ingress listens.
-        let has_ingress = routed.owners.values().any(|(_, is_http)| *is_http);
-        let named = self.included.domains.iter().filter(|_| has_ingress);
         let of_routes = routed.owners.iter().filter(|(_, (_, is_http))| *is_http).map(|(host, _)| host);
+        // Without an HTTP route, no ingress listens.
+        if of_routes.clone().next().is_none() {
+            return Vec::new();
+        }
 
         let mut wanted = Vec::new();
         let mut seen = BTreeSet::new();
-        for host in named.chain(of_routes) {
+        for host in self.included.domains.iter().chain(of_routes) {
             let owner = routed.owners.get(host).map_or(DEFAULT, |(owner, _)| owner);
             let is_excluded = self.excluded.as_ref().is_some_and(|other| other.includes(host));
             if !self.included.includes(host) || is_excluded || supplied.covers(owner, host) {
@@ -61,10 +62,15 @@ impl Selection {
 
 impl RoutedHosts {
     pub fn of(catalog: &Catalog, routing: &RoutingSnapshot) -> Self {
-        let is_override = |key: &str| key == ROUTE_OVERRIDES || key[ROUTE_OVERRIDES.len()..].starts_with('/');
-        let entries = catalog.store().kv_prefix(ROUTE_OVERRIDES).filter(|entry| is_override(&entry.key));
-        let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
+        let mut texts = Vec::new();
+        for entry in catalog.store().kv_prefix(ROUTE_OVERRIDES) {
+            let rest = &entry.key[ROUTE_OVERRIDES.len()..];
+            if rest.is_empty() || rest.starts_with('/') {
+                texts.push((entry.key.as_str(), String::from_utf8_lossy(&entry.value)));
+            }
+        }
         let overrides = Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)));
+
         let names: BTreeSet<&str> = routing.services.keys().map(String::as_str).chain(overrides.services()).collect();
         let mut hosts = Self::default();
         for name in names {
@@ -110,9 +116,14 @@ impl SuppliedNames {
     }
 
     fn covers(&self, owner: &str, host: &str) -> bool {
-        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-        let has =
-            |name: &str| [DEFAULT, owner].iter().any(|from| self.0.contains(&((*from).to_owned(), name.to_owned())));
-        has(host) || wildcard.is_some_and(|wildcard| has(&wildcard))
+        if self.has_name(owner, host) {
+            return true;
+        }
+        let Some((_, parent)) = host.split_once('.') else { return false };
+        self.has_name(owner, &format!("*.{parent}"))
+    }
+
+    fn has_name(&self, owner: &str, name: &str) -> bool {
+        self.0.contains(&(DEFAULT.to_owned(), name.to_owned())) || self.0.contains(&(owner.to_owned(), name.to_owned()))
     }
 }

@@ -39,20 +39,37 @@ pub(super) fn plan(
     now: u64,
 ) -> Plan {
     let is_wanted: BTreeSet<&String> = wanted.iter().collect();
-    let (mut kept, unwanted): (Vec<&Record>, Vec<_>) =
-        records.values().partition(|record| is_wanted.contains(&record.name));
-    let is_over = |record: &&Record| now >= record.expires_at.max(record.due_at.saturating_add(HOLD_SECS));
-    let remove: Vec<String> = unwanted.into_iter().filter(is_over).map(|record| record.name.clone()).collect();
+    let mut kept: Vec<&Record> = Vec::new();
+    let mut remove = Vec::new();
+    for record in records.values() {
+        if is_wanted.contains(&record.name) {
+            kept.push(record);
+        } else if now >= record.expires_at.max(record.due_at.saturating_add(HOLD_SECS)) {
+            remove.push(record.name.clone());
+        }
+    }
+
     let mut new: Vec<String> = wanted.iter().filter(|host| !records.contains_key(*host)).cloned().collect();
-    let over_limit = new.split_off(limit.saturating_sub(records.len() - remove.len()).min(new.len()));
+    let room = limit.saturating_sub(records.len() - remove.len());
+    let over_limit = new.split_off(room.min(new.len()));
 
     // Hosts that are served come before those that have never got a certificate, and may never get one.
     kept.shared_sort_by_key(|record| (record.cert.is_empty(), record.due_at));
-    let pending = kept.iter().filter(|record| record.is_pending).map(|record| record.name.clone()).collect();
-    let (due, later): (Vec<_>, Vec<_>) =
-        kept.into_iter().partition(|record| record.due_at <= now || record.issuer != issuer);
-    let order = due.into_iter().map(|record| record.name.clone()).chain(new).collect();
-    Plan { order, remove, over_limit, pending, next_at: later.iter().map(|record| record.due_at).min() }
+    let mut order = Vec::new();
+    let mut pending = BTreeSet::new();
+    let mut due_later = Vec::new();
+    for record in kept {
+        if record.is_pending {
+            pending.insert(record.name.clone());
+        }
+        if record.due_at <= now || record.issuer != issuer {
+            order.push(record.name.clone());
+        } else {
+            due_later.push(record.due_at);
+        }
+    }
+    order.extend(new);
+    Plan { order, remove, over_limit, pending, next_at: due_later.into_iter().min() }
 }
 
 impl Record {

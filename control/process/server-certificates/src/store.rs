@@ -229,12 +229,14 @@ impl Store {
     /// The source's certificates by name.
     pub fn records(&self, catalog: &Catalog, source: Source) -> BTreeMap<String, Record> {
         let prefix = source.prefix();
-        let read = |variable: &Arc<Variable>| {
+        let mut records = BTreeMap::new();
+        for variable in catalog.store().variables_below(DEFAULT, &prefix) {
             let record = Record::from_items(&self.open(variable).value);
-            (!record.name.is_empty() && source.path(&record.name) == variable.path)
-                .then(|| (record.name.clone(), record))
-        };
-        catalog.store().variables_below(DEFAULT, &prefix).filter_map(read).collect()
+            if !record.name.is_empty() && source.path(&record.name) == variable.path {
+                records.insert(record.name.clone(), record);
+            }
+        }
+        records
     }
 
     /// Returns the variable's new index.
