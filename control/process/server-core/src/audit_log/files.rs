@@ -3,7 +3,7 @@
 //! Which files rotation deletes follows from their numbers alone, and never from what the directory holds. So a file that
 //! somebody else has deleted is not mistaken for a rotated one.
 
-use audit::{Chain, Head, Key, LINE_BYTES_MAX, Time, head_of, header_of};
+use audit::{Chain, FileHeader, Head, Key, LINE_BYTES_MAX, Time, head_of, header_of};
 use config::AuditFile;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -56,16 +56,19 @@ impl LogFiles {
         let rotated = rotated_files(path)?;
         let newest_first: Vec<&Path> =
             [path].into_iter().chain(rotated.iter().rev().map(|(_, path)| &**path)).collect();
-        let header = |path: &&Path| Ok(key.verified_header(&first_line(path)?));
-        let Some(newest) = newest_first.iter().map(header).find_map(io::Result::transpose).transpose()? else {
+        let Some(newest) = first_verified_header(&newest_first, key)? else {
             set_aside(&newest_first)?;
             return Ok(files);
         };
 
         // Resume after the last complete line, which is in a rotated file if the active one has none.
         files.size = remove_partial_line(path)?;
-        files.chain.head =
-            newest_first.iter().find_map(|path| last_head(path).transpose()).transpose()?.unwrap_or_default();
+        for path in &newest_first {
+            if let Some(head) = last_head(path)? {
+                files.chain.head = head;
+                break;
+            }
+        }
         files.number = rotated.last().map_or(1, |(number, _)| number.saturating_add(1)).max(newest.number);
         files.oldest = newest.oldest;
         if files.size > 0 {
@@ -124,12 +127,9 @@ impl LogFiles {
     }
 
     pub fn contents(&mut self) -> io::Result<Contents> {
-        let active = unless_missing(File::open(&self.path))?;
-        Ok(Contents {
-            rotated: rotated_files(&self.path)?.into_iter().map(|(_, path)| path).collect(),
-            active: active.map(|file| file.metadata().map(|metadata| (file, metadata.len()))).transpose()?,
-            head: self.chain.head,
-        })
+        let file = unless_missing(File::open(&self.path))?;
+        let rotated = rotated_files(&self.path)?.into_iter().map(|(_, path)| path).collect();
+        Ok(Contents { rotated, active: with_size(file)?, head: self.chain.head })
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
@@ -267,6 +267,21 @@ fn last_head(path: &Path) -> io::Result<Option<Head>> {
     let size = file.metadata()?.len();
     let tail = read_range(&file, size.saturating_sub(2 * LINE_BYTES_MAX as u64), size)?;
     Ok(tail.rsplit(|byte| *byte == b'\n').find_map(head_of))
+}
+
+fn first_verified_header(paths: &[&Path], key: &Key) -> io::Result<Option<FileHeader>> {
+    for path in paths {
+        if let Some(header) = key.verified_header(&first_line(path)?) {
+            return Ok(Some(header));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn with_size(file: Option<File>) -> io::Result<Option<(File, u64)>> {
+    let Some(file) = file else { return Ok(None) };
+    let size = file.metadata()?.len();
+    Ok(Some((file, size)))
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

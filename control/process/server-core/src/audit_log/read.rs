@@ -1,6 +1,6 @@
 //! Searches and verifies the files, within limits of time and memory, while they are written.
 
-use super::files::{Contents, LogFiles, first_line, read_range, unless_missing};
+use super::files::{Contents, LogFiles, first_line, read_range, unless_missing, with_size};
 use super::{AuditError, AuditLog};
 use audit::{BackwardLines, Found, Head, LINE_BYTES_MAX, Search, Time, Verification, Verifier, head_of, header_of};
 use cluster_state::cluster::audit::AuditCheckpoint;
@@ -123,10 +123,7 @@ enum Stop {
 }
 
 fn search_files(contents: Contents, mut search: Search, deadline: Instant) -> io::Result<Found> {
-    let open = |path: &Path| -> io::Result<Option<(File, u64)>> {
-        unless_missing(File::open(path))?.map(|file| file.metadata().map(|metadata| (file, metadata.len()))).transpose()
-    };
-    let rotated = contents.rotated.iter().rev().map(|path| open(path));
+    let rotated = contents.rotated.iter().rev().map(|path| with_size(unless_missing(File::open(path))?));
     for opened in [Ok(contents.active)].into_iter().chain(rotated) {
         let Some((file, size)) = opened? else { continue };
         match search_file(&file, size, &mut search, deadline)? {

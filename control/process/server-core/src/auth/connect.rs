@@ -110,12 +110,24 @@ fn redirects_to_mesh(catalog: &Catalog) -> bool {
 
 fn may_use(catalog: &Catalog, node: &Node, alloc: &Allocation, key: &str) -> bool {
     let Some(group) = alloc.task_group() else { return false };
-    let mut with_proxy = group.services.iter().filter(|service| service.connect.is_some() || service.gateway.is_some());
-    let terminating = group.gateways().filter(|(_, gateway)| gateway.kind == GatewayKind::Terminating);
-    let mut terminating = terminating.filter_map(|(service, _)| alloc.service_identity(node, service));
-    with_proxy.any(|service| alloc.service_identity(node, service).as_deref() == Some(key))
-        || alloc.identities(node).iter().any(|own| own == key) && redirects_to_mesh(catalog)
-        || terminating.any(|gateway| links(catalog, &gateway, key))
+    for service in &group.services {
+        let has_proxy = service.connect.is_some() || service.gateway.is_some();
+        if has_proxy && alloc.service_identity(node, service).as_deref() == Some(key) {
+            return true;
+        }
+    }
+    if alloc.identities(node).iter().any(|own| own == key) && redirects_to_mesh(catalog) {
+        return true;
+    }
+    for (service, gateway) in group.gateways() {
+        if gateway.kind == GatewayKind::Terminating
+            && let Some(identity) = alloc.service_identity(node, service)
+            && links(catalog, &identity, key)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Whether the terminating gateway's config entry lets it answer for the service.

@@ -35,15 +35,12 @@ pub fn may_act_as(catalog: &Catalog, caller: &Caller, key: &str) -> bool {
 
 /// The keys of the native services that a task runs.
 pub(super) fn native_services(catalog: &Catalog, identity: &TaskIdentity) -> Vec<String> {
-    let keys = || {
-        let alloc = catalog.allocs().get(identity.alloc_id)?;
-        let group = alloc.task_group()?;
-        let node = catalog.nodes().get(alloc.node_id)?;
-        let task = group.tasks.iter().find(|task| task.name == identity.task.task)?;
-        let names = group.native_services_of(task).filter_map(|service| alloc.service_name(node, service));
-        Some(names.map(|name| namespace::key(&identity.task.namespace, &name).into_owned()).collect())
-    };
-    keys().unwrap_or_default()
+    let Some(alloc) = catalog.allocs().get(identity.alloc_id) else { return Vec::new() };
+    let Some(group) = alloc.task_group() else { return Vec::new() };
+    let Some(node) = catalog.nodes().get(alloc.node_id) else { return Vec::new() };
+    let Some(task) = group.tasks.iter().find(|task| task.name == identity.task.task) else { return Vec::new() };
+    let names = group.native_services_of(task).filter_map(|service| alloc.service_name(node, service));
+    names.map(|name| namespace::key(&identity.task.namespace, &name).into_owned()).collect()
 }
 
 /// The name in the certificate. The identities of nodes, jobs and the ingress begin with `_`, so none can be asked for.

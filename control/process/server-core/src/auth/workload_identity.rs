@@ -13,7 +13,7 @@ use catalog::Catalog;
 use cluster_state::{Command, SigningKey, SigningKeyChange};
 use futures::future::BoxFuture;
 use http_util::HttpError;
-use model::{AccessorId, Allocation, Index, Node, Task, Timestamp, VaultAccess, WorkloadIdentity};
+use model::{AccessorId, Allocation, Index, Node, Task, Timestamp, WorkloadIdentity};
 use ordered::CollectMap;
 use pki::{SealKey, Signer};
 use serde_json::{Value, json};
@@ -102,19 +102,20 @@ impl WorkloadKeys {
         // Find the task and the identity that it asks for. A native service's identity takes precedence.
         let catalog = self.replica.snapshot();
         let alloc = live_alloc(&catalog, node_id, &request.alloc_id)?;
-        let task = alloc.task_group().and_then(|group| group.tasks.iter().find(|task| task.name == request.task));
-        let task =
-            task.ok_or_else(|| Status::not_found(format!("allocation {} has no task `{}`", alloc.id, request.task)))?;
-        let native = alloc.task_group().and_then(|group| group.native_identity(task));
-        let native =
-            native.filter(|identity| identity.name == request.identity).map(|identity| (identity, BTreeMap::new()));
-        let known = native.or_else(|| identity_of(task, &request.identity, &self.config));
-        let (identity, extra) = known.ok_or_else(|| {
-            Status::not_found(format!(
+        let group = alloc.task_group();
+        let Some(task) = group.and_then(|group| group.tasks.iter().find(|task| task.name == request.task)) else {
+            return Err(Status::not_found(format!("allocation {} has no task `{}`", alloc.id, request.task)));
+        };
+        let known = match group.and_then(|group| group.native_identity(task)) {
+            Some(native) if native.name == request.identity => Some((native, BTreeMap::new())),
+            _ => identity_of(task, &request.identity, &self.config),
+        };
+        let Some((identity, extra)) = known else {
+            return Err(Status::not_found(format!(
                 "task `{}` has no identity `{}`; add an `identity` block",
                 task.name, request.identity
-            ))
-        })?;
+            )));
+        };
 
         let bearer =
             Bearer { alloc, task, node: catalog.nodes().get(node_id).map(AsRef::as_ref), config: &self.config };
@@ -208,9 +209,11 @@ fn identity_of(
         return Some((known.clone(), BTreeMap::new()));
     }
     let is_implied = name == WorkloadIdentity::VAULT && task.vault.is_some();
+    if !is_implied {
+        return None;
+    }
     let audience: Vec<&str> = config.vault_audience.iter().map(String::as_str).collect();
-    let implied = || (WorkloadIdentity::named(name, &audience, Some(config.vault_ttl)), config.vault_claims.clone());
-    is_implied.then(implied)
+    Some((WorkloadIdentity::named(name, &audience, Some(config.vault_ttl)), config.vault_claims.clone()))
 }
 
 /// The task that a token is for.
@@ -247,27 +250,35 @@ impl Bearer<'_> {
         });
 
         // The remaining claims are left out if they have no value.
-        let audience = match identity.audience.as_slice() {
+        match identity.audience.as_slice() {
             // Nomad's clients leave the audience to the servers.
-            [] if identity.name == WorkloadIdentity::DEFAULT => json!(WorkloadIdentity::DEFAULT_AUDIENCE),
-            [] => Value::Null,
-            [only] => json!(only),
-            several => json!(several),
-        };
-        let vault = task.vault.as_ref().filter(|_| identity.name == WorkloadIdentity::VAULT);
-        let vault_field = |text: fn(&VaultAccess) -> &String| json!(vault.map(text).filter(|text| !text.is_empty()));
-        let extra: BTreeMap<&String, String> = extra.iter().map(|(name, text)| (name, self.fill(text))).collect_map();
-        for (name, value) in [
-            ("aud", audience),
-            ("iss", json!(config.issuer)),
-            ("exp", json!(identity.ttl.map(|ttl| seconds + ttl.as_secs()))),
-            ("vault_role", vault_field(|vault| &vault.role)),
-            ("vault_namespace", vault_field(|vault| &vault.namespace)),
-            ("extra_claims", if extra.is_empty() { Value::Null } else { json!(extra) }),
-        ] {
-            if !value.is_null() {
-                claims[name] = value;
+            [] if identity.name == WorkloadIdentity::DEFAULT => {
+                claims["aud"] = json!(WorkloadIdentity::DEFAULT_AUDIENCE)
             }
+            [] => {}
+            [only] => claims["aud"] = json!(only),
+            several => claims["aud"] = json!(several),
+        }
+        if let Some(issuer) = &config.issuer {
+            claims["iss"] = json!(issuer);
+        }
+        if let Some(ttl) = identity.ttl {
+            claims["exp"] = json!(seconds + ttl.as_secs());
+        }
+        if identity.name == WorkloadIdentity::VAULT
+            && let Some(vault) = &task.vault
+        {
+            if !vault.role.is_empty() {
+                claims["vault_role"] = json!(vault.role);
+            }
+            if !vault.namespace.is_empty() {
+                claims["vault_namespace"] = json!(vault.namespace);
+            }
+        }
+        if !extra.is_empty() {
+            let filled: BTreeMap<&String, String> =
+                extra.iter().map(|(name, text)| (name, self.fill(text))).collect_map();
+            claims["extra_claims"] = json!(filled);
         }
         claims
     }
@@ -329,7 +340,7 @@ pub async fn remove_unused_keys(replica: &Replica) {
 mod tests {
     use super::*;
     use crate::state::fixtures::{alloc, node};
-    use model::{ExecConfig, Job, JobId, TaskDriver, TaskGroup};
+    use model::{ExecConfig, Job, JobId, TaskDriver, TaskGroup, VaultAccess};
 
     #[test]
     fn claims_have_nomads_names_and_the_job_itself_cannot_add_any() {

@@ -234,7 +234,9 @@ where
 
 fn watch_status(raft: &Raft) -> watch::Receiver<Status> {
     let (sender, receiver) = watch::channel(raft.status());
-    raft.subscribe(Box::new(move |status| drop(sender.send_replace(status.clone()))));
+    raft.subscribe(Box::new(move |status| {
+        sender.send_replace(status.clone());
+    }));
     receiver
 }
 

@@ -18,8 +18,14 @@ pub fn for_node(catalog: &Catalog, id: NodeId, trigger: EvalTrigger) -> Vec<Eval
 
 /// One evaluation for each job with live allocations on any of the nodes.
 pub fn for_nodes(catalog: &Catalog, ids: impl IntoIterator<Item = NodeId>, trigger: EvalTrigger) -> Vec<Evaluation> {
-    let live = ids.into_iter().flat_map(|id| catalog.allocs().of_node(id)).filter(|alloc| alloc.is_live());
-    let jobs: BTreeSet<&JobId> = live.map(|alloc| alloc.job_id()).collect();
+    let mut jobs: BTreeSet<&JobId> = BTreeSet::new();
+    for id in ids {
+        for alloc in catalog.allocs().of_node(id) {
+            if alloc.is_live() {
+                jobs.insert(alloc.job_id());
+            }
+        }
+    }
     jobs.into_iter().filter_map(|job_id| catalog.jobs().get(job_id)).map(|job| for_job(job, trigger)).collect()
 }
 

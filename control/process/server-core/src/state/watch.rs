@@ -155,9 +155,14 @@ impl Watches {
             waiting.wake(&Topic::AssignmentsOf(id));
         }
         // A change of a child job also concerns its parent. A job that was just removed is only in the older state.
-        let parents =
-            jobs.iter().filter_map(|id| newer.jobs().get(id).or_else(|| older.jobs().get(id))?.parent.as_ref());
-        let concerned: BTreeSet<&JobId> = parents.chain(jobs.iter().copied()).collect();
+        let mut concerned: BTreeSet<&JobId> = jobs.clone();
+        for id in jobs {
+            if let Some(job) = newer.jobs().get(id).or_else(|| older.jobs().get(id))
+                && let Some(parent) = &job.parent
+            {
+                concerned.insert(parent);
+            }
+        }
         for id in concerned {
             waiting.wake(&Topic::Job(id.clone()));
         }
@@ -229,9 +234,14 @@ impl Registry {
                 }
             }
         } else {
-            let prefixes = keys.iter().flat_map(|key| (0..=key.len()).filter_map(|end| key.get(..end)));
-            for watchers in prefixes.filter_map(|prefix| self.by_prefix.get(prefix)) {
-                notify_all(watchers);
+            for key in keys {
+                for end in 0..=key.len() {
+                    if let Some(prefix) = key.get(..end)
+                        && let Some(watchers) = self.by_prefix.get(prefix)
+                    {
+                        notify_all(watchers);
+                    }
+                }
             }
         }
     }

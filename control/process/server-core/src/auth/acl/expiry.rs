@@ -27,16 +27,31 @@ pub async fn delete_expired_tokens(replica: &Replica) {
         tokio::time::sleep(EXPIRY_TICK).await;
         let catalog = replica.snapshot();
         let now = clock::now();
-        let nomad = catalog.acl().tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
-        // The authoritative region deletes its own.
-        let nomad = nomad.filter(|id| !catalog.acl().is_replicated(&ReplicatedKey::Token(*id)));
-        let nomad = long_expired(&mut nomad_since, &nomad.collect(), Instant::now());
-        let consul = catalog.acl().consul_tokens().filter(|token| token.has_expired(now)).map(|token| token.accessor);
-        let consul = consul.filter(|id| !catalog.acl().is_replicated(&ReplicatedKey::ConsulToken(*id)));
-        let consul = long_expired(&mut consul_since, &consul.collect(), Instant::now());
-        let nomad = (!nomad.is_empty()).then_some(AclChange::DeleteTokens(nomad));
-        let consul = (!consul.is_empty()).then_some(AclChange::Consul(ConsulAclChange::DeleteTokens(consul)));
-        for change in nomad.into_iter().chain(consul) {
+
+        // The authoritative region deletes the tokens that are replicated from it.
+        let mut nomad = BTreeSet::new();
+        for token in catalog.acl().tokens() {
+            if token.has_expired(now) && !catalog.acl().is_replicated(&ReplicatedKey::Token(token.accessor)) {
+                nomad.insert(token.accessor);
+            }
+        }
+        let nomad = long_expired(&mut nomad_since, &nomad, Instant::now());
+        let mut consul = BTreeSet::new();
+        for token in catalog.acl().consul_tokens() {
+            if token.has_expired(now) && !catalog.acl().is_replicated(&ReplicatedKey::ConsulToken(token.accessor)) {
+                consul.insert(token.accessor);
+            }
+        }
+        let consul = long_expired(&mut consul_since, &consul, Instant::now());
+
+        let mut changes = Vec::new();
+        if !nomad.is_empty() {
+            changes.push(AclChange::DeleteTokens(nomad));
+        }
+        if !consul.is_empty() {
+            changes.push(AclChange::Consul(ConsulAclChange::DeleteTokens(consul)));
+        }
+        for change in changes {
             if let Err(error) = replica.propose(Command::ChangeAcl(change)).await {
                 tracing::warn!(%error, "failed to delete expired ACL tokens; will retry");
             }
@@ -57,9 +72,17 @@ fn long_expired(
     let mut oldest: Vec<(Instant, AccessorId)> = since.iter().map(|(accessor, since)| (*since, *accessor)).collect();
     oldest.sort_unstable();
     let surplus = oldest.len().saturating_sub(EXPIRED_MAX);
-    let is_over =
-        |(at, (since, _)): &(usize, (Instant, AccessorId))| *at < surplus || now - *since >= EXPIRED_RETENTION;
-    oldest.into_iter().enumerate().filter(is_over).map(|(_, (_, accessor))| accessor).take(DELETES_MAX).collect()
+
+    let mut to_delete = Vec::new();
+    for (position, (since, accessor)) in oldest.into_iter().enumerate() {
+        if to_delete.len() == DELETES_MAX {
+            break;
+        }
+        if position < surplus || now - since >= EXPIRED_RETENTION {
+            to_delete.push(accessor);
+        }
+    }
+    to_delete
 }
 
 #[cfg(test)]

@@ -86,19 +86,24 @@ fn describe(reason: Reason, principal: &Principal, permission: Permission<'_>) -
 }
 
 fn source_of(catalog: &Catalog, principal: &Principal, rules: &Rules, position: usize) -> Option<RuleSource> {
-    let direct = |policy| RuleSource { policy, is_direct: true, roles: Vec::new() };
-    Some(match rules.origins.get(position)? {
-        Origin::NativeService => direct("the job's native service".to_owned()),
+    match rules.origins.get(position)? {
+        Origin::NativeService => Some(direct_source("the job's native service".to_owned())),
         Origin::Policy(name) => {
             let policy = format!("policy {name:?}");
-            let Principal::Token(token) = principal else { return Some(direct(policy)) };
-            let roles = token.roles.iter().filter_map(|id| catalog.acl().role(*id));
-            let roles = roles.filter(|role| role.policies.contains(name)).map(|role| role.name.clone());
-            RuleSource { policy, is_direct: token.policies.contains(name), roles: roles.collect() }
+            let Principal::Token(token) = principal else { return Some(direct_source(policy)) };
+            let mut roles = Vec::new();
+            for id in &token.roles {
+                if let Some(role) = catalog.acl().role(*id)
+                    && role.policies.contains(name)
+                {
+                    roles.push(role.name.clone());
+                }
+            }
+            Some(RuleSource { policy, is_direct: token.policies.contains(name), roles })
         }
         Origin::ConsulPolicy(id) => {
             let policy = format!("Consul policy {:?}", catalog.acl().consul_policy(*id)?.name);
-            consul_source(catalog, principal, policy, |grants| grants.policies.contains(id))?
+            consul_source(catalog, principal, policy, |grants| grants.policies.contains(id))
         }
         Origin::Identity(identity) => {
             let policy = match &identity.kind {
@@ -106,9 +111,13 @@ fn source_of(catalog: &Catalog, principal: &Principal, rules: &Rules, position: 
                 IdentityKind::Node => format!("node identity {:?}", identity.name),
                 IdentityKind::Template(template) => format!("templated policy {template:?}"),
             };
-            consul_source(catalog, principal, policy, |grants| grants.identities.contains(identity))?
+            consul_source(catalog, principal, policy, |grants| grants.identities.contains(identity))
         }
-    })
+    }
+}
+
+fn direct_source(policy: String) -> RuleSource {
+    RuleSource { policy, is_direct: true, roles: Vec::new() }
 }
 
 fn consul_source(

@@ -195,7 +195,9 @@ impl Callers {
             return;
         }
         match RootKey::publish(http, self.root_key.clone()) {
-            Ok(file) => drop(self.root_key_file.set(file)),
+            Ok(file) => {
+                let _ = self.root_key_file.set(file);
+            }
             // The key is for root, and only root may publish it.
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                 tracing::debug!(%error, "not publishing a local root key for the HTTP API");
@@ -276,11 +278,14 @@ impl Callers {
 
     /// The mode of Consul's API, or none on Nomad's.
     fn mode_of(&self, catalog: &Catalog, api: Api) -> Option<ConsulAclMode> {
-        // While Consul's ACLs are disabled, only a task's request gets here, and it is limited as on Nomad's API.
-        (api == Api::Consul).then(|| match self.enforcement(catalog).consul {
-            ConsulAclMode::Disabled => ConsulAclMode::Shared,
-            mode => mode,
-        })
+        if api != Api::Consul {
+            return None;
+        }
+        match self.enforcement(catalog).consul {
+            // While Consul's ACLs are disabled, only a task's request gets here, and it is limited as on Nomad's API.
+            ConsulAclMode::Disabled => Some(ConsulAclMode::Shared),
+            mode => Some(mode),
+        }
     }
 
     fn rules_of(&self, catalog: &Catalog, mode: Option<ConsulAclMode>, principal: &Principal) -> Rules {

@@ -32,20 +32,20 @@ pub(super) enum Origin {
 
 impl Rules {
     pub(super) fn on_nomad_api(catalog: &Catalog, principal: &Principal) -> Self {
-        let part = |policy: &AclPolicy| (Origin::Policy(policy.name.clone()), policy.rules.clone());
-        let named = |names: BTreeSet<&str>| {
-            names.into_iter().filter_map(|name| catalog.acl().policy(name)).map(|policy| part(policy)).collect()
-        };
-        let parts: Vec<(Origin, String)> = match principal {
+        let policies: Vec<&AclPolicy> = match principal {
             Principal::Unrestricted | Principal::Root => return Self::management(),
             Principal::Token(token) if token.is_management => return Self::management(),
-            Principal::Token(token) => named(policies_of(catalog, token)),
-            Principal::Task(task) => task.policies(catalog).map(part).collect(),
-            Principal::Anonymous => named([AclPolicy::ANONYMOUS].into()),
+            Principal::Token(token) => policies_named(catalog, policies_of(catalog, token)),
+            Principal::Task(task) => task.policies(catalog).collect(),
+            Principal::Anonymous => policies_named(catalog, [AclPolicy::ANONYMOUS].into()),
             Principal::ConsulToken(_) => Vec::new(),
         };
-        let (origins, whole) = parts.into_iter().unzip();
-        Self { whole, origins, ..Self::default() }
+        let mut rules = Self::default();
+        for policy in policies {
+            rules.origins.push(Origin::Policy(policy.name.clone()));
+            rules.whole.push(policy.rules.clone());
+        }
+        rules
     }
 
     pub(super) fn on_consul_api(
@@ -79,18 +79,22 @@ impl Rules {
     }
 
     fn add_consul_token(&mut self, catalog: &Catalog, token: &ConsulToken, datacenter: &str) {
-        let applies =
-            |datacenters: &[String]| datacenters.is_empty() || datacenters.iter().any(|one| one == datacenter);
         let ids: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.policies).copied().collect();
         // Beside another policy, a `deny` in that one would win.
         self.is_management = ids.iter().eq([&ConsulPolicy::GLOBAL_MANAGEMENT]);
-        let policies = ids.into_iter().filter_map(|id| catalog.acl().consul_policy(id));
-        for policy in policies.filter(|policy| applies(&policy.datacenters)) {
-            self.add(Origin::ConsulPolicy(policy.id), policy.rules.clone());
+        for id in ids {
+            if let Some(policy) = catalog.acl().consul_policy(id)
+                && applies_in(&policy.datacenters, datacenter)
+            {
+                self.add(Origin::ConsulPolicy(policy.id), policy.rules.clone());
+            }
         }
+
         let identities: BTreeSet<_> = grants_of(catalog, token).flat_map(|grants| &grants.identities).collect();
-        for identity in identities.into_iter().filter(|one| applies(&one.datacenters)) {
-            if let Some(rules) = identity_rules(identity) {
+        for identity in identities {
+            if applies_in(&identity.datacenters, datacenter)
+                && let Some(rules) = identity_rules(identity)
+            {
                 self.add(Origin::Identity(identity.clone()), rules);
             }
         }
@@ -149,4 +153,12 @@ pub fn identity_rules(identity: &Identity) -> Option<String> {
         IdentityKind::Template(name) => PolicyTemplate::named(name)?,
     };
     template.render(&identity.name)
+}
+
+fn applies_in(datacenters: &[String], datacenter: &str) -> bool {
+    datacenters.is_empty() || datacenters.iter().any(|one| one == datacenter)
+}
+
+fn policies_named<'a>(catalog: &'a Catalog, names: BTreeSet<&str>) -> Vec<&'a AclPolicy> {
+    names.into_iter().filter_map(|name| catalog.acl().policy(name)).map(AsRef::as_ref).collect()
 }
