@@ -9,7 +9,6 @@ use super::tunnels::Tunnels;
 use catalog::Catalog;
 use futures::{StreamExt, stream};
 use model::{NodeId, NodeStatus};
-use ordered::CollectMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,19 +76,37 @@ impl Coordinates {
     /// The coordinates of the nodes whose names are `wanted`, by name.
     pub async fn list(&self, catalog: &Catalog, wanted: impl Fn(&str) -> bool) -> BTreeMap<String, Coordinate> {
         let nodes: Vec<_> = catalog.nodes().iter().filter(|node| wanted(&node.name)).collect();
+
+        // Measure the ready nodes that have no recent measurement.
         let mut measured = self.measured.lock().await;
         measured.retain(|id, (at, _)| at.elapsed() < MEASUREMENT_TTL && catalog.nodes().get(*id).is_some());
-        let missing = nodes.iter().filter(|node| node.status == NodeStatus::Ready && !measured.contains_key(&node.id));
-        let missing: Vec<NodeId> = missing.map(|node| node.id).collect();
+        let mut missing = Vec::new();
+        for node in &nodes {
+            if node.status == NodeStatus::Ready && !measured.contains_key(&node.id) {
+                missing.push(node.id);
+            }
+        }
         let results = stream::iter(missing).map(|id| self.measure(id)).buffer_unordered(CONCURRENT_MAX);
         let results: Vec<_> = results.take_until(tokio::time::sleep(MEASURING_TIME_MAX)).collect().await;
-        measured.extend(results.into_iter().map(|(id, round_trip)| (id, (Instant::now(), round_trip))));
+        for (id, round_trip) in results {
+            measured.insert(id, (Instant::now(), round_trip));
+        }
 
-        let located = nodes.iter().filter_map(|node| Some((node.name.clone(), measured.get(&node.id)?.1?)));
-        let mut all: BTreeMap<_, _> = located.map(|(name, time)| (name, Coordinate::at_distance(time))).collect_map();
+        let mut all = BTreeMap::new();
+        for node in &nodes {
+            if let Some((_, Some(round_trip))) = measured.get(&node.id) {
+                all.insert(node.name.clone(), Coordinate::at_distance(*round_trip));
+            }
+        }
+
+        // A reported coordinate replaces a measured one.
         let mut reported = self.reported.lock();
         reported.retain(|name, _| is_known(catalog, name));
-        all.extend(reported.iter().filter(|(name, _)| wanted(name)).map(|(name, at)| (name.clone(), at.clone())));
+        for (name, coordinate) in reported.iter() {
+            if wanted(name) {
+                all.insert(name.clone(), coordinate.clone());
+            }
+        }
         all
     }
 
@@ -105,7 +122,13 @@ impl Coordinates {
             let began = Instant::now();
             tunnel.write_all(b"HEAD / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.ok()?;
             let mut lines = (&mut tunnel).take(RESPONSE_BYTES_MAX).lines();
-            while !lines.next_line().await.ok()??.is_empty() {}
+            // An empty line ends the response's head.
+            loop {
+                let Ok(Some(line)) = lines.next_line().await else { return None };
+                if line.is_empty() {
+                    break;
+                }
+            }
             shortest = shortest.min(began.elapsed());
         }
         Some(shortest)

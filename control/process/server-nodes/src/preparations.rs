@@ -28,15 +28,18 @@ pub async fn run(replica: Arc<Replica>, tunnels: Arc<Tunnels>) {
     loop {
         // Ending a call also ends the node's downloads.
         let catalog = changes.borrow_and_update().clone();
-        running.retain(|id, (target, task)| {
-            let is_wanted = catalog.allocs().get(*id).and_then(|alloc| alloc.pending_replacement()) == Some(target);
-            if !is_wanted {
-                task.abort();
-            }
-            is_wanted && !task.is_finished()
+        let unwanted = running.extract_if(.., |id, (target, _)| {
+            catalog.allocs().get(*id).and_then(|alloc| alloc.pending_replacement()) != Some(target)
         });
+        for (_, (_, task)) in unwanted {
+            task.abort();
+        }
+        running.retain(|_, (_, task)| !task.is_finished());
+
         for alloc in catalog.allocs().preparing() {
-            if let Some(target) = alloc.pending_replacement().filter(|_| !running.contains_key(&alloc.id)) {
+            if let Some(target) = alloc.pending_replacement()
+                && !running.contains_key(&alloc.id)
+            {
                 let work = prepare(Arc::clone(&replica), Arc::clone(&tunnels), Arc::clone(alloc), target.clone());
                 running.insert(alloc.id, (target.clone(), tasks.spawn(work)));
             }

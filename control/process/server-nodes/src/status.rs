@@ -7,7 +7,6 @@ use model::{Node, NodeId, NodeStatus, NodeStatusChange};
 use server_core::auth::revocation;
 use server_core::raft::{ProposeError, Replica};
 use server_core::state::evals;
-use std::sync::Arc;
 
 /// Maximum number of status changes proposed concurrently when many nodes are lost together.
 const CONCURRENT_MAX: usize = 64;
@@ -41,10 +40,11 @@ async fn set_statuses_batched(
     }
     let affected = changes.iter().filter(|change| needs_evals(catalog, change)).map(|change| change.id);
     let evals = evals::for_nodes(catalog, affected, EvalTrigger::NodeUpdate);
-    let result = replica.propose(Command::SetNodeStatuses { changes: changes.to_vec(), evals }).await;
-    result
-        .map(drop)
-        .inspect_err(|error| tracing::warn!(%error, "failed to update the status of several nodes; will retry"))
+    if let Err(error) = replica.propose(Command::SetNodeStatuses { changes: changes.to_vec(), evals }).await {
+        tracing::warn!(%error, "failed to update the status of several nodes; will retry");
+        return Err(error);
+    }
+    Ok(())
 }
 
 /// Proposes a node's new status, with evaluations for the affected jobs.
@@ -56,8 +56,12 @@ async fn set_status(replica: &Replica, catalog: &Catalog, change: &NodeStatusCha
         Vec::new()
     };
     let NodeStatusChange { id: node_id, epoch, status, reason } = change.clone();
-    let result = replica.propose(Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals }).await;
-    result.map(drop).inspect_err(|error| tracing::warn!(node = %node_id, %error, "failed to update the node's status"))
+    let command = Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals };
+    if let Err(error) = replica.propose(command).await {
+        tracing::warn!(node = %node_id, %error, "failed to update the node's status");
+        return Err(error);
+    }
+    Ok(())
 }
 
 /// Whether the jobs on the node have to be evaluated for the change.
@@ -82,12 +86,14 @@ fn log_change(catalog: &Catalog, NodeStatusChange { id, status, reason, .. }: &N
 /// their ids.
 pub async fn give_up_awaited(replica: &Replica, is_gone: impl Fn(&Node) -> bool) -> Result<Vec<NodeId>, ProposeError> {
     let catalog = replica.snapshot();
-    let change = |node: &Arc<Node>| {
-        let reason = model::node::NO_LONGER_AWAITED.to_owned();
-        NodeStatusChange { id: node.id, epoch: node.epoch, status: NodeStatus::Down, reason }
-    };
-    let changes: Vec<NodeStatusChange> =
-        catalog.nodes().awaiting_rejoin().filter(|node| is_gone(node)).map(change).collect();
+    let mut changes = Vec::new();
+    for node in catalog.nodes().awaiting_rejoin() {
+        if is_gone(node) {
+            let reason = model::node::NO_LONGER_AWAITED.to_owned();
+            changes.push(NodeStatusChange { id: node.id, epoch: node.epoch, status: NodeStatus::Down, reason });
+        }
+    }
+
     let mut given_up = Vec::new();
     for batch in changes.chunks(CONCURRENT_MAX) {
         let results = join_all(batch.iter().map(|change| set_status(replica, &catalog, change))).await;

@@ -14,7 +14,7 @@ use cluster_state::scheduling::claims::Volumes;
 use cluster_state::{Command, CsiVolume, EvalStatus, EvalTrigger, Evaluation, VolumeChange};
 use futures::future::BoxFuture;
 use http_util::HttpError;
-use model::{CsiController, Job, MountOptions, Node, NodeId, NodeStatus, Task, TaskGroup, VolumeRequest};
+use model::{CsiController, MountOptions, Node, NodeId, NodeStatus, TaskGroup, VolumeRequest};
 use nomad_api::storage::{ControllerRequest, ControllerResponse, Usage};
 use pki::SealKey;
 use server_core::auth::node_scope::alloc_of;
@@ -64,13 +64,15 @@ impl VolumeManager {
             self.replica.read_barrier().await?;
             let catalog = self.replica.snapshot();
             let alloc = alloc_of(&catalog, node_id, &claim.alloc_id)?;
-            let requests = alloc.task_group().into_iter().flat_map(TaskGroup::csi_volumes);
-            let request = requests.into_iter().find(|request| request.name == claim.volume);
-            let request =
-                request.ok_or_else(|| Status::not_found(format!("the group has no volume `{}`", claim.volume)))?;
+            let mut requests = alloc.task_group().into_iter().flat_map(TaskGroup::csi_volumes);
+            let Some(request) = requests.find(|request| request.name == claim.volume) else {
+                return Err(Status::not_found(format!("the group has no volume `{}`", claim.volume)));
+            };
             let id = request.volume_of(alloc.job_id().namespace(), alloc.slot);
-            let unknown = || Status::not_found(format!("CSI volume {id} not found; register it again"));
-            let volume = catalog.volumes().volume(&id).ok_or_else(unknown)?;
+            let Some(volume) = catalog.volumes().volume(&id) else {
+                return Err(Status::not_found(format!("CSI volume {id} not found; register it again")));
+            };
+
             let secrets = open_secrets(&self.seal, volume).map_err(|error| Status::internal(error.to_string()))?;
             let attached = self.attach(&catalog, node_id, volume, request, &secrets).await;
             let publish_context = attached.map_err(|error| Status::unavailable(error.text()))?;
@@ -234,20 +236,40 @@ fn no_controller(plugin: &str) -> HttpError {
 /// The healthy controllers of a plugin. They receive secrets, so a node's report alone is not
 /// trusted: a job must run a controller there.
 fn controllers<'a>(catalog: &'a Catalog, plugin: &'a str) -> impl Iterator<Item = (&'a Arc<Node>, CsiController)> {
-    let controls = move |task: &Task| task.csi.as_ref().is_some_and(|csi| csi.plugin == plugin && csi.role.controls());
-    let runs_one = move |node: &Node| {
-        let live = catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live());
-        live.filter_map(|alloc| alloc.task_group()).any(|group| group.tasks.iter().any(controls))
-    };
-    let ready = catalog.nodes().iter().filter(move |node| node.status == NodeStatus::Ready && runs_one(node));
-    let controllers = ready.filter_map(move |node| Some((node, node.inventory.plugins.get(plugin)?.controller?)));
-    controllers.filter(|(_, controller)| controller.healthy)
+    catalog.nodes().iter().filter_map(move |node| {
+        if node.status != NodeStatus::Ready || !runs_controller(catalog, node, plugin) {
+            return None;
+        }
+        let controller = node.inventory.plugins.get(plugin)?.controller?;
+        controller.healthy.then_some((node, controller))
+    })
+}
+
+fn runs_controller(catalog: &Catalog, node: &Node, plugin: &str) -> bool {
+    for alloc in catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live()) {
+        let Some(group) = alloc.task_group() else { continue };
+        for task in &group.tasks {
+            if let Some(csi) = &task.csi
+                && csi.plugin == plugin
+                && csi.role.controls()
+            {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 fn unused(catalog: &Catalog) -> Vec<(String, NodeId)> {
-    let attached =
-        catalog.volumes().csi_volumes().flat_map(|volume| volume.attached.keys().map(move |node| (&volume.id, *node)));
-    attached.filter(|(id, node)| is_unused(catalog, id, *node)).map(|(id, node)| (id.clone(), node)).collect()
+    let mut unused = Vec::new();
+    for volume in catalog.volumes().csi_volumes() {
+        for node in volume.attached.keys() {
+            if is_unused(catalog, &volume.id, *node) {
+                unused.push((volume.id.clone(), *node));
+            }
+        }
+    }
+    unused
 }
 
 /// Whether the volume is attached to the node, where nothing uses it.
@@ -259,20 +281,24 @@ fn is_unused(catalog: &Catalog, id: &str, node: NodeId) -> bool {
 /// One evaluation for each blocked job that requests the volume.
 pub fn evals_of_blocked(catalog: &Catalog, id: &str) -> Vec<Evaluation> {
     let (namespace, id) = model::namespace::split(id);
-    let requests_it = |request: &VolumeRequest| {
-        if request.per_alloc {
-            id.strip_prefix(&request.source).is_some_and(|slot| slot.starts_with('['))
-        } else {
-            request.source == id
-        }
-    };
-    let is_blocked = |job: &&Arc<Job>| {
-        job.id.namespace() == namespace
-            && job.groups.iter().flat_map(TaskGroup::csi_volumes).any(requests_it)
+    let mut evals = Vec::new();
+    for job in catalog.jobs().iter() {
+        if job.id.namespace() == namespace
+            && job.groups.iter().flat_map(TaskGroup::csi_volumes).any(|request| is_request_for(request, id))
             && catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked)
-    };
-    let waiting = catalog.jobs().iter().filter(is_blocked);
-    waiting.map(|job| evals::for_job(job, EvalTrigger::NodeUpdate)).collect()
+        {
+            evals.push(evals::for_job(job, EvalTrigger::NodeUpdate));
+        }
+    }
+    evals
+}
+
+fn is_request_for(request: &VolumeRequest, id: &str) -> bool {
+    if request.per_alloc {
+        id.strip_prefix(&request.source).is_some_and(|slot| slot.starts_with('['))
+    } else {
+        request.source == id
+    }
 }
 
 fn purpose(id: &str) -> Vec<u8> {
@@ -302,7 +328,7 @@ pub fn open_secrets(key: &SealKey, volume: &CsiVolume) -> Result<Secrets, Secret
 mod tests {
     use super::*;
     use cluster_state::CatalogImage;
-    use model::{CsiPlugin, CsiRole, CsiService, ExecConfig, TaskDriver};
+    use model::{CsiPlugin, CsiRole, CsiService, ExecConfig, Job, Task, TaskDriver};
     use server_core::state::fixtures::alloc;
     use server_core::state::fixtures::node;
 

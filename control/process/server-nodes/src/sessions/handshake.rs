@@ -36,6 +36,8 @@ pub(super) async fn accept(
     if !context.replica.is_leader() {
         return Err(not_leader(context));
     }
+
+    // Decide whether the node may join.
     let mut hello = read_hello(context, inbound).await.map_err(|error| reject(context, error.to_string()))?;
     check_hello(node_id, &hello).map_err(|error| reject(context, error.to_string()))?;
     let catalog = context.replica.snapshot();
@@ -53,26 +55,29 @@ pub(super) async fn accept(
     if let Some(other) = duplicate_of(context, &catalog, &hello.node).await {
         return Err(reject(context, duplicate_message(other)));
     }
+
     let was_unreachable = catalog.nodes().get(node_id).is_some_and(|node| !node.status.is_reachable());
     if was_unreachable {
         // If this handshake is interrupted, the next attempt finds a node that counts as back. The delayed evaluations
         // make sure that its jobs are evaluated nevertheless.
         evaluate_jobs(context, node_id, clock::now().plus(FALLBACK_EVAL_DELAY)).await?;
     }
+
     // A reinstalled machine replaces the node of a lost cluster that has the same name or address.
-    let replaced = give_up_awaited(&context.replica, |node| {
-        let has_same_endpoint = is_same_place(node, &hello.node) && node.has_data_path() && hello.node.has_data_path();
-        node.id != node_id && (node.name == hello.node.name || has_same_endpoint)
-    });
-    replaced.await.map_err(|error| proposal_failed(context, error))?;
-    if let Some(records) = hello.records.take().filter(|_| shows_records) {
+    let replaced = give_up_awaited(&context.replica, |old| is_reinstalled_as(old, node_id, &hello.node)).await;
+    replaced.map_err(|error| proposal_failed(context, error))?;
+    let records = hello.records.take();
+    if shows_records && let Some(records) = records {
         adopt(&context.replica, node_id, &records, hello.lacks_allocs)
             .await
             .map_err(|error| proposal_failed(context, error))?;
     }
+
+    // Register the node, unless it keeps its epoch.
     let mut node = Node { status: NodeStatus::Ready, status_changed_at: clock::now(), ..hello.node.clone() };
-    node.attributes
-        .extend(certificate_until.map(|until| (CERTIFICATE_UNTIL.to_owned(), unix_seconds(until).to_string())));
+    if let Some(until) = certificate_until {
+        node.attributes.insert(CERTIFICATE_UNTIL.to_owned(), unix_seconds(until).to_string());
+    }
     match epoch_to_keep(context, term, &hello, &node).await? {
         Some(epoch) => hello.node.epoch = epoch,
         None => {
@@ -87,6 +92,8 @@ pub(super) async fn accept(
         let _ = revoke(&context.replica, node_id).await;
         return Err(reject(context, REVOKED.to_owned()));
     }
+
+    // Record what has changed on the node.
     hello.allocs.retain(|update| catalog.is_changed_by(node_id, update));
     let reported = report(context, node_id, hello.node.epoch, &hello.allocs).await;
     reported.map_err(|error| proposal_failed(context, error))?;
@@ -97,21 +104,19 @@ pub(super) async fn accept(
     Ok(hello)
 }
 
+fn is_reinstalled_as(old: &Node, new_id: NodeId, new: &Node) -> bool {
+    let has_same_endpoint = is_same_place(old, new) && old.has_data_path() && new.has_data_path();
+    old.id != new_id && (old.name == new.name || has_same_endpoint)
+}
+
 /// A node that has seen a later index than the leader proves that the servers run on older copies of their disks. They
 /// would stop what they do not know. A single server can recover by itself.
 async fn check_log_is_whole(context: &SessionContext, hello: &Hello) -> Result<(), ServerMessage> {
-    let is_ahead = |catalog: &Catalog| {
-        let of_this_cluster = hello.resume.and_then(|resume| resume.routing).unwrap_or(Generation(0));
-        // What is on the disk of a new node, or of one that a restore has taken over, may be from another cluster.
-        let is_member = catalog.nodes().get(hello.node.id).is_some() && !catalog.has_replaced_lost_cluster();
-        let seen = if is_member { hello.last_generation.max(of_this_cluster) } else { of_this_cluster };
-        seen.0 > catalog.index().0
-    };
-    if !is_ahead(&context.replica.snapshot()) {
+    if !is_ahead_of(&context.replica.snapshot(), hello) {
         return Ok(());
     }
     context.replica.read_barrier().await.map_err(|_| retry(context))?;
-    if !is_ahead(&context.replica.snapshot()) {
+    if !is_ahead_of(&context.replica.snapshot(), hello) {
         return Ok(());
     }
 
@@ -126,6 +131,14 @@ async fn check_log_is_whole(context: &SessionContext, hello: &Hello) -> Result<(
     Ok(())
 }
 
+fn is_ahead_of(catalog: &Catalog, hello: &Hello) -> bool {
+    let of_this_cluster = hello.resume.and_then(|resume| resume.routing).unwrap_or(Generation(0));
+    // What is on the disk of a new node, or of one that a restore has taken over, may be from another cluster.
+    let is_member = catalog.nodes().get(hello.node.id).is_some() && !catalog.has_replaced_lost_cluster();
+    let seen = if is_member { hello.last_generation.max(of_this_cluster) } else { of_this_cluster };
+    seen.0 > catalog.index().0
+}
+
 /// The tasks of a node that nobody could probe have probably served all the time, so they are not started anew.
 fn registration(catalog: &Catalog, node: Node, hello: &Hello) -> Command {
     let was_given_up = catalog.nodes().get(node.id).is_some_and(|known| !known.status.is_reachable())
@@ -137,11 +150,16 @@ fn registration(catalog: &Catalog, node: Node, hello: &Hello) -> Command {
         let running = catalog.allocs().of_node(node.id).map(|alloc| alloc.id).collect();
         return Command::ReturnNode { node: Box::new(node), running };
     }
-    // Batch work that has ended meanwhile is taken back too, so that the report which follows records its result.
-    let is_batch = |id| catalog.allocs().get(id).is_some_and(|alloc| alloc.job.kind.is_batch());
-    let running =
-        hello.allocs.iter().filter(|update| update.client == model::ClientStatus::Running || is_batch(update.alloc_id));
-    Command::ReturnNode { node: Box::new(node), running: running.map(|update| update.alloc_id).collect() }
+    let mut running = Vec::new();
+    for update in &hello.allocs {
+        // Batch work that has ended meanwhile is taken back too, so that the report which follows records its result.
+        if update.client == model::ClientStatus::Running
+            || catalog.allocs().get(update.alloc_id).is_some_and(|alloc| alloc.job.kind.is_batch())
+        {
+            running.push(update.alloc_id);
+        }
+    }
+    Command::ReturnNode { node: Box::new(node), running }
 }
 
 /// The epoch of the node's registration, if the session can continue it.

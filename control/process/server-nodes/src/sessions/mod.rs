@@ -128,7 +128,7 @@ impl Sessions {
     /// Completes when a node has shown that this server, the only one, has lost the end of its log.
     pub async fn recovery_requested(&self) {
         self.recovery.send_replace(Recovery::Available);
-        drop(self.recovery.subscribe().wait_for(|recovery| *recovery == Recovery::Requested).await);
+        let _ = self.recovery.subscribe().wait_for(|recovery| *recovery == Recovery::Requested).await;
     }
 
     /// Returns whether anybody waits for the request.

@@ -90,29 +90,34 @@ impl<'a> ServiceCommitter<'a> {
         let catalog = self.context.replica.snapshot();
         let Some(node) = catalog.nodes().get(self.node_id) else { return };
         let is_incremental = pending.all.is_none() && catalog.feature_level() >= features::NODE_SERVICE_CHANGES;
-        let left = self.change_bytes_left.checked_sub(pending.change_bytes).filter(|_| is_incremental);
-        let committed = match left {
-            Some(left) => self.commit_changes(valid_changes(&catalog, node, pending)).await.map(|()| left),
-            None => {
-                let all = self.valid_list(&catalog, node, pending.into_list(&catalog, node.id));
-                self.commit_list(all).await.map(|()| CHANGE_BYTES_MAX)
-            }
+        let committed = if is_incremental && pending.change_bytes <= self.change_bytes_left {
+            let left = self.change_bytes_left - pending.change_bytes;
+            self.commit_changes(valid_changes(&catalog, node, pending)).await.map(|()| left)
+        } else {
+            let all = self.valid_list(&catalog, node, pending.into_list(&catalog, node.id));
+            self.commit_list(all).await.map(|()| CHANGE_BYTES_MAX)
         };
-        self.change_bytes_left = committed.unwrap_or_else(|error| {
-            tracing::warn!(node = node.name, %error, "failed to commit the node's services; the agent will report them again");
-            0
-        });
+        match committed {
+            Ok(left) => self.change_bytes_left = left,
+            Err(error) => {
+                tracing::warn!(node = node.name, %error, "failed to commit the node's services; the agent will report them again");
+                self.change_bytes_left = 0;
+            }
+        }
     }
 
     /// An invalid service or check does not keep the others out.
     fn valid_list(&mut self, catalog: &Catalog, node: &Node, mut all: Registrations) -> Registrations {
         let mut invalid = BTreeSet::new();
-        all.services = all.services.into_iter().map(|service| catalog.admit_node_service(service)).collect();
-        all.services.retain(|service| {
-            let Err(reason) = catalog.check_node_service(node, service) else { return true };
-            invalid.insert((service.id.clone(), reason.to_string()));
-            false
-        });
+        for service in std::mem::take(&mut all.services) {
+            let service = catalog.admit_node_service(service);
+            match catalog.check_node_service(node, &service) {
+                Ok(()) => all.services.push(service),
+                Err(reason) => {
+                    invalid.insert((service.id, reason.to_string()));
+                }
+            }
+        }
         invalid.extend(remove_invalid(&mut all.checks));
         // The agent repeats its list; each reason is logged once.
         for (id, reason) in invalid.difference(&self.skipped) {
@@ -205,19 +210,18 @@ fn log_invalid(node: &Node, id: &str, reason: &str) {
 
 /// Removes the checks of a node for which the catalog would refuse all of them. Returns their ids and the reasons.
 fn remove_invalid(checks: &mut Vec<NodeCheck>) -> Vec<(String, String)> {
-    let mut kept = 0;
     let mut invalid = Vec::new();
-    checks.retain(|check| {
-        let checked = match validation::node_check(check) {
-            Ok(()) if kept == validation::NODE_CHECKS_MAX => Err(ValidationError::new(format!(
-                "the node exceeds the limit of {} checks",
-                validation::NODE_CHECKS_MAX
-            ))),
-            checked => checked,
-        };
-        kept += usize::from(checked.is_ok());
-        checked.map_err(|reason| invalid.push((check.id.clone(), reason.to_string()))).is_ok()
-    });
+    for check in std::mem::take(checks) {
+        if let Err(reason) = validation::node_check(&check) {
+            invalid.push((check.id, reason.to_string()));
+        } else if checks.len() == validation::NODE_CHECKS_MAX {
+            let reason =
+                ValidationError::new(format!("the node exceeds the limit of {} checks", validation::NODE_CHECKS_MAX));
+            invalid.push((check.id, reason.to_string()));
+        } else {
+            checks.push(check);
+        }
+    }
     invalid
 }
 

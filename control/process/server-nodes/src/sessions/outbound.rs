@@ -124,13 +124,19 @@ impl Outgoing {
         let live: Vec<_> =
             catalog.allocs().of_node(self.session.node_id).filter(|alloc| alloc.is_live()).cloned().collect();
         let generation = Generation(catalog.index().0);
-        let full = || ServerMessage::Allocations { generation, allocs: live.iter().map(for_node).collect() };
-        let (generation, message) = match self.allocs_sent.take().map(|(base, sent)| (base, difference(&sent, &live))) {
-            Some((base, (allocs, removed))) if allocs.is_empty() && removed.is_empty() => (base, None),
-            Some((base, (allocs, removed))) => {
-                (generation, Some(ServerMessage::AllocationsDelta { base, generation, allocs, removed }))
+        let (generation, message) = match self.allocs_sent.take() {
+            Some((base, sent)) => {
+                let (allocs, removed) = difference(&sent, &live);
+                if allocs.is_empty() && removed.is_empty() {
+                    (base, None)
+                } else {
+                    (generation, Some(ServerMessage::AllocationsDelta { base, generation, allocs, removed }))
+                }
             }
-            None => (generation, Some(full())),
+            None => {
+                let allocs = live.iter().map(for_node).collect();
+                (generation, Some(ServerMessage::Allocations { generation, allocs }))
+            }
         };
         // The newest records in any case, so that older ones are freed.
         self.allocs_sent = Some((generation, live));

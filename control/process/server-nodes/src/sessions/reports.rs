@@ -366,7 +366,8 @@ async fn report_part(
 fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&'a Arc<Job>, EvalTrigger)> {
     let mut ended = BTreeSet::new();
     let mut turned_healthy = BTreeSet::new();
-    for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.allocs().get(update.alloc_id)?, update))) {
+    for update in updates {
+        let Some(alloc) = catalog.allocs().get(update.alloc_id) else { continue };
         if frees_slot(catalog, alloc, update) {
             ended.insert(alloc.job_id());
         } else if !turned_healthy.contains(alloc.job_id()) && turns_healthy(alloc, update) {
@@ -375,9 +376,14 @@ fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&
     }
     // Checked once per job, because it looks at all of the job's allocations.
     turned_healthy.retain(|job_id| has_outdated(catalog, job_id) || has_surplus(catalog, job_id));
-    let trigger =
-        |job_id| if ended.contains(job_id) { EvalTrigger::AllocUpdate } else { EvalTrigger::DeploymentWatcher };
-    ended.union(&turned_healthy).filter_map(|job_id| Some((catalog.jobs().get(job_id)?, trigger(job_id)))).collect()
+
+    let mut jobs = Vec::new();
+    for job_id in ended.union(&turned_healthy) {
+        let Some(job) = catalog.jobs().get(job_id) else { continue };
+        let trigger = if ended.contains(job_id) { EvalTrigger::AllocUpdate } else { EvalTrigger::DeploymentWatcher };
+        jobs.push((job, trigger));
+    }
+    jobs
 }
 
 /// A stopped allocation normally gives up its slot at once, but that of a batch job only with its end.
@@ -404,12 +410,16 @@ fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
 
 /// Whether the gate may be keeping allocations that the job has no slots for.
 fn has_surplus(catalog: &Catalog, job_id: &JobId) -> bool {
-    let is_gated = |job: &&Arc<Job>| job.kind == JobKind::Service && job.groups.iter().any(|group| job.gates(group));
-    let Some(job) = catalog.jobs().get(job_id).filter(is_gated) else { return false };
+    let Some(job) = catalog.jobs().get(job_id) else { return false };
+    let is_gated = job.kind == JobKind::Service && job.groups.iter().any(|group| job.gates(group));
+    if !is_gated {
+        return false;
+    }
     let mut taken = BTreeSet::new();
-    let running =
-        catalog.allocs().of_job(job_id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
-    for alloc in running {
+    for alloc in catalog.allocs().of_job(job_id) {
+        if !alloc.is_live() || alloc.desired != DesiredStatus::Run {
+            continue;
+        }
         let slots = job.group(&alloc.group).map_or(0, |group| catalog.jobs().slots(job, group));
         if alloc.slot >= slots || !taken.insert((&alloc.group, alloc.slot)) {
             return true;
