@@ -7,7 +7,7 @@ use cluster_state::EvalTrigger;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use model::mesh::identity::job_identity;
-use model::{ConnectRules, JobId, NodeId, Service, namespace};
+use model::{ConnectRules, JobId, NodeId, namespace};
 use parking_lot::Mutex;
 use server_core::auth::acl::Callers;
 use server_core::auth::connect;
@@ -169,18 +169,21 @@ impl Autoscaling {
 fn may_wake<'r>(catalog: &Catalog, job: &JobId, wake: &Wake, rules: impl FnOnce() -> &'r ConnectRules) -> bool {
     let Some(job) = catalog.jobs().get(job) else { return false };
     let name = namespace::split(&wake.service).1;
-    let enforces = |service: &Service| service.name == name && (service.is_guarded() || service.connect.is_some());
-    let is_enforced = job.groups.iter().flat_map(|group| group.all_services()).any(enforces);
+    let mut services = job.groups.iter().flat_map(|group| group.all_services());
+    let is_enforced =
+        services.any(|service| service.name == name && (service.is_guarded() || service.connect.is_some()));
     let policy = catalog.mesh().policy();
-    if (policy.audits(&wake.service) && !policy.audit_keeps_denials)
-        || !(is_enforced || policy.stage(&wake.service).encrypts())
-    {
+    if policy.audits(&wake.service) && !policy.audit_keeps_denials {
+        return true;
+    }
+    if !is_enforced && !policy.stage(&wake.service).encrypts() {
         return true;
     }
     let identities = identities(catalog, &wake.caller);
     if identities.is_empty() {
         return true;
     }
+
     // Without `enforce`, a service in the mesh accepts the callers that no intention matches.
     let by_intentions_alone;
     let rules = if is_enforced {
@@ -189,14 +192,18 @@ fn may_wake<'r>(catalog: &Catalog, job: &JobId, wake: &Wake, rules: impl FnOnce(
         by_intentions_alone = ConnectRules::new(catalog.mesh().intentions().map(|intention| intention.rule()), true);
         &by_intentions_alone
     };
-    // An intention with permissions decides each request by itself.
-    let has_permissions = |source: &str| {
-        catalog.mesh().intention(source, &wake.service).is_some_and(|intention| intention.permissions().is_some())
-    };
-    rules
-        .judged(&identities, &wake.service)
-        .iter()
-        .any(|source| rules.allow(source, &wake.service) || has_permissions(source))
+    for source in rules.judged(&identities, &wake.service) {
+        if rules.allow(source, &wake.service) {
+            return true;
+        }
+        // An intention with permissions decides each request by itself.
+        if let Some(intention) = catalog.mesh().intention(source, &wake.service)
+            && intention.permissions().is_some()
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// An allocation may connect if any of its services may.

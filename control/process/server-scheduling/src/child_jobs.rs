@@ -71,26 +71,24 @@ impl Schedules {
     ) -> Option<Command> {
         let periodic = job.schedule().filter(|periodic| periodic.enabled)?;
         let counted_from = counts_from(job, launched_for, now);
-        let known = self
+        let is_cached = self
             .known
             .get(&job.id)
             .is_some_and(|known| Arc::ptr_eq(&known.job, job) && known.counted_from == counted_from);
-        if !known {
+        if !is_cached {
             // The schedule was validated at registration. If it cannot be parsed any more, the job
             // does not run.
             let schedule = CronSchedule::parse(periodic).ok();
             let next = schedule.as_ref().and_then(|schedule| schedule.next(counted_from));
             self.known.insert(job.id.clone(), CachedSchedule { job: Arc::clone(job), schedule, counted_from, next });
         }
+
         let known = self.known.get(&job.id)?;
-        let schedule = known.schedule.as_ref().filter(|_| known.next.is_some_and(|next| next <= now))?;
-        let launch = schedule.due(counted_from, now)?;
-        // A node of a lost cluster may have a run that the snapshot lacks.
-        let may_be_running = || {
-            catalog.nodes().awaiting_rejoin().next().is_some()
-                || catalog.jobs().children(&job.id).any(|child| !catalog.is_job_finished(child))
-        };
-        let overlaps = periodic.prohibit_overlap && may_be_running();
+        if known.next? > now {
+            return None;
+        }
+        let launch = known.schedule.as_ref()?.due(counted_from, now)?;
+        let overlaps = periodic.prohibit_overlap && may_have_running_child(catalog, job);
         Some(periodic_launch(job, launch, overlaps))
     }
 }
@@ -101,6 +99,12 @@ fn periodic_launch(job: &Job, launch: Timestamp, overlaps: bool) -> Command {
     let child = periodic_child(job, launch);
     let eval = evals::for_job(&child, EvalTrigger::PeriodicJob);
     Command::LaunchPeriodic { parent: job.id.clone(), launch, child: (!overlaps).then(|| Box::new(child)), eval }
+}
+
+fn may_have_running_child(catalog: &Catalog, job: &Job) -> bool {
+    // A node of a lost cluster may have a run that the snapshot lacks.
+    catalog.nodes().awaiting_rejoin().next().is_some()
+        || catalog.jobs().children(&job.id).any(|child| !catalog.is_job_finished(child))
 }
 
 /// A launch right now, regardless of the schedule.

@@ -108,7 +108,7 @@ impl Planner {
         }
         for (reply, plan) in plans {
             // If the caller has gone, dropping the plan releases its resources.
-            drop(reply.send(plan));
+            let _ = reply.send(plan);
         }
     }
 

@@ -70,12 +70,14 @@ impl Tracker {
             self.in_progress = BTreeSet::new();
         }
         self.nodes = nodes;
-        let leaves = |id: &AllocId| {
-            let alloc = catalog.allocs().get(*id).filter(|alloc| alloc.is_live());
-            alloc.is_some_and(|alloc| alloc.desired == model::DesiredStatus::Stop)
-        };
-        let wanted = catalog.cluster().scheduler_settings().rebalance != Rebalance::Off;
-        wanted && self.joined_at.is_some_and(|at| at.elapsed() >= delay) && !self.in_progress.iter().any(leaves)
+
+        let is_wanted = catalog.cluster().scheduler_settings().rebalance != Rebalance::Off;
+        let has_settled = self.joined_at.is_some_and(|at| at.elapsed() >= delay);
+        if !is_wanted || !has_settled {
+            return false;
+        }
+        let mut moved = self.in_progress.iter().filter_map(|id| catalog.allocs().get(*id));
+        !moved.any(|alloc| alloc.is_live() && alloc.desired == model::DesiredStatus::Stop)
     }
 
     /// Whether the moves differ from the last ones. Moves that could not be carried out are not

@@ -36,9 +36,12 @@ pub fn accept(
     worker_server: ServerId,
     request: Request<Streaming<pb::PlanMade>>,
 ) -> Result<PlanRequests, Status> {
-    let names = request.metadata().get(KINDS_KEY).and_then(|names| names.to_str().ok());
-    let kinds = names.map_or(Ok(JobKinds::ALL), |names| JobKinds::parse(names.split(',')));
-    let kinds = kinds.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let kinds = match request.metadata().get(KINDS_KEY).map(|names| names.to_str()) {
+        Some(Ok(names)) => {
+            JobKinds::parse(names.split(',')).map_err(|error| Status::invalid_argument(error.to_string()))?
+        }
+        Some(Err(_)) | None => JobKinds::ALL,
+    };
     let responses = request.into_inner();
     let planner = scheduler.planner().ok_or_else(|| Status::failed_precondition("this server is not the leader"))?;
     let (wanted, outbox) = mpsc::channel(1);
@@ -75,7 +78,9 @@ async fn serve(
             loop {
                 tokio::select! {
                     response = responses.message() => break response.ok().flatten(),
-                    () = tokio::time::sleep(EXTEND_INTERVAL) => drop(planner.extend(&delivery)),
+                    () = tokio::time::sleep(EXTEND_INTERVAL) => {
+                        planner.extend(&delivery);
+                    }
                 }
             }
         };
@@ -157,8 +162,9 @@ async fn work_for_leader(scheduler: &Arc<Scheduler>, leader: ServerId, shared: &
             }
         };
         let Some(wanted) = wanted else { return Ok(()) };
-        let id = wanted.eval_id.as_slice().try_into().map(|bytes| EvalId(uuid::Uuid::from_bytes(bytes)));
-        let id = id.map_err(|_| Status::invalid_argument("eval_id: not a valid UUID"))?;
+        let Ok(id) = uuid::Uuid::from_slice(&wanted.eval_id).map(EvalId) else {
+            return Err(Status::invalid_argument("eval_id: not a valid UUID"));
+        };
 
         // Plan only from a state that has reached the index that the leader asks for.
         let planner = match &planner {

@@ -4,7 +4,7 @@
 use super::view::View;
 use catalog::Catalog;
 use cluster_state::{CatalogImage, Command, Envelope, EvalTrigger, Refusal};
-use model::{AllocId, Allocation, ClientStatus, DesiredStatus, Job, JobId, NodeId};
+use model::{AllocId, Allocation, ClientStatus, DesiredStatus, JobId, NodeId};
 use server_core::clock::ClockReading;
 use server_core::state::evals;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,16 +49,19 @@ pub fn preview_restore(
     let mut running: BTreeMap<AllocId, Arc<Allocation>> =
         running_in(&view.catalog).map(|alloc| (alloc.id, Arc::clone(alloc))).collect();
     let mut preview = RestorePreview::default();
-    let runnable = |job: &&Arc<Job>| !job.is_template();
-    for job in restored.jobs().iter().filter(runnable) {
+    for job in restored.jobs().iter().filter(|job| !job.is_template()) {
         let plan = view.preview(&evals::for_job(job, EvalTrigger::JobRegister), time, seed);
         for stop in &plan.stops {
             running.remove(&stop.alloc_id);
         }
         let placed: Vec<Arc<Allocation>> = plan.placements.into_iter().map(Arc::new).collect();
         view.reserve(&placed);
-        running.extend(placed.into_iter().map(|alloc| (alloc.id, alloc)));
-        preview.unplaced.extend(plan.queued.into_iter().map(|(group, count)| (job.id.clone(), group, count)));
+        for alloc in placed {
+            running.insert(alloc.id, alloc);
+        }
+        for (group, count) in plan.queued {
+            preview.unplaced.push((job.id.clone(), group, count));
+        }
     }
 
     // Compare them with those that run now.

@@ -126,8 +126,14 @@ impl View {
 
     /// Evaluations for the other jobs whose allocations the plan stops, so that these are placed elsewhere.
     fn evals_of_preempted(&self, plan: &Plan) -> Vec<Evaluation> {
-        let stopped = plan.stops.iter().filter_map(|stop| self.catalog.allocs().get(stop.alloc_id));
-        let others: BTreeSet<&JobId> = stopped.map(|alloc| alloc.job_id()).filter(|id| **id != plan.job_id).collect();
+        let mut others: BTreeSet<&JobId> = BTreeSet::new();
+        for stop in &plan.stops {
+            if let Some(alloc) = self.catalog.allocs().get(stop.alloc_id)
+                && *alloc.job_id() != plan.job_id
+            {
+                others.insert(alloc.job_id());
+            }
+        }
         let jobs = others.into_iter().filter_map(|id| self.catalog.jobs().get(id));
         jobs.map(|job| evals::for_job(job, EvalTrigger::Preemption)).collect()
     }
@@ -157,8 +163,15 @@ impl View {
 
     fn interest_in_nodes(&self, eval: &Evaluation) -> Interest {
         let Some(job) = self.catalog.jobs().get(&eval.job_id) else { return Interest::anything() };
-        let unplaced = eval.failures.iter().filter(|(_, failure)| failure.over_quota.is_none());
-        let groups: Vec<&TaskGroup> = unplaced.filter_map(|(name, _)| job.group(name)).collect();
+        let mut groups: Vec<&TaskGroup> = Vec::new();
+        for (name, failure) in &eval.failures {
+            if failure.over_quota.is_none()
+                && let Some(group) = job.group(name)
+            {
+                groups.push(group);
+            }
+        }
+
         // An allocation on any node may release the CSI volume.
         let mounts = groups.iter().any(|group| group.csi_volumes().next().is_some());
         if groups.is_empty() || mounts || names_single_nodes(job, &groups) {
@@ -167,12 +180,18 @@ impl View {
         if job.kind.is_system() {
             return Interest::Nodes(self.nodes_without(job, &groups));
         }
-        let is_infeasible = |nodes: &BTreeSet<NodeId>| {
-            let representative = nodes.first().and_then(|id| self.catalog.nodes().get(*id));
-            !representative.is_some_and(|node| groups.iter().any(|group| scheduler::may_run(job, group, node)))
-        };
-        let excluded = self.classes.nodes.iter().filter(|(_, nodes)| is_infeasible(nodes));
-        Interest::AnyClassExcept(excluded.map(|(class, _)| *class).collect())
+
+        let mut infeasible = BTreeSet::new();
+        for (class, nodes) in &self.classes.nodes {
+            let is_feasible = match nodes.first().and_then(|id| self.catalog.nodes().get(*id)) {
+                Some(representative) => groups.iter().any(|group| scheduler::may_run(job, group, representative)),
+                None => false,
+            };
+            if !is_feasible {
+                infeasible.insert(*class);
+            }
+        }
+        Interest::AnyClassExcept(infeasible)
     }
 
     fn nodes_without(&self, job: &Job, groups: &[&TaskGroup]) -> BTreeSet<NodeId> {
@@ -232,6 +251,11 @@ fn with_view<T>(
     let job = catalog.jobs().get(&eval.job_id).map(AsRef::as_ref);
     let unmet = job.map(|job| unmet(catalog, job)).unwrap_or_default();
     let settings = catalog.cluster().scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
+    let sticky_claims = match job {
+        _ if catalog.feature_level() < cluster_state::features::VOLUME_DATA => None,
+        Some(job) => Some(catalog.volumes().sticky_claims_for(job).collect()),
+        None => Some(Vec::new()),
+    };
     let view = ClusterView {
         unmet_dependencies: unmet,
         recovery_hold: catalog.recovery_hold(&eval.job_id),
@@ -243,8 +267,7 @@ fn with_view<T>(
         quota: catalog.namespaces().quota_budget(eval.job_id.namespace()),
         clock_jump: time.ahead,
         feature_level: catalog.feature_level(),
-        sticky_claims: (catalog.feature_level() >= cluster_state::features::VOLUME_DATA)
-            .then(|| job.into_iter().flat_map(|job| catalog.volumes().sticky_claims_for(job)).collect()),
+        sticky_claims,
         regional: catalog.jobs().record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
         ..ClusterView::new(state, catalog.jobs().versions(&eval.job_id), allocs, deployment)
     };
@@ -323,13 +346,13 @@ fn offered(node: &Node) -> impl Iterator<Item = (&String, &String)> {
 
 /// Whether a constraint refers to attributes unique to one node. Classes are not meaningful then.
 fn names_single_nodes(job: &Job, groups: &[&TaskGroup]) -> bool {
-    let unique = |constraint: &Constraint| {
-        [&constraint.attribute, &constraint.value].iter().any(|text| text.contains("unique."))
-    };
-    let of_groups = groups
-        .iter()
-        .flat_map(|group| group.constraints.iter().chain(group.tasks.iter().flat_map(|task| &task.constraints)));
-    job.constraints.iter().chain(of_groups).any(unique)
+    let of_groups = groups.iter().flat_map(|group| &group.constraints);
+    let of_tasks = groups.iter().flat_map(|group| &group.tasks).flat_map(|task| &task.constraints);
+    job.constraints.iter().chain(of_groups).chain(of_tasks).any(names_unique_attribute)
+}
+
+fn names_unique_attribute(constraint: &Constraint) -> bool {
+    constraint.attribute.contains("unique.") || constraint.value.contains("unique.")
 }
 
 #[cfg(test)]

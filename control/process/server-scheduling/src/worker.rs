@@ -9,7 +9,7 @@ use model::{AllocId, Allocation, EvalId, Index};
 use server_core::clock::{self, ClockReading};
 use server_core::raft::ProposeError;
 use server_core::state::evals::new_eval;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -131,30 +131,36 @@ struct Panicked(Option<Arc<Evaluation>>);
 /// Makes a plan and reserves its resources. `None` if the evaluation needs nothing any more.
 async fn plan(planner: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) -> Result<Option<Planned>, Panicked> {
     let shared = Arc::clone(planner);
-    let planned = tokio::task::spawn_blocking(move || {
+    let planning = tokio::task::spawn_blocking(move || {
         let _thread = thread;
-        let seed = clock::random_seed();
-        let planned = {
-            let view = shared.view();
-            // The evaluation was delivered, so it is due even if the wall clock says otherwise. But if that was set
-            // back, a time far ahead would end drains and other waits of the job early.
-            let due = view.catalog.evals().get(id).map(|eval| eval.wait_until).unwrap_or_default();
-            let time = shared.scheduler.clock.read();
-            let eval = view.representative(id, time.now.max(due))?;
-            let time = ClockReading { now: time.now.max(due.unless_future(time.now)), ..time };
-            let job_ends = view.catalog.jobs().get(&eval.job_id).is_some_and(|job| job.kind.is_batch());
-            let started_at = Instant::now();
-            let plan = view.plan(&eval, time, seed);
-            shared.measure_planning(view.catalog.jobs().get(&eval.job_id).map(|job| job.kind), started_at);
-            let reserved = plan.placements.iter().cloned().map(Arc::new).collect();
-            Planned { eval, job_ends, plan, reserved }
-        };
+        let planned = make_plan(&shared, id)?;
         if !planned.reserved.is_empty() {
             shared.view_mut().reserve(&planned.reserved);
         }
         Some(planned)
     });
-    planned.await.map_err(|_| Panicked(planner.view().catalog.evals().get(id).cloned()))
+    planning.await.map_err(|_| Panicked(planner.view().catalog.evals().get(id).cloned()))
+}
+
+/// Holds the view's read lock until it returns.
+fn make_plan(planner: &Planner, id: EvalId) -> Option<Planned> {
+    let seed = clock::random_seed();
+    let view = planner.view();
+
+    // The evaluation was delivered, so it is due even if the wall clock says otherwise. But if that was set
+    // back, a time far ahead would end drains and other waits of the job early.
+    let due = view.catalog.evals().get(id).map(|eval| eval.wait_until).unwrap_or_default();
+    let time = planner.scheduler.clock.read();
+    let eval = view.representative(id, time.now.max(due))?;
+    let time = ClockReading { now: time.now.max(due.unless_future(time.now)), ..time };
+
+    let kind = view.catalog.jobs().get(&eval.job_id).map(|job| job.kind);
+    let job_ends = kind.is_some_and(|kind| kind.is_batch());
+    let started_at = Instant::now();
+    let plan = view.plan(&eval, time, seed);
+    planner.measure_planning(kind, started_at);
+    let reserved = plan.placements.iter().cloned().map(Arc::new).collect();
+    Some(Planned { eval, job_ends, plan, reserved })
 }
 
 /// Whether a blocked evaluation stays blocked for the same reasons. That is not worth a log entry.
@@ -169,12 +175,17 @@ fn changes_nothing(planned: &Planned) -> bool {
 
 /// The reasons for a placement failure, without the numbers of nodes.
 fn reasons(failure: &PlacementFailure) -> (Vec<String>, Vec<String>, Vec<String>) {
-    // Only the names of the limits: how much is missing changes all the time.
-    let name = |limit: &String| limit.split(' ').next().unwrap_or_default().to_owned();
-    let over =
-        failure.over_quota.iter().flat_map(|over| [over.quota.clone()].into_iter().chain(over.limits.iter().map(name)));
-    let keys = |counts: &BTreeMap<String, u32>| counts.keys().cloned().collect();
-    (keys(&failure.nodes.constraints_filtered), keys(&failure.nodes.dimensions_exhausted), over.collect())
+    let mut over_quota = Vec::new();
+    if let Some(over) = &failure.over_quota {
+        over_quota.push(over.quota.clone());
+        // Only the names of the limits: how much is missing changes all the time.
+        for limit in &over.limits {
+            over_quota.push(limit.split(' ').next().unwrap_or_default().to_owned());
+        }
+    }
+    let filtered = failure.nodes.constraints_filtered.keys().cloned().collect();
+    let exhausted = failure.nodes.dimensions_exhausted.keys().cloned().collect();
+    (filtered, exhausted, over_quota)
 }
 
 /// Proposes the plan chunk by chunk, and releases what it reserved but did not get.
