@@ -175,12 +175,13 @@ impl PushedImages {
 
     fn open<T: DeserializeOwned>(&self, variable: &Variable) -> Option<T> {
         let items = variables::open(&self.seal, variable).unwrap_or_default();
-        let value = serde_json::from_str(items.get("json").map_or("", String::as_str));
-        value
-            .inspect_err(
-                |error| tracing::warn!(path = variable.path, %error, "failed to read a record of pushed images"),
-            )
-            .ok()
+        match serde_json::from_str(items.get("json").map_or("", String::as_str)) {
+            Ok(value) => Some(value),
+            Err(error) => {
+                tracing::warn!(path = variable.path, %error, "failed to read a record of pushed images");
+                None
+            }
+        }
     }
 
     async fn store(

@@ -39,12 +39,21 @@ pub fn find(catalog: &Catalog, namespace: &str, reference: &str) -> Option<Strin
 pub(super) fn references(catalog: &Catalog, namespace: &str) -> BTreeMap<String, String> {
     let mut references = BTreeMap::new();
     for job in catalog.jobs().iter().filter(|job| job.id.namespace() == namespace) {
+        let mut versions = vec![job];
         // The previous stable version is where a revert goes after the current one has become stable too.
         let earlier =
             catalog.jobs().versions(&job.id).iter().filter(|other| other.stable && other.version < job.version);
-        let running = catalog.allocs().of_job(&job.id).filter(|alloc| alloc.is_live()).map(|alloc| &alloc.job);
-        for version in [job].into_iter().chain(earlier.max_by_key(|other| other.version)).chain(running) {
-            references.extend(images_of(version).map(|image| (image.to_owned(), job.id.name().to_owned())));
+        versions.extend(earlier.max_by_key(|other| other.version));
+        for alloc in catalog.allocs().of_job(&job.id) {
+            if alloc.is_live() {
+                versions.push(&alloc.job);
+            }
+        }
+
+        for version in versions {
+            for image in images_of(version) {
+                references.insert(image.to_owned(), job.id.name().to_owned());
+            }
         }
     }
     references

@@ -5,7 +5,6 @@ use catalog::Catalog;
 use cluster_state::{DynamicVolume, HostVolumeState, MoveFailure};
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::{Allocation, DesiredStatus, Node, Timestamp};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The pause after a failed move.
@@ -56,13 +55,10 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
 
     // Any other volume holds up the drain only through an allocation that is tied to it.
     let drain = node.drain?;
-    let mut staying =
-        catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
-    let uses_it = |alloc: &&Arc<Allocation>| {
-        let writes = |request: &model::VolumeRequest| request.writes() && request.source_of(alloc.slot) == name;
-        is_tied(catalog, alloc, name) || alloc.task_group().is_some_and(|group| group.host_volumes().any(writes))
-    };
-    let alloc = staying.find(|alloc| drain.moves(alloc) && !alloc.job.kind.is_system() && uses_it(alloc))?;
+    let alloc = catalog.allocs().of_node(node.id).find(|alloc| {
+        let is_running = alloc.is_live() && alloc.desired == DesiredStatus::Run;
+        is_running && drain.moves(alloc) && !alloc.job.kind.is_system() && uses_volume(catalog, alloc, name)
+    })?;
     if !is_tied(catalog, alloc, name) {
         let id = alloc.id.short();
         let when = if alloc.has_data_on(node) {
@@ -86,6 +82,15 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
         "Volume {name:?} keeps allocation {} on this node, so the drain waits {end}; {remedy}",
         alloc.id.short()
     ))
+}
+
+/// Whether the allocation is tied to the volume, or writes to it.
+fn uses_volume(catalog: &Catalog, alloc: &Allocation, name: &str) -> bool {
+    if is_tied(catalog, alloc, name) {
+        return true;
+    }
+    let Some(group) = alloc.task_group() else { return false };
+    group.host_volumes().any(|request| request.writes() && request.source_of(alloc.slot) == name)
 }
 
 /// A failure from before the drain began does not count.

@@ -19,6 +19,7 @@ use server_core::clock;
 use server_core::raft::Replica;
 use server_nodes::tunnels::Tunnels;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -70,25 +71,26 @@ impl VolumeMoves {
             while let Some(ended) = tasks.try_join_next() {
                 // After a panic, the whole duty is started again.
                 let Ok((id, work)) = ended else { return };
-                not_before.insert(
-                    (id, work),
-                    Some(Instant::now() + if work == Work::Move { Duration::ZERO } else { RETRY_INTERVAL }),
-                );
+                let delay = if work == Work::Move { Duration::ZERO } else { RETRY_INTERVAL };
+                not_before.insert((id, work), Some(Instant::now() + delay));
             }
             not_before.retain(|_, time| time.is_none_or(|time| time > Instant::now()));
 
             let catalog = moves.replica.snapshot();
             let now = clock::now();
             let mut due = stale_copies(&catalog);
-            for volume in catalog.volumes().host_volumes().filter(|_| catalog.feature_level() >= features::VOLUME_DATA)
-            {
-                due.extend(due_work(&catalog, volume, now).into_iter().map(|work| (volume.id, work)));
+            if catalog.feature_level() >= features::VOLUME_DATA {
+                for volume in catalog.volumes().host_volumes() {
+                    for work in due_work(&catalog, volume, now) {
+                        due.push((volume.id, work));
+                    }
+                }
             }
             for (id, work) in due {
-                not_before.entry((id, work)).or_insert_with(|| {
+                if let Entry::Vacant(entry) = not_before.entry((id, work)) {
                     tasks.spawn(Arc::clone(&moves).perform(id, work));
-                    None
-                });
+                    entry.insert(None);
+                }
             }
             tokio::time::sleep(TICK).await;
         }
@@ -189,25 +191,27 @@ fn stale_copies(catalog: &Catalog) -> Vec<(HostVolumeId, Work)> {
 }
 
 fn due_work(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) -> Vec<Work> {
-    let can_be_asked = |id| {
-        let node = catalog.nodes().get(id);
-        node.is_some_and(|node| node.status == NodeStatus::Ready && node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE))
-    };
     let mut work = Vec::new();
     if volume.relocation.current.is_some() {
         work.push(Work::Move);
-    } else if volume.state == HostVolumeState::Unavailable && can_be_asked(volume.node_id) {
+    } else if volume.state == HostVolumeState::Unavailable && can_be_asked(catalog, volume.node_id) {
         work.push(Work::Locate);
     } else if drains::is_due(catalog, volume, now) {
         work.push(Work::BeginForDrain);
     }
 
-    // While the volume itself cannot be used, an old copy may be all that is left of it. A partial one has no path.
-    let is_spare = |copy: &&cluster_state::OldCopy| volume.state == HostVolumeState::Ready || copy.path.is_empty();
-    for copy in volume.relocation.old_copies.iter().filter(is_spare) {
-        if copy.remove_at != Timestamp::NEVER && copy.remove_at <= now && can_be_asked(copy.node_id) {
+    for copy in &volume.relocation.old_copies {
+        // While the volume itself cannot be used, an old copy may be all that is left of it. A partial one has no path.
+        let is_spare = volume.state == HostVolumeState::Ready || copy.path.is_empty();
+        let has_expired = copy.remove_at != Timestamp::NEVER && copy.remove_at <= now;
+        if is_spare && has_expired && can_be_asked(catalog, copy.node_id) {
             work.push(Work::Discard { node: copy.node_id, generation: copy.generation });
         }
     }
     work
+}
+
+fn can_be_asked(catalog: &Catalog, id: NodeId) -> bool {
+    let Some(node) = catalog.nodes().get(id) else { return false };
+    node.status == NodeStatus::Ready && node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE)
 }

@@ -50,16 +50,16 @@ pub fn suits_dependents(catalog: &Catalog, volume: &DynamicVolume) -> bool {
 /// failed comes last.
 pub fn choose_target(catalog: &Catalog, volume: &DynamicVolume) -> Result<NodeId, String> {
     let together = catalog.volumes_used_with(volume);
-    let is_candidate = |node: &&Arc<Node>| {
-        node.id != volume.node_id
-            && node.is_schedulable()
-            && node.pool == volume.spec.node_pool
-            && together
-                .iter()
-                .flat_map(|one| &one.spec.constraints)
-                .all(|constraint| scheduler::satisfies(node, constraint))
-    };
-    let mut candidates: Vec<&Arc<Node>> = catalog.nodes().iter().filter(is_candidate).collect();
+    let mut candidates: Vec<&Arc<Node>> = Vec::new();
+    for node in catalog.nodes().iter() {
+        if node.id == volume.node_id || !node.is_schedulable() || node.pool != volume.spec.node_pool {
+            continue;
+        }
+        let mut constraints = together.iter().flat_map(|one| &one.spec.constraints);
+        if constraints.all(|constraint| scheduler::satisfies(node, constraint)) {
+            candidates.push(node);
+        }
+    }
     let failed_to = volume.relocation.failure.as_ref().map(|failure| failure.to);
     candidates.sort_by_key(|node| (Some(node.id) == failed_to, node.inventory.dynamic_volumes.len(), node.id));
 
@@ -81,10 +81,10 @@ pub(super) fn check_nodes(
     together: &[&DynamicVolume],
     to: NodeId,
 ) -> Result<(), String> {
-    let node = |id: NodeId| catalog.nodes().get(id).ok_or_else(|| format!("node {} has left the cluster", id.short()));
-    let target = node(to)?;
+    let target = existing_node(catalog, to)?;
     let is_lost = catalog.is_volume_lost(volume);
-    for node in [if is_lost { target } else { node(volume.node_id)? }, target] {
+    let source = if is_lost { target } else { existing_node(catalog, volume.node_id)? };
+    for node in [source, target] {
         if !node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE)
             || ((is_lost || together.len() > 1) && !node.can_recover_volumes())
         {
@@ -106,10 +106,10 @@ pub(super) fn check_nodes(
     // Try the users one after the other, on the new node as it would be.
     let mut state = state_with(catalog, target, together);
     if is_lost {
-        return catalog
-            .dependents_of(volume)
-            .into_iter()
-            .try_for_each(|user| check_user(catalog, &state, together, user, target));
+        for user in catalog.dependents_of(volume) {
+            check_user(catalog, &state, together, user, target)?;
+        }
+        return Ok(());
     }
     for alloc in running_users(catalog, volume) {
         let Some(group) = alloc.task_group() else { continue };
@@ -134,7 +134,9 @@ pub(super) fn check_nodes(
     for claim in catalog.volumes().sticky_claims().filter(|claim| claim.volume_id == Some(volume.id)) {
         let is_checked = running_users(catalog, volume)
             .any(|alloc| *alloc.job_id() == claim.job_id || alloc.job.parent.as_ref() == Some(&claim.job_id));
-        if let Some(job) = catalog.jobs().get(&claim.job_id).filter(|job| !job.stopped && !is_checked)
+        if !is_checked
+            && let Some(job) = catalog.jobs().get(&claim.job_id)
+            && !job.stopped
             && let Some(group) = job.group(&claim.group)
             && catalog.volumes().binding_claims(job, group, claim.slot).contains(&claim.as_ref())
         {
@@ -147,15 +149,21 @@ pub(super) fn check_nodes(
     if catalog.nodes().iter().any(|node| node.id != volume.node_id && node.inventory.volume_path(name).is_some()) {
         return Ok(());
     }
-    for job in
-        catalog.jobs().iter().filter(|job| job.is_template() && !job.stopped && job.id.namespace() == volume.namespace)
-    {
-        for group in job.groups.iter().filter(|group| group.host_volumes().any(|request| request.source_of(0) == *name))
-        {
-            check_user(catalog, &state, together, (job, group, 0), target)?;
+    for job in catalog.jobs().iter() {
+        if !job.is_template() || job.stopped || job.id.namespace() != volume.namespace {
+            continue;
+        }
+        for group in &job.groups {
+            if group.host_volumes().any(|request| request.source_of(0) == *name) {
+                check_user(catalog, &state, together, (job, group, 0), target)?;
+            }
         }
     }
     Ok(())
+}
+
+fn existing_node(catalog: &Catalog, id: NodeId) -> Result<&Arc<Node>, String> {
+    catalog.nodes().get(id).ok_or_else(|| format!("node {} has left the cluster", id.short()))
 }
 
 /// The node as it would be with these volumes.
@@ -251,18 +259,28 @@ pub(super) fn has_batch_users(catalog: &Catalog, volume: &DynamicVolume) -> bool
 
 /// Evaluations of the jobs that use the volume, or were stopped for its move.
 pub(super) fn evals_of_users(catalog: &Catalog, volume: &DynamicVolume) -> Vec<Evaluation> {
-    let nodes = volume.relocation.old_copies.iter().map(|copy| copy.node_id).chain([volume.node_id]);
-    let allocs = nodes.collect::<BTreeSet<NodeId>>().into_iter().flat_map(|node| catalog.allocs().of_node(node));
-    let users = allocs.filter(|alloc| {
-        (alloc.is_live() || alloc.desired_description == VOLUME_MOVING)
-            && alloc.job_id().namespace() == volume.namespace
-            && alloc.host_volume_names().any(|name| name == volume.spec.name)
-    });
-    let waiting =
-        catalog.dependents_of(volume).into_iter().filter(|(job, ..)| !job.is_template()).map(|(job, ..)| &job.id);
-    let ids: BTreeSet<&JobId> = users.map(|alloc| alloc.job_id()).chain(waiting).collect();
+    let mut nodes: BTreeSet<NodeId> = volume.relocation.old_copies.iter().map(|copy| copy.node_id).collect();
+    nodes.insert(volume.node_id);
+
+    let mut ids: BTreeSet<&JobId> = BTreeSet::new();
+    for node in nodes {
+        for alloc in catalog.allocs().of_node(node) {
+            if (alloc.is_live() || alloc.desired_description == VOLUME_MOVING)
+                && alloc.job_id().namespace() == volume.namespace
+                && alloc.host_volume_names().any(|name| name == volume.spec.name)
+            {
+                ids.insert(alloc.job_id());
+            }
+        }
+    }
+    for (job, ..) in catalog.dependents_of(volume) {
+        if !job.is_template() {
+            ids.insert(&job.id);
+        }
+    }
+
     let jobs = ids.into_iter().filter_map(|id| catalog.jobs().get(id));
-    jobs.map(|job: &Arc<Job>| evals::for_job(job, EvalTrigger::NodeUpdate)).collect()
+    jobs.map(|job| evals::for_job(job, EvalTrigger::NodeUpdate)).collect()
 }
 
 pub(super) fn running_users<'a>(
