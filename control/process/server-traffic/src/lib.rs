@@ -114,7 +114,11 @@ impl Traffic {
         if !self.replica.is_leader() {
             return Err(ReportError::NotLeader);
         }
-        self.queue(node, message).inspect_err(|_| _ = self.counts.refused.fetch_add(1, Ordering::Relaxed))
+        let queued = self.queue(node, message);
+        if queued.is_err() {
+            self.counts.refused.fetch_add(1, Ordering::Relaxed);
+        }
+        queued
     }
 
     fn queue(&self, node: NodeId, message: pb::TrafficReport) -> Result<(), ReportError> {

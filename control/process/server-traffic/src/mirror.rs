@@ -87,14 +87,16 @@ impl Source {
         loop {
             let inventory = self.mirror.inventory(&traffic.snapshot(), clock::now());
             let fetched = timeout(FETCH_TIMEOUT, self.client.fetch(wire::traffic::encode_inventory(&inventory))).await;
-            let message = fetched.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner();
+            let Ok(response) = fetched else { return Err(Status::deadline_exceeded("timed out")) };
+            let message = response?.into_inner();
             let has_more = message.has_more;
             let mut mirror = std::mem::take(&mut self.mirror);
-            let applied = traffic.update(move |store| {
-                wire::traffic::decode_transfer(message).map(|transfer| {
+            let applied = traffic.update(move |store| match wire::traffic::decode_transfer(message) {
+                Ok(transfer) => {
                     mirror.apply(transfer, store, clock::now());
-                    mirror
-                })
+                    Ok(mirror)
+                }
+                Err(error) => Err(error),
             });
             self.mirror = applied.await.map_err(|error| Status::internal(format!("invalid reply: {error}")))?;
             if !has_more {

@@ -55,7 +55,10 @@ impl StoreThread {
     /// Never resolves once the thread has ended; [`StoreThread::run`] reports that.
     pub async fn call<T: Send + 'static>(&self, job: impl FnOnce(&mut Store) -> T + Send + 'static) -> T {
         let (reply, replied) = oneshot::channel();
-        self.send(|store| drop(reply.send(job(store))));
+        self.send(|store| {
+            let result = job(store);
+            let _ = reply.send(result);
+        });
         match replied.await {
             Ok(result) => result,
             Err(_) => std::future::pending().await,
@@ -80,7 +83,7 @@ pub(super) async fn run_in_background<T: Send + 'static>(
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         // On Linux this changes only the calling thread. It fails if the server's priority is lower already.
         let _ = rustix::process::setpriority_process(None, NICENESS);
-        drop(reply.send(work()));
+        let _ = reply.send(work());
     })?;
     replied.await.map_err(|_| io::Error::other(format!("thread `{name}` has panicked")))
 }
