@@ -42,9 +42,9 @@ impl HealthTracker {
         }
 
         // Forget the servers that have left Raft.
-        let known = |id: &u64, _: &mut Duration| peers.iter().any(|peer| peer.id == *id);
-        self.healthy_since.retain(known);
-        self.silent_since.retain(known);
+        for since in [&mut self.healthy_since, &mut self.silent_since] {
+            since.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
+        }
 
         let health = peers.iter().map(|peer| self.health(now, own, last, peer)).collect();
         (health, Actions { promote: self.promotions(now, peers, settings), remove: self.removal(now, peers, settings) })
@@ -71,31 +71,40 @@ impl HealthTracker {
 
     fn promotions(&self, now: Duration, peers: &[PeerState], settings: &Autopilot) -> Vec<u64> {
         let voters = peers.iter().filter(|peer| peer.is_voter).count();
-        let delay = Duration::from_millis(if voters < BOOTSTRAP_VOTERS { 0 } else { settings.stabilization_ms });
-        let stable = |peer: &&PeerState| {
-            let since = self.healthy_since.get(&peer.id);
+        let is_forming = voters < BOOTSTRAP_VOTERS;
+        let delay = Duration::from_millis(if is_forming { 0 } else { settings.stabilization_ms });
+        let mut promoted = Vec::new();
+        for peer in peers.iter().filter(|peer| !peer.is_voter) {
+            let is_stable = self.healthy_since.get(&peer.id).is_some_and(|since| now.saturating_sub(*since) >= delay);
             // While the cluster is being formed, any responding server may vote as soon as it has the log.
-            (voters < BOOTSTRAP_VOTERS && peer.is_active)
-                || since.is_some_and(|since| now.saturating_sub(*since) >= delay)
-        };
-        peers.iter().filter(|peer| !peer.is_voter).filter(stable).map(|peer| peer.id).collect()
+            if is_stable || (is_forming && peer.is_active) {
+                promoted.push(peer.id);
+            }
+        }
+        promoted
     }
 
     /// The dead server to remove, if any. Only one at a time, and only if most of the remaining
     /// voters are alive.
     fn removal(&self, now: Duration, peers: &[PeerState], settings: &Autopilot) -> Option<u64> {
+        if !settings.cleanup_dead_servers {
+            return None;
+        }
         let delay = Duration::from_millis(settings.dead_server_after_ms);
-        let is_dead = |peer: &&PeerState| {
-            self.silent_since.get(&peer.id).is_some_and(|since| now.saturating_sub(*since) >= delay)
-        };
-        let is_removable = |dead: &&PeerState| {
-            let left: Vec<&PeerState> = peers.iter().filter(|peer| peer.is_voter && peer.id != dead.id).collect();
-            // The leader itself is never recorded as silent, so it counts as alive.
-            let alive = left.iter().filter(|peer| peer.is_active || !self.silent_since.contains_key(&peer.id)).count();
-            alive > left.len() / 2 && (!dead.is_voter || left.len() >= settings.quorum_min as usize)
-        };
-        let mut dead = peers.iter().filter(|_| settings.cleanup_dead_servers).filter(is_dead);
-        dead.find(is_removable).map(|dead| dead.id)
+        for peer in peers {
+            let is_dead = self.silent_since.get(&peer.id).is_some_and(|since| now.saturating_sub(*since) >= delay);
+            if is_dead && self.is_removable(peer, peers, settings) {
+                return Some(peer.id);
+            }
+        }
+        None
+    }
+
+    fn is_removable(&self, dead: &PeerState, peers: &[PeerState], settings: &Autopilot) -> bool {
+        let left: Vec<&PeerState> = peers.iter().filter(|peer| peer.is_voter && peer.id != dead.id).collect();
+        // The leader itself is never recorded as silent, so it counts as alive.
+        let alive = left.iter().filter(|peer| peer.is_active || !self.silent_since.contains_key(&peer.id)).count();
+        alive > left.len() / 2 && (!dead.is_voter || left.len() >= settings.quorum_min as usize)
     }
 }
 

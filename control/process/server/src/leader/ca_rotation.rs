@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use cluster_state::{CaChange, CaRotation, CertificateAuthority, Command, RotationStage, Table};
 use futures::future::join_all;
 use http_util::HttpError;
-use model::{NodeId, NodeStatus};
+use model::NodeStatus;
 use server_core::auth::Pki;
 use server_core::auth::ca::{self, CaError};
 use server_core::clock;
@@ -178,24 +178,25 @@ impl CaRotator {
                 (server, self.membership.hello_of(server.id).await)
             }
         });
-        let hellos = join_all(hellos).await;
-        let servers = hellos
-            .iter()
-            .filter(|(_, hello)| !hello.as_ref().is_some_and(|hello| has_completed_stage(hello, rotation)));
-
-        // An offline node finds its way back through the cross-certificate.
-        let is_connected = |node: &NodeId| self.sessions.control(*node).is_some();
-        let nodes = catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready || is_connected(&node.id));
-        let nodes = nodes.filter(|node| !self.sessions.has_completed_stage(node.id, &next, rotation.stage));
-
-        let validities = hellos.iter().flat_map(|(_, hello)| hello).map(|hello| hello.validity_seconds);
-        Progress {
-            pending: servers
-                .map(|(server, _)| format!("server {}", server.name))
-                .chain(nodes.map(|node| format!("node {}", node.name)))
-                .collect(),
-            validity_max: Duration::from_secs(validities.max().unwrap_or_default()),
+        let mut pending = Vec::new();
+        let mut validity_seconds = 0;
+        for (server, hello) in join_all(hellos).await {
+            if !hello.as_ref().is_some_and(|hello| has_completed_stage(hello, rotation)) {
+                pending.push(format!("server {}", server.name));
+            }
+            if let Some(hello) = hello {
+                validity_seconds = hello.validity_seconds.max(validity_seconds);
+            }
         }
+
+        for node in catalog.nodes().iter() {
+            // An offline node finds its way back through the cross-certificate.
+            let is_online = node.status == NodeStatus::Ready || self.sessions.control(node.id).is_some();
+            if is_online && !self.sessions.has_completed_stage(node.id, &next, rotation.stage) {
+                pending.push(format!("node {}", node.name));
+            }
+        }
+        Progress { pending, validity_max: Duration::from_secs(validity_seconds) }
     }
 }
 

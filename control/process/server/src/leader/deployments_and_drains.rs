@@ -5,7 +5,6 @@ use catalog::Catalog;
 use cluster_state::{Command, Deployment, EvalStatus, EvalTrigger, Evaluation};
 use model::job::DEFAULT_PRIORITY;
 use model::{Allocation, DesiredStatus, Drain, Eligibility, Index, Job, JobId, JobKind, Node, NodeId, Timestamp};
-use ordered::CollectMap;
 use server_core::clock::{ClockReading, WallClock};
 use server_core::raft::Replica;
 use server_core::state::evals::{self, new_eval};
@@ -46,22 +45,34 @@ pub(super) async fn run(replica: Arc<Replica>, clock: Arc<WallClock>) {
 }
 
 fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
-    let steps = catalog.deployments().iter().filter_map(|deployment| deployment_step(catalog, deployment, time));
-    let drained = catalog.nodes().iter().filter_map(|node| {
-        let end = end_of_drain(catalog, node)?;
-        (!waits_for_disks(catalog, node, time)).then_some(end)
-    });
+    let mut evals = Vec::new();
+    for id in candidate_jobs(catalog) {
+        if let Some(job) = catalog.jobs().get(id)
+            && needs_eval(catalog, job, time)
+        {
+            // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind
+            // would otherwise find that a drain's deadline has not come, and nobody would ask again.
+            evals.push(Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(catalog, job)) });
+        }
+    }
 
-    let jobs = candidate_jobs(catalog)
-        .into_iter()
-        .filter_map(|id| catalog.jobs().get(id))
-        .filter(|job| needs_eval(catalog, job, time));
-    // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind would
-    // otherwise find that a drain's deadline has not come, and nobody would ask again.
-    let evals: Vec<_> =
-        jobs.map(|job| Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(catalog, job)) }).collect();
-    let upserts = evals.chunks(EVALS_MAX).map(|chunk| Command::UpsertEvals(chunk.to_vec()));
-    steps.chain(drained).chain(upserts).collect()
+    let mut commands = Vec::new();
+    for deployment in catalog.deployments().iter() {
+        if let Some(step) = deployment_step(catalog, deployment, time) {
+            commands.push(step);
+        }
+    }
+    for node in catalog.nodes().iter() {
+        if let Some(end) = end_of_drain(catalog, node)
+            && !waits_for_disks(catalog, node, time)
+        {
+            commands.push(end);
+        }
+    }
+    for chunk in evals.chunks(EVALS_MAX) {
+        commands.push(Command::UpsertEvals(chunk.to_vec()));
+    }
+    commands
 }
 
 /// Whether the state still requires the command. An operator may have changed or ended a drain
@@ -74,11 +85,19 @@ fn is_current(catalog: &Catalog, command: &Command) -> bool {
 /// Jobs that may be affected by drains, restarts, new nodes or other jobs. Checking all jobs at every tick
 /// would be wasteful.
 fn candidate_jobs(catalog: &Catalog) -> BTreeSet<&JobId> {
-    let draining = catalog.nodes().iter().filter(|node| node.drain.is_some());
-    let leaving = draining.flat_map(|node| catalog.allocs().of_node(node.id)).map(|alloc| alloc.job_id());
-    let follows = |job: &&Arc<Job>| job.kind == JobKind::System || !scheduler::referenced_jobs(job).is_empty();
-    let restarting = catalog.allocs().awaiting_restart().map(|alloc| alloc.job_id());
-    leaving.chain(restarting).chain(catalog.jobs().iter().filter(follows).map(|job| &job.id)).collect()
+    let mut jobs = BTreeSet::new();
+    for node in catalog.nodes().iter() {
+        if node.drain.is_some() {
+            jobs.extend(catalog.allocs().of_node(node.id).map(|alloc| alloc.job_id()));
+        }
+    }
+    jobs.extend(catalog.allocs().awaiting_restart().map(|alloc| alloc.job_id()));
+    for job in catalog.jobs().iter() {
+        if job.kind == JobKind::System || !scheduler::referenced_jobs(job).is_empty() {
+            jobs.insert(&job.id);
+        }
+    }
+    jobs
 }
 
 fn trigger(catalog: &Catalog, job: &Job) -> EvalTrigger {
@@ -214,22 +233,33 @@ fn allocs_added_or_ended(catalog: &Catalog, id: &JobId, last_eval: LastEval) -> 
 /// Whether a new or returning node lacks the system job or its newest version. Sysbatch jobs are only for the nodes
 /// that were there when they began: a new node would otherwise run all past launches of a periodic one at once.
 fn is_missing_on_a_node(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
-    let changed = |node: &&Arc<Node>| node.is_schedulable() && last_eval.is_newer(node.modified_at_index);
-    let is_newest =
-        |alloc: &Arc<Allocation>| alloc.is_live() && *alloc.job_id() == job.id && alloc.job.version == job.version;
-    catalog.nodes().iter().filter(changed).any(|node| !catalog.allocs().of_node(node.id).any(is_newest))
+    for node in catalog.nodes().iter() {
+        if !node.is_schedulable() || !last_eval.is_newer(node.modified_at_index) {
+            continue;
+        }
+        let mut allocs = catalog.allocs().of_node(node.id);
+        if !allocs.any(|alloc| alloc.is_live() && *alloc.job_id() == job.id && alloc.job.version == job.version) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Whether a drain that affects the job has progressed since its last evaluation: allocations of
 /// the job or the node changed, or the drain's deadline has passed.
 fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time: ClockReading) -> bool {
-    let to_move = |alloc: &&Arc<Allocation>| alloc.is_live() && alloc.desired == DesiredStatus::Run;
-    let draining = catalog.allocs().of_job(&job.id).filter(to_move).filter_map(|alloc| {
-        let node = catalog.nodes().get(alloc.node_id)?;
-        node.drain.filter(|drain| drain.moves(alloc)).map(|drain| (node.id, (node, drain)))
-    });
     // A large job may have thousands of allocations on these nodes, and each of them shows the same.
-    let draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = draining.collect_map();
+    let mut draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = BTreeMap::new();
+    for alloc in catalog.allocs().of_job(&job.id) {
+        if alloc.is_live()
+            && alloc.desired == DesiredStatus::Run
+            && let Some(node) = catalog.nodes().get(alloc.node_id)
+            && let Some(drain) = node.drain
+            && drain.moves(alloc)
+        {
+            draining.insert(node.id, (node, drain));
+        }
+    }
     if draining.is_empty() {
         return false;
     }

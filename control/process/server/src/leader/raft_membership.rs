@@ -114,20 +114,27 @@ async fn reconcile(replica: &Replica, membership: &Membership, catalog: &Catalog
 }
 
 fn wanted_changes(catalog: &Catalog, status: &consensus::Status, promotable: &[u64]) -> Vec<MembershipChange> {
-    let is_listed = |id: &u64| catalog.cluster().server(ServerId(*id)).is_some();
-    let is_member = |id: &u64| status.voters.contains(id) || status.learners.contains(id);
-    let new = catalog
-        .cluster()
-        .servers()
-        .map(|server| server.id.0)
-        .filter(|id| !is_member(id))
-        .map(MembershipChange::AddLearner);
-    let ready = status.learners.iter().filter(|id| is_listed(id) && promotable.contains(id));
+    let mut changes = Vec::new();
+    for server in catalog.cluster().servers() {
+        let id = server.id.0;
+        if !status.voters.contains(&id) && !status.learners.contains(&id) {
+            changes.push(MembershipChange::AddLearner(id));
+        }
+    }
+    for &id in &status.learners {
+        if catalog.cluster().server(ServerId(id)).is_some() && promotable.contains(&id) {
+            changes.push(MembershipChange::Promote(id));
+        }
+    }
+
     // The first server is a member before it is listed.
     let is_founded = catalog.cluster().servers().next().is_some();
-    let gone = status.voters.iter().chain(&status.learners).filter(|id| is_founded && !is_listed(id));
-    let ready = ready.copied().map(MembershipChange::Promote);
-    new.chain(ready).chain(gone.copied().map(MembershipChange::Remove)).collect()
+    for &id in status.voters.iter().chain(&status.learners) {
+        if is_founded && catalog.cluster().server(ServerId(id)).is_none() {
+            changes.push(MembershipChange::Remove(id));
+        }
+    }
+    changes
 }
 
 /// Makes a membership change. Returns whether it succeeded.

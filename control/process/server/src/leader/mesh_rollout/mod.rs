@@ -85,25 +85,31 @@ pub(crate) fn status(catalog: &Catalog, sessions: &Sessions) -> RolloutStatus {
     let progress = sessions.mesh_progress();
     let requested = modes::requested(catalog, &read_entries(catalog));
     let modes = only_modes(&requested);
-    let scope = |scope: MeshScope| ScopeStatus {
-        mode: modes.of(&scope).unwrap_or_default(),
-        source: requested.of(&scope).map(|(_, source)| source),
-        stage: rollout.stage(&scope),
-        scope,
-    };
+    let mut status = RolloutStatus::default();
+    for scope in rollout.scopes(&modes) {
+        status.scopes.push(ScopeStatus {
+            mode: modes.of(&scope).unwrap_or_default(),
+            source: requested.of(&scope).map(|(_, source)| source),
+            stage: rollout.stage(&scope),
+            scope,
+        });
+    }
 
-    // The last step is in effect only when the nodes have applied it.
     let mut awaited = forbidding_holds(rollout, &modes).unwrap_or_default();
-    awaited.extend([Hold::NotApplied, Hold::NotReady].into_iter().filter(|_| rollout.is_active()));
-    let node = |node: &NodeProgress<'_>| NodeStatus {
-        id: node.id,
-        hold: rollout.hold(node).filter(|hold| awaited.contains(hold)),
-        has_session: progress.contains_key(&node.id),
-        problem: node.report.map(|report| report.problem.clone()).unwrap_or_default(),
-        plain_connections: node.report.map_or(0, |report| report.plain_connections),
-    };
-    let nodes = nodes(catalog, &progress).iter().filter(|node| node.is_reachable).map(node).collect();
-    RolloutStatus { scopes: rollout.scopes(&modes).into_iter().map(scope).collect(), nodes }
+    if rollout.is_active() {
+        // The last step is in effect only when the nodes have applied it.
+        awaited.extend([Hold::NotApplied, Hold::NotReady]);
+    }
+    for node in nodes(catalog, &progress).iter().filter(|node| node.is_reachable) {
+        status.nodes.push(NodeStatus {
+            id: node.id,
+            hold: rollout.hold(node).filter(|hold| awaited.contains(hold)),
+            has_session: progress.contains_key(&node.id),
+            problem: node.report.map(|report| report.problem.clone()).unwrap_or_default(),
+            plain_connections: node.report.map_or(0, |report| report.plain_connections),
+        });
+    }
+    status
 }
 
 /// Entries that this release cannot read are left out.
@@ -138,9 +144,11 @@ fn next_change(
 fn initial_stage(catalog: &Catalog, mode: MtlsMode) -> Option<Rollout> {
     let mesh = catalog.mesh();
     let is_new = mesh.settings().default_mode.is_none() && **mesh.rollout() == Rollout::default();
+    if !is_new || catalog.jobs().iter().next().is_some() || mode == MtlsMode::Off {
+        return None;
+    }
     let stages = Scoped::from_iter([(MeshScope::Cluster, MtlsStage::from(mode))]);
-    (is_new && catalog.jobs().iter().next().is_none() && mode != MtlsMode::Off)
-        .then(|| Rollout { stages, ..Rollout::default() })
+    Some(Rollout { stages, ..Rollout::default() })
 }
 
 fn only_modes(requested: &Scoped<(MtlsMode, ModeSource)>) -> Scoped<MtlsMode> {
@@ -149,11 +157,16 @@ fn only_modes(requested: &Scoped<(MtlsMode, ModeSource)>) -> Scoped<MtlsMode> {
 
 /// What would forbid one of the steps that remain. `None` if none remains.
 fn forbidding_holds(rollout: &Rollout, modes: &Scoped<MtlsMode>) -> Option<Vec<Hold>> {
-    let stages = rollout.scopes(modes).into_iter().map(|scope| (rollout.stage(&scope), modes.of(&scope)));
-    let moving =
-        stages.map(|(stage, mode)| (stage, mode.unwrap_or_default().into())).filter(|(at, target)| at != target);
-    let steps: Vec<&[Hold]> = moving.map(|(stage, target)| next_step(stage, target).1).collect();
-    (!steps.is_empty()).then(|| steps.concat())
+    let mut steps: Vec<&[Hold]> = Vec::new();
+    for scope in rollout.scopes(modes) {
+        let stage = rollout.stage(&scope);
+        let target = MtlsStage::from(modes.of(&scope).unwrap_or_default());
+        if stage != target {
+            let (_, holds) = next_step(stage, target);
+            steps.push(holds);
+        }
+    }
+    if steps.is_empty() { None } else { Some(steps.concat()) }
 }
 
 fn nodes<'a>(catalog: &Catalog, progress: &'a HashMap<NodeId, MeshProgress>) -> Vec<NodeProgress<'a>> {

@@ -30,17 +30,19 @@ impl ModeSource {
 
 pub(crate) fn requested(catalog: &Catalog, entries: &ConfigEntries) -> Scoped<(MtlsMode, ModeSource)> {
     let settings = catalog.mesh().settings();
-    let from = |source| move |(scope, mode): (MeshScope, MtlsMode)| (scope, (mode, source));
-    let default = settings.default_mode.map(|mode| (MeshScope::Cluster, mode));
-    let written: Vec<_> = (entries.mtls_modes().map(from(ModeSource::ConfigEntry)))
-        .chain(settings.modes.iter().map(from(ModeSource::Setting)))
-        .collect();
-    let default = default.map(from(ModeSource::Configuration));
+    let default = settings.default_mode.map(|mode| (MeshScope::Cluster, (mode, ModeSource::Configuration)));
+    let mut written = Vec::new();
+    for (scope, mode) in entries.mtls_modes() {
+        written.push((scope, (mode, ModeSource::ConfigEntry)));
+    }
+    for (scope, mode) in settings.modes.iter() {
+        written.push((scope, (mode, ModeSource::Setting)));
+    }
 
     // What a job implies depends on the mode that its service would have otherwise, so that mode is computed first.
     let without_jobs: Scoped<_> = default.clone().into_iter().chain(written.iter().cloned()).collect();
     let inherited = |scope: &MeshScope| without_jobs.of(scope).map(|(mode, _)| mode).unwrap_or_default();
-    let of_jobs = of_jobs(catalog, inherited).into_iter().map(from(ModeSource::Job));
+    let of_jobs = of_jobs(catalog, inherited).into_iter().map(|(scope, mode)| (scope, (mode, ModeSource::Job)));
 
     // For the same scope, a later source overrides an earlier one.
     default.into_iter().chain(of_jobs).chain(written).collect()
@@ -48,11 +50,6 @@ pub(crate) fn requested(catalog: &Catalog, entries: &ConfigEntries) -> Scoped<(M
 
 /// What `connect` blocks imply, where that differs from the mode that a service would have anyway.
 fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec<(MeshScope, MtlsMode)> {
-    fn services(job: &Job) -> impl Iterator<Item = &Service> {
-        job.groups.iter().flat_map(|group| &group.services)
-    }
-
-    let is_transparent = |service: &Service| service.connect.as_ref().is_some_and(|own| own.transparent.is_some());
     let transparent = catalog.jobs().with_connect().filter(|job| services(job).any(is_transparent));
     let namespaces: BTreeSet<&str> = transparent.map(|job| job.id.namespace()).collect();
 
@@ -72,7 +69,8 @@ fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec
                 _ => current,
             };
             // Of two jobs with one service, the stricter one counts.
-            modes.entry(scope).and_modify(|other: &mut MtlsMode| *other = mode.max(*other)).or_insert(mode);
+            let strictest = modes.entry(scope).or_insert(mode);
+            *strictest = mode.max(*strictest);
         }
     }
 
@@ -85,13 +83,30 @@ fn of_jobs(catalog: &Catalog, inherited: impl Fn(&MeshScope) -> MtlsMode) -> Vec
     modes.into_iter().collect()
 }
 
+fn services(job: &Job) -> impl Iterator<Item = &Service> {
+    job.groups.iter().flat_map(|group| &group.services)
+}
+
+fn is_transparent(service: &Service) -> bool {
+    service.connect.as_ref().is_some_and(|connect| connect.transparent.is_some())
+}
+
 /// Whether some job has the service other than as an ingress gateway. A gateway of the same name must not weaken it.
 fn has_other_than_gateways(catalog: &Catalog, scope: &MeshScope) -> bool {
     let MeshScope::Service(key) = scope else { return false };
     let (namespace, name) = namespace::split(key);
-    let jobs = catalog.jobs().iter().filter(|job| !job.stopped && job.id.namespace() == namespace);
-    let mut services = jobs.flat_map(|job| &job.groups).flat_map(|group| group.all_services());
-    services.any(|one| one.name == name && one.gateway.as_ref().is_none_or(|own| own.kind != GatewayKind::Ingress))
+    for job in catalog.jobs().iter() {
+        if job.stopped || job.id.namespace() != namespace {
+            continue;
+        }
+        for service in job.groups.iter().flat_map(|group| group.all_services()) {
+            let is_ingress = service.gateway.as_ref().is_some_and(|gateway| gateway.kind == GatewayKind::Ingress);
+            if service.name == name && !is_ingress {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 #[cfg(test)]
