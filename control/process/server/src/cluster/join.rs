@@ -144,8 +144,10 @@ impl JoinGate {
         // agent opens its session. In both cases the node id is used instead.
         let is_its_own =
             is_known || self.replica.snapshot().nodes().awaiting_rejoin().any(|node| node.name == request.name);
-        let own_name = node_id.filter(|_| is_its_own).map(|id| id.to_string());
-        let name = own_name.unwrap_or_else(|| request.name.clone());
+        let name = match node_id {
+            Some(id) if is_its_own => id.to_string(),
+            _ => request.name.clone(),
+        };
         let use_token = Command::UseToken { digest: token.digest(), role, name, user };
         let applied = self.replica.propose(use_token).await?;
 
@@ -304,17 +306,15 @@ fn former(catalog: &Catalog, request: &pb::JoinRequest, node_id: Option<NodeId>)
 /// Rejects the id of a node that still exists, so that a token does not give access to another node's identity. Nodes
 /// of a lost cluster that have not joined yet are exempt: they can only present a certificate of that cluster.
 fn check_absent(catalog: &Catalog, node_id: Option<NodeId>, is_known: bool) -> Result<(), JoinError> {
-    let is_live = |status| match status {
+    let Some(id) = node_id else { return Ok(()) };
+    let Some(node) = catalog.nodes().get(id) else { return Ok(()) };
+    let has_joined = catalog.cluster().is_recovering_own_log() || !catalog.nodes().is_awaiting_rejoin(id);
+    let is_live = match node.status {
         NodeStatus::Down => false,
         NodeStatus::Suspect | NodeStatus::Disconnected => !is_known,
         NodeStatus::Ready | NodeStatus::Initializing => true,
     };
-    let has_joined =
-        |id: &NodeId| catalog.cluster().is_recovering_own_log() || !catalog.nodes().is_awaiting_rejoin(*id);
-    match node_id.filter(|id| has_joined(id) && catalog.nodes().get(*id).is_some_and(|node| is_live(node.status))) {
-        Some(id) => Err(JoinError::NodeIdTaken(id)),
-        None => Ok(()),
-    }
+    if has_joined && is_live { Err(JoinError::NodeIdTaken(id)) } else { Ok(()) }
 }
 
 /// Whether this cluster knows the node, or would take over its allocations.
@@ -341,10 +341,12 @@ fn server_address(request: &pb::JoinRequest, role: Role) -> Result<Option<Socket
 }
 
 fn agent_id(request: &pb::JoinRequest, role: Role) -> Result<Option<NodeId>, JoinError> {
-    let text = request.node_id.as_deref().filter(|_| role == Role::Agent);
-    let parsed =
-        text.map(|text| text.parse().map_err(|_| JoinError::Request(format!("node_id: `{text}` is not a valid UUID"))));
-    parsed.transpose()
+    if role != Role::Agent {
+        return Ok(None);
+    }
+    let Some(text) = &request.node_id else { return Ok(None) };
+    let id = text.parse().map_err(|_| JoinError::Request(format!("node_id: `{text}` is not a valid UUID")))?;
+    Ok(Some(id))
 }
 
 /// Generates a node id for an agent that did not choose one.

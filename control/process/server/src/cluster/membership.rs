@@ -509,9 +509,14 @@ async fn poll_known(membership: &Membership) -> RemovalVotes {
     let responses = join_all(others.iter().map(|id| poll(membership, membership.replica.peers().client(*id)))).await;
 
     // Some of the others may have become voters only while this server was offline; they do not count.
-    let counted = others.iter().zip(responses).filter(|(id, _)| voters.is_empty() || voters.contains(id));
-    let removals: Vec<bool> = counted.map(|(_, is_removal)| is_removal).collect();
-    RemovalVotes { removed: removals.iter().filter(|is_removal| **is_removal).count(), total: removals.len() }
+    let mut votes = RemovalVotes { removed: 0, total: 0 };
+    for (id, is_removal) in others.iter().zip(responses) {
+        if voters.is_empty() || voters.contains(id) {
+            votes.total += 1;
+            votes.removed += usize::from(is_removal);
+        }
+    }
+    votes
 }
 
 /// Contacts the addresses from the configuration, in case all other servers have moved and none is
@@ -547,22 +552,22 @@ fn is_removal(status: &Status) -> bool {
 }
 
 fn successor(peers: &[PeerState], own: ServerId, wanted: Option<ServerId>) -> Result<u64, MembershipError> {
-    let refuse = |text: String| Err(MembershipError::Refused(text));
-    let others = || peers.iter().filter(|peer| peer.is_voter && peer.id != own.0);
-    match wanted {
-        Some(id) if id == own => refuse(format!("server {id} is already the leader")),
-        Some(id) => match others().find(|peer| peer.id == id.0) {
-            Some(peer) if peer.is_active => Ok(id.0),
-            Some(_) => refuse(format!("cannot transfer leadership to server {id}: it is unreachable")),
-            None => refuse(format!(
-                "cannot transfer leadership: no voter has the id {id}; see `meshctl operator raft list-peers`"
-            )),
+    let mut others = peers.iter().filter(|peer| peer.is_voter && peer.id != own.0);
+    let refusal = match wanted {
+        Some(id) if id == own => format!("server {id} is already the leader"),
+        Some(id) => match others.find(|peer| peer.id == id.0) {
+            Some(peer) if peer.is_active => return Ok(id.0),
+            Some(_) => format!("cannot transfer leadership to server {id}: it is unreachable"),
+            None => {
+                format!("cannot transfer leadership: no voter has the id {id}; see `meshctl operator raft list-peers`")
+            }
         },
-        None => match others().filter(|peer| peer.is_active).max_by_key(|peer| peer.matched) {
-            Some(peer) => Ok(peer.id),
-            None => refuse("cannot transfer leadership: no other voter is reachable".to_owned()),
+        None => match others.filter(|peer| peer.is_active).max_by_key(|peer| peer.matched) {
+            Some(peer) => return Ok(peer.id),
+            None => "cannot transfer leadership: no other voter is reachable".to_owned(),
         },
-    }
+    };
+    Err(MembershipError::Refused(refusal))
 }
 
 fn with_timeout<T>(message: T) -> tonic::Request<T> {

@@ -43,7 +43,9 @@ impl AclReplication {
         let replica = Arc::clone(&self.replica);
         tokio::spawn(async move {
             tokio::select! {
-                Err(status) = send_updates(&replica, &sender) => drop(sender.try_send(Err(status))),
+                Err(status) = send_updates(&replica, &sender) => {
+                    let _ = sender.try_send(Err(status));
+                }
                 () = sender.closed() => {}
                 _ = replaced => {}
             }

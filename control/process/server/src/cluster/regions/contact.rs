@@ -164,13 +164,20 @@ impl Regions {
 
     pub(super) fn link_problems(&self, id: LinkId) -> Vec<String> {
         self.contacts.with(id, |contact| {
-            let reported = contact.problems.iter().map(|(part, problem)| format!("{part}: {problem}"));
-            let violation = contact.violation.iter().filter(|(at, _)| at.elapsed() < VIOLATION_SHOWN_FOR);
-            let flapping = contact.flaps.is_flapping(self.started.elapsed()).then(|| {
+            let mut problems = Vec::new();
+            for (part, problem) in &contact.problems {
+                problems.push(format!("{part}: {problem}"));
+            }
+            if let Some((at, violation)) = &contact.violation
+                && at.elapsed() < VIOLATION_SHOWN_FOR
+            {
+                problems.push(format!("gossip: {violation}"));
+            }
+            if contact.flaps.is_flapping(self.started.elapsed()) {
                 let minutes = Flaps::WINDOW.as_secs() / 60;
-                format!("link: flapping; it has failed several times within {minutes} minutes")
-            });
-            reported.chain(violation.map(|(_, violation)| format!("gossip: {violation}"))).chain(flapping).collect()
+                problems.push(format!("link: flapping; it has failed several times within {minutes} minutes"));
+            }
+            problems
         })
     }
 

@@ -83,7 +83,9 @@ impl Feed {
             }
 
             // The region is up to date, so wait for a change.
-            let leaderless = async { drop(status.wait_for(|status| status.leader.is_none_or(|id| id == 0)).await) };
+            let leaderless = async {
+                let _ = status.wait_for(|status| status.leader.is_none_or(|id| id == 0)).await;
+            };
             tokio::select! {
                 () = self.changes.changed() => {}
                 () = leaderless => return None,

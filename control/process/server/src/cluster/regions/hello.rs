@@ -45,18 +45,21 @@ pub(super) struct RemoteRegion {
 
 impl RemoteRegion {
     pub fn parse(hello: Option<RegionHello>) -> Result<Self, RegionError> {
-        let invalid = |field: &str| RegionError::Invalid(format!("invalid {field} from the other region"));
-        let hello = hello.ok_or_else(|| invalid("hello"))?;
-        let servers: Result<Vec<SocketAddr>, _> = hello.servers.iter().map(|text| text.parse()).collect();
-        let servers = servers.map_err(|_| invalid("list of servers"))?;
+        let Some(hello) = hello else { return Err(invalid("hello")) };
+        let mut servers: Vec<SocketAddr> = Vec::new();
+        for text in &hello.servers {
+            let Ok(address) = text.parse() else { return Err(invalid("list of servers")) };
+            servers.push(address);
+        }
         if !is_valid_name(&hello.region) {
             return Err(invalid("name"));
         }
         if !(1..=SERVERS_MAX).contains(&servers.len()) {
             return Err(invalid("list of servers"));
         }
-        let is_certificate = |der: &Vec<u8>| der.len() <= CERTIFICATE_BYTES_MAX && pki::valid_until(der).is_ok();
-        if !(1..=AUTHORITIES_MAX).contains(&hello.authorities.len()) || !hello.authorities.iter().all(is_certificate) {
+        if !(1..=AUTHORITIES_MAX).contains(&hello.authorities.len())
+            || !hello.authorities.iter().all(|der| is_certificate(der))
+        {
             return Err(invalid("certificate authority"));
         }
         if hello.certificate_pem.as_ref().is_some_and(|pem| pem.len() > CERTIFICATE_BYTES_MAX) {
@@ -99,6 +102,14 @@ impl RemoteRegion {
             format!("it is {minutes} min {side}; synchronize the clocks, since new certificates fail beyond 60 min")
         })
     }
+}
+
+fn invalid(field: &str) -> RegionError {
+    RegionError::Invalid(format!("invalid {field} from the other region"))
+}
+
+fn is_certificate(der: &[u8]) -> bool {
+    der.len() <= CERTIFICATE_BYTES_MAX && pki::valid_until(der).is_ok()
 }
 
 impl Regions {

@@ -56,7 +56,9 @@ impl Regions {
     pub(crate) async fn import_services(self: Arc<Self>) {
         let mut status = self.replica.status().clone();
         while status.wait_for(|status| status.role == Role::Leader).await.is_ok() {
-            let deposed = async { drop(status.wait_for(|status| status.role != Role::Leader).await) };
+            let deposed = async {
+                let _ = status.wait_for(|status| status.role != Role::Leader).await;
+            };
             tokio::select! {
                 () = deposed => {}
                 () = Arc::clone(&self).follow_links() => {}

@@ -38,8 +38,15 @@ impl Regions {
             retries.retain(|region, _| wanted.contains_key(region));
             self.gossip.failed_introductions.lock().retain(|region, _| wanted.contains_key(region));
 
-            let is_due = |region: &String| retries.get(region).is_none_or(|(at, _)| *at <= Instant::now());
-            let due: Vec<_> = wanted.into_iter().filter(|(region, _)| is_due(region)).take(CONCURRENT_MAX).collect();
+            let mut due = Vec::new();
+            for (region, introducers) in wanted {
+                if due.len() == CONCURRENT_MAX {
+                    break;
+                }
+                if retries.get(&region).is_none_or(|(at, _)| *at <= Instant::now()) {
+                    due.push((region, introducers));
+                }
+            }
             let attempts: Vec<_> =
                 due.iter().map(|(region, introducers)| self.introduce(region, introducers)).collect();
             let results = join_all(attempts).await;

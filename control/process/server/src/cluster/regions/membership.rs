@@ -3,7 +3,7 @@
 use super::{RegionError, Regions, advertisement};
 use crate::config::{ServerConfig, is_valid_name};
 use catalog::Catalog;
-use cluster_state::{RegionLink, ServerRecord, features};
+use cluster_state::{RegionLink, features};
 use gossip::{Advertisement, Directory, Packet, Route, ServerName, Swim};
 use model::LinkId;
 use parking_lot::Mutex;
@@ -77,13 +77,17 @@ impl Regions {
 
     /// Describes this region to the others. It visits every node.
     pub(super) fn update_own_record(&self, catalog: &Catalog) {
-        let server = |server: &ServerRecord| gossip::Server {
-            name: server.name.clone(),
-            address: server.rpc_address,
-            datacenter: Some(self.datacenter.clone()).filter(|name| is_valid_name(name)).unwrap_or_default(),
-            is_alive: true,
-        };
-        let servers = catalog.cluster().servers().filter(|server| is_valid_name(&server.name)).map(server);
+        let datacenter = if is_valid_name(&self.datacenter) { self.datacenter.as_str() } else { "" };
+        let mut servers = Vec::new();
+        for server in catalog.cluster().servers().filter(|server| is_valid_name(&server.name)).take(gossip::SERVERS_MAX)
+        {
+            servers.push(gossip::Server {
+                name: server.name.clone(),
+                address: server.rpc_address,
+                datacenter: datacenter.to_owned(),
+                is_alive: true,
+            });
+        }
         let datacenters = self.own_datacenters(catalog).into_iter().filter(|name| is_valid_name(name));
         // The first authority identifies a cluster even after it was replaced.
         let cluster_id =
@@ -94,7 +98,7 @@ impl Regions {
             version: model::VERSION.to_owned(),
             is_transitive: self.settings.transitive && catalog.feature_level() >= features::REGION_INTRODUCTIONS,
             datacenters: datacenters.take(gossip::DATACENTERS_MAX).map(str::to_owned).collect(),
-            servers: servers.take(gossip::SERVERS_MAX).collect(),
+            servers,
         });
     }
 

@@ -52,17 +52,26 @@ impl Paths {
     }
 
     pub fn to_server(&self, name: &str) -> Option<Path> {
-        let direct = self.direct.iter().find(|(_, server)| *server == name).map(|(address, _)| Path::Direct(*address));
-        direct.or_else(|| self.reverse.contains_key(name).then(|| Path::Reverse(name.to_owned())))
+        if let Some((address, _)) = self.direct.iter().find(|(_, server)| *server == name) {
+            return Some(Path::Direct(*address));
+        }
+        self.reverse.contains_key(name).then(|| Path::Reverse(name.to_owned()))
     }
 
     /// Open connections come first, and among equals the one that worked last.
     fn best(&self, addresses: &[SocketAddr], tried: &[Path]) -> Option<Path> {
-        let direct =
-            |address: &SocketAddr| (if self.direct.contains_key(address) { 0 } else { 2 }, Path::Direct(*address));
-        let reverse = self.reverse.keys().map(|name| (1, Path::Reverse(name.clone())));
-        let untried = addresses.iter().map(direct).chain(reverse).filter(|(_, path)| !tried.contains(path));
-        untried.min_by_key(|(rank, path)| (*rank, self.last.as_ref() != Some(path))).map(|(_, path)| path)
+        let direct = addresses.iter().copied().map(Path::Direct);
+        let reverse = self.reverse.keys().cloned().map(Path::Reverse);
+        let untried = direct.chain(reverse).filter(|path| !tried.contains(path));
+        untried.min_by_key(|path| (self.rank(path), self.last.as_ref() != Some(path)))
+    }
+
+    fn rank(&self, path: &Path) -> u8 {
+        match path {
+            Path::Direct(address) if self.direct.contains_key(address) => 0,
+            Path::Reverse(_) => 1,
+            Path::Direct(_) => 2,
+        }
     }
 }
 
@@ -170,18 +179,20 @@ impl Regions {
     }
 
     pub(super) fn lease(&self, link: &RegionLink, path: &Path) -> Result<Lease, LinkCredentialsError> {
-        let is_own =
-            |address: &SocketAddr| self.replica.snapshot().cluster().servers().any(|own| own.rpc_address == *address);
         let connection = match path {
-            // A region behind NAT may have the same private addresses as this one.
-            Path::Direct(server) if is_own(server) => Err(LinkCredentialsError::OwnAddress),
-            Path::Direct(server) => self.connections.acquire((*server, link.id, credentials_digest(link)), || {
-                Ok(pki::channel(*server, SERVER_NAME, self.credentials(link)?.client_config()?)?)
-            }),
-            Path::Reverse(server) => self
-                .contacts
-                .with(link.id, |contact| contact.paths.reverse.get(server).cloned())
-                .ok_or(LinkCredentialsError::Closed),
+            Path::Direct(server) => {
+                // A region behind NAT may have the same private addresses as this one.
+                if self.replica.snapshot().cluster().servers().any(|own| own.rpc_address == *server) {
+                    return Err(LinkCredentialsError::OwnAddress);
+                }
+                self.connections.acquire((*server, link.id, credentials_digest(link)), || {
+                    Ok(pki::channel(*server, SERVER_NAME, self.credentials(link)?.client_config()?)?)
+                })
+            }
+            Path::Reverse(server) => {
+                let open = self.contacts.with(link.id, |contact| contact.paths.reverse.get(server).cloned());
+                open.ok_or(LinkCredentialsError::Closed)
+            }
         };
         connection.map(Lease)
     }
