@@ -299,13 +299,15 @@ impl ServerConfig {
             return Err(ConfigError::NoVault);
         }
 
-        let is_scheduler =
-            |name: &&String| *name == "_core" || ["service", "batch", "system", "sysbatch"].contains(&name.as_str());
-        if let Some(name) = self.enabled_schedulers.iter().flatten().find(|name| !is_scheduler(name)) {
-            return Err(ConfigError::Scheduler(name.clone()));
+        for name in self.enabled_schedulers.iter().flatten() {
+            if !["_core", "service", "batch", "system", "sysbatch"].contains(&name.as_str()) {
+                return Err(ConfigError::Scheduler(name.clone()));
+            }
         }
-        let algorithm = self.scheduler_defaults.as_ref().and_then(|defaults| defaults.algorithm.as_ref());
-        if let Some(name) = algorithm.filter(|name| cluster_state::Algorithm::parse(name).is_none()) {
+        if let Some(defaults) = &self.scheduler_defaults
+            && let Some(name) = &defaults.algorithm
+            && cluster_state::Algorithm::parse(name).is_none()
+        {
             return Err(ConfigError::Algorithm(name.clone()));
         }
 

@@ -15,7 +15,7 @@ pub fn store_secret(state: &ServerState, secret: &str) -> Result<StoredSecret, S
     let digest = pki::sha256(secret.as_bytes());
     let is_kept = state.config().acl.store_secrets == Some(true)
         && state.snapshot().feature_level() >= features::ACL_TOKEN_DETAILS;
-    let sealed = is_kept.then(|| state.seal().seal_as(&purpose(&digest), secret.as_bytes())).transpose()?;
+    let sealed = if is_kept { Some(state.seal().seal_as(&purpose(&digest), secret.as_bytes())?) } else { None };
     Ok(StoredSecret { digest, sealed })
 }
 

@@ -58,22 +58,22 @@ impl Service {
     }
 
     fn require<T>(&self, request: &Request<T>, role: Role) -> Result<String, Status> {
-        identify(request, role).map_err(|(rejection, status)| {
-            self.state.rejections().count(rejection);
-            status
-        })
+        match identify(request, role) {
+            Ok(id) => Ok(id),
+            Err((rejection, status)) => {
+                self.state.rejections().count(rejection);
+                Err(status)
+            }
+        }
     }
 }
 
 /// Returns the id in the caller's certificate, if it has the role and is still valid.
 fn identify<T>(request: &Request<T>, role: Role) -> Result<String, (Rejection, Status)> {
-    let unauthenticated = |reason: String| (Rejection::Certificate, Status::unauthenticated(reason));
-    let certificate =
-        request.extensions().get::<Peer>().and_then(|peer| peer.certificate.as_ref()).ok_or_else(|| {
-            unauthenticated(
-                "this call requires a client certificate; join the cluster with a token to get one".to_owned(),
-            )
-        })?;
+    let Some(certificate) = request.extensions().get::<Peer>().and_then(|peer| peer.certificate.as_ref()) else {
+        let reason = "this call requires a client certificate; join the cluster with a token to get one";
+        return Err(unauthenticated(reason.to_owned()));
+    };
     let certificate = certificate.as_ref().map_err(|reason| unauthenticated(reason.to_string()))?;
 
     // Connections may outlive the certificate, which the handshake checked only once.
@@ -97,6 +97,10 @@ fn identify<T>(request: &Request<T>, role: Role) -> Result<String, (Rejection, S
             format!("permission denied: this call requires role {required}, but the certificate has role {found}");
         Err((Rejection::Role, Status::permission_denied(reason)))
     }
+}
+
+fn unauthenticated(reason: String) -> (Rejection, Status) {
+    (Rejection::Certificate, Status::unauthenticated(reason))
 }
 
 /// When the caller's certificate expires.

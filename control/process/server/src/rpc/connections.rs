@@ -181,7 +181,13 @@ impl Listener {
                 Ok(Err(rejection)) => Err(rejection),
                 Err(_) => Err(Rejection::HandshakeTimeout),
             };
-            entered.map_err(|rejection| rejections.count(rejection)).ok()
+            match entered {
+                Ok(connection) => Some(connection),
+                Err(rejection) => {
+                    rejections.count(rejection);
+                    None
+                }
+            }
         });
     }
 
@@ -218,17 +224,18 @@ async fn handshake(
 
     // The expensive part of the handshake begins here.
     let evicted = handshaking.try_acquire(address.ip()).ok_or(Rejection::TooManyHandshakes)?;
-    tokio::select! {
-        result = client_hello.into_stream(tls) => result.map_err(|error| {
-            if is_expected_during_bootstrap(&error, phase) {
-                tracing::debug!(%address, %error, "TLS handshake failed while the cluster is bootstrapping");
-            } else if let Some(times) = log.due(address.ip()) {
-                tracing::warn!(%address, %error, times, "TLS handshake failed");
-            }
-            Rejection::HandshakeFailed
-        }),
-        _ = evicted => Err(Rejection::TooManyHandshakes),
+    let result = tokio::select! {
+        result = client_hello.into_stream(tls) => result,
+        _ = evicted => return Err(Rejection::TooManyHandshakes),
+    };
+    if let Err(error) = &result {
+        if is_expected_during_bootstrap(error, phase) {
+            tracing::debug!(%address, %error, "TLS handshake failed while the cluster is bootstrapping");
+        } else if let Some(times) = log.due(address.ip()) {
+            tracing::warn!(%address, %error, times, "TLS handshake failed");
+        }
     }
+    result.map_err(|_| Rejection::HandshakeFailed)
 }
 
 /// Whether a caller aborted the handshake because this server has joined the cluster only now, or not yet. It tries
@@ -251,8 +258,10 @@ fn classify(
     // Of the callers with a certificate, only agents are limited, each by its node.
     let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     if let Some(certificate) = leaf.map(|leaf| parse_certificate(leaf)) {
-        let node_id = certificate.as_ref().ok().and_then(Certificate::node_id);
-        let permit = node_id.map(|id| nodes.try_acquire(id).ok_or(Rejection::TooManyPerNode)).transpose()?;
+        let permit = match certificate.as_ref().ok().and_then(Certificate::node_id) {
+            Some(id) => Some(nodes.try_acquire(id).ok_or(Rejection::TooManyPerNode)?),
+            None => None,
+        };
         return Ok(Connection {
             tls,
             certificate: Some(certificate),
@@ -401,7 +410,7 @@ pub(crate) struct Certificate {
 impl Certificate {
     /// The agent's node.
     fn node_id(&self) -> Option<NodeId> {
-        (self.role == Role::Agent).then(|| self.id.parse().ok()).flatten()
+        if self.role == Role::Agent { self.id.parse().ok() } else { None }
     }
 }
 

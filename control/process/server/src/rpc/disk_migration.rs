@@ -55,13 +55,16 @@ pub(crate) async fn stream_previous_disk(
 fn previous_alloc(catalog: &Catalog, node_id: NodeId, id: &[u8]) -> Result<Arc<Allocation>, Status> {
     let alloc = alloc_of(catalog, node_id, id)?;
     let migrates = alloc.task_group().is_some_and(|group| group.disk_migrate);
-    let previous = alloc.previous.filter(|_| migrates).and_then(|id| catalog.allocs().get(id));
-    let previous = previous.ok_or_else(|| Status::not_found("previous allocation not found"))?;
+    let previous = match alloc.previous {
+        Some(id) if migrates => catalog.allocs().get(id),
+        _ => None,
+    };
+    let Some(previous) = previous else { return Err(Status::not_found("previous allocation not found")) };
 
     // The files can be copied only from a node that is not lost, and only once the allocation has ended.
     let name = &previous.node_name;
     let status = catalog.nodes().get(previous.node_id).map(|node| node.status);
-    if previous.client == ClientStatus::Lost || status.is_none_or(|status| status == NodeStatus::Down) {
+    if previous.client == ClientStatus::Lost || matches!(status, None | Some(NodeStatus::Down)) {
         return Err(Status::not_found(format!("node {name} is lost, along with the allocation's files")));
     }
     if previous.is_live() {

@@ -26,7 +26,7 @@ mod write_coalescing;
 use crate::server_state::ServerState;
 use authn::require_role;
 use connections::{Connection, Peer};
-use futures::{FutureExt, StreamExt, future};
+use futures::{StreamExt, future};
 use http::HttpApi;
 use limits::{AgentLimits, FlowControl, MESSAGE_BYTES_MAX, SENDING_PER_NODE_MAX, SESSION_MESSAGE_BYTES_MAX};
 use model::Role;
@@ -105,21 +105,25 @@ pub(crate) async fn serve(
 
     // Give each connection to the server for its role. A Raft connection that cannot be moved to the Raft thread is
     // served like any other connection of a server.
-    let dispatched = incoming.for_each(|mut connection| {
-        if let Ok(connection) = &mut connection {
-            connection.limit_silence(SILENCE_MAX);
+    let dispatched = async {
+        let mut incoming = std::pin::pin!(incoming);
+        while let Some(mut connection) = incoming.next().await {
+            let mut has_moved = false;
+            if let Ok(connection) = &mut connection {
+                connection.limit_silence(SILENCE_MAX);
+                if connection.is_raft() {
+                    has_moved = connection.move_to(raft_thread).is_ok();
+                }
+            }
+            let queue = match connection.as_ref().ok().and_then(Connection::role) {
+                _ if has_moved => &raft,
+                Some(Role::Server) => &servers,
+                Some(Role::Agent | Role::Region) => &members,
+                None => &anonymous,
+            };
+            let _ = queue.send(connection).await;
         }
-        let has_moved = connection
-            .as_mut()
-            .is_ok_and(|connection: &mut Connection| connection.is_raft() && connection.move_to(raft_thread).is_ok());
-        let queue = match connection.as_ref().ok().and_then(Connection::role) {
-            _ if has_moved => &raft,
-            Some(Role::Server) => &servers,
-            Some(Role::Agent | Role::Region) => &members,
-            None => &anonymous,
-        };
-        queue.send(connection).map(drop)
-    });
+    };
 
     tokio::select! {
         ended = served => if let Err(error) = ended { tracing::error!(%error, "the RPC listener failed") },

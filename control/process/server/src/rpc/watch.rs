@@ -98,7 +98,9 @@ fn readers(catalog: &Catalog, node_id: NodeId, what: &What, alloc_id: &[u8]) -> 
 
     // A forbidden key is an error. Under a prefix, `reply` leaves the forbidden keys out instead.
     if let What::Key(key) = what {
-        readers.iter().try_for_each(|namespace| check_key(namespace, key))?;
+        for namespace in &readers {
+            check_key(namespace, key)?;
+        }
     }
     Ok(readers)
 }
@@ -213,23 +215,32 @@ fn reply(
     let entries = match what {
         What::Key(key) => catalog.store().kv(key).map(|entry| vec![key_entry(entry)]),
         What::Prefix(prefix) => {
-            let is_visible = |key: &str| readers.iter().all(|namespace| namespace.allows_key(key));
-            let visible = catalog.store().kv_prefix(prefix).filter(|entry| is_visible(&entry.key));
-            let entries: Vec<_> = visible.map(|entry| key_entry(entry)).collect();
-            Some(entries).filter(|entries| !entries.is_empty())
+            let mut entries = Vec::new();
+            for entry in catalog.store().kv_prefix(prefix) {
+                if readers.iter().all(|namespace| namespace.allows_key(&entry.key)) {
+                    entries.push(key_entry(entry));
+                }
+            }
+            if entries.is_empty() { None } else { Some(entries) }
         }
-        What::Variable(query) => {
-            let found = variable_of(catalog, query);
-            found.map(|variable| items(context, variable)).transpose()?
-        }
+        What::Variable(query) => match variable_of(catalog, query) {
+            Some(variable) => Some(items(context, variable)?),
+            None => None,
+        },
         What::Variables(query) => list_variables(catalog, query),
         What::Service(query) => Some(instances(&*context.http, catalog, node_id, query)?),
         What::Anonymous(query) => context.callers.dns_rules(catalog, query.token.as_deref()).map(rule_entries),
-        What::Drained(_) => catalog.nodes().get(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
+        What::Drained(_) => match catalog.nodes().get(node_id) {
+            Some(node) if node.is_drained() => Some(Vec::new()),
+            _ => None,
+        },
         What::Intentions(_) => {
-            let verdict = |allow| if allow { &b"allow"[..] } else { b"deny" };
-            let rules = connect::rules(&context.callers, catalog);
-            Some(rules.iter().map(|(from, to, allow)| pair(&format!("{from} {to}"), verdict(allow))).collect())
+            let mut entries = Vec::new();
+            for (from, to, allow) in connect::rules(&context.callers, catalog).iter() {
+                let verdict = if allow { "allow" } else { "deny" };
+                entries.push(pair(&format!("{from} {to}"), verdict.as_bytes()));
+            }
+            Some(entries)
         }
     };
 
@@ -242,11 +253,17 @@ fn reply(
 
 /// Older agents read only `rules`, which is the anonymous policy, or empty and then allows nothing.
 fn rule_entries(rules: Rules) -> Vec<pb::KeyValue> {
-    let first = pair("rules", rules.whole.first().map_or("", String::as_str).as_bytes());
-    let whole = rules.whole.iter().enumerate().skip(1).map(|(at, text)| pair(&format!("rules/{at}"), text.as_bytes()));
-    let consul = rules.consul.iter().enumerate().map(|(at, text)| pair(&format!("consul/{at}"), text.as_bytes()));
-    let default = rules.allows_by_default.then(|| pair("default", b"allow"));
-    [first].into_iter().chain(whole).chain(consul).chain(default).collect()
+    let mut entries = vec![pair("rules", rules.whole.first().map_or("", String::as_str).as_bytes())];
+    for (at, text) in rules.whole.iter().enumerate().skip(1) {
+        entries.push(pair(&format!("rules/{at}"), text.as_bytes()));
+    }
+    for (at, text) in rules.consul.iter().enumerate() {
+        entries.push(pair(&format!("consul/{at}"), text.as_bytes()));
+    }
+    if rules.allows_by_default {
+        entries.push(pair("default", b"allow"));
+    }
+    entries
 }
 
 fn items(context: &WatchContext, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {

@@ -203,15 +203,21 @@ impl Bootstrap {
                 continue;
             }
 
-            // A server that is due to create the cluster also needs the claim in Secrets Manager, if one is configured.
-            // Without the claim, it accepts introductions again.
             // With Nomad's and Consul's settings, a single server does not wait, as theirs does not.
             let may_wait = self.own.expect == 1 && self.trust.has_secret() && !config.compatibility_mode;
-            let awaited = may_wait.then(|| awaited_cluster(discovery.found.values().flatten(), &unanswered)).flatten();
-            let blocker = match awaited.or_else(|| self.decide()) {
-                None => claim.blocker().await.inspect(|_| self.met().is_final = false),
-                blocker => blocker,
-            };
+            let mut blocker =
+                if may_wait { awaited_cluster(discovery.found.values().flatten(), &unanswered) } else { None };
+            if blocker.is_none() {
+                blocker = self.decide();
+            }
+            // A server that is due to create the cluster also needs the claim in Secrets Manager, if one is configured.
+            // Without the claim, it accepts introductions again.
+            if blocker.is_none() {
+                blocker = claim.blocker().await;
+                if blocker.is_some() {
+                    self.met().is_final = false;
+                }
+            }
             let Some(reason) = blocker else { return Ok(BootstrapOutcome::CreateCluster) };
 
             if logged.as_ref() != Some(&reason) {
@@ -348,7 +354,9 @@ impl Discovery {
         let all = async {
             while let Some(ended) = self.running.join_next().await {
                 match ended {
-                    Ok((query, Ok(found))) => drop(self.found.insert(query, found)),
+                    Ok((query, Ok(found))) => {
+                        self.found.insert(query, found);
+                    }
                     Ok((query, Err(error))) => {
                         failures.log(cloud::redact(&query), format!("failed to resolve: {error}"));
                     }
@@ -432,9 +440,9 @@ fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
     }
 
     // Every server must have met every server that any of them has met, so that all agree on the first by name.
-    let all = || others.iter().chain([own]);
-    let everyone: BTreeSet<&String> = all().flat_map(|server| &server.met).collect();
-    for server in all() {
+    let all = others.iter().chain([own]);
+    let everyone: BTreeSet<&String> = all.clone().flat_map(|server| &server.met).collect();
+    for server in all {
         if let Some(missed) = everyone.iter().find(|name| !server.met.contains(name)) {
             let minutes = SILENT_MAX.as_secs() / 60;
             return Some(format!(
@@ -446,19 +454,21 @@ fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
         }
     }
 
-    // A server that already belongs to a cluster reports no addresses.
-    let met_duplicate = |other: &&Introduction| !other.met_at.is_empty() && !other.met_at.contains(&own.rpc_address);
-    if let Some(other) = others.iter().find(met_duplicate) {
-        return Some(format!(
-            "{} knows a server named {} at another address; give each server its own name",
-            other.name, own.name
-        ));
+    for other in others {
+        // A server that already belongs to a cluster reports no addresses.
+        if !other.met_at.is_empty() && !other.met_at.contains(&own.rpc_address) {
+            return Some(format!(
+                "{} knows a server named {} at another address; give each server its own name",
+                other.name, own.name
+            ));
+        }
     }
 
-    let first = everyone.first().filter(|first| ***first != own.name);
-    first.map(|first| {
-        format!("{first} bootstraps the cluster as the first by name; if it is permanently lost, restart the others")
-    })
+    let first = *everyone.first()?;
+    if *first == own.name {
+        return None;
+    }
+    Some(format!("{first} bootstraps the cluster as the first by name; if it is permanently lost, restart the others"))
 }
 
 fn waiting() -> Status {

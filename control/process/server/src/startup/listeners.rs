@@ -31,10 +31,12 @@ pub async fn open_http(config: &ServerConfig) -> Result<Option<http_util::Listen
 }
 
 async fn bind_http(config: &ServerConfig) -> Result<Option<http_util::Listener>, StartError> {
-    // A certificate that the server issues itself does not exist before its first start.
-    let read =
-        if config.auto_tls_names.is_some() { http_util::TlsFiles::read_later } else { http_util::TlsFiles::read };
-    let tls = config.http_tls.as_ref().map(read).transpose().map_err(StartError::Tls)?;
+    let tls = match &config.http_tls {
+        // A certificate that the server issues itself does not exist before its first start.
+        Some(files) if config.auto_tls_names.is_some() => Some(files.read_later().map_err(StartError::Tls)?),
+        Some(files) => Some(files.read().map_err(StartError::Tls)?),
+        None => None,
+    };
 
     if config.http_bind.is_none() && config.http_options.unix_sockets.is_empty() {
         return Ok(None);

@@ -97,12 +97,12 @@ impl HttpPort {
     fn serve(self, api: Router) -> BoxFuture<'static, ()> {
         let Self { router, serving, bootstrapped, .. } = self;
         let Some(bootstrapped) = bootstrapped else {
-            drop(router.send_replace(api));
+            let _ = router.send_replace(api);
             return serving;
         };
         Box::pin(async move {
             let _ = bootstrapped.await;
-            drop(router.send_replace(api));
+            let _ = router.send_replace(api);
             serving.await;
         })
     }
@@ -277,7 +277,7 @@ impl Server {
     /// [`Server::shutdown_and_discard`] then, and start again with the same configuration.
     pub async fn merge_requested(&self) {
         let mut target = self.state.config().joiner.merge_target().subscribe();
-        drop(target.wait_for(Option::is_some).await);
+        let _ = target.wait_for(Option::is_some).await;
         tokio::time::sleep(MERGE_DELAY).await;
     }
 
