@@ -43,7 +43,9 @@ mod tests {
 
     #[test]
     fn durations_are_formatted_as_in_go() {
-        let texts = [0, 250, 10_000, 16_300, 100_000, 3_600_000].map(std::time::Duration::from_millis).map(go_duration);
-        assert_eq!(texts, ["0s", "250ms", "10s", "16.3s", "1m40s", "1h0m0s"]);
+        let texts = [0, 250, 10_000, 16_300, 100_000, 3_600_000, 3_661_001]
+            .map(std::time::Duration::from_millis)
+            .map(go_duration);
+        assert_eq!(texts, ["0s", "250ms", "10s", "16.3s", "1m40s", "1h0m0s", "1h1m1.001s"]);
     }
 }

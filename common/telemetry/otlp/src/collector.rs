@@ -28,6 +28,14 @@ pub struct TlsFiles {
     pub server_name: Option<String>,
 }
 
+impl From<config::OtlpCollector> for Collector {
+    fn from(settings: config::OtlpCollector) -> Self {
+        let config::OtlpCollector { endpoint, headers, header_files, tls, timeout } = settings;
+        let config::ClientTls { ca_file, certificate, server_name } = tls;
+        Self { endpoint, headers, header_files, tls: TlsFiles { ca_file, certificate, server_name }, timeout }
+    }
+}
+
 impl Collector {
     pub fn new(endpoint: impl Into<String>) -> Self {
         Self {

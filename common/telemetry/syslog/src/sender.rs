@@ -33,6 +33,16 @@ pub enum Transport {
     Unix(PathBuf),
 }
 
+impl From<config::SyslogEndpoint> for Transport {
+    fn from(endpoint: config::SyslogEndpoint) -> Self {
+        match endpoint {
+            config::SyslogEndpoint::Udp { host, port } => Self::Udp { host, port },
+            config::SyslogEndpoint::Tcp { host, port, tls } => Self::Tcp { host, port, tls: tls.map(TlsFiles::from) },
+            config::SyslogEndpoint::Unix(path) => Self::Unix(path),
+        }
+    }
+}
+
 /// The files are read for each connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
@@ -42,6 +52,12 @@ pub struct TlsFiles {
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// The name that the receiver's certificate must have, if that is not the host's.
     pub server_name: Option<String>,
+}
+
+impl From<config::ClientTls> for TlsFiles {
+    fn from(config::ClientTls { ca_file, certificate, server_name }: config::ClientTls) -> Self {
+        Self { ca_file, certificate, server_name }
+    }
 }
 
 /// The message includes the cause, because it is logged as one line.

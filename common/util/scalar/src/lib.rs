@@ -46,6 +46,14 @@ pub fn go_duration(text: &str) -> Result<Duration, ScalarError> {
     nanos.map(|nanos| Duration::from_nanos(nanos.unsigned_abs())).ok_or(ScalarError::Duration)
 }
 
+/// Like [`go_duration`], in nanoseconds that may be negative.
+pub fn go_signed_nanos(text: &str) -> Result<i64, ScalarError> {
+    let magnitude = go_nanos(text.strip_prefix(['+', '-']).unwrap_or(text)).ok_or(ScalarError::Duration)?;
+    let magnitude = i128::try_from(magnitude).map_err(|_| ScalarError::Duration)?;
+    let nanos = if text.starts_with('-') { -magnitude } else { magnitude };
+    i64::try_from(nanos).map_err(|_| ScalarError::Duration)
+}
+
 /// A duration in a flag or a configuration file: Go's notation, or with longer units and spaces, such as `7d` or `1h
 /// 30min`.
 pub fn duration(text: &str) -> Result<Duration, ScalarError> {
@@ -102,6 +110,18 @@ mod tests {
         for text in ["", "1", "s", ".s", "1.2.3s", "-1s", "1d", "1h 30m", "1s1", "2562048h"] {
             assert_eq!(go_duration(text), Err(ScalarError::Duration), "{text}");
         }
+    }
+
+    #[test]
+    fn a_signed_duration_has_one_sign() {
+        assert_eq!(
+            ["-1.5us", "+2ns", "-0", "-9223372036854775808ns"].map(go_signed_nanos),
+            [-1500, 2, 0, i64::MIN].map(Ok)
+        );
+        assert_eq!(
+            ["-", "-+1s", "--1s", "9223372036854775808ns"].map(go_signed_nanos),
+            [Err(ScalarError::Duration); 4]
+        );
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub(crate) fn decompress<'a>(mut from: impl Read + 'a) -> Result<Box<dyn Read + 
     let compression = compression(&magic);
     let whole = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic).chain(from));
     Ok(match compression {
-        Some(compression) => artifact::decoder(compression, whole),
+        Some(compression) => artifact::decoder(compression, whole).map_err(Error::of_reader)?,
         None => Box::new(whole),
     })
 }

@@ -118,15 +118,7 @@ pub fn to_configuration(settings: &Autopilot, compatibility_mode: bool) -> repli
 }
 
 fn go_duration(millis: u64) -> String {
-    let hours = millis / 3_600_000;
-    let minutes = millis / 60_000 % 60;
-    let seconds = (millis % 60_000) as f64 / 1000.0;
-    match millis {
-        1..1000 => format!("{millis}ms"),
-        _ if hours > 0 => format!("{hours}h{minutes}m{seconds}s"),
-        _ if minutes > 0 => format!("{minutes}m{seconds}s"),
-        _ => format!("{seconds}s"),
-    }
+    nomad_api::go_duration(Duration::from_millis(millis))
 }
 
 /// The health of all servers, which only the leader knows.
@@ -203,16 +195,5 @@ fn to_server_health(
         behind: server.behind,
         stable_for: format!("{}s", server.stable_ms / 1000),
         stable_since: nomad_api::rfc3339(Timestamp(clock::now().0.saturating_sub(server.stable_ms * 1_000_000))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_read_as_go_prints_them() {
-        let texts = [0, 200, 1500, 10_000, 600_000, 3_661_001].map(go_duration);
-        assert_eq!(texts, ["0s", "200ms", "1.5s", "10s", "10m0s", "1h1m1.001s"]);
     }
 }

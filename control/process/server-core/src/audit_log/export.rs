@@ -1,6 +1,6 @@
 //! Copies the lines to syslog and OTLP receivers. A receiver that is slow or away loses lines, and delays nothing.
 
-use config::{ClientTls, LogSink, OtlpCollector, SyslogEndpoint};
+use config::LogSink;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +42,7 @@ impl Exports {
             match sink {
                 LogSink::Otlp(settings) => {
                     let resource = vec![("service.name", APP_NAME.into()), ("host.name", server.into())];
-                    match otlp::Exporter::start(collector(settings), resource) {
+                    match otlp::Exporter::start(settings.into(), resource) {
                         Ok(exporter) => exports.otlp.push(exporter),
                         Err(error) => {
                             tracing::error!(sink = name, %error, "failed to start the export of the audit log")
@@ -50,7 +50,7 @@ impl Exports {
                     }
                 }
                 LogSink::Syslog { endpoint, facility, timeout } => {
-                    let transport = transport(endpoint);
+                    let transport = Transport::from(endpoint);
                     let (queue, lines) = mpsc::channel(QUEUE_LINES);
                     let hostname = server.to_owned();
                     let bytes_max = transport.message_bytes_max();
@@ -120,26 +120,5 @@ impl SyslogWorker {
             is_partial: false,
         };
         message.encode(self.bytes_max)
-    }
-}
-
-fn collector(OtlpCollector { endpoint, headers, header_files, tls, timeout }: OtlpCollector) -> otlp::Collector {
-    let ClientTls { ca_file, certificate, server_name } = tls;
-    otlp::Collector {
-        endpoint,
-        headers,
-        header_files,
-        timeout,
-        tls: otlp::TlsFiles { ca_file, certificate, server_name },
-    }
-}
-
-fn transport(endpoint: SyslogEndpoint) -> Transport {
-    let files =
-        |ClientTls { ca_file, certificate, server_name }| syslog::TlsFiles { ca_file, certificate, server_name };
-    match endpoint {
-        SyslogEndpoint::Udp { host, port } => Transport::Udp { host, port },
-        SyslogEndpoint::Tcp { host, port, tls } => Transport::Tcp { host, port, tls: tls.map(files) },
-        SyslogEndpoint::Unix(path) => Transport::Unix(path),
     }
 }

@@ -5,82 +5,24 @@ use artifact_source::Compression;
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
 use lzma_rust2::XzReader;
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use std::io::{self, BufRead, Read};
 
 /// The largest xz dictionary or zstd window. `xz -9` needs half of it, and `zstd --long` all.
 const WINDOW_MIB_MAX: u32 = 128;
 
 /// A reader of the decompressed data.
-pub fn decoder<'a>(compression: Compression, from: impl BufRead + 'a) -> Box<dyn Read + 'a> {
-    match compression {
+pub fn decoder<'a>(compression: Compression, from: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    Ok(match compression {
         Compression::Gzip => Box::new(MultiGzDecoder::new(from)),
         Compression::Bzip2 => Box::new(MultiBzDecoder::new(from)),
         // The limit includes the decoder's buffers.
         Compression::Xz => Box::new(XzReader::new_mem_limit(from, true, (WINDOW_MIB_MAX + 1) << 10)),
-        Compression::Zstd => Box::new(ZstdFrames::new(from)),
-    }
-}
-
-/// The library's own reader stops after the first frame and does not compare checksums.
-struct ZstdFrames<R> {
-    from: R,
-    frame: FrameDecoder,
-    is_in_frame: bool,
-    has_started: bool,
-}
-
-impl<R: BufRead> ZstdFrames<R> {
-    fn new(from: R) -> Self {
-        let mut frame = FrameDecoder::new();
-        frame.set_max_window_size(u64::from(WINDOW_MIB_MAX) << 20);
-        Self { from, frame, is_in_frame: false, has_started: false }
-    }
-
-    fn start_frame(&mut self) -> io::Result<()> {
-        self.has_started = true;
-        match self.frame.reset(&mut self.from) {
-            Ok(()) => self.is_in_frame = true,
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
-                if io::copy(&mut self.from.by_ref().take(length.into()), &mut io::sink())? < length.into() {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-            }
-            Err(error) => return Err(io::Error::other(error)),
+        Compression::Zstd => {
+            let mut decoder = zstd::Decoder::with_buffer(from)?;
+            decoder.window_log_max((WINDOW_MIB_MAX << 20).ilog2())?;
+            Box::new(decoder)
         }
-        Ok(())
-    }
-
-    fn end_frame(&mut self) -> io::Result<()> {
-        self.is_in_frame = false;
-        match self.frame.get_checksum_from_data() {
-            Some(stored) if Some(stored) != self.frame.get_calculated_checksum() => {
-                Err(io::Error::other("zstd: checksum mismatch"))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-impl<R: BufRead> Read for ZstdFrames<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            if !self.is_in_frame {
-                if self.has_started && self.from.fill_buf()?.is_empty() {
-                    return Ok(0);
-                }
-                self.start_frame()?;
-            } else if self.frame.can_collect() > 0 {
-                return self.frame.read(buffer);
-            } else if self.frame.is_finished() {
-                self.end_frame()?;
-            } else {
-                let one_block = BlockDecodingStrategy::UptoBlocks(1);
-                self.frame.decode_blocks(&mut self.from, one_block).map_err(io::Error::other)?;
-            }
-        }
-    }
+    })
 }
 
 #[cfg(test)]
@@ -105,7 +47,7 @@ mod tests {
 
     fn decompress(compression: Compression, packed: &[u8]) -> io::Result<Vec<u8>> {
         let mut plain = Vec::new();
-        decoder(compression, packed).read_to_end(&mut plain).map(|_| plain)
+        decoder(compression, packed)?.read_to_end(&mut plain).map(|_| plain)
     }
 
     /// Seeded data with runs of all lengths up to `run_max`, over `values` different bytes.

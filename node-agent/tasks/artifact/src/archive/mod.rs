@@ -28,11 +28,11 @@ pub fn unpack(plan: &Plan, staging: &Staging, policy: &Policy, cancel: &CancelTo
         None => out.single(&name, &mut packed)?,
         Some(Archive::Single(compression)) => {
             let name = name.strip_suffix(compression.extension()).filter(|name| !name.is_empty()).unwrap_or(&name);
-            out.single(name, &mut compression::decoder(compression, packed))?;
+            out.single(name, &mut compression::decoder(compression, packed).map_err(archive_error)?)?;
         }
         Some(Archive::Tar(None)) => out.tar(&mut packed)?,
         Some(Archive::Tar(Some(compression))) => {
-            let mut content = cancel.guard(compression::decoder(compression, packed));
+            let mut content = cancel.guard(compression::decoder(compression, packed).map_err(archive_error)?);
             out.tar(&mut content)?;
             // What follows a gzip stream, such as a signature, is ignored by `tar` too.
             if compression != Compression::Gzip {

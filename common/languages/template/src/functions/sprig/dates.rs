@@ -94,37 +94,8 @@ fn duration_round(context: &mut Context<'_>, args: &[Value]) -> CallResult {
 
 /// Like Go's `time.ParseDuration`.
 fn parse_duration(text: &str) -> Result<Duration, EvalError> {
-    let magnitude = nanos_of(text.strip_prefix(['+', '-']).unwrap_or(text));
-    let nanos = magnitude.and_then(|nanos| i64::try_from(if text.starts_with('-') { -nanos } else { nanos }).ok());
-    nanos
-        .map(Duration::nanoseconds)
-        .ok_or_else(|| EvalError(format!("invalid duration {text:?}: expected one like -1h30m")))
-}
-
-fn nanos_of(mut rest: &str) -> Option<i128> {
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    if rest == "0" {
-        return Some(0);
-    }
-    let mut total = 0_i128;
-    loop {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
-        let unit = match unit {
-            "ns" => 1,
-            "us" | "µs" | "μs" => 1000,
-            "ms" => 1_000_000,
-            "s" => SECOND,
-            "m" => 60 * SECOND,
-            "h" => 3600 * SECOND,
-            _ => return None,
-        };
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let scaled = format!("{whole}{fraction}").parse::<i128>().ok()?.checked_mul(unit)?;
-        total = total.checked_add(scaled / 10_i128.checked_pow(fraction.len().try_into().ok()?)?)?;
-        rest = after;
-        if rest.is_empty() {
-            return Some(total);
-        }
+    match scalar::go_signed_nanos(text) {
+        Ok(nanos) => Ok(Duration::nanoseconds(nanos)),
+        Err(_) => Err(EvalError(format!("invalid duration {text:?}: expected one like -1h30m"))),
     }
 }
