@@ -7,6 +7,7 @@
 //! The results are checked in, so that `tidy` can tell whether a page still shows them. The pages' prose is written by
 //! hand; only the blocks between `<!-- figures: NAME -->` and `<!-- end of figures -->` are generated.
 
+mod peers;
 mod results;
 mod tables;
 
@@ -25,12 +26,26 @@ const PAGES: [&str; 2] = [FIGURES, "README.md"];
 const START: &str = "<!-- figures: ";
 const END: &str = "<!-- end of figures -->";
 
-/// Adds to a benchmark's file where it has run, and on which code. Only a run that came to its end has this record.
+/// Adds to a benchmark's file where it has run, on which code, and beside which versions of its peers. Only a run that
+/// came to its end has this record.
 pub fn record_run(name: &str, arguments: &[String]) -> Result<()> {
     let path = Report::path(name);
     let mut file: Value = serde_json::from_slice(&fs::read(&path)?)?;
     file["run"] = serde_json::to_value(Run { origin: Origin::here()?, arguments: arguments.to_vec() })?;
+    for row in file["rows"].as_array_mut().into_iter().flatten() {
+        record_peers(&mut row["baselines"])?;
+        record_peers(&mut row["references"])?;
+    }
     fs::write(&path, serde_json::to_vec_pretty(&file)?).with_context(|| format!("failed to write {}", path.display()))
+}
+
+fn record_peers(all_series: &mut Value) -> Result<()> {
+    for series in all_series.as_array_mut().into_iter().flatten() {
+        if let Some(peer) = peers::with_version(series["name"].as_str().unwrap_or_default())? {
+            series["peer"] = peer.into();
+        }
+    }
+    Ok(())
 }
 
 pub fn has_finished(name: &str) -> bool {

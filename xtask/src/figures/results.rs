@@ -1,5 +1,6 @@
 //! The results of all benchmarks, and where they come from. CONTRIBUTING.md describes the fields of a row.
 
+use super::peers::is_peer;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -79,6 +80,9 @@ pub struct Series {
     pub name: String,
     /// `None` if nothing could be measured.
     pub value: Option<f64>,
+    /// The other product that was measured, with its version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -192,9 +196,14 @@ impl Results {
 }
 
 impl Row {
-    /// Whether the best baseline of the same run did better, by enough to show in a ratio with two decimals.
+    /// Whether a peer among the baselines did better, by enough to show in a ratio with two decimals.
     pub fn is_behind(&self) -> bool {
-        self.ratio.is_some_and(|ratio| if self.better == Better::Higher { ratio < 0.995 } else { ratio > 1.005 })
+        let Some(ours) = self.subject.value else { return false };
+        let peers = self.baselines.iter().filter(|series| is_peer(&series.name));
+        peers.filter_map(|series| series.value).any(|theirs| match self.better {
+            Better::Higher => ours < theirs * 0.995,
+            Better::Lower => ours > theirs * 1.005,
+        })
     }
 }
 

@@ -39,7 +39,8 @@ pub fn block(name: &str, results: &Results) -> Result<String> {
             let rows = results.benchmarks.get(name).with_context(|| format!("there are no results of {name}"))?;
             let later = results.later_origins.get(name);
             let origin = later.map(|origin| format!(", at commit `{}` on {}", origin.commit, machine(origin)));
-            Ok(format!("Command: `cargo xtask bench {name}`{}\n\n{}", origin.unwrap_or_default(), table(rows)))
+            let origin = origin.unwrap_or_default();
+            Ok(format!("Command: `cargo xtask bench {name}`{origin}\n\n{}{}", table(rows), peer_versions(rows)))
         }
     }
 }
@@ -71,6 +72,7 @@ fn machine(origin: &Origin) -> String {
 /// A short table of rows from several benchmarks. A row without baselines shows its references.
 fn selection(rows: &[(&str, &str, &str)], results: &Results) -> Result<String> {
     let mut table = "| what | meshctl | in the same run |\n|---|---|---|\n".to_owned();
+    let mut selected = Vec::new();
     for (benchmark, name, label) in rows {
         let row = results.benchmarks.get(*benchmark).into_iter().flatten().find(|row| row.name == *name);
         let row = row.with_context(|| format!("the benchmark {benchmark} has no row `{name}` for the main results"))?;
@@ -79,8 +81,20 @@ fn selection(rows: &[(&str, &str, &str)], results: &Results) -> Result<String> {
         let behind = if row.is_behind() { " (**behind**)" } else { "" };
         let note = row.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
         table += &format!("| {label}{note} | {}{behind} | {} |\n", measured(row), others.join("; "));
+        selected.push(row);
     }
-    Ok(table)
+    Ok(table + &peer_versions(selected))
+}
+
+/// A paragraph for below a table. It is empty if the rows have no peers.
+fn peer_versions<'a>(rows: impl IntoIterator<Item = &'a Row>) -> String {
+    let mut peers = BTreeSet::new();
+    for row in rows {
+        for series in row.baselines.iter().chain(&row.references) {
+            peers.extend(series.peer.as_deref());
+        }
+    }
+    if peers.is_empty() { String::new() } else { format!("\nVersions: {}.\n", Vec::from_iter(peers).join(", ")) }
 }
 
 /// Leaves out the columns that no row uses.

@@ -5,7 +5,7 @@ fn run(benchmark: &str, change: impl FnOnce(&mut Run)) -> Measured {
     let row = json!({
         "name": "small requests", "unit": "requests/s", "better": "higher", "note": null,
         "subject": { "name": "meshctl", "value": 41_234.5 },
-        "baselines": [{ "name": "nginx", "value": 45_000.5 }],
+        "baselines": [{ "name": "nginx", "value": 45_000.5, "peer": "nginx 1.22.1" }],
         "references": [{ "name": "no proxy", "value": null }],
         "ratio": 0.916, "cpu_ratio": null, "tie": false, "verdict": "missed",
         "target": { "of": "ratio", "bound": 1.0, "less_cpu": false },
@@ -46,6 +46,8 @@ Command: `cargo xtask bench ingress`
 |---|---|---|---|---|
 | small requests | 41,200 requests/s | nginx: 45,000; (no proxy: no result) | 0.92 **behind** | ratio ≥ 1.00: **missed** |
 
+Versions: nginx 1.22.1.
+
 <!-- end of figures -->
 after
 ";
@@ -53,6 +55,24 @@ after
     assert_eq!(fill(&filled, &results).unwrap(), filled);
     assert!(fill("<!-- figures: dns --><!-- end of figures -->", &results).is_err());
     assert!(fill("<!-- figures: ingress -->", &results).is_err());
+}
+
+#[test]
+fn only_a_peer_that_is_ahead_puts_a_row_behind() {
+    let is_behind = |baseline: &str| {
+        let mut row = run("lab", |_| ()).rows.remove(0);
+        row.baselines[0].name = baseline.into();
+        row.is_behind()
+    };
+    assert_eq!(["HAProxy pair", "bare docker run", "0.4.0"].map(is_behind), [true; 3]);
+    assert_eq!(["round trip", "routing, equal path", "500 nodes"].map(is_behind), [false; 3]);
+}
+
+#[test]
+fn a_run_records_the_versions_of_its_peers() {
+    let mut series = json!([{ "name": "Consul" }, { "name": "round trip" }]);
+    record_peers(&mut series).unwrap();
+    assert_eq!(series, json!([{ "name": "Consul", "peer": "Consul 1.7.3" }, { "name": "round trip" }]));
 }
 
 #[test]

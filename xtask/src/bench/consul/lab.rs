@@ -8,9 +8,6 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The release that the targets refer to.
-const CONSUL: &str = "1.7.3";
-
 pub struct ConsulLab {
     /// meshctl, then Consul.
     pub contenders: [Contender; 2],
@@ -29,7 +26,7 @@ pub struct Contender {
 
 impl ConsulLab {
     pub fn start(binary: Option<String>) -> Result<Self> {
-        let program = setup::conda_tool("consul", CONSUL)?;
+        let program = setup::conda_tool("consul", netns::artifacts::CONSUL)?;
         Lab::reap_dead()?;
         let mut cluster = Cluster::create("consul", ClusterOptions { servers: 2, nodes: 2 })?;
         cluster.stop_captures();
