@@ -654,8 +654,9 @@ pub fn lookup_reply(is_from_host: bool, key: FlowKey, l4: &Transport) -> Result<
             flow.with_key(&key, l4.src_port).count_first_reply(l4.flags & TCP_RST != 0);
         }
         // Only the reset that answers a SYN acknowledges anything (RFC 9293, section 3.10.7.1).
-        if l4.flags == TCP_RST | TCP_ACK && attempts::drops_refusal(&key, flow.original_dst(), flow.original_dst_port())
-        {
+        // A direct comparison would teach the verifier the flags, and it would check all later code again.
+        let is_refusal = abi::barrier_var((l4.flags ^ (TCP_RST | TCP_ACK)) as u32) == 0;
+        if is_refusal && attempts::drops_refusal(&key, flow.original_dst(), flow.original_dst_port()) {
             return Err(Reason::RefusalDropped);
         }
     }

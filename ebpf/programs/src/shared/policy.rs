@@ -127,14 +127,30 @@ fn policy_of(vip: &VipValue) -> Option<&'static Policy> {
 /// uninitialized, which the verifier rejects.
 #[inline(always)]
 pub fn pick(vip: &VipValue, client: Client, slot: u32) -> Result<u32, Reason> {
-    let Some(policy) = policy_of(vip) else { return by_ring(vip, slot) };
+    admit(vip, client)?;
+    choose(vip, client.key, slot)
+}
+
+/// Denies a client that the service's policy excludes.
+#[inline(always)]
+pub fn admit(vip: &VipValue, client: Client) -> Result<(), Reason> {
+    let Some(policy) = policy_of(vip) else { return Ok(()) };
     if policy.flags & POLICY_SOURCES != 0 && !is_source_allowed(vip.frontend as u64, client.address) {
         return Err(Reason::SourceDenied);
     }
     if policy.flags & POLICY_FENCED != 0 && is_of_stale_node(client.key) {
         return Err(Reason::SourceDenied);
     }
-    if policy.affinity == 0 { by_ring(vip, slot) } else { by_affinity(vip, policy, client.key) }
+    Ok(())
+}
+
+/// As [`pick`], for a client that [`admit`] has accepted. `client` is its key for affinity.
+#[inline(always)]
+pub fn choose(vip: &VipValue, client: Be32, slot: u32) -> Result<u32, Reason> {
+    match policy_of(vip) {
+        Some(policy) if policy.affinity != 0 => by_affinity(vip, policy, client),
+        _ => by_ring(vip, slot),
+    }
 }
 
 #[inline(always)]

@@ -449,9 +449,11 @@ pub fn pick<N: SockAddr>(
     let Service { vip, key, .. } = service;
     let for_family = if N::is_ipv6(ctx) { lookup::for_ipv6(vip, key) } else { lookup::for_ipv4(vip) };
     let Some(vip) = for_family else { return Err(Reason::NoBackend) };
+    // Outside the loop, or the verifier would check each try once for each outcome of the earlier ones.
+    policy::admit(&vip, Client::of(service.source))?;
     let mut tries = 0;
     while tries < TRIES {
-        match policy::pick(&vip, Client::of(service.source), hash()) {
+        match policy::choose(&vip, service.source, hash()) {
             Err(Reason::BackendDown) => tries += 1,
             picked => return picked,
         }
