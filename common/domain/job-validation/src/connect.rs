@@ -20,15 +20,15 @@ pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
 
     let mut upstream_addresses = BTreeSet::new();
     let mut sidecar_ports = BTreeSet::new();
-    let numbers: BTreeMap<&String, u16> =
-        group.ports().iter().filter_map(|port| Some((&port.label, port.to.or(port.static_port)?))).collect();
-    // The port in the allocation's network, or the label if the scheduler chooses the port.
-    let port_of = |label: &String| numbers.get(label).map_or_else(|| label.clone(), u16::to_string);
+    let numbers = port_numbers(group);
     for (service, connect, port) in group.connect_services() {
         if group.network_mode() != NetworkMode::Bridge {
             return refuse(service, "`connect` requires network mode \"bridge\"");
         }
-        let port = connect.port_label.as_ref().map_or(port.to_string(), port_of);
+        let port = match &connect.port_label {
+            Some(label) => port_of(&numbers, label),
+            None => port.to_string(),
+        };
         if !sidecar_ports.insert(port.clone()) {
             return refuse(
                 service,
@@ -50,7 +50,26 @@ pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
             return refuse(service, reason);
         }
     }
-    check_exposed_paths(group, |label| Some(port_of(label)).filter(|port| !sidecar_ports.contains(port)))
+    check_exposed_paths(group, &sidecar_ports)
+}
+
+/// The numbers that the job gives its ports in the allocation's network, by label.
+fn port_numbers(group: &TaskGroup) -> BTreeMap<&str, u16> {
+    let mut numbers = BTreeMap::new();
+    for port in group.ports() {
+        if let Some(number) = port.to.or(port.static_port) {
+            numbers.insert(port.label.as_str(), number);
+        }
+    }
+    numbers
+}
+
+/// Identifies a port by its number, or by its label if the scheduler chooses the number.
+fn port_of(numbers: &BTreeMap<&str, u16>, label: &str) -> String {
+    match numbers.get(label) {
+        Some(number) => number.to_string(),
+        None => label.to_owned(),
+    }
 }
 
 fn refuse(service: &Service, reason: impl Display) -> Result<(), ValidationError> {
@@ -95,12 +114,9 @@ fn check_gateway(gateway: &Gateway, group: &TaskGroup) -> Result<(), ValidationE
     gateway.check()
 }
 
-/// `free_port` gives the port of a label unless a sidecar has it.
-fn check_exposed_paths(
-    group: &TaskGroup,
-    free_port: impl Fn(&String) -> Option<String>,
-) -> Result<(), ValidationError> {
+fn check_exposed_paths(group: &TaskGroup, sidecar_ports: &BTreeSet<String>) -> Result<(), ValidationError> {
     let labels: BTreeSet<&String> = group.ports().iter().map(|port| &port.label).collect();
+    let numbers = port_numbers(group);
     let mut exposed = BTreeSet::new();
     for (service, connect, _) in group.connect_services() {
         for path in &connect.expose {
@@ -113,11 +129,12 @@ fn check_exposed_paths(
                     "listener_port `{label}` is not a port of the group's network; add a `port` block"
                 ));
             }
-            let Some(port) = free_port(label).filter(|port| *port != path.local_port.to_string()) else {
+            let port = port_of(&numbers, label);
+            if sidecar_ports.contains(&port) || port == path.local_port.to_string() {
                 return refuse(format!(
                     "listener_port `{label}` is used by the program or a sidecar; choose another port"
                 ));
-            };
+            }
             if !exposed.insert((port, &path.path)) {
                 return refuse(format!("the path is exposed twice at `{label}`; remove one"));
             }

@@ -254,7 +254,7 @@ fn unterminated(what: &'static str, end: &str) -> ErrorKind {
 }
 
 fn integer(sign: i128, digits: &str, radix: u32) -> Option<Token> {
-    // `from_str_radix` would accept a second sign.
+    // `from_str_radix` would accept a plus sign here.
     if digits.starts_with('+') {
         return None;
     }

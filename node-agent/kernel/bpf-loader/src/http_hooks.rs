@@ -223,22 +223,24 @@ impl HttpHooks {
     }
 
     fn attach(&mut self, interface: &HookedInterface) -> Result<(), HookError> {
-        let attach_both = || {
-            let missing = |_| PreflightError::NoInterface(interface.name.clone());
-            let ifindex = if_nametoindex(&*interface.name).map_err(missing)?;
-            for (name, _, position) in PROGRAMS {
-                let pin = self.links.join(format!("{name}-{}", interface.host_index));
-                let program = program(&mut self.object, name)?;
-                tc_link::attach(program, name, ifindex, position, &pin, self.filter_handle)?;
-                if self.filter_handle.is_some() {
-                    // A filter has no link, so its program records that it exists.
-                    pins::remove(&pin)?;
-                    program.pin(&pin).map_err(|source| KernelError::Pin { path: pin.clone(), source })?;
-                }
+        let attached = in_netns(&interface.netns, || self.attach_in_this_netns(interface))?;
+        Ok(attached?)
+    }
+
+    fn attach_in_this_netns(&mut self, interface: &HookedInterface) -> Result<(), KernelError> {
+        let ifindex =
+            if_nametoindex(&*interface.name).map_err(|_| PreflightError::NoInterface(interface.name.clone()))?;
+        for (name, _, position) in PROGRAMS {
+            let pin = self.links.join(format!("{name}-{}", interface.host_index));
+            let program = program(&mut self.object, name)?;
+            tc_link::attach(program, name, ifindex, position, &pin, self.filter_handle)?;
+            if self.filter_handle.is_some() {
+                // A filter has no link, so its program records that it exists.
+                pins::remove(&pin)?;
+                program.pin(&pin).map_err(|source| KernelError::Pin { path: pin.clone(), source })?;
             }
-            Ok::<(), KernelError>(())
-        };
-        Ok(in_netns(&interface.netns, attach_both)??)
+        }
+        Ok(())
     }
 
     /// Detaches from all other interfaces. A clsact filter inside an allocation stays until its interface is removed.

@@ -48,11 +48,15 @@ impl<'a> Mover<'a> {
 
     /// Returns when the volume has no move any more, or another one.
     pub async fn run(mut self) {
-        let mut generation = None;
-        while let Some(volume) = self.moves.replica.snapshot().volumes().host_volume(self.id).cloned()
-            && let Some(current) = &volume.relocation.current
-            && *generation.get_or_insert(current.generation) == current.generation
-        {
+        let mut last_generation = None;
+        loop {
+            let Some(volume) = self.moves.replica.snapshot().volumes().host_volume(self.id).cloned() else { return };
+            let Some(current) = &volume.relocation.current else { return };
+            if last_generation.is_some_and(|last| last != current.generation) {
+                return;
+            }
+            last_generation = Some(current.generation);
+
             match self.advance(&volume, current).await {
                 Ok(true) => self.failing_since = None,
                 Ok(false) => {
