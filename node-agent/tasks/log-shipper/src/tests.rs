@@ -110,6 +110,20 @@ fn a_batch_is_repeated_or_dropped_as_the_collector_says() {
 }
 
 #[test]
+fn output_waits_while_the_collector_refuses_the_credentials() {
+    let node = Node::new();
+    let collector = MockCollector::start();
+    for status in [401, 403] {
+        collector.answer_next(http_client::Response::builder().status(status).body(Default::default()).unwrap());
+    }
+    node.write("stdout.0", "kept\n");
+    let shipper = node.ship([("sink", otlp_sink(&collector))]);
+    assert!(collector.wait_for_requests(3, DEADLINE));
+    assert_eq!(bodies(&collector), ["kept"]);
+    assert_eq!(shipper.stats()["sink"].rejected, 0);
+}
+
+#[test]
 fn syslog_gets_the_labels_as_structured_data() {
     let node = Node::new();
     let (path, receive) = node.socket();

@@ -94,6 +94,8 @@ impl SendError {
     /// How many of a batch's records are refused for good; `None` if it is to be sent again.
     pub fn rejected(&self, records: u64) -> Option<u64> {
         match self {
+            // OTLP says to drop these. But a token can be renewed, and the output waits in its files.
+            Self::Otlp(::otlp::Error::Status { status, .. }) if matches!(status.as_u16(), 401 | 403) => None,
             Self::Otlp(error) => (!error.is_retryable()).then_some(records),
             Self::PartlyRejected(accepted) => Some(accepted.rejected),
             Self::Socket(_) => None,
