@@ -531,20 +531,27 @@ fn verb(text: &str) -> Option<(&str, char, &str)> {
 
 fn format_verb(flags: &str, verb: char, value: &Value) -> Option<String> {
     let (width, precision) = match flags.split_once('.') {
-        Some((width, digits)) => (width, parse_at_most(digits, 100)?),
-        None => (flags, 6),
+        Some((width, "")) => (width, Some(0)),
+        Some((width, digits)) => (width, Some(parse_at_most(digits, 100)?)),
+        None => (flags, None),
     };
-    let plain = match verb {
-        's' => value.text()?,
+    let mut plain = match verb {
+        's' => truncate(value.text()?, precision),
         'v' => text_or_json(value),
-        'q' => serde_json::Value::from(value.text()?).to_string(),
+        'q' => serde_json::Value::from(truncate(value.text()?, precision)).to_string(),
         't' => value.bool()?.to_string(),
         'd' if matches!(value, Value::BigInt(_)) => value.text()?,
         'd' => format!("{:.0}", value.number().filter(|number| number.fract() == 0.0)?),
         'x' => format!("{:x}", value.number().filter(|number| number.fract() == 0.0 && *number >= 0.0)? as u64),
-        'f' => format!("{:.precision$}", value.number()?),
+        'f' => format!("{:.*}", precision.unwrap_or(6), value.number()?),
         _ => return None,
     };
+
+    // An integer's precision is its least number of digits.
+    if let ('d' | 'x', Some(least)) = (verb, precision) {
+        let start = usize::from(plain.starts_with('-'));
+        plain.insert_str(start, &"0".repeat(least.saturating_sub(plain.len() - start)));
+    }
 
     // Add the sign, and pad to the width.
     let digits = width.trim_start_matches(['-', '+', '0', ' ']);
@@ -562,6 +569,14 @@ fn format_verb(flags: &str, verb: char, value: &Value) -> Option<String> {
         (false, true) => format!("{sign}{}{plain}", "0".repeat(width.saturating_sub(whole.chars().count()))),
         (false, false) => format!("{whole:>width$}"),
     })
+}
+
+/// A string's precision is its greatest number of characters. As in Nomad, zero is no limit.
+fn truncate(text: String, precision: Option<usize>) -> String {
+    match precision {
+        None | Some(0) => text,
+        Some(most) => text.chars().take(most).collect(),
+    }
 }
 
 fn parse_at_most(digits: &str, max: usize) -> Option<usize> {
@@ -749,6 +764,8 @@ mod tests {
             &[t("%+d %+.1f %05d %+05d|%-+4d|"), n(7.0), n(-1.5), n(-7.0), n(7.0), n(7.0)],
             t("+7 -1.5 -0007 +0007|+7  |"),
         );
+        check("format", &[t("%5.2s|%.2q|%.0s"), t("äbcdef"), t("abcdef"), t("abc")], t("   äb|\"ab\"|abc"));
+        check("format", &[t("%.f %.3d %.3d"), n(2.6), n(5.0), n(-5.0)], t("3 005 -005"));
         check("formatlist", &[t("%s:%d"), l(&[t("a"), t("b")]), n(80.0)], l(&[t("a:80"), t("b:80")]));
         for invalid in [&[t("%d"), t("x")][..], &[t("%s")], &[t("a"), t("b")], &[t("%1000000s"), t("a")], &[t("%")]] {
             assert_eq!(apply("format", invalid), None, "{invalid:?}");
