@@ -53,7 +53,7 @@ fn store(packet: PacketInfo) {
 #[inline(always)]
 pub fn on_reason(reason: Reason) {
     if is_enabled() {
-        emit(reason.code(), 0, 0);
+        emit_event(reason.code(), 0, 0);
     }
 }
 
@@ -61,17 +61,18 @@ pub fn on_reason(reason: Reason) {
 #[inline(always)]
 pub fn on_backend(id: u32, is_new_flow: bool) {
     if is_enabled() {
-        emit(0, id, is_new_flow as u32);
+        emit_event(0, id, is_new_flow as u32);
     }
 }
 
 /// Emits an event about the current packet. `reason` is a [`Reason::code`], or zero for a forwarded
 /// packet.
 ///
-/// The function is not inlined, because it has many callers. It returns a number only because the
-/// verifier requires one.
+/// It has many callers. Exporting it makes it a global function, which the verifier checks once and not
+/// for each path that leads to it. It returns a number only because the verifier requires one.
 #[inline(never)]
-fn emit(reason: u32, backend: u32, is_new_flow: u32) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn emit_event(reason: u32, backend: u32, is_new_flow: u32) -> u32 {
     let (Some(filter), Some(packet)) = (EVENT_FILTER.get(0), CURRENT_PACKET.get(0)) else { return 0 };
     if !is_selected(filter, packet, reason, is_new_flow) {
         return 0;
