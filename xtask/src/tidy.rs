@@ -430,7 +430,7 @@ mod tests {
     #[test]
     fn a_folder_of_the_agent_must_not_depend_on_one_above_it() {
         let edges = [
-            ("node-agent/process/agent-net", "node-agent/tasks/drivers"),
+            ("node-agent/process/agent-core", "node-agent/tasks/drivers"),
             ("node-agent/tasks/drivers", "node-agent/process/agent-core"),
         ];
         let expected = ["node-agent/tasks/drivers must not depend on node-agent/process/agent-core"];
