@@ -3,6 +3,7 @@
 //! Then it rolls the cluster back.
 
 pub mod old_binary;
+mod project;
 pub mod releases;
 mod rollback;
 mod strict_mesh;
@@ -17,6 +18,7 @@ use netns::traffic::dns::DnsLoad;
 use netns::traffic::http_load::{Counts, Load};
 use netns::traffic::kv_writes::Writes;
 use netns::{Cluster, ClusterOptions, Lab, instances, wait_for};
+use project::Project;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -103,8 +105,13 @@ impl Upgrade {
         if arguments.bridge {
             self.cluster.use_bridge_as_uplink(0)?;
         }
+        let mut project = None;
         step("three servers and three nodes of the earlier revision", || {
             self.cluster.start_servers()?;
+            self.await_level()?;
+            if self.feature_level()? >= project::FEATURE_LEVEL {
+                project = Some(Project::prepare(&mut self.cluster)?);
+            }
             self.cluster.start_agents()?;
             self.cluster.meshctl(&["server", "members"])
         })?;
@@ -112,6 +119,9 @@ impl Upgrade {
             workload::start(&self.cluster)?;
             workload::store(&self.cluster)
         })?;
+        if let Some(project) = &project {
+            step("a pushed image, a Compose project and a backup", || project.deploy(&self.cluster, &self.earlier))?;
+        }
         if arguments.strict_mesh {
             self.mesh = Some(StrictMesh::enable(&self.cluster)?);
         }
@@ -132,6 +142,9 @@ impl Upgrade {
         self.check_mesh()?;
         step("all servers have the same state", || self.agree())?;
         step("the tasks of before have logs, run commands, restart and stop", || workload::handle(&self.cluster))?;
+        if let Some(project) = &project {
+            step("the project is replaced, and its backup verified and restored", || project.check(&self.cluster))?;
+        }
         step("a new cluster takes the snapshot of the earlier revision", || self.restore(&snapshot))?;
         self.roll_back(&rollback::Before { snapshot, feature_level, facts })
     }

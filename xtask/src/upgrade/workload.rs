@@ -19,7 +19,16 @@ pub(super) const INSTANCES: usize = 6;
 /// Jobs with a task `t` each: their names, and what is special about them.
 const JOBS: [(&str, &str, &str); 6] = [
     ("host", "", r#"driver = "raw_exec""#),
-    ("container", "", r#"driver = "docker""#),
+    (
+        "container",
+        // The first node may have the built-in runtime, which lacks the engine's image.
+        r#"constraint {
+          attribute = "${node.unique.name}"
+          operator  = "!="
+          value     = "n1"
+        }"#,
+        r#"driver = "docker""#,
+    ),
     (
         "volume",
         r#"volume "data" {
