@@ -196,10 +196,15 @@ impl Results {
 }
 
 impl Row {
-    /// Whether a peer among the baselines did better, by enough to show in a ratio with two decimals.
+    /// The baselines, or the references of a row that has none.
+    pub fn compared_with(&self) -> &[Series] {
+        if self.baselines.is_empty() { &self.references } else { &self.baselines }
+    }
+
+    /// Whether a peer in the comparison did better, by enough to show in a ratio with two decimals.
     pub fn is_behind(&self) -> bool {
         let Some(ours) = self.subject.value else { return false };
-        let peers = self.baselines.iter().filter(|series| is_peer(&series.name));
+        let peers = self.compared_with().iter().filter(|series| is_peer(&series.name));
         peers.filter_map(|series| series.value).any(|theirs| match self.better {
             Better::Higher => ours < theirs * 0.995,
             Better::Lower => ours > theirs * 1.005,

@@ -4,8 +4,23 @@ use super::results::{Better, Origin, Results, Row, Series, TargetKind, Verdict};
 use anyhow::{Context, Result};
 use std::collections::BTreeSet;
 
-/// The README's figures: the benchmark, the name of its row, and the words for a reader without the method at hand.
-const HEADLINES: [(&str, &str, &str); 5] = [
+/// The README's figures, in which meshctl differs from its peers for better or worse: the benchmark, the name of its row, and
+/// the words for a reader without the method at hand.
+const HEADLINES: [(&str, &str, &str); 10] = [
+    ("jobs", "from a job's submission to 100 running tasks", "start of a job with 100 tasks"),
+    ("containers", "start of a cached image, from the command to the first answer", "start of a container"),
+    ("consul", "health of 20 instances, ?stale, 16 connections", "health queries through Consul's API"),
+    ("dns", "A from an allocation", "DNS queries of a task, answered by the kernel"),
+    ("ingress", "TLS 1.3, a full handshake per request", "new TLS connections to the ingress"),
+    ("addresses", "the holder loses power, until new connections work", "failover of an address to another node"),
+    ("failover", "a node loses power or is cut off", "requests fail after a node dies, on the worst path"),
+    ("failover", "an instance freezes", "the same after an instance freezes"),
+    ("ingress", "HTTP/1.1, 1 KB, one connection", "requests on a single connection through the ingress"),
+    ("lab", "1 MB uploads in TC mode, against nftables, equal path", "1 MB uploads through a kernel port in TC mode"),
+];
+
+/// With the headlines, these open the page of figures: the other results that a user decides by.
+const FURTHER_MAIN_RESULTS: [(&str, &str, &str); 8] = [
     (
         "lab",
         "requests over keep-alive connections, against nftables, equal path",
@@ -13,20 +28,11 @@ const HEADLINES: [(&str, &str, &str); 5] = [
     ),
     ("ingress", "HTTP/1.1, 1 KB, 64 keep-alive connections", "small HTTP/1.1 requests through the ingress"),
     ("ingress", "HTTP/2 over TLS, 1 KB, 8 connections of 8 streams", "the same with HTTP/2 and TLS"),
+    ("ingress", "HTTP/1.1, 1 KB, a connection per request", "a connection per request through the ingress"),
     ("mesh", "1 KB requests, keep-alive connections", "small requests between two nodes with mutual TLS"),
-    ("dns", "A from an allocation", "DNS queries of a task, answered by the kernel"),
-];
-
-/// With the headlines, these open the page of figures: the other results that a user decides by.
-const FURTHER_MAIN_RESULTS: [(&str, &str, &str); 8] = [
-    ("ingress", "TLS 1.3, a full handshake per request", "new TLS connections to the ingress"),
-    ("consul", "health of 20 instances, ?stale, 16 connections", "health queries through Consul's API"),
-    ("addresses", "the holder loses power, until new connections work", "failover of an address to another node"),
-    ("containers", "start of a cached image, from the command to the first answer", "start of a container"),
     ("compose", "`up` from cached images, to the first answer", "start of a Compose project with five services"),
     ("volumes", "first backup of 2 GB", "backup of a volume with 2 GB"),
     ("agent", "idle agent, RSS", "memory of an idle agent"),
-    ("ingress", "HTTP/1.1, 1 KB, a connection per request", "a connection per request through the ingress"),
 ];
 
 /// The content of a generated block: `origin`, `headlines`, `main`, or the name of a benchmark.
@@ -69,15 +75,14 @@ fn machine(origin: &Origin) -> String {
     format!("{cores} cores ({processor}) with {memory_gb} GB of memory and Linux {kernel}")
 }
 
-/// A short table of rows from several benchmarks. A row without baselines shows its references.
+/// A short table of rows from several benchmarks.
 fn selection(rows: &[(&str, &str, &str)], results: &Results) -> Result<String> {
     let mut table = "| what | meshctl | in the same run |\n|---|---|---|\n".to_owned();
     let mut selected = Vec::new();
     for (benchmark, name, label) in rows {
         let row = results.benchmarks.get(*benchmark).into_iter().flatten().find(|row| row.name == *name);
         let row = row.with_context(|| format!("the benchmark {benchmark} has no row `{name}` for the main results"))?;
-        let others = if row.baselines.is_empty() { &row.references } else { &row.baselines };
-        let others: Vec<String> = others.iter().map(named_value).collect();
+        let others: Vec<String> = row.compared_with().iter().map(named_value).collect();
         let behind = if row.is_behind() { " (**behind**)" } else { "" };
         let note = row.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
         table += &format!("| {label}{note} | {}{behind} | {} |\n", measured(row), others.join("; "));
@@ -119,9 +124,10 @@ fn cells(row: &Row) -> [String; 6] {
     let others: Vec<String> = row.baselines.iter().map(named_value).chain(references).collect();
     let behind = if row.is_behind() { " **behind**" } else { "" };
     let range = row.ratio_range.map(|[least, most]| format!(" ({} to {})", ratio(least), ratio(most)));
-    let ratio = row.ratio.map(|value| format!("{}{}{behind}", ratio(value), range.unwrap_or_default()));
+    let ratio = row.ratio.map(|value| format!("{}{}", ratio(value), range.unwrap_or_default()));
+    let ratio = (ratio.unwrap_or_default() + behind).trim_start().to_owned();
     let cpu_ratio = row.cpu_ratio.map(self::ratio);
-    [name, measured(row), others.join("; "), ratio.unwrap_or_default(), cpu_ratio.unwrap_or_default(), target(row)]
+    [name, measured(row), others.join("; "), ratio, cpu_ratio.unwrap_or_default(), target(row)]
 }
 
 fn target(row: &Row) -> String {
