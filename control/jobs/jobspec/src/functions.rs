@@ -694,6 +694,7 @@ mod tests {
         check("substr", &[t("hello"), n(-2.0), n(-1.0)], t("lo"));
         check("replace", &[t("/v1/api/x"), t("/api/"), t("/")], t("/v1/x"));
         check("regex_replace", &[t("a-b-c"), t("[bc]"), t("x")], t("a-x-x"));
+        check("regexall", &[t("(.)=(.)"), t("a=1 b=2")], l(&[l(&[t("a"), t("1")]), l(&[t("b"), t("2")])]));
         check("reverse", &[t("abc")], t("cba"));
         check("regex", &[t("(?P<major>[0-9]+)\\.([0-9]+)"), t("v12.3")], l(&[t("12"), t("3")]));
         check("regex", &[t("[0-9]+"), t("v12.3")], t("12"));

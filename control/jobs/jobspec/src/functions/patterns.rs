@@ -66,11 +66,15 @@ impl Pattern {
         None
     }
 
-    /// The first match: its text or, if the pattern has groups, a list of these, or a map if they are named.
     fn first(&self, text: &str, budget: &mut Budget) -> Option<Value> {
         budget.charge(self.search_work(text)).ok()?;
-        let found = self.regex.captures(text)?;
-        budget.charge(found.iter().flatten().map(|group| group.len()).sum()).ok()?;
+        self.value_of(&self.regex.captures(text)?, budget)
+    }
+
+    /// The text of a match or, if the pattern has groups, a list of these, or a map if they are named.
+    fn value_of(&self, found: &Captures<'_>, budget: &mut Budget) -> Option<Value> {
+        let bytes: usize = found.iter().flatten().map(|group| group.len()).sum();
+        budget.charge(bytes + STEP * (found.len() - 1)).ok()?;
         let group = |at: usize| Value::Text(found.get(at).map_or("", |group| group.as_str()).to_owned());
         let names: Vec<Option<&str>> = self.regex.capture_names().skip(1).collect();
         if names.is_empty() {
@@ -88,8 +92,8 @@ impl Pattern {
 
     fn all(&self, text: &str, budget: &mut Budget) -> Option<Value> {
         let mut all = Vec::new();
-        self.for_each_match(text, budget, |found, _| {
-            all.push(Value::Text(found.get(0)?.as_str().to_owned()));
+        self.for_each_match(text, budget, |found, budget| {
+            all.push(self.value_of(found, budget)?);
             Some(())
         })?;
         Some(Value::List(all))
