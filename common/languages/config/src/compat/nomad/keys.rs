@@ -30,7 +30,7 @@ pub(in crate::compat) const RULES: &[Rule] = &[
     ignored("advertise", "serf", "meshctl uses no gossip within a region"),
 
     ignored("acl", "token_ttl policy_ttl role_ttl", "changes to tokens, policies and roles apply without this delay"),
-    ignored("acl", "replication_token", "ACLs are not replicated between regions"),
+    ignored("acl", "replication_token", "linked regions need no token to replicate ACLs"),
 
     ignored("autopilot", "disable_upgrade_migration enable_custom_upgrades enable_redundancy_zones", ENTERPRISE),
 
