@@ -2,11 +2,12 @@
 //!
 //! A SYN puts its instance into a free slot, and any completed handshake with that instance frees the slot. The agent
 //! marks what it finds, and takes what it finds marked. So refusals and silence look alike, and are only a reason to probe.
+//! While the agent is down, slots stay, and the programs send repeated SYNs elsewhere; see [`Attempt::seems_dead`].
 
 use crate::{Be16, Be32, maps::ATTEMPTS_MAX};
 
-/// From the lowest bit: the instance's address and port, the number of SYNs that were balanced as packets, and the agent's
-/// mark. Zero is a free slot.
+/// From the lowest bit: the instance's address and port, the number of SYNs that were balanced as packets, whether one
+/// was refused on this node, and the agent's mark. Zero is a free slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt(pub u64);
 
@@ -14,6 +15,9 @@ impl Attempt {
     const INSTANCE_BITS: u32 = 48;
     /// Counting ends here, so that a flood only reads the slot.
     const PACKETS_MAX: u64 = 0x3ff;
+    /// So many SYNs without a completed handshake are hardly bad luck.
+    const PACKETS_OF_DEAD: u64 = 16;
+    const REFUSED: u64 = 1 << 58;
     const MARK: u64 = 1 << 63;
 
     #[inline(always)]
@@ -53,6 +57,18 @@ impl Attempt {
     #[inline(always)]
     pub const fn with_packet(self) -> Self {
         Self(self.0 + (1 << Self::INSTANCE_BITS))
+    }
+
+    #[inline(always)]
+    pub const fn refused(self) -> Self {
+        Self(self.0 | Self::REFUSED)
+    }
+
+    /// Whether a repeated SYN should go to another instance. A repetition alone is no reason: the instance's answer may only
+    /// be late, and the client would then send its acknowledgement to an instance that expects another.
+    #[inline(always)]
+    pub const fn seems_dead(self) -> bool {
+        self.0 & Self::REFUSED != 0 || self.packets() >= Self::PACKETS_OF_DEAD
     }
 
     pub const fn marked(self) -> Self {

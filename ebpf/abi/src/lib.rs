@@ -99,8 +99,8 @@ pub const VIP_WAKES: u16 = 512;
 /// [`VipValue::flags`]: the address is from a pool, so every node has this frontend, and the port alone does not name
 /// the service.
 pub const VIP_POOL_ADDR: u16 = 1024;
-/// [`VipValue::flags`]: a kernel port with several instances. A connection's first refusal is dropped, so that its
-/// retransmitted SYN can find another one.
+/// [`VipValue::flags`]: a kernel port with several instances. A connection's first refusal is dropped, and its
+/// retransmitted SYN passes over an instance that [seems dead](Attempt::seems_dead).
 pub const VIP_REDISPATCH: u16 = 2048;
 
 /// [`Policy::flags`]: replies go from the backend's node directly to the client (direct server return).
@@ -109,6 +109,9 @@ pub const POLICY_DSR: u32 = 1;
 pub const POLICY_SOURCES: u32 = 2;
 /// [`Policy::flags`]: this was an instance's host port, so nodes with outdated routes may not connect.
 pub const POLICY_FENCED: u32 = 4;
+/// [`Policy::flags`]: the bits from this one on hold the id of a spare backend, or [`BACKEND_NONE`]. It has no slot in the
+/// ring, and gets a repeated SYN for which the ring has only a dead backend. [`VIP_POLICY`] need not be set for it.
+pub const POLICY_SPARE_SHIFT: u32 = 8;
 
 /// The value of [`Source::frontend`] that matches all virtual addresses. No frontend has this number.
 pub const SOURCE_OF_VIPS: u64 = u64::MAX;
@@ -957,7 +960,7 @@ pub mod maps {
         VIP_SPAN "vip_span" Array<u32> VIP_SPAN_MAX = 2;
         /// `slot ->` [`super::Attempt`], mmapable.
         ATTEMPTS "attempts" Array<u64> ATTEMPTS_MAX = 2_048;
-        /// `FlowKey -> 0`: the connections whose first refusal was dropped.
+        /// `FlowKey ->` the time, as in a [`super::Stamp`], at which the connection's first refusal was dropped.
         REFUSED_FLOWS "refused_flows" LruHash<FlowKey, u32> REFUSED_FLOWS_MAX = 4_096;
         /// `address and port -> generation` of the routing in which a service has left them. The key is the word of a
         /// `VipKey` without a protocol, and port 0 stands for all. Not preallocated, like the next one.

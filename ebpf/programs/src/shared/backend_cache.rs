@@ -23,13 +23,13 @@ use crate::shared::{
     attempts, barrier,
     flow_table::{self, Admitted, Client, now},
     lookup,
-    maps::{BACKENDS, ENTRY_FLOWS, RING_HEADS, RING_SLOTS},
+    maps::{BACKENDS, ENTRY_FLOWS, POLICIES, RING_HEADS, RING_SLOTS},
     telemetry::metrics,
 };
 use abi::{
-    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, CacheBucket, CacheEntry, CachedBackend,
-    FLOW_CONFIRMED, FLOW_ENDED, FLOW_UDP, NODE_SELF, PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, Uplink,
-    VipKey, VipValue, maps::POLICIES_MAX,
+    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Backend, Be16, CacheBucket, CacheEntry,
+    CachedBackend, FLOW_CONFIRMED, FLOW_ENDED, FLOW_UDP, FLOW_USED, NODE_SELF, POLICY_SPARE_SHIFT, PROTO_UDP, Reason,
+    RingHead, Slots, Stamp, TailCallState, Uplink, VIP_REDISPATCH, VipKey, VipValue, maps::POLICIES_MAX,
 };
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 use packet::{
@@ -46,6 +46,9 @@ static ENTRY_MASK: u32 = 0xffff;
 
 /// How often a write is attempted when other CPUs take the slot first.
 const WRITE_ATTEMPTS: u64 = 4;
+
+/// The slots in which a repeated SYN looks for another backend. With two equal backends, one in 65,536 finds none.
+const REDISPATCH_SLOTS: u32 = 16;
 
 /// The backend chosen for a flow.
 ///
@@ -125,7 +128,7 @@ pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
                 let key = ip.src.key(l4.src_port, backend.addr, backend.port_for(l4.dst_port), l4.proto);
                 flow_table::prefetch(&key, hash);
             }
-            Ok(id)
+            Ok(cache.redispatch(vip, l4, id, || hash.slot()))
         },
     )
 }
@@ -185,6 +188,27 @@ impl CacheHandle {
         self.choice(picked, l4.is_syn() || !l4.is_tcp())
     }
 
+    /// Returns `picked`, unless the packet is a repeated SYN and that backend seems dead. It then returns another one of
+    /// the ring, by the hash from `slot`, or else the spare. The agent usually has changed the ring by then, but it may be down.
+    ///
+    /// First SYNs still go to the backend, so its first completed handshake ends this.
+    #[inline(always)]
+    pub fn redispatch(&self, vip: &VipValue, l4: &Transport, picked: u32, slot: impl FnOnce() -> u32) -> u32 {
+        if vip.flags & VIP_REDISPATCH == 0 || !l4.is_syn() || !attempts::seems_dead(picked) {
+            return picked;
+        }
+        let is_half_open = CachedBackend::from_word(self.value()).stamp().state() == FLOW_USED;
+        if !is_half_open {
+            return picked;
+        }
+        let other = other_in_ring(vip.ring, slot(), picked);
+        if other != picked {
+            return other;
+        }
+        let spare = POLICIES.get(vip.frontend as u32).map_or(BACKEND_NONE, |policy| policy.flags >> POLICY_SPARE_SHIFT);
+        if spare == BACKEND_NONE { picked } else { spare }
+    }
+
     /// Starts to load the flow's first bucket into the CPU's cache, as [`flow_table::prefetch`]
     /// does.
     #[inline(always)]
@@ -229,12 +253,7 @@ impl CacheHandle {
     /// resets it. A UDP flow moves to another backend at once. Both keep a backend that drains.
     #[inline(always)]
     fn cached(&self, l4: &Transport) -> u64 {
-        // Find the entry.
-        let (first, second) = self.hash.buckets(mask());
-        let word = match value_in(first, self.key) {
-            0 => value_in(second, self.key),
-            word => word,
-        };
+        let word = self.value();
         if word == 0 {
             return 0;
         }
@@ -263,6 +282,16 @@ impl CacheHandle {
             replace(value, cached, CachedBackend::new(cached.backend(), port, stamp));
         }
         found(cached.backend(), port)
+    }
+
+    /// The flow's value in either of its buckets, as [`value_in`] returns it.
+    #[inline(always)]
+    fn value(&self) -> u64 {
+        let (first, second) = self.hash.buckets(mask());
+        match value_in(first, self.key) {
+            0 => value_in(second, self.key),
+            word => word,
+        }
     }
 
     /// Writes the entry to the flow's own slot if it has one, and otherwise to a free slot or over
@@ -449,6 +478,33 @@ pub fn from_ring(ring: u32, hash: u32) -> Result<(u32, &'static Backend), Reason
         return Err(Reason::BackendDown);
     }
     Ok((id, backend))
+}
+
+/// The first backend but `except` in a few slots of the ring, which `hash` selects. Returns `except` if there is none.
+#[inline(always)]
+fn other_in_ring(ring: u32, mut hash: u32, except: u32) -> u32 {
+    /// 2^32 divided by the golden ratio, so the slots are spread over the ring.
+    const STEP: u32 = 0x9e37_79b9;
+    let Some(head) = RING_HEADS.get_ptr(ring) else { return except };
+    // SAFETY: as in `from_ring`.
+    let head = RingHead::from_word(unsafe { head.read_volatile() });
+    // The barrier keeps the verifier from checking the loop for each size.
+    let size = abi::barrier_var(head.size());
+    if size == 0 {
+        return except;
+    }
+    let mut tries = 0;
+    while tries < REDISPATCH_SLOTS {
+        hash = hash.wrapping_add(STEP);
+        let (pair, which) = Slots::position(head.base().wrapping_add(((hash as u64 * size as u64) >> 32) as u32));
+        let Some(slots) = RING_SLOTS.get(pair) else { break };
+        let id = slots.ids[which & 1];
+        if id != except {
+            return id;
+        }
+        tries += 1;
+    }
+    except
 }
 
 #[inline(always)]

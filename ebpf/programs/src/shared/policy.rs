@@ -76,10 +76,17 @@ pub fn select_with(
     slot: impl FnOnce() -> u32,
     l4: &Transport,
 ) -> Choice {
-    let mut choice = cache.select(l4, || match for_family() {
-        Some(vip) => pick(&vip, client, slot()),
-        None => Err(Reason::NoBackend),
-    });
+    let mut choice = cache.select(
+        l4,
+        #[inline(always)]
+        || {
+            let vip = for_family().ok_or(Reason::NoBackend)?;
+            admit(&vip, client)?;
+            let slot = slot();
+            let id = choose(&vip, client.key, slot)?;
+            Ok(cache.redispatch(&vip, l4, id, || slot_for(&vip, client.key, slot)))
+        },
+    );
     if vip.flags & VIP_WILDCARD_PORT != 0 {
         // Flows to several ports share one cache entry, so the source port cannot be cached: each
         // packet consults the flow table.
@@ -120,15 +127,13 @@ fn policy_of(vip: &VipValue) -> Option<&'static Policy> {
     if vip.flags & VIP_POLICY == 0 { None } else { POLICIES.get(vip.frontend as u32) }
 }
 
-/// The id of the backend for a client's new flow, by the service's policy. `slot` is the hash that
-/// selects a slot of the ring.
-///
-/// Only the id is returned. Of a larger result, the compiler would copy parts that an error leaves
-/// uninitialized, which the verifier rejects.
+/// The hash that selects a flow's slot of the ring. With affinity, all flows of a client have the same.
 #[inline(always)]
-pub fn pick(vip: &VipValue, client: Client, slot: u32) -> Result<u32, Reason> {
-    admit(vip, client)?;
-    choose(vip, client.key, slot)
+fn slot_for(vip: &VipValue, client: Be32, slot_of_flow: u32) -> u32 {
+    match policy_of(vip) {
+        Some(policy) if policy.affinity != 0 => FlowHash::of_client(client).slot(),
+        _ => slot_of_flow,
+    }
 }
 
 /// Denies a client that the service's policy excludes.
@@ -144,7 +149,11 @@ pub fn admit(vip: &VipValue, client: Client) -> Result<(), Reason> {
     Ok(())
 }
 
-/// As [`pick`], for a client that [`admit`] has accepted. `client` is its key for affinity.
+/// The id of the backend for a new flow of a client that [`admit`] has accepted. `client` is its key for affinity, and
+/// `slot` the hash that selects a slot of the ring.
+///
+/// Only the id is returned. Of a larger result, the compiler would copy parts that an error leaves
+/// uninitialized, which the verifier rejects.
 #[inline(always)]
 pub fn choose(vip: &VipValue, client: Be32, slot: u32) -> Result<u32, Reason> {
     match policy_of(vip) {

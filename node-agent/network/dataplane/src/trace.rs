@@ -55,7 +55,7 @@ pub fn explain(
 
         // IPv6 flows may have an entry and a ring of their own.
         let vip = explainer.balancer(&key).unwrap_or(vip);
-        if let Some(policy) = image.policies.get(&vip.ring) {
+        if let Some(policy) = image.policies.get(&vip.ring).filter(|_| vip.flags & abi::VIP_POLICY != 0) {
             steps.push(("policy", explainer.policy(vip.ring, policy)));
         }
         steps.push(("ring", explainer.ring(vip.ring)));

@@ -67,7 +67,17 @@ fn crash_without_agent(lab: &mut FailoverLab, loads: &[Load]) -> Result<()> {
     lab.prepare(Circumstance::AgentDead)?;
     lab.inject(Fault::Crash, victim)?;
     wait_for_route(&lab.cluster, "it refuses connections")?;
-    wait_until_all_work(loads)
+    wait_until_all_work(loads)?;
+    kernel_port_works_at_n3(&lab.cluster, 20)
+}
+
+/// n3 avoids nothing without its agent. A connection that its own instance refuses goes elsewhere with its second SYN.
+fn kernel_port_works_at_n3(cluster: &Cluster, requests: usize) -> Result<()> {
+    for _ in 0..requests {
+        let answer = mesh::get(&cluster.client, port(cluster, 2, 80)?, "/")?;
+        ensure!(answer.status == 200, "n3 answered {}", answer.status);
+    }
+    Ok(())
 }
 
 #[test]
@@ -83,13 +93,6 @@ fn a_node_avoids_what_is_dead_without_a_server() -> Result<()> {
     wait_for_output(&lab.cluster, server, &["job", "status", "web"], "on `n3` are refused")?;
     ensure!(app::instances(&lab.cluster, "web")?.len() == 3, "avoiding has reached the catalog");
 
-    // n3 avoids nothing without its agent. So there a client gets its refusal, but only for its second SYN.
-    let took = wait_for("a refusal at n3", TIMEOUT, || {
-        let began = Instant::now();
-        let error = mesh::get(&lab.cluster.client, port(&lab.cluster, 2, 80)?, "/").err();
-        Ok(error.filter(|error| format!("{error:#}").contains("refused")).map(|_| began.elapsed()))
-    })?;
-    ensure!(took.as_millis() > 900, "the first SYN was refused");
     lab.heal()?;
 
     let victim = lab.victim_pid()?;
@@ -123,6 +126,19 @@ fn an_instance_in_a_strict_mesh_is_probed_without_its_agent() -> Result<()> {
     let mut lab = FailoverLab::start(Variant::StrictMesh, 1, None)?;
     let loads = start_loads(&lab)?;
     crash_without_agent(&mut lab, &loads)?;
+    lab.cluster.lab.passed();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs lab"]
+fn a_node_without_its_agent_gives_up_its_preference_for_a_dead_instance() -> Result<()> {
+    let mut lab = FailoverLab::start(Variant::PreferNode, 1, None)?;
+    let victim = lab.victim_pid()?;
+    lab.prepare(Circumstance::AgentDead)?;
+    lab.inject(Fault::Crash, victim)?;
+    wait_for("the instance to end", TIMEOUT, || Ok(lab.victim_pid().err().map(drop)))?;
+    kernel_port_works_at_n3(&lab.cluster, 5)?;
     lab.cluster.lab.passed();
     Ok(())
 }

@@ -45,7 +45,7 @@ fn segment(port: u16, flags: u8) -> Segment {
 }
 
 /// A packet as the peer sends it: in a tunnel, with the backend that it chose.
-fn tunnelled(from: [u8; 4], kind: Kind, target: ([u8; 4], u16), inner: &Segment) -> Vec<u8> {
+pub fn tunnelled(from: [u8; 4], kind: Kind, target: ([u8; 4], u16), inner: &Segment) -> Vec<u8> {
     tunnelled_frame(from, kind, target, &inner.frame())
 }
 

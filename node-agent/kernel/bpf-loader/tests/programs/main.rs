@@ -10,5 +10,6 @@ mod http;
 mod ipv4;
 mod ipv6;
 mod machine;
+mod redispatch;
 mod spills;
 mod table;

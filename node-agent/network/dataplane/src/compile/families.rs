@@ -2,9 +2,12 @@
 //! by the family of its address. Clients of each family are balanced over the instances that accept them.
 
 use super::{Compiler, KernelPort, Placed, balancing, eligible, family_flag, policy_flag, vip_key};
+use crate::indices::RingMember;
+use crate::maglev::member_key;
 use crate::routes::{FrontendRoute, FrontendSource};
 use abi::VipKey;
 use model::{Balancing, Families, RoutedService};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::net::SocketAddrV4;
 
@@ -59,11 +62,12 @@ impl Compiler<'_> {
         // The last instance of a service that scales to zero is about to stop. New flows wait for the next one.
         let eligible = if service.standby().is_some() { Vec::new() } else { eligible(backends.iter().copied()) };
         let flags = flags | if service.scales_to_zero() { abi::VIP_WAKES } else { 0 };
-        let can_redispatch =
-            source == FrontendSource::KernelPort && frontend_key.proto == abi::PROTO_TCP && backends.len() > 1;
+        let is_tcp = frontend_key.proto & !VipKey::IPV6 == abi::PROTO_TCP;
+        let can_redispatch = source == FrontendSource::KernelPort && is_tcp && backends.len() > 1;
         let flags = flags | if can_redispatch { abi::VIP_REDISPATCH } else { 0 };
         let members = self.ring_members(service, &frontend_key, &eligible, settings);
         self.check_weights(service, frontend_key.port.get(), &members);
+        let spare = if can_redispatch { self.spare(&eligible, &members) } else { None };
 
         // Stale nodes are refused where they look for a listener, which nobody does for a kernel port.
         let at = SocketAddrV4::new(frontend_key.addr.into(), frontend_key.port.get());
@@ -77,7 +81,19 @@ impl Compiler<'_> {
         if is_fenced {
             self.image.policies.entry(frontend.ring).or_default().flags |= abi::POLICY_FENCED;
         }
+        if let Some(spare) = spare {
+            self.image.policies.entry(frontend.ring).or_default().flags |= spare << abi::POLICY_SPARE_SHIFT;
+        }
         Some(frontend)
+    }
+
+    /// The id of a backend that has no share only because this node prefers others. Nodes choose different ones.
+    fn spare(&self, eligible: &[&Placed<'_>], members: &[RingMember]) -> Option<u32> {
+        let unused: BTreeSet<u32> = members.iter().filter(|one| one.member.weight == 0).map(|one| one.id).collect();
+        let candidates = eligible.iter().filter(|placed| placed.instance.weight > 0 && unused.contains(&placed.id));
+        let (_, node) = self.snapshot.node_id.0.as_u64_pair();
+        let spare = candidates.max_by_key(|placed| member_key(&(placed.key.member_key() ^ node).to_le_bytes()))?;
+        Some(spare.id)
     }
 
     /// The frontends at each address by which clients reach them: IPv4, IPv6, or both.

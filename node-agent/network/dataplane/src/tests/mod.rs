@@ -1039,6 +1039,30 @@ fn a_zone_keeps_its_flows_while_it_has_an_active_instance() {
 }
 
 #[test]
+fn a_kernel_ports_spare_is_an_instance_with_weight_that_the_node_leaves_unused() {
+    let spare = |zone_spill, weights: [u16; 3]| {
+        let mut services = web();
+        for (instance, weight) in services[0].instances.iter_mut().map(Arc::make_mut).zip(weights) {
+            instance.balancing.zone_spill = zone_spill;
+            instance.weight = weight;
+            instance.tags.push(KERNEL_PORT_TAG.to_owned());
+        }
+        let mut snapshot = snapshot(services);
+        for (position, zone) in ["a", "b", "b"].into_iter().enumerate() {
+            edit_node(&mut snapshot, position, |node| node.zone = zone.to_owned());
+        }
+        let compilation = fresh(&snapshot);
+        let image = compilation.image();
+        let policy = image.policies.get(&image.vips[&key("10.77.0.11", 80)].ring)?;
+        Some(Ipv4Addr::from(image.backends[&(policy.flags >> abi::POLICY_SPARE_SHIFT)].addr).to_string())
+    };
+    assert_eq!(spare(Some(0), [1, 1, 0]).as_deref(), Some("10.64.2.2"));
+    assert_eq!(spare(Some(0), [1, 0, 1]).as_deref(), Some("10.64.3.2"));
+    assert_eq!(spare(Some(0), [1, 0, 0]), None);
+    assert_eq!(spare(None, [1, 1, 1]), None);
+}
+
+#[test]
 fn a_new_instance_starts_slowly_and_those_of_before_do_not() {
     let balancing = model::Balancing { slow_start: Duration::from_secs(10), ..model::Balancing::default() };
     let mut services = web();
