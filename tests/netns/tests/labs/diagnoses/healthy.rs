@@ -44,6 +44,9 @@ const COMMANDS: &[(&str, &[&str])] = &[
             "--node n2 --src 10.77.0.11:40000 cache",
             "--node n1 --src 10.78.0.2:40000 --dst 10.77.0.11:5432 --proto tcp",
             "--node n1 --src 10.78.0.2:40000 --dst 10.77.0.11:5432 --established",
+            "--try --node n1 http://lab.test/db",
+            "--try --from web db",
+            "--try --from web --json cache",
         ],
     ),
     (
