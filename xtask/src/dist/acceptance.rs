@@ -30,7 +30,9 @@ pub enum Check {
 pub fn run(checks: &[Check]) -> Result<()> {
     setup::lab()?;
     let checks = if checks.is_empty() { Check::value_variants() } else { checks };
-    if checks.iter().any(|check| !matches!(check, Check::Cargo)) && !Artifact::Deb.path(Arch::HOST).exists() {
+    // The checksums are written last, so an interrupted `dist` leaves packages without them.
+    let has_files = Artifact::Deb.path(Arch::HOST).exists() && dist::directory().join("SHA256SUMS").exists();
+    if checks.iter().any(|check| !matches!(check, Check::Cargo)) && !has_files {
         dist::run(&[Arch::HOST])?;
     }
     for check in checks {
