@@ -28,7 +28,7 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
-use wait::{Limit, wait_for, wait_for_async};
+use wait::{Limit, try_wait_for, wait_for, wait_for_async};
 
 const TAG: &str = "urlprefix-:80 proto=tcp";
 
@@ -43,6 +43,8 @@ struct NetStackLab {
     prefix: String,
     nodes: [NodeId; 2],
     rules: watch::Sender<Option<Arc<ConnectRules>>>,
+    /// The thread of each stack holds a receiver until it ends.
+    threads: watch::Sender<()>,
 }
 
 impl NetStackLab {
@@ -58,6 +60,7 @@ impl NetStackLab {
         let lab = Self {
             nodes: [random(1), random(2)],
             rules: watch::Sender::new(None),
+            threads: watch::Sender::new(()),
             prefix: lab.namespace_prefix(),
             lab,
         };
@@ -120,7 +123,8 @@ impl NetStackLab {
     }
 
     fn start_as(&self, number: u8, config: NetConfig) -> NetStack {
-        within(&self.netns(&format!("n{number}")), move || block_on(NetStack::start(config, ())).expect("starts"))
+        let start = NetStack::start(config, self.threads.subscribe());
+        within(&self.netns(&format!("n{number}")), move || block_on(start).expect("starts"))
     }
 
     fn config(&self, number: u8) -> NetConfig {
@@ -178,6 +182,10 @@ impl NetStackLab {
 
 impl Drop for NetStackLab {
     fn drop(&mut self) {
+        // A stack that is still attaching would create its pins again after the purge.
+        if let Err(error) = try_wait_for("the end of the stacks", Limit::secs(60), || self.threads.is_closed()) {
+            eprintln!("{error}");
+        }
         for (number, node) in (1..).zip(self.nodes) {
             let netns = self.netns(&format!("n{number}"));
             let pins = self.pins();
