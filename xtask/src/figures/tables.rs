@@ -15,12 +15,12 @@ const HEADLINES: [(&str, &str, &str); 10] = [
     ("addresses", "the holder loses power, until new connections work", "failover of an address to another node"),
     ("failover", "a node loses power or is cut off", "requests fail after a node dies, on the worst path"),
     ("failover", "an instance freezes", "the same after an instance freezes"),
-    ("ingress", "HTTP/1.1, 1 KB, one connection", "requests on a single connection through the ingress"),
+    ("volumes", "backup after 1 % has changed", "backup of a volume with 2 GB, of which 1 % has changed"),
     ("lab", "1 MB uploads in TC mode, against nftables, equal path", "1 MB uploads through a kernel port in TC mode"),
 ];
 
 /// With the headlines, these open the page of figures: the other results that a user decides by.
-const FURTHER_MAIN_RESULTS: [(&str, &str, &str); 8] = [
+const FURTHER_MAIN_RESULTS: [(&str, &str, &str); 9] = [
     (
         "lab",
         "requests over keep-alive connections, against nftables, equal path",
@@ -28,10 +28,11 @@ const FURTHER_MAIN_RESULTS: [(&str, &str, &str); 8] = [
     ),
     ("ingress", "HTTP/1.1, 1 KB, 64 keep-alive connections", "small HTTP/1.1 requests through the ingress"),
     ("ingress", "HTTP/2 over TLS, 1 KB, 8 connections of 8 streams", "the same with HTTP/2 and TLS"),
+    ("ingress", "HTTP/1.1, 1 KB, one connection", "requests on a single connection through the ingress"),
     ("ingress", "HTTP/1.1, 1 KB, a connection per request", "a connection per request through the ingress"),
     ("mesh", "1 KB requests, keep-alive connections", "small requests between two nodes with mutual TLS"),
     ("compose", "`up` from cached images, to the first answer", "start of a Compose project with five services"),
-    ("volumes", "first backup of 2 GB", "backup of a volume with 2 GB"),
+    ("volumes", "first backup of 2 GB", "first backup of a volume with 2 GB"),
     ("agent", "idle agent, RSS", "memory of an idle agent"),
 ];
 
@@ -43,7 +44,7 @@ pub fn block(name: &str, results: &Results) -> Result<String> {
         "main" => selection(&[&HEADLINES[..], &FURTHER_MAIN_RESULTS].concat(), results),
         _ => {
             let rows = results.benchmarks.get(name).with_context(|| format!("there are no results of {name}"))?;
-            let later = results.later_origins.get(name);
+            let later = results.later_origins.get(name).filter(|origin| **origin != results.origin);
             let origin = later.map(|origin| format!(", at commit `{}` on {}", origin.commit, machine(origin)));
             let origin = origin.unwrap_or_default();
             Ok(format!("Command: `cargo xtask bench {name}`{origin}\n\n{}{}", table(rows), peer_versions(rows)))
@@ -62,7 +63,8 @@ fn summary(results: &Results) -> String {
     let targets = rows().filter(|row| row.verdict.is_some()).count();
     let missed = rows().filter(|row| row.verdict == Some(Verdict::Missed)).count();
     let Origin { version, commit, .. } = &results.origin;
-    let figures = if results.later_origins.is_empty() { "All figures" } else { "Figures that name no other commit" };
+    let has_one_origin = results.later_origins.values().all(|origin| *origin == results.origin);
+    let figures = if has_one_origin { "All figures" } else { "Figures that name no other commit" };
     format!(
         "{figures} are of meshctl {version} at commit `{commit}`, from one run of each benchmark on\n{}.\n\
          meshctl misses {missed} of the project's {targets} targets.\n",

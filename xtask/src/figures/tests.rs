@@ -91,7 +91,22 @@ fn a_part_has_a_block_of_its_own_for_as_long_as_it_is_shown() {
     results.keep_parts(earlier, |name| name != "lab large");
     assert_eq!(results.benchmarks.keys().collect::<Vec<_>>(), ["lab", "lab local"]);
     let filled = fill("<!-- figures: lab local --><!-- end of figures -->", &results).unwrap();
-    assert!(filled.contains("`cargo xtask bench lab local`, at commit"), "{filled}");
+    assert!(filled.contains("`cargo xtask bench lab local`\n"), "{filled}");
+}
+
+#[test]
+fn only_another_origin_is_named_beside_a_table() {
+    let page = "<!-- figures: origin --><!-- end of figures --><!-- figures: lab local --><!-- end of figures -->";
+    let mut results = Results::of(vec![run("lab", |_| ())]).unwrap();
+    results.add(run("lab", |run| run.arguments.push("local".into()))).unwrap();
+    assert!(fill(page, &results).unwrap().contains("All figures are of"));
+
+    let mut part = run("lab", |run| run.arguments.push("local".into()));
+    part.run.origin.commit = "second".into();
+    results.add(part).unwrap();
+    let filled = fill(page, &results).unwrap();
+    assert!(filled.contains("Figures that name no other commit are of"), "{filled}");
+    assert!(filled.contains("`cargo xtask bench lab local`, at commit `second`"), "{filled}");
 }
 
 #[test]
