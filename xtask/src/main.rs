@@ -137,7 +137,7 @@ enum Command {
     Book,
     /// Take the results of the last run of each benchmark into docs/figures.md and the README.
     Figures {
-        /// Only this one; its table then names its own commit.
+        /// Only this one; its table names its commit and machine if they differ.
         #[arg(value_enum)]
         name: Option<bench::Benchmark>,
     },
