@@ -1,14 +1,13 @@
-# Two nginx containers behind one virtual address.
+# Two nginx containers behind one virtual address and an HTTP route.
 #
 #   meshctl job run example.nomad.hcl
 #   curl http://$(dig +short @127.0.0.1 -p 8600 web.cluster)/
+#   curl -H 'Host: web.example.com' http://127.0.0.1:9999/
 job "web" {
   group "web" {
     count = 2
 
     network {
-      mode = "bridge"
-
       # `to` is the port in the container, and also that of the service's virtual address.
       port "http" {
         to = 80
@@ -18,6 +17,7 @@ job "web" {
     service {
       name = "web"
       port = "http"
+      tags = ["urlprefix-web.example.com/"]
 
       check {
         type     = "http"
@@ -32,6 +32,7 @@ job "web" {
 
       config {
         image = "nginx:alpine"
+        ports = ["http"]
       }
 
       resources {
