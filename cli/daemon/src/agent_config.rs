@@ -176,6 +176,7 @@ fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
         matcher: file.matcher.as_deref().map_or(defaults.matcher, matcher),
         strategy: file.strategy.as_deref().map_or(defaults.strategy, strategy),
         request_id: file.request_id_header,
+        names_proxies: file.trusted_proxies.is_some(),
         trusted: file.trusted_proxies.unwrap_or(defaults.trusted),
         derives_forwarded: file.forwarded_headers.as_deref() == Some("derive"),
         is_health_only: false,

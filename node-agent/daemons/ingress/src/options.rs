@@ -36,6 +36,10 @@ pub struct Options {
     /// Addresses of trusted proxies, whose forwarding headers are accepted.
     #[serde(with = "ranges")]
     pub trusted: Vec<IpNet>,
+    /// Whether the operator has listed them. By default all private addresses are trusted, which is too many to be exempt
+    /// from a route's restrictions.
+    #[serde(default)]
+    pub names_proxies: bool,
     /// Whether to trust only what a trusted proxy itself writes: the last entry of `X-Forwarded-For`, and
     /// `X-Forwarded-Proto`. All other forwarding headers are derived from these and `Host`.
     pub derives_forwarded: bool,
@@ -183,6 +187,7 @@ impl Default for Options {
             matcher: Matcher::Prefix,
             strategy: Strategy::Random,
             request_id: None,
+            names_proxies: false,
             trusted: private.iter().map(|range| range.parse().expect("a constant range")).collect(),
             derives_forwarded: false,
             is_health_only: false,
@@ -236,6 +241,11 @@ impl Default for Tracing {
 impl Options {
     pub fn trusts(&self, address: IpAddr) -> bool {
         contains(&self.trusted, address)
+    }
+
+    /// A range of all addresses names nobody.
+    pub fn names_proxy(&self, address: IpAddr) -> bool {
+        self.trusted.iter().any(|range| range.prefix_len() > 0 && range.contains(&address.to_canonical()))
     }
 
     pub fn has_auth_scheme(&self, name: &str) -> bool {

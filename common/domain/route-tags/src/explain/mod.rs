@@ -200,6 +200,10 @@ fn unavailable(route: &RouteNode) -> String {
 fn denial(url: &UrlRequest, rules: &Rules) -> Option<String> {
     let client = url.client.filter(|client| !rules.allows(*client, url.hops()))?;
     let rule = if rules.access.allows(client, url.hops()) { "the service's `mesh.allow`" } else { "the route" };
-    let hops = if url.hops().next().is_some() { ", or an address in X-Forwarded-For" } else { "" };
+    let hops = match url.hops().last() {
+        Some(last) if rules.allows(last, url.hops()) => ", unless the node's `ingress.trusted_proxies` names it",
+        Some(_) => ", or an address in X-Forwarded-For",
+        None => "",
+    };
     Some(format!("{rule} denies access to {client}{hops}"))
 }

@@ -240,7 +240,8 @@ impl<'a> Exchange<'a> {
     /// Applies the target's lists of allowed and denied addresses.
     #[inline]
     pub fn check_access(&self, target: &Target) -> Result<(), Reply> {
-        let is_allowed = target.rules.allows(self.peer.address.ip(), self.messages.hops.iter().copied());
+        let (nearest, farther) = self.peer.judged_addresses(&self.messages.hops, &self.worker.options);
+        let is_allowed = target.rules.allows(nearest, farther.iter().copied());
         if is_allowed { Ok(()) } else { Err(Reply::text(403, "access denied\n").because(Cause::AccessDenied)) }
     }
 

@@ -124,6 +124,16 @@ impl Peer {
         client.map_or(self.address.ip(), IpAddr::to_canonical)
     }
 
+    /// The addresses that a route's restrictions judge, the nearest one first. A proxy that the operator has named is left out
+    /// if it forwards for someone. Nothing in its header is, because a client in the proxies' range could claim any address.
+    pub fn judged_addresses<'a>(&self, hops: &'a [IpAddr], options: &Options) -> (IpAddr, &'a [IpAddr]) {
+        let is_named = options.names_proxies && self.trust != Trust::Nothing && options.names_proxy(self.address.ip());
+        match hops.split_last() {
+            Some((client, claimed)) if is_named => (*client, claimed),
+            _ => (self.address.ip(), hops),
+        }
+    }
+
     /// Adds the headers that tell the instance about the client and the original request. All of them describe the same
     /// client and scheme.
     pub fn add_forwarding_headers(&self, headers: &mut Headers, host: &str, is_secure: bool) {
@@ -255,6 +265,29 @@ mod tests {
 
     fn forwarded_header(peer: &Peer, before: Lines<'_>, name: &str) -> String {
         text(&forwarded(peer, before, "a.example:8080"), name.into())
+    }
+
+    #[test]
+    fn restrictions_skip_only_the_proxies_that_the_operator_has_named() {
+        let judged = |trusted: Option<&str>, from: &str, hops: &[&str]| {
+            let mut options = Options::default();
+            if let Some(range) = trusted {
+                options = Options { trusted: vec![range.parse().unwrap()], names_proxies: true, ..options };
+            }
+            let hops: Vec<IpAddr> = hops.iter().map(|hop| hop.parse().unwrap()).collect();
+            let peer = peer(from, Trust::of(&options, from.parse().unwrap()));
+            let (nearest, farther) = peer.judged_addresses(&hops, &options);
+            farther.iter().chain([&nearest]).map(IpAddr::to_string).collect::<Vec<_>>().join(" ")
+        };
+        let balancers = Some("10.0.7.0/24");
+        assert_eq!(judged(balancers, "10.0.7.1", &["192.0.2.9"]), "192.0.2.9");
+        assert_eq!(judged(balancers, "10.0.7.1", &[]), "10.0.7.1");
+        // A client cannot hide behind what it claims itself.
+        assert_eq!(judged(balancers, "10.0.7.1", &["192.0.2.9", "10.0.7.2"]), "192.0.2.9 10.0.7.2");
+        assert_eq!(judged(balancers, "10.0.7.1", &["10.0.7.2", "192.0.2.9"]), "10.0.7.2 192.0.2.9");
+        assert_eq!(judged(balancers, "10.0.8.1", &["192.0.2.9"]), "192.0.2.9 10.0.8.1");
+        assert_eq!(judged(None, "10.0.7.1", &["192.0.2.9"]), "192.0.2.9 10.0.7.1");
+        assert_eq!(judged(Some("0.0.0.0/0"), "10.0.7.1", &["192.0.2.9"]), "192.0.2.9 10.0.7.1");
     }
 
     #[test]
