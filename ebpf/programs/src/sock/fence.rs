@@ -34,7 +34,8 @@ pub fn refuses(server: &SocketTuple, proto: u8) -> bool {
     }
 
     if !server.remote.has_same_prefix(Ip6::MAPPED) && !server.remote.has_same_prefix(uplink.ipv6_prefix) {
-        return false;
+        // An external IPv6 client calls one of this node's own addresses, all of which have the same host ports.
+        return is_outdated(server.remote.surrogate(), uplink.addr, port);
     }
     let client = server.remote.embedded_ipv4();
     is_outdated(if edges::is_in_overlay(client) { block_of(client) } else { client }, addr, port)

@@ -213,13 +213,22 @@ pub fn on_connect<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
     translate::<N>(ctx, &service, chosen, store_peer_evicting, check_intentions::<N>)
 }
 
-/// Counts a connection that is not load-balanced, and returns `verdict` unchanged.
+/// Counts a connection that is not load-balanced, and returns `verdict`, unless it is to a virtual address that would never
+/// answer.
 ///
 /// Allocations that have looked an instance up connect to its own address. In the node's namespace,
 /// only health checks and the ingress do so; they are not counted here, and the ingress has its own
 /// counters.
 #[inline(always)]
 pub fn on_direct_connect<N: SockAddr>(ctx: &SockAddrContext, verdict: i32) -> i32 {
+    if protocol(ctx) == PROTO_TCP
+        && let Some((addr, port)) = N::destination(ctx)
+        && unmatched::leads_nowhere(addr, port)
+        && netns_address(ctx).is_some()
+    {
+        metrics::reason(Reason::ConnectRefused);
+        return refuse();
+    }
     if edges::is_enabled()
         && protocol(ctx) == PROTO_TCP
         && let Some((backend, backend_port)) = N::destination(ctx)

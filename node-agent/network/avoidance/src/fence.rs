@@ -6,6 +6,7 @@
 //! The servers take seconds to notice a lost session. Where an address may be reused sooner, all nodes are asked at once, and
 //! those that do not answer are fenced for that time. An allocation starts only when that is done for its host ports.
 
+use crate::removed::RemovedNodes;
 use crate::{Action, Body};
 use dataplane::Fences;
 use ipnet::IpNet;
@@ -44,6 +45,9 @@ pub struct History {
     joined: Option<u64>,
     /// See [`Body::Sources`].
     sources: BTreeMap<String, Vec<Ipv4Addr>>,
+    /// The [`Fences::sources_of`] the nodes that are away, which the servers may remove while this agent is down.
+    away_sources: BTreeMap<String, Vec<Ipv4Addr>>,
+    removed: RemovedNodes,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -106,7 +110,10 @@ impl Fencer {
         let Some(own) = routing.nodes.get(self.own).filter(|own| own.has_data_path()) else { return };
         if self.generation == 0 || routing.generation.0 < self.generation {
             self.history.limit_to(routing.generation.0);
-            self.history.away.retain(|id, _| id.parse().is_ok_and(|id| routing.nodes.get(id).is_some()));
+            let is_gone = |id: &&String| !id.parse().is_ok_and(|id| routing.nodes.get(id).is_some());
+            for id in self.history.away.keys().filter(is_gone).cloned().collect::<Vec<_>>() {
+                self.history.on_node_removed(&id);
+            }
         }
         self.generation = routing.generation.0;
         self.follow_nodes(&routing.nodes);
@@ -186,11 +193,18 @@ impl Fencer {
         for change in NodeChange::between(&before, nodes).into_iter().filter(|change| change.id != self.own) {
             let id = change.id.to_string();
             self.returning.remove(&change.id);
+            if let Some(node) = change.new.filter(|node| node.status == NodeStatus::Ready) {
+                self.history.removed.on_address_taken(node.address);
+            }
+            if let Some(node) =
+                change.new.or(change.old).filter(|_| change.new.is_none_or(|new| new.status != NodeStatus::Ready))
+            {
+                self.history.away_sources.insert(id.clone(), Fences::sources_of(node).collect());
+            } else {
+                self.history.away_sources.remove(&id);
+            }
             match change.new.map(|node| node.status) {
-                None => {
-                    self.history.away.remove(&id);
-                    self.history.sources.remove(&id);
-                }
+                None => self.history.on_node_removed(&id),
                 Some(NodeStatus::Ready) if self.history.away.contains_key(&id) => {
                     _ = self.returning.insert(change.id, (self.generation, 0))
                 }
@@ -238,7 +252,16 @@ impl Fencer {
             self.called = self.called.max(generation);
         }
         let is_urgent = self.roll_calls.values().any(|ticks| *ticks <= OVERDUE.start);
-        if is_urgent || self.ticks.is_multiple_of(QUERY_INTERVAL) { self.queries() } else { Vec::new() }
+        let mut actions =
+            if is_urgent || self.ticks.is_multiple_of(QUERY_INTERVAL) { self.queries() } else { Vec::new() };
+
+        self.has_changed |= self.history.removed.on_tick();
+        actions.extend(self.history.removed.probe(self.ticks, || self.history.newest_retirement()));
+        actions
+    }
+
+    pub fn on_probe_answer(&mut self, from: IpAddr) {
+        self.has_changed |= self.history.removed.on_probe_answer(from);
     }
 
     fn settle(&mut self) {
@@ -279,7 +302,7 @@ impl Fencer {
                 }
             }
         }
-        let newest = self.history.fenced_ports().map(|(_, generation)| generation).max().unwrap_or(0);
+        let newest = self.history.newest_retirement();
         for (id, known) in self.history.away.iter().filter(|(_, known)| **known < newest) {
             behind.extend(id.parse().ok().map(|id: NodeId| (id, *known)));
         }
@@ -294,7 +317,11 @@ impl Fencer {
         let overdue = self.roll_calls.iter().rfind(|(_, ticks)| OVERDUE.contains(ticks));
         let behind = self.behind(overdue.map(|(generation, _)| *generation));
         let mut stale = BTreeMap::new();
-        if !behind.is_empty() {
+        let newest = self.history.newest_retirement();
+        for node in self.history.removed.fenced().filter(|node| node.known < newest) {
+            stale.extend(node.sources.iter().map(|source| (*source, node.known)));
+        }
+        if !behind.is_empty() || !stale.is_empty() {
             // Another machine may have taken over the address of a dead one, or a floating address of a stale one. So
             // the living come last, and among them those that are up to date.
             let mut nodes = Vec::from_iter(self.nodes.iter());
@@ -321,6 +348,19 @@ impl History {
         }
     }
 
+    fn on_node_removed(&mut self, id: &str) {
+        let known = self.known_to(id);
+        let further = self.sources.remove(id).unwrap_or_default();
+        self.away.remove(id);
+        if let Some(sources) = self.away_sources.remove(id) {
+            self.removed.add([sources, further].concat(), known);
+        }
+    }
+
+    fn newest_retirement(&self) -> u64 {
+        self.fenced_ports().map(|(_, generation)| generation).max().unwrap_or(0)
+    }
+
     fn is_in_use(&self, address: SocketAddrV4) -> bool {
         let last_port = if address.port() == EVERY_PORT { u16::MAX } else { address.port() };
         self.listed.range(address..=SocketAddrV4::new(*address.ip(), last_port)).next().is_some()
@@ -336,6 +376,7 @@ impl History {
         self.joined = None;
         self.confirmed.clear();
         self.away.clear();
+        self.removed = RemovedNodes::default();
         for (_, generation) in self.retired.values_mut().flatten() {
             *generation = current;
         }
@@ -371,7 +412,8 @@ impl History {
     }
 
     fn forget_known(&mut self) {
-        let known_to_all = self.away.values().copied().fold(self.settled, u64::min);
+        let known_to_all =
+            self.away.values().copied().chain(self.removed.oldest_generation()).fold(self.settled, u64::min);
         self.joined.take_if(|joined| *joined <= known_to_all);
         for former in self.retired.values_mut() {
             former.retain(|(_, generation)| *generation > known_to_all);

@@ -16,6 +16,7 @@ mod fence;
 mod instances;
 mod message;
 mod nodes;
+mod removed;
 mod reports;
 #[cfg(test)]
 mod tests;

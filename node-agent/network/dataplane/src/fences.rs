@@ -3,7 +3,7 @@
 use crate::compile::{be32, split_block};
 use model::RoutedNode;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 /// A new flow is refused if its source's generation is below that of its destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +19,11 @@ impl Fences {
     pub fn contested(&self) -> BTreeSet<SocketAddrV4> {
         let oldest = self.stale.values().copied().min().unwrap_or(u64::MAX);
         self.retired.iter().filter(|(_, generation)| oldest < **generation).map(|(at, _)| *at).collect()
+    }
+
+    /// What the kernel knows the flows from an external IPv6 address by.
+    pub fn source_of_ipv6(address: Ipv6Addr) -> Ipv4Addr {
+        abi::Ip6::from(address).surrogate().into()
     }
 
     /// The addresses by which the kernel knows a node's flows: its own, and the first of each block.

@@ -99,20 +99,22 @@ impl Definition {
         checks.any(|check| check.health == Health::Critical).then_some(Cause::CheckFailed)
     }
 
-    fn of(alloc: &Allocation, node: &Node, service: &Service, tasks: Vec<String>) -> Option<Self> {
-        let has_own_address = match alloc.task_group()?.network_mode() {
-            NetworkMode::Bridge => true,
-            NetworkMode::Cni => service.address_mode == AddressMode::Alloc,
-            NetworkMode::Host | NetworkMode::None => false,
+    /// One for each port at which the servers may list the service.
+    fn of(alloc: &Allocation, node: &Node, service: &Service, tasks: Vec<String>) -> Vec<Self> {
+        let Some((group, name)) = alloc.task_group().zip(alloc.service_name(node, service)) else { return Vec::new() };
+        let port = service.port_label.as_ref().and_then(|label| alloc.service_port(label));
+        let ports = match (port, group.network_mode()) {
+            (None, _) => vec![0],
+            (Some(port), NetworkMode::Bridge) => vec![port.to],
+            (Some(port), NetworkMode::Cni) if service.address_mode == AddressMode::Alloc => vec![port.to],
+            // That depends on whether the container is attached to the overlay.
+            (Some(port), _) if group.serves_in_overlay(service) => vec![port.to, port.host_port],
+            (Some(port), _) => vec![port.host_port],
         };
-        let port = match &service.port_label {
-            Some(label) if has_own_address => alloc.service_port(label)?.to,
-            Some(label) => alloc.service_port(label)?.host_port,
-            None => 0,
-        };
-        let name = namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned();
-        let checks = service.checks.iter().map(|check| check.id(&service.name)).collect();
-        Some(Self { key: InstanceKey { service: name, alloc: alloc.id, port }, tasks, checks })
+        let name = namespace::key(alloc.job_id().namespace(), &name).into_owned();
+        let checks: Vec<String> = service.checks.iter().map(|check| check.id(&service.name)).collect();
+        let key = |port| InstanceKey { service: name.clone(), alloc: alloc.id, port };
+        ports.into_iter().map(|port| Self { key: key(port), tasks: tasks.clone(), checks: checks.clone() }).collect()
     }
 }
 

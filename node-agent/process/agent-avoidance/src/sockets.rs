@@ -70,6 +70,10 @@ impl Sockets {
     pub fn perform(&mut self, action: Action, routing: &RoutingSnapshot) {
         match action {
             Action::ProbeNode { address, nonce } => {
+                // The last peer may have been removed.
+                if let Some(own) = routing.nodes.get(self.own) {
+                    self.probes.bind(SocketAddr::new(own.address, 0));
+                }
                 self.probes.send(&probes::datagram(nonce), SocketAddr::new(address, TUNNEL_PORT));
             }
             Action::Connect(address) => drop(self.connects.spawn(connect(address))),

@@ -1,11 +1,14 @@
 //! Tells peers the node's further addresses, so that they can fence the programs that connect from those.
 
 use avoidance::{Action, Body, Fencer};
-use model::{NodeId, RoutedNode, RoutingSnapshot};
+use dataplane::Fences;
+use model::{MappedIpv6Prefix, NodeId, RoutedNode, RoutingSnapshot};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 const INTERVAL_TICKS: usize = 20;
 const PEERS_PER_ROUND: usize = 32;
+/// Of each family.
 const ADDRESSES_MAX: usize = 16;
 
 #[derive(Default)]
@@ -27,7 +30,7 @@ impl SourceAnnouncer {
             return Vec::new();
         }
 
-        let further = match further_addresses(own) {
+        let further = match further_addresses(own, routing.ipv6_prefix) {
             Ok(further) => further,
             Err(error) => {
                 tracing::warn!(%error, "failed to list the node's addresses; will retry");
@@ -39,7 +42,7 @@ impl SourceAnnouncer {
 
         let mut actions = Vec::new();
         for peer in peers {
-            let mut sources: Vec<Ipv4Addr> = further.iter().copied().take(ADDRESSES_MAX).collect();
+            let mut sources = further.clone();
             if let Some(IpAddr::V4(usual)) = source_for(peer.address)
                 && usual != own.address
                 && !sources.contains(&usual)
@@ -55,17 +58,26 @@ impl SourceAnnouncer {
     }
 }
 
-/// The machine's addresses that peers do not know from the routing.
-fn further_addresses(own: &RoutedNode) -> nix::Result<Vec<Ipv4Addr>> {
-    let mut addresses = Vec::new();
-    for entry in nix::ifaddrs::getifaddrs()? {
-        let Some(address) = entry.address.and_then(|address| Some(address.as_sockaddr_in()?.ip())) else { continue };
-        let is_known = address == own.address || own.blocks.iter().any(|block| block.contains(&IpAddr::V4(address)));
-        if !is_known && !address.is_loopback() && !address.is_link_local() && !addresses.contains(&address) {
-            addresses.push(address);
+/// The machine's addresses that peers do not know from the routing, IPv4 first. An IPv6 address is named by its surrogate,
+/// as in the kernel's maps.
+fn further_addresses(own: &RoutedNode, mapped: Option<MappedIpv6Prefix>) -> nix::Result<Vec<Ipv4Addr>> {
+    let mut ipv4 = BTreeSet::new();
+    let mut ipv6 = BTreeSet::new();
+    for address in nix::ifaddrs::getifaddrs()?.filter_map(|entry| entry.address) {
+        if let Some(address) = address.as_sockaddr_in().map(|address| address.ip()) {
+            let is_known =
+                address == own.address || own.blocks.iter().any(|block| block.contains(&IpAddr::V4(address)));
+            if !is_known && !address.is_loopback() && !address.is_link_local() {
+                ipv4.insert(address);
+            }
+        } else if let Some(address) = address.as_sockaddr_in6().map(|address| address.ip()) {
+            let is_known = mapped.is_some_and(|prefix| prefix.network().contains(&address));
+            if !is_known && !address.is_loopback() && !address.is_unicast_link_local() {
+                ipv6.insert(Fences::source_of_ipv6(address));
+            }
         }
     }
-    Ok(addresses)
+    Ok(ipv4.into_iter().take(ADDRESSES_MAX).chain(ipv6.into_iter().take(ADDRESSES_MAX)).collect())
 }
 
 /// `None` without a route. Connecting a UDP socket sends nothing.

@@ -164,7 +164,10 @@ impl Worker {
 
     fn on_received(&mut self, received: Received) {
         match received {
-            Received::ProbeAnswer { from, nonce } => self.detector.on_probe_answer(from, nonce),
+            Received::ProbeAnswer { from, nonce } => {
+                self.fences.fencer.on_probe_answer(from);
+                self.detector.on_probe_answer(from, nonce);
+            }
             Received::PortAnswer { from, state } => self.detector.on_port_answer(from, state),
             Received::Message { from, message } => {
                 let sender = self.detector.routing().nodes.get(message.from);

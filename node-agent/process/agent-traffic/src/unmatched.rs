@@ -84,7 +84,7 @@ pub(crate) fn watch_vips(table: &mut TrafficTable, routing: &RoutingSnapshot) ->
         .filter(|vip| vip.is_ipv4() && !vip.is_unspecified())
         .collect();
     match (vips.iter().min(), vips.iter().max()) {
-        (Some(IpAddr::V4(lowest)), Some(IpAddr::V4(highest))) => table.set_vip_span(*lowest, *highest),
+        (Some(IpAddr::V4(lowest)), Some(IpAddr::V4(highest))) => table.extend_vip_span(*lowest, *highest),
         _ => Ok(()),
     }
 }

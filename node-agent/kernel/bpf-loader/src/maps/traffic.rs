@@ -107,10 +107,23 @@ impl TrafficTable {
         Ok(keys.iter().map(|key| self.ends(key)).collect())
     }
 
-    /// Has the kernel count the connections to these addresses that find no frontend.
-    pub fn set_vip_span(&mut self, lowest: std::net::Ipv4Addr, highest: std::net::Ipv4Addr) -> Result<(), KernelError> {
-        let length = highest.to_bits().saturating_sub(lowest.to_bits()).saturating_add(1);
-        self.vip_span.set(0, lowest.to_bits(), 0).map_err(on_map(name::VIP_SPAN))?;
+    /// Has the kernel refuse and count the connections to these addresses that find no frontend. Earlier ones stay covered,
+    /// because clients may still have the address of a stopped job. Only a cluster with another range starts anew.
+    pub fn extend_vip_span(
+        &mut self,
+        lowest: std::net::Ipv4Addr,
+        highest: std::net::Ipv4Addr,
+    ) -> Result<(), KernelError> {
+        let mut lowest = lowest.to_bits();
+        let mut highest = highest.to_bits();
+        let known = self.vip_span.get(&0, 0).map_err(on_map(name::VIP_SPAN))?;
+        let known_length = self.vip_span.get(&1, 0).map_err(on_map(name::VIP_SPAN))?;
+        if known_length > 0 && known >> 16 == lowest >> 16 {
+            lowest = lowest.min(known);
+            highest = highest.max(known + (known_length - 1));
+        }
+        let length = highest.saturating_sub(lowest).saturating_add(1);
+        self.vip_span.set(0, lowest, 0).map_err(on_map(name::VIP_SPAN))?;
         self.vip_span.set(1, length, 0).map_err(on_map(name::VIP_SPAN))
     }
 

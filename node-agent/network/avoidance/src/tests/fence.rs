@@ -79,12 +79,39 @@ fn a_new_node_fences_its_block_only_from_those_that_are_away_already() {
         fencer.on_routing(&routing, [].iter());
     }
     assert_eq!([is_refused(&fencer, 1, 0), is_refused(&fencer, 2, 0)], [true, false]);
+}
 
+#[test]
+fn a_removed_node_stays_fenced_for_as_long_as_it_answers_probes() {
+    let mut routing = routing(2, []);
+    let mut fencer = Fencer::new(node(0).id, None);
+    routing.nodes.insert(Arc::new(RoutedNode { status: NodeStatus::Suspect, ..node(1) }));
+    fencer.on_routing(&routing, [].iter());
     routing.nodes.remove(node(1).id);
     fencer.on_routing(&routing, [].iter());
-    for _ in 0..2000 {
-        fencer.on_tick(true);
-    }
+
+    let run_for_hours = |fencer: &mut Fencer, hours: u32, answers: bool| {
+        for _ in 0..hours * 36_000 {
+            for action in fencer.on_tick(true) {
+                if let (Action::ProbeNode { address, .. }, true) = (action, answers) {
+                    fencer.on_probe_answer(address);
+                }
+            }
+        }
+    };
+    run_for_hours(&mut fencer, 2, true);
+    assert!(is_refused(&fencer, 1, 0));
+
+    // Another machine may have its address by now. If the node comes back, it is fenced again, also by a later agent.
+    run_for_hours(&mut fencer, 2, false);
+    assert!(!is_refused(&fencer, 1, 0));
+    let saved = serde_json::to_vec(fencer.history()).unwrap();
+    let mut fencer = Fencer::new(node(0).id, serde_json::from_slice(&saved).unwrap());
+    fencer.on_routing(&routing, [].iter());
+    run_for_hours(&mut fencer, 1, true);
+    assert!(is_refused(&fencer, 1, 0));
+
+    run_for_hours(&mut fencer, 7 * 24 + 1, false);
     assert_eq!(fencer.fences(), Some(dataplane::Fences::default()));
 }
 
