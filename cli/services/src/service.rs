@@ -6,8 +6,8 @@ use cli_base::client::{Endpoint, encode};
 use cli_base::output::{Reply, columns, host_port, row, short_id, table};
 use cli_base::page::Page;
 use cli_base::program::Program;
-use nomad_api::ServiceRegistrationListStub;
 use nomad_api::replies::ServiceInstance;
+use nomad_api::{ServiceRegistrationListStub, ServiceStub};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -68,7 +68,9 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     let path_of = |name: &str| format!("/v1/service/{}", encode(name));
     match command {
         Command::List { json } => {
-            let reply: Reply<Vec<ServiceRegistrationListStub>> = endpoint.get("/v1/services")?;
+            let is_nomads_list = json || Program::current() == Program::Nomad;
+            let path = if is_nomads_list { "/v1/services" } else { "/v1/services?held=true" };
+            let reply: Reply<Vec<ServiceRegistrationListStub>> = endpoint.get(path)?;
             reply.print(json, |namespaces| service_table(&namespaces, endpoint.is_all_namespaces()))?;
         }
         Command::Info { page, json, name } => page.print(endpoint, &path_of(&name), json, instance_table)?,
@@ -99,7 +101,10 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
 fn service_table(namespaces: &[ServiceRegistrationListStub], with_namespaces: bool) -> String {
     let mut rows = vec![row(["Service Name", "Namespace", "Tags"])];
     for ServiceRegistrationListStub { namespace, services } in namespaces {
-        rows.extend(services.iter().map(|service| cells![service.service_name, namespace, tags(&service.tags)].into()));
+        for service in services {
+            let remark = if service.mesh_status == ServiceStub::DOWN { " (no instance)" } else { "" };
+            rows.push(cells![service.service_name, namespace, tags(&service.tags) + remark].into());
+        }
     }
     if !with_namespaces {
         rows.iter_mut().for_each(|row| drop(row.remove(1)));

@@ -16,9 +16,14 @@ api_struct! {
     ServiceStub {
         service_name: String,
         tags: Vec<String>,
-        /// Not in Nomad: the worst health of its instances.
+        /// Not in Nomad: the worst health of its instances, or [`ServiceStub::DOWN`].
         mesh_status: String,
     }
+}
+
+impl ServiceStub {
+    /// The status of a service that has lost all its instances.
+    pub const DOWN: &str = "down";
 }
 
 /// `GET /v1/service/<name>`: one entry per instance. It borrows its strings, because one change is sent to every

@@ -134,6 +134,7 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         imports: image.imports.to_pb(),
         revoked_regions: image.revoked_regions.clone(),
         port_owners: image.port_owners.clone(),
+        held_routes: all(&image.held_routes),
         deleted_host_volumes: image.deleted_host_volumes.iter().map(|id| crate::convert::to_uuid(id.0)).collect(),
         route_claims: all(&image.route_claims),
         queries: all(&image.queries),
@@ -269,6 +270,7 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             imports: optional(self.imports, "imports")?.unwrap_or_default(),
             revoked_regions: self.revoked_regions,
             port_owners: self.port_owners,
+            held_routes: list(self.held_routes, "held_routes")?,
             deleted_host_volumes: self
                 .deleted_host_volumes
                 .iter()

@@ -94,6 +94,7 @@ pub struct CatalogImage {
     pub route_claims: Vec<(String, crate::RouteHolder)>,
     /// The service that has each kernel port, by its claim.
     pub port_owners: std::collections::BTreeMap<String, String>,
+    pub held_routes: Vec<crate::HeldRoute>,
     /// The latest host volumes that were deleted, the oldest first.
     pub deleted_host_volumes: Vec<model::HostVolumeId>,
     pub queries: Vec<Arc<PreparedQuery>>,

@@ -54,6 +54,18 @@ pub struct RouteHolder {
     pub is_job: bool,
 }
 
+/// A route, port or name that a job has served and still declares, but has no instance for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HeldRoute {
+    pub job_id: model::JobId,
+    /// The service's key.
+    pub service: String,
+    /// The `urlprefix-` tag as the last instance had it. Empty for the service's name.
+    pub tag: String,
+    /// That instance's `mesh.allow`.
+    pub allow: Vec<ipnet::IpNet>,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NamespaceChange {
     Set(Box<Namespace>),

@@ -2,7 +2,7 @@
 
 use model::service::egress::KEY;
 use model::validation::invalid;
-use model::{GatewayKind, NetworkMode, Service, Task, TaskDriver, TaskGroup, ValidationError};
+use model::{GatewayKind, NetworkMode, Service, Task, TaskGroup, ValidationError};
 
 /// Refuses a policy that could not be enforced for all of the group's tasks.
 pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
@@ -14,13 +14,16 @@ pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
         }
     }
     let Some(service) = group.all_services().find(|service| service.meta.contains_key(KEY)) else { return Ok(()) };
-    if group.network_mode() != NetworkMode::Bridge {
-        return refuse(service, "requires network mode \"bridge\": in other modes it cannot be enforced");
+    let has_only_containers = group.default_containers().next().is_some() && group.tasks.iter().all(Task::is_container);
+    if group.network_mode() != NetworkMode::Bridge && !has_only_containers {
+        let reason =
+            "requires network mode \"bridge\", or only containers in the default mode: it cannot be enforced otherwise";
+        return refuse(service, reason);
     }
     if group.gateways().any(|(_, gateway)| gateway.kind == GatewayKind::Ingress) {
         return refuse(service, "cannot be combined with an ingress gateway, whose listeners name its destinations");
     }
-    if let Some(task) = group.tasks.iter().find(|task| leaves_group_network(task)) {
+    if let Some(task) = group.tasks.iter().find(|task| leaves_overlay(group, task)) {
         return refuse(service, &format!("cannot be enforced for task `{}`; remove its `network_mode`", task.name));
     }
     Ok(())
@@ -30,9 +33,9 @@ fn refuse(service: &Service, reason: &str) -> Result<(), ValidationError> {
     invalid(format!("service `{}`: {KEY} {reason}", service.name))
 }
 
-fn leaves_group_network(task: &Task) -> bool {
-    let TaskDriver::Plugin(config) = &task.driver else { return false };
-    config.text("network_mode").is_some_and(|mode| mode != "none")
+fn leaves_overlay(group: &TaskGroup, task: &Task) -> bool {
+    task.network_mode().is_some_and(|mode| mode != "none")
+        && group.default_containers().all(|one| one.name != task.name)
 }
 
 #[cfg(test)]

@@ -6,11 +6,10 @@ use crate::{analysis, autoscaling, connect, egress};
 use model::interpolation::{has_references, with_datacenter};
 use model::job::driver::validation::ulimit;
 use model::service::balancing;
-use model::service::validation::requested_vip_port;
 use model::validation::{NAME_BYTES_MAX, Rule, invalid};
 use model::{
-    AddressMode, CniNetwork, EVERY_PORT, Network, NetworkMode, Plugin, PluginConfig, Resources, SecretProvider,
-    Service, Task, TaskDriver, TaskGroup, UpdateOrder, WorkloadIdentity,
+    AddressMode, CniNetwork, Network, NetworkMode, Plugin, PluginConfig, Resources, SecretProvider, Service, Task,
+    TaskDriver, TaskGroup, UpdateOrder, WorkloadIdentity,
 };
 use std::collections::BTreeSet;
 
@@ -56,41 +55,42 @@ pub fn tasks(group: &TaskGroup) -> Rule {
 }
 
 fn socket_lb(group: &TaskGroup) -> Rule {
-    if balancing::socket_lb_disabled(&group.meta)? && group.network_mode() != NetworkMode::Bridge {
-        let reason =
-            "meta mesh.sockets = \"off\" requires network mode \"bridge\": host sockets are not balanced per packet";
-        return invalid(reason);
+    let is_in_overlay = group.network_mode() == NetworkMode::Bridge
+        || (!group.tasks.is_empty() && group.default_containers().count() == group.tasks.len());
+    if balancing::socket_lb_disabled(&group.meta)? && !is_in_overlay {
+        return invalid(
+            "meta mesh.sockets = \"off\" requires network mode \"bridge\", or only containers in the default mode: host \
+             sockets are not balanced per packet",
+        );
     }
     Ok(())
 }
 
+/// What a service needs for [`TaskGroup::serves_in_overlay`].
+const OVERLAY_PORT: &str =
+    "network mode \"bridge\", or a container in the default mode with the service's port in its `ports`";
+
 fn enforced_intentions(group: &TaskGroup) -> Rule {
-    let Some(service) = group.all_services().find(|service| service.is_guarded()) else { return Ok(()) };
-    let reason = if group.network_mode() != NetworkMode::Bridge {
-        "requires network mode \"bridge\": clients cannot be identified on the host network"
-    } else if group.all_services().any(|service| service.is_guarded() && service.port_label.is_none()) {
-        "requires the service's `port`"
-    } else {
-        return Ok(());
-    };
-    invalid(format!("service `{}`: mesh.intentions = \"enforce\" {reason}", service.name))
+    for service in group.all_services().filter(|service| service.is_guarded()) {
+        let reason = if !group.serves_in_overlay(service) {
+            format!("{OVERLAY_PORT}: clients cannot be identified on the host network")
+        } else if service.port_label.is_none() {
+            "the service's `port`".to_owned()
+        } else {
+            continue;
+        };
+        return invalid(format!("service `{}`: mesh.intentions = \"enforce\" requires {reason}", service.name));
+    }
+    Ok(())
 }
 
 fn vip_ports(group: &TaskGroup) -> Rule {
-    for service in group.all_services() {
-        if has_every_port(service) && group.network_mode() != NetworkMode::Bridge {
-            let name = &service.name;
-            return invalid(format!(
-                "service `{name}`: vip_port = \"any\" requires network mode \"bridge\": a service cannot claim every \
-                 host port"
-            ));
-        }
+    match group.all_services().find(|service| service.has_every_port() && !group.serves_in_overlay(service)) {
+        Some(Service { name, .. }) => invalid(format!(
+            "service `{name}`: vip_port = \"any\" requires {OVERLAY_PORT}: a service cannot claim every host port"
+        )),
+        None => Ok(()),
     }
-    Ok(())
-}
-
-fn has_every_port(service: &Service) -> bool {
-    [&service.meta, &service.canary_meta].iter().any(|meta| requested_vip_port(meta) == Ok(Some(EVERY_PORT)))
 }
 
 fn address_modes(group: &TaskGroup) -> Rule {
@@ -320,6 +320,8 @@ pub fn private_namespace(key: &str, mode: &str) -> Rule {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use model::EVERY_PORT;
+    use model::service::validation::requested_vip_port;
     use model::service::validation::service_meta;
     use std::collections::BTreeMap;
 

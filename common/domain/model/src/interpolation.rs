@@ -79,6 +79,22 @@ pub(crate) fn sanitize(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '_' }).collect()
 }
 
+/// Whether `written` has references, and its text around them fits `name`.
+pub fn may_resolve_to(written: &str, name: &str) -> bool {
+    let mut literals = Vec::new();
+    for part in written.split("${") {
+        literals.push(part.split_once('}').map_or(part, |(_, literal)| literal));
+    }
+    let [first, middle @ .., last] = literals.as_slice() else { return false };
+    let Some(rest) = name.strip_prefix(first) else { return false };
+    let Some(mut rest) = rest.strip_suffix(last) else { return false };
+    for literal in middle {
+        let Some((_, after)) = rest.split_once(literal) else { return false };
+        rest = after;
+    }
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -126,5 +142,13 @@ mod tests {
     fn replaced_text_is_not_read_again() {
         let env = values(&[("A", "${B}"), ("B", "no")]);
         assert_eq!(interpolate("${A}", &env, &Values::new()), "${B}");
+    }
+
+    #[test]
+    fn a_name_is_matched_by_the_text_around_its_references() {
+        let written = "db-${NOMAD_ALLOC_INDEX}-on-${meta.rack}-rw";
+        assert!(may_resolve_to(written, "db-3-on-r7-rw") && may_resolve_to("${node.unique.name}", "n1"));
+        assert!(["db-3-on-r7-ro", "db-3-rw", "web-3-on-r7-rw"].iter().all(|name| !may_resolve_to(written, name)));
+        assert!(!may_resolve_to("db", "db"));
     }
 }

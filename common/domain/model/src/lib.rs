@@ -108,6 +108,7 @@ pub use node::{
 pub use node_records::NodeRecords;
 pub use role::Role;
 pub use routing::addresses::{AddressPool, AddressRange, Addresses, InvalidRange};
+pub use routing::held::HeldRoutes;
 pub use routing::journal::RoutingJournal;
 pub use routing::mapped_ipv6::MappedIpv6Prefix;
 pub use routing::node::{RoutedNode, overlay_address};

@@ -41,6 +41,6 @@ pub use filters::{Cors, Ejection, Filters, HeaderEdits, RateLimit, Sticky, Sts};
 pub use overrides::{OverrideLine, Overrides};
 pub use redirect::Redirect;
 pub use route::{FORMS, HostHeader, Route, Rules, TagProblem, Upstream};
-pub use service_tags::{Instance, ServiceTags};
+pub use service_tags::{Instance, ServiceTags, expand_datacenter};
 pub use summary::{RedirectSummary, RouteSummary, TargetSummary};
 pub use table::{Matcher, RouteMatch, RouteNode, RouteRequest, Sleeping, Table, Target, host_conflicts};

@@ -26,7 +26,7 @@ impl AddressRequest {
     }
 }
 
-pub(crate) fn named_pool<'a>(tag: &Tag<'a>) -> Option<&'a str> {
+pub fn named_pool<'a>(tag: &Tag<'a>) -> Option<&'a str> {
     tag.options.iter().find_map(|option| option.strip_prefix(POOL_OPTION))
 }
 

@@ -65,15 +65,14 @@ impl ServiceTags {
         overrides: &Overrides,
         loopback_node: Option<NodeId>,
     ) -> Option<Self> {
-        // Collect the tags of the instances, and those that the service declares while it is scaled to zero.
+        // Collect the tags of the instances, and those that the service keeps without one.
         let instances = service.into_iter().flat_map(|service| &service.instances);
         let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance, loopback_node)).collect();
         let standby = service.and_then(RoutedService::standby);
-        if let Some(standby) = standby {
-            for tag in standby.tags.iter().filter(|tag| is_relevant(tag)) {
-                let tag = tag.trim().to_owned();
-                entries.push(Entry { tag, instance: None, labels: standby.tags.clone(), is_starting: false });
-            }
+        let without_instance = service.map(RoutedService::tags_without_instance).unwrap_or_default();
+        for tag in without_instance.iter().filter(|tag| is_relevant(tag)) {
+            let tag = if standby.is_some() { tag.trim().to_owned() } else { without_redirect(tag) };
+            entries.push(Entry { tag, instance: None, labels: without_instance.to_vec(), is_starting: false });
         }
         let overrides = overrides.apply(name, &mut entries);
         if entries.is_empty() {
@@ -193,8 +192,13 @@ fn is_relevant(tag: &str) -> bool {
     Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()) || refused_tag(tag).is_some()
 }
 
+/// A held route only keeps its place. As a redirect, it would go on taking the requests of services that share it.
+fn without_redirect(tag: &str) -> String {
+    tag.split_whitespace().filter(|word| !word.starts_with("redirect=")).collect::<Vec<_>>().join(" ")
+}
+
 /// Replaces fabio's variables `$DC` and `${DC}` in hosts and paths.
-pub(crate) fn expand_datacenter(tag: &str, datacenter: &str) -> String {
+pub fn expand_datacenter(tag: &str, datacenter: &str) -> String {
     match tag.split_once(char::is_whitespace) {
         None => tag.replace("${DC}", datacenter).replace("$DC", datacenter),
         Some((target, options)) => format!("{} {options}", expand_datacenter(target, datacenter)),

@@ -38,6 +38,16 @@ impl<'a> Tag<'a> {
         }
     }
 
+    /// Which requests or connections the tag asks for, as a text that is the same for tags which differ only in how they
+    /// treat them.
+    pub fn match_key(&self) -> String {
+        let (host, path) = self.target.split_once('/').unwrap_or((self.target, ""));
+        let mut conditions: Vec<&str> = self.options.iter().copied().filter(|one| one.starts_with("match_")).collect();
+        conditions.sort_unstable();
+        let port_protocol = if self.is_for_ingress() { "" } else { self.proto().unwrap_or_default() };
+        format!("{}/{path} {port_protocol} {}", host.to_lowercase(), conditions.join(" "))
+    }
+
     /// Whether the target is a host name without a path, and neither a port nor an address.
     fn is_bare_name(&self) -> bool {
         !self.target.contains(':') && self.target.contains(|character: char| character.is_ascii_alphabetic())

@@ -16,9 +16,10 @@ use server::state::watch::Topic;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The tags of each service, and the worst health of its instances.
-type Services<'a> = BTreeMap<&'a str, (BTreeSet<String>, Health)>;
+type Services<'a> = BTreeMap<&'a str, (BTreeSet<String>, Option<Health>)>;
 
-/// The services by namespace. A filter applies to each service, not to namespaces.
+/// The services by namespace. A filter applies to each service, not to namespaces. With `?held`, those are listed too that
+/// have lost all their instances.
 pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> ApiResult {
     let filter = options.filter.take();
     blocking_query(&state, &options, &[Table::Services], |catalog| {
@@ -27,18 +28,23 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
         let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
         let placeholders = catalog.all_placeholders(state.datacenter());
         let mut all: BTreeMap<&str, Services<'_>> = BTreeMap::new();
+        let is_visible = |key: &str| {
+            let namespace = namespace::split(key).0;
+            let permission = Permission::Service { namespace, name: key, verb: Verb::Read };
+            (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission)
+        };
         for instance in catalog.services().instances().chain(&placeholders).filter(is_registered) {
-            if options.compatibility_mode && is_of_the_cluster(instance) {
-                continue;
-            }
-            let (namespace, name) = namespace::split(&instance.service);
-            let permission = Permission::Service { namespace, name: &instance.service, verb: Verb::Read };
-            if (options.namespace() == ALL_NAMESPACES || scope.contains(namespace)) && options.may(permission) {
-                let service = all.entry(namespace).or_default().entry(name);
-                let (tags, worst) = service.or_insert_with(|| (BTreeSet::new(), Health::Passing));
+            if is_visible(&instance.service) && !(options.compatibility_mode && is_of_the_cluster(instance)) {
+                let (namespace, name) = namespace::split(&instance.service);
+                let (tags, worst) = all.entry(namespace).or_default().entry(name).or_default();
                 tags.extend(instance.tags.iter().cloned());
-                *worst = instance.health.max(*worst);
+                *worst = Some(instance.health).max(*worst);
             }
+        }
+        for route in catalog.held_routes().filter(|route| options.get("held").is_some() && is_visible(&route.service)) {
+            let (namespace, name) = namespace::split(&route.service);
+            let (tags, _) = all.entry(namespace).or_default().entry(name).or_default();
+            tags.extend(Some(route.tag.clone()).filter(|tag| !tag.is_empty()));
         }
 
         // Nomad has no entry for a namespace without services, but programs written for meshctl may expect one.
@@ -52,7 +58,7 @@ pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> A
             let stubs = services.into_iter().map(|(name, (tags, worst))| nomad_api::ServiceStub {
                 service_name: name.to_owned(),
                 tags: tags.into_iter().collect(),
-                mesh_status: worst.as_str().to_owned(),
+                mesh_status: worst.map_or(nomad_api::ServiceStub::DOWN, Health::as_str).to_owned(),
             });
             let services = apply_filter(filter.as_ref(), stubs, Clone::clone)?;
             if !services.is_empty() || namespace == options.namespace() {

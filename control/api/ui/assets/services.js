@@ -14,7 +14,7 @@ import { ServiceTraffic } from "./traffic/service-traffic.js";
 export function Services() {
   const [wanted, want] = useKept("wanted", "");
   const namespace = currentNamespace();
-  const state = useLive("services", (news) => news("/v1/services", { namespace }));
+  const state = useLive("services", (news) => news("/v1/services", { namespace, held: "true" }));
   const { data: top } = useTop("service", { namespace });
   const rows = useMemo(() => {
     const figures = new Map(top?.Rows.map((row) => [`${row.Service}@${row.Namespace}`, row.Traffic]));

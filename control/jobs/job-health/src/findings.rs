@@ -55,12 +55,14 @@ fn suspect_for(catalog: &Catalog, alloc: &Allocation, result: &str) -> Option<St
 }
 
 /// Says where the allocation listens, if it does so somewhere but others cannot reach it at this port.
-pub fn missing_listener(alloc: &Allocation, port: u16) -> Option<String> {
+pub fn missing_listener(alloc: &Allocation, at: SocketAddr) -> Option<String> {
     // In the node's network, only the ports of services are looked at, and the engine may forward those.
-    let has_own_network = alloc.task_group().is_some_and(|group| group.network_mode() != NetworkMode::Host);
-    let listeners = alloc.listeners().filter(|listener| has_own_network || listener.port() == port);
+    let port = at.port();
+    let has_own_network = alloc.task_group().is_some_and(|group| group.network_mode() != NetworkMode::Host)
+        || alloc.attached_containers().any(|container| container.address == at.ip());
+    let listeners = alloc.listeners_at(at.ip()).filter(|listener| has_own_network || listener.port() == port);
     let shown: Vec<String> = listeners.take(LISTENERS_SHOWN_MAX).map(|listener| listener.to_string()).collect();
-    if alloc.families_of_port(port).is_some() || shown.is_empty() {
+    if alloc.families_of_port(at).is_some() || shown.is_empty() {
         return None;
     }
     Some(format!("nothing accepts connections at port {port}; the task listens on {}", shown.join(", ")))
@@ -135,8 +137,14 @@ fn of_service(alloc: &Allocation, service: &Service) -> Option<Suspect> {
         return None;
     }
     let port = alloc.service_port(service.port_label.as_ref()?)?;
-    let is_host = alloc.task_group()?.network_mode() == NetworkMode::Host;
-    let problem = missing_listener(alloc, if is_host { port.host_port } else { port.to })?;
+    let at = match alloc.container_of(service) {
+        Some(container) => (container.address, port.to),
+        None if alloc.task_group()?.network_mode() == NetworkMode::Host => {
+            (Ipv4Addr::UNSPECIFIED.into(), port.host_port)
+        }
+        None => (Ipv4Addr::UNSPECIFIED.into(), port.to),
+    };
+    let problem = missing_listener(alloc, at.into())?;
     Some((Cause::new(CauseKind::Ports, Severity::Waiting, format!("service `{}`: {problem}", service.name)), |_| false))
 }
 

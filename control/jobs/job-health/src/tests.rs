@@ -600,7 +600,7 @@ fn a_port_has_the_families_of_its_reachable_listeners() {
     let mut families = |listeners: &[&str]| {
         let listeners = listeners.iter().map(|listener| listener.parse().unwrap()).collect();
         observe(&mut world.allocs[0], |findings| findings.listeners = listeners);
-        world.allocs[0].families_of_port(8080)
+        world.allocs[0].families_of_port(([10, 64, 0, 2], 8080).into())
     };
     assert_eq!(families(&["0.0.0.0:8080", "[::1]:8080", "[::]:9090"]), Some(model::Families::Ipv4));
     assert_eq!(families(&["0.0.0.0:8080", "[::]:8080"]), Some(model::Families::Both));

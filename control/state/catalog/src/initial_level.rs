@@ -60,6 +60,8 @@ pub(crate) struct LevelRules {
     pub has_independent_sidecars: bool,
     /// See [`features::STARTING_INSTANCES`].
     pub marks_starting_instances: bool,
+    /// See [`features::ATTACHED_CONTAINERS`].
+    pub attaches_containers: bool,
 }
 
 impl LevelRules {
@@ -88,6 +90,7 @@ impl LevelRules {
             stores_full_volumes: feature_level >= features::VOLUME_DATA,
             has_independent_sidecars: feature_level >= features::INDEPENDENT_SIDECARS,
             marks_starting_instances: feature_level >= features::STARTING_INSTANCES,
+            attaches_containers: feature_level >= features::ATTACHED_CONTAINERS,
         }
     }
 }

@@ -29,15 +29,15 @@ mod sysctl_drift;
 mod tests;
 mod watch;
 
-pub use alloc::container::container_key;
+pub use alloc::nat_container::nat_container_key;
 pub use alloc::netns::is_namespace;
 pub use alloc::veth::{Attached, Attachment, ExistingNetwork};
 pub use drift::{Expected, ExpectedLink, KernelState};
 pub use error::Error;
 pub use firewall::{
-    BlockingChain, Direction, ForwardedPort, Handover, HandoverScope, Offload, OtherLinks, OverlayAddresses,
-    PublishedPort, RulesetWatch, SavedState, TrackingCause, arp_competitor, ipv4_subnets, is_link_down,
-    machine_addresses, missing_reservation,
+    BlockingChain, ContainerPorts, Direction, ForwardedPort, Handover, HandoverScope, Offload, OtherLinks,
+    OverlayAddresses, PublishedPort, RulesetWatch, SavedState, TrackingCause, arp_competitor, ipv4_subnets,
+    is_link_down, machine_addresses, missing_reservation,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Neighbour, NextHop};
@@ -64,7 +64,7 @@ pub const NETNS_DIR: &str = "/run/netns";
 /// Prefix of all our interfaces, independent of the node.
 pub(crate) const LINK_PREFIX: &str = "mc";
 
-/// Follows the node's part in the names of single containers' interfaces. No allocation's id begins with it.
+/// Follows the node's part in the interface names of containers behind NAT. No allocation's id begins with it.
 pub(crate) const CONTAINER_MARK: char = 't';
 
 /// Name of the veth's side inside the allocation.
@@ -80,6 +80,8 @@ pub struct Network {
     netns_dir: PathBuf,
     node: String,
     handover: Option<Handover>,
+    /// See [`Network::set_publishes_ports`].
+    publishes_ports: bool,
 }
 
 impl Network {
@@ -88,7 +90,14 @@ impl Network {
         let (mut connection, handle, _) = rtnetlink::new_connection().map_err(Error::Open)?;
         let port = connection.socket_mut().socket_mut().bind_auto().map_err(Error::Open)?.port_number();
         tokio::spawn(connection);
-        Ok(Self { handle, port, netns_dir: NETNS_DIR.into(), node: node_id.short(), handover: None })
+        Ok(Self {
+            handle,
+            port,
+            netns_dir: NETNS_DIR.into(),
+            node: node_id.short(),
+            handover: None,
+            publishes_ports: false,
+        })
     }
 
     /// Path of an allocation's network namespace.

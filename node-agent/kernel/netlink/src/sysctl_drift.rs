@@ -60,7 +60,7 @@ impl Network {
         own.iter().filter(is_alloc).map(String::as_str)
     }
 
-    /// The same without the veths of single containers, which have no IPv6.
+    /// The same without the veths of containers behind NAT, which have no IPv6.
     pub(crate) fn ipv6_links<'a>(&self, own: &'a [String]) -> impl Iterator<Item = &'a str> {
         let of_container = format!("{}{CONTAINER_MARK}", self.link_prefix());
         self.alloc_links(own).filter(move |link| !link.starts_with(&of_container))

@@ -314,7 +314,11 @@ impl AnswerBuilder<'_> {
         let mut seen = BTreeSet::new();
         let with_address = instances.iter().filter(|instance| instance.advertised_host().is_none());
         for instance in with_address.filter(|instance| seen.insert(instance.advertised_addr().ip())) {
-            self.push_address(instance.advertised_addr().ip(), self.served_families(instance.balancing.families), ttl);
+            self.push_address(
+                instance.advertised_addr().ip(),
+                self.served_families(instance.advertised_families()),
+                ttl,
+            );
         }
         if seen.is_empty() && self.question.query_type() != RecordType::TXT {
             let host = instances.iter().find_map(|instance| host_name(instance.advertised_host()?));

@@ -46,8 +46,10 @@ pub async fn prepare(context: &AllocContext, draft: &Allocation, live: &[Allocat
 /// Fails if a program that will not stop listens at one of the draft's ports.
 fn check_listeners(context: &AllocContext, draft: &Allocation, live: &[Allocation]) -> Result<(), String> {
     // In the host's network, the job's tasks may listen at ports that they have not declared.
-    let is_in_host =
-        |alloc: &Allocation| alloc.task_group().is_some_and(|group| group.network_mode() == NetworkMode::Host);
+    let has_task_in_host = |group: &TaskGroup| {
+        group.network_mode() == NetworkMode::Host && group.default_containers().count() < group.tasks.len()
+    };
+    let is_in_host = |alloc: &Allocation| alloc.task_group().is_some_and(has_task_in_host);
     let may_be_own = live.iter().any(|alloc| alloc.job_id() == draft.job_id() && is_in_host(alloc));
     if draft.ports.is_empty() || may_be_own {
         return Ok(());

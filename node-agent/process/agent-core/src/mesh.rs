@@ -26,6 +26,9 @@ pub trait MeshMembership: Send + Sync {
     /// directory, which the caller removes if the task does not start.
     fn announce_task<'a>(&'a self, id: AllocId, spec: &'a TaskSpec) -> BoxFuture<'a, Option<PathBuf>>;
 
+    /// Waits until the process knows the network of a container that is about to start, or that is adopted.
+    fn announce_container<'a>(&'a self, id: AllocId, task: &'a str, network: &'a AllocNetwork) -> BoxFuture<'a, ()>;
+
     /// For tasks in network mode `host`.
     fn on_task_started(&self, id: AllocId, task: String, caller: TaskCaller);
 
@@ -41,6 +44,8 @@ pub enum TaskCaller {
     Cgroup(Option<u64>),
     /// A container in its engine's network.
     Netns(PathBuf),
+    /// A container that is attached to the overlay.
+    Attached(AllocNetwork),
 }
 
 /// Why an allocation is not ready in the service mesh.

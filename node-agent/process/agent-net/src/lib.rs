@@ -38,7 +38,7 @@ mod uplink;
 
 use agent_core::cluster::LinkGaps;
 use agent_core::config::{DataPathConfig, DnsServerConfig, UplinkModeSetting};
-use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, DataPath, NetError, NetworkRequest};
+use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest, OpenPorts};
 use agent_core::node::repairs::Repairs;
 use agent_core::util::pulse::Pulse;
 use bpf_loader::{AttemptTable, TrafficTable};
@@ -127,6 +127,7 @@ type AttachState = Option<Result<(), Arc<NetError>>>;
 pub struct NetStack {
     commands: mpsc::Sender<Command>,
     attached: watch::Receiver<AttachState>,
+    open_ports: watch::Receiver<Option<OpenPorts>>,
     pulse: Pulse,
 }
 
@@ -140,18 +141,19 @@ impl NetStack {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         let (checked, check) = oneshot::channel();
         let (outcome, attached) = watch::channel(None);
+        let (opened, open_ports) = watch::channel(None);
         let thread = std::thread::Builder::new().name("net".to_owned());
         let span = tracing::Span::current();
         let pulse = Pulse::new("the network thread");
         let thread_pulse = pulse.clone();
         let run = move || {
             let _span = span.enter();
-            stack::run(config, queue, checked, &outcome, &thread_pulse);
+            stack::run(config, queue, checked, &outcome, opened, &thread_pulse);
             drop(on_exit);
         };
         thread.spawn(run).map_err(NetError::Thread)?;
         check.await.map_err(|_| NetError::Stopped)??;
-        Ok(Self { commands, attached, pulse })
+        Ok(Self { commands, attached, open_ports, pulse })
     }
 
     /// Sends a command to the stack's thread, and waits for its reply.
@@ -196,16 +198,16 @@ impl DataPath for NetStack {
         self.call(move |reply| Command::Create { id, request, reply })
     }
 
+    fn watch_open_ports(&self) -> watch::Receiver<Option<OpenPorts>> {
+        self.open_ports.clone()
+    }
+
     fn create_netns(&self, id: AllocId) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
         self.call(move |reply| Command::CreateNetns { id, reply })
     }
 
     fn add_container_netns(&self, netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
         self.call(move |reply| Command::AddContainer { netns, reply })
-    }
-
-    fn create_container_network(&self, request: ContainerRequest) -> BoxFuture<'_, Result<ContainerNetwork, NetError>> {
-        self.call(move |reply| Command::CreateContainer { request, reply })
     }
 
     fn wait_for_intentions(&self, id: AllocId, enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {

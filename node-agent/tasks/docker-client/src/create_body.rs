@@ -1,5 +1,6 @@
 //! Converts a [`ContainerSpec`] to the engine's API.
 
+use crate::sandbox::SANDBOX_KIND;
 use crate::spec::*;
 use bollard::models::{
     ContainerCreateBody, ContainerUpdateBody, DeviceMapping, EndpointIpamConfig, EndpointSettings, HealthConfig,
@@ -18,6 +19,8 @@ pub(crate) fn body(spec: &ContainerSpec, is_podman: bool) -> ContainerCreateBody
     ContainerCreateBody {
         image: Some(spec.image.clone()),
         hostname: spec.hostname.clone(),
+        // A sandbox leaves its first namespace at once. The engine would spend half of the start on setting that up.
+        network_disabled: spec.labels.get(LABEL_KIND).filter(|kind| *kind == SANDBOX_KIND).map(|_| true),
         user: spec.user.clone(),
         attach_stdin: Some(spec.interactive),
         open_stdin: Some(spec.interactive),

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const REPOSITORY: &str = "meshctl-sandbox";
+/// The value of its label [`LABEL_KIND`].
+pub(crate) const SANDBOX_KIND: &str = "sandbox";
 const NETNS: &str = "/netns";
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(2);
@@ -136,7 +138,7 @@ fn library_mounts() -> Vec<Mount> {
 fn container(sandbox: &SandboxSpec, image: String, images: &Path) -> ContainerSpec {
     let labels = [(LABEL_NODE, &sandbox.node), (LABEL_ALLOC, &sandbox.alloc)];
     let mut labels: BTreeMap<_, _> = labels.map(|(key, value)| (key.to_owned(), value.clone())).into();
-    labels.insert(LABEL_KIND.to_owned(), "sandbox".to_owned());
+    labels.insert(LABEL_KIND.to_owned(), SANDBOX_KIND.to_owned());
     let netns = MountKind::Bind { source: sandbox.netns.clone(), propagation: None };
     ContainerSpec {
         name: sandbox.name.clone(),

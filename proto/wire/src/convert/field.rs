@@ -6,7 +6,7 @@ use super::{Result, ToModel, ToPb, digest, ip, number, present, to_ip, to_uuid, 
 use model::{Epoch, Generation, Index, JobId, Percent, ServerId, Timestamp};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -147,6 +147,7 @@ scalars! {
     Timestamp as u64 => |value| value.0, |stored| Ok(Timestamp(stored));
     JobId as String => |value| value.to_text(), |stored| Ok(JobId::from_text(stored));
     IpAddr as Vec<u8> => |value| to_ip(*value), |stored| ip(&stored, "");
+    Ipv4Addr as u32 => |value| value.to_bits(), |stored| Ok(Ipv4Addr::from_bits(stored));
     [u8; 32] as Vec<u8> => |value| value.to_vec(), |stored| digest(&stored, "");
 }
 

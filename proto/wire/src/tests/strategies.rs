@@ -266,6 +266,7 @@ fn task_state() -> impl Strategy<Value = TaskState> {
     let event = event.prop_map(|(at, kind, message, exit)| TaskEvent { at, kind, message, exit });
     (phase, any::<(bool, u32)>(), time(), time(), time(), vec(event, 0..3)).prop_map(
         |(phase, (failed, restarts), last_restart, started_at, finished_at, events)| TaskState {
+            address: failed.then(|| restarts.into()),
             phase,
             failed,
             restarts,
@@ -1507,6 +1508,12 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             links: (0..numbers.2 % 3).map(link).collect(),
             audit_checkpoints: (0..numbers.2 % 3).map(audit_checkpoint).collect(),
             port_owners: [(":80/tcp".to_owned(), "shop".to_owned())].into(),
+            held_routes: vec![cluster_state::HeldRoute {
+                job_id: JobId::in_default("shop"),
+                service: "shop".to_owned(),
+                tag: "urlprefix-/".to_owned(),
+                allow: vec!["192.0.2.0/24".parse().expect("a range")],
+            }],
             deleted_host_volumes: vec![model::HostVolumeId::from_random(7)],
             route_claims: (0..numbers.0 % 3)
                 .map(|number| {
@@ -1733,7 +1740,9 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
                 1 => model::ServiceScaling::ByLoad,
                 _ => model::ServiceScaling::Fixed,
             };
-            RoutedService { name, vip, instances, ports, scaling }
+            let tags = instances.iter().take(1).flat_map(|instance| instance.tags.clone()).collect();
+            let held = model::HeldRoutes { tags, allow: instances.iter().skip(1).map(|_| vip.into()).collect() };
+            RoutedService { name, vip, instances, ports, scaling, held }
         },
     );
     (any::<u64>(), vec(node, 0..2), vec(service, 0..2), vec(routed_alloc(), 0..2)).prop_map(
@@ -1767,9 +1776,9 @@ fn routed_alloc() -> impl Strategy<Value = RoutedAlloc> {
 }
 
 fn service_delta(service: &RoutedService) -> ServiceDelta {
-    let RoutedService { name, vip, instances, ports, scaling } = service.clone();
+    let RoutedService { name, vip, instances, ports, scaling, held } = service.clone();
     let gone = instances.iter().map(|instance| instance.alloc_id).collect();
-    ServiceDelta { is_full: name.len() % 2 == 0, name, vip, instances, removed: gone, ports, scaling }
+    ServiceDelta { is_full: name.len() % 2 == 0, name, vip, instances, removed: gone, ports, scaling, held }
 }
 
 pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
@@ -2222,6 +2231,7 @@ pub(super) fn fixed_image() -> CatalogImage {
         links: Vec::new(),
         revoked_regions: Vec::new(),
         port_owners: BTreeMap::new(),
+        held_routes: Vec::new(),
         deleted_host_volumes: Vec::new(),
         route_claims: Vec::new(),
         queries: Vec::new(),

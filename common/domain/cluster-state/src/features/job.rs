@@ -12,7 +12,9 @@ use std::net::IpAddr;
 /// it. The first condition that holds decides, so they go from the highest level to the lowest.
 pub fn job_level(job: &Job) -> u32 {
     let repeats_dispatches = job.periodic.is_some() && (job.parameterized.is_some() || job.parent.is_some());
-    if service_metas(job).any(prefers_node) {
+    if job.groups.iter().any(TaskGroup::needs_attached_containers) {
+        features::ATTACHED_CONTAINERS
+    } else if service_metas(job).any(prefers_node) {
         features::NODE_PREFERENCE
     } else if job.groups.iter().any(|group| group.update.is_some_and(|policy| policy.limit_explicit.is_some())) {
         features::DISRUPTION_GATE

@@ -9,7 +9,7 @@ mod job;
 pub use job::{adapt_job, job_level};
 
 /// The newest level that this build supports.
-pub const FEATURE_LEVEL: u32 = 14;
+pub const FEATURE_LEVEL: u32 = 15;
 
 /// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
 pub const BASELINE: u32 = 8;
@@ -165,3 +165,7 @@ pub const RETURNING_ALLOCS: u32 = 14;
 pub const AUDIT_KEEPS_DENIALS: u32 = 14;
 /// Volumes are recovered from backups and move together, deleted ones stay deleted, and `verify_percent` is stored.
 pub const VOLUME_RECOVERY: u32 = 14;
+/// Containers in the default network mode have overlay addresses, at which their services' instances are.
+pub const ATTACHED_CONTAINERS: u32 = 15;
+/// A job keeps the routes, ports and names that it has served while it has no instance for them.
+pub const HELD_ROUTES: u32 = 15;

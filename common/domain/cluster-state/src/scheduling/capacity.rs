@@ -22,6 +22,9 @@ pub struct Usage {
     pub network_ports: BTreeSet<(IpAddr, u16)>,
     /// Addresses from the node's blocks: one per allocation with network mode `bridge`.
     pub addresses: u64,
+    /// Further ones, for containers in the default network mode. Unlike the others, they limit no placement: the node gets
+    /// the blocks for them.
+    pub container_addresses: u64,
     /// Cores, devices and volumes in use.
     pub inventory: InventoryUsage,
 }
@@ -65,6 +68,7 @@ impl Usage {
             self.dynamic_ports += usize::from(is_new);
         }
         self.addresses += u64::from(alloc.task_group().is_some_and(needs_address));
+        self.container_addresses += container_addresses(alloc);
         self.inventory.add(alloc);
     }
 
@@ -82,6 +86,7 @@ impl Usage {
         }
         let addresses = u64::from(alloc.task_group().is_some_and(needs_address));
         self.addresses = self.addresses.saturating_sub(addresses);
+        self.container_addresses = self.container_addresses.saturating_sub(container_addresses(alloc));
         self.inventory.remove(alloc);
     }
 
@@ -145,6 +150,10 @@ pub fn exceeded(total: NodeResources, capacity: NodeResources) -> impl Iterator<
 /// Whether allocations of the group get an address from their node's blocks.
 pub fn needs_address(group: &TaskGroup) -> bool {
     group.network_mode() == NetworkMode::Bridge
+}
+
+fn container_addresses(alloc: &Allocation) -> u64 {
+    alloc.task_group().map_or(0, |group| group.default_containers().count() as u64)
 }
 
 /// How many allocations the node has addresses for: the host addresses of its blocks, except the node's own.

@@ -3,13 +3,14 @@
 
 use crate::alloc::{Allocation, TaskPhase, TaskState};
 use crate::service::balancing::Families;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// It describes the task's current process, or its last one until the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// The sockets at the ports of the allocation's services; if one of those has none, also its other TCP listeners. A
-    /// dual-stack socket appears once for each family. Only the group's first main task has them.
+    /// dual-stack socket appears once for each family. An attached container has its own, and the group's first other main task
+    /// those of the group's network.
     pub listeners: Vec<SocketAddr>,
     /// The task spends a considerable part of its time waiting because of its hard CPU limit.
     pub is_throttled: bool,
@@ -40,15 +41,19 @@ impl TaskState {
 }
 
 impl Allocation {
-    /// Where the allocation listens, as far as its node has reported that.
-    pub fn listeners(&self) -> impl Iterator<Item = SocketAddr> {
+    /// Where the network with this address listens, as far as the node has reported that. An address that is no
+    /// container's stands for the group's network.
+    pub fn listeners_at(&self, address: IpAddr) -> impl Iterator<Item = SocketAddr> {
+        let container = self.task_states.values().find_map(|state| state.address.filter(|own| *own == address));
         let running = self.task_states.values().filter(|state| state.phase == TaskPhase::Running);
-        running.filter_map(|state| state.findings.as_deref()).flat_map(|findings| findings.listeners.iter().copied())
+        let in_network = running.filter(move |state| state.address == container);
+        in_network.filter_map(|state| state.findings.as_deref()).flat_map(|findings| findings.listeners.iter().copied())
     }
 
     /// The address families in which others can reach a port. `None` if no such listener is known.
-    pub fn families_of_port(&self, port: u16) -> Option<Families> {
-        let reachable = self.listeners().filter(|listener| listener.port() == port && !listener.ip().is_loopback());
+    pub fn families_of_port(&self, at: SocketAddr) -> Option<Families> {
+        let at_port = self.listeners_at(at.ip()).filter(|listener| listener.port() == at.port());
+        let reachable = at_port.filter(|listener| !listener.ip().is_loopback());
         reachable.map(|listener| Families::of_address(listener.ip())).reduce(Families::merge)
     }
 }

@@ -1,6 +1,7 @@
 //! Allocations: one placed instance of a task group each, with its desired state and the state that its node
 //! reports.
 
+pub mod containers;
 pub mod environment;
 pub mod findings;
 pub mod preparation;
@@ -25,7 +26,7 @@ use crate::node::inventory::Grants;
 use crate::service::Service;
 use crate::service::check::{Check, Health, OnUpdate};
 use crate::time::Timestamp;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,6 +126,8 @@ pub struct TaskState {
     pub finished_at: Timestamp,
     /// The task is about to restart. Existing connections go on until then; new ones go elsewhere.
     pub leaving: bool,
+    /// The overlay address of a container with a network of its own; see [`containers`].
+    pub address: Option<Ipv4Addr>,
     /// A restart that waits for the servers' permission.
     pub pending_restart: Option<Box<PendingRestart>>,
     pub reload: Option<Box<Reload>>,

@@ -3,7 +3,7 @@
 
 use crate::alloc::environment::{References, Scope};
 use crate::alloc::{AllocatedPort, Allocation};
-use crate::interpolation::has_references;
+use crate::interpolation::{has_references, may_resolve_to};
 use crate::node::Node;
 use crate::service::check::Check;
 use crate::service::instance::{Advertised, Instance};
@@ -33,7 +33,8 @@ impl Allocation {
     pub fn backend_port(&self, service: &Service, address: IpAddr) -> Option<u16> {
         let Some(label) = &service.port_label else { return Some(0) };
         let port = self.service_port(label)?;
-        Some(if self.address == Some(address) { port.to } else { port.host_port })
+        let own = self.container_at_port(label).map(|container| container.address).or(self.address);
+        Some(if own == Some(address) { port.to } else { port.host_port })
     }
 
     /// The port that a service or a check names: one of the allocation's, or a port of the node by its number.
@@ -133,34 +134,5 @@ impl Allocation {
     /// The service's meta as written in the job. Canaries may have their own.
     pub fn meta_of<'a>(&self, service: &'a Service) -> &'a BTreeMap<String, String> {
         if self.is_canary() && !service.canary_meta.is_empty() { &service.canary_meta } else { &service.meta }
-    }
-}
-
-/// Whether `written` has references, and its text around them fits `name`.
-fn may_resolve_to(written: &str, name: &str) -> bool {
-    let mut literals = Vec::new();
-    for part in written.split("${") {
-        literals.push(part.split_once('}').map_or(part, |(_, literal)| literal));
-    }
-    let [first, middle @ .., last] = literals.as_slice() else { return false };
-    let Some(rest) = name.strip_prefix(first) else { return false };
-    let Some(mut rest) = rest.strip_suffix(last) else { return false };
-    for literal in middle {
-        let Some((_, after)) = rest.split_once(literal) else { return false };
-        rest = after;
-    }
-    true
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_is_matched_by_the_text_around_its_references() {
-        let written = "db-${NOMAD_ALLOC_INDEX}-on-${meta.rack}-rw";
-        assert!(may_resolve_to(written, "db-3-on-r7-rw") && may_resolve_to("${node.unique.name}", "n1"));
-        assert!(["db-3-on-r7-ro", "db-3-rw", "web-3-on-r7-rw"].iter().all(|name| !may_resolve_to(written, name)));
-        assert!(!may_resolve_to("db", "db"));
     }
 }

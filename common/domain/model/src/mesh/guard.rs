@@ -3,16 +3,16 @@
 
 use crate::alloc::Allocation;
 use crate::ids::AllocId;
-use crate::job::{NetworkMode, TaskGroup};
+use crate::job::NetworkMode;
 use crate::namespace::key;
-use crate::service::validation::requested_vip_port;
 use crate::service::{EVERY_PORT, Service, balancing};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// An allocation with an address of its own, reduced to what is needed to enforce intentions.
+/// An allocation or a container with an address of its own, reduced to what is needed to enforce intentions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutedAlloc {
+    /// For a container, its [`Allocation::network_id`].
     pub id: AllocId,
     pub address: IpAddr,
     /// The [`key()`]s of all its services, sorted.
@@ -40,25 +40,39 @@ pub struct PortGuard {
 }
 
 impl Allocation {
-    /// `None` for allocations without services or an address of their own, and for ended ones.
-    pub fn routed(&self) -> Option<RoutedAlloc> {
-        let group = self.task_group().filter(|group| self.is_live() && group.network_mode() == NetworkMode::Bridge)?;
+    /// One for each of its overlay addresses. Empty for allocations without services, and for ended ones.
+    pub fn routed(&self) -> Vec<RoutedAlloc> {
+        let Some(group) = self.task_group().filter(|_| self.is_live()) else { return Vec::new() };
         let name = |service: &Service| key(self.job_id().namespace(), &service.name).into_owned();
         let mut services: Vec<String> = group.all_services().map(name).collect();
         services.sort_unstable();
         services.dedup();
-        let guarded = group.all_services().filter(|service| service.is_guarded());
-        let guarded = guarded
-            .filter_map(|service| Some(GuardedPort { port: self.guarded_port(service)?, service: name(service) }));
-        let guarded = guarded.collect();
-        (!services.is_empty()).then_some(RoutedAlloc { id: self.id, address: self.address?, services, guarded })
+        if services.is_empty() {
+            return Vec::new();
+        }
+
+        let mut networks = Vec::new();
+        if group.network_mode() == NetworkMode::Bridge {
+            networks.extend(self.address.map(|address| (self.id, address, None)));
+        }
+        for container in self.attached_containers() {
+            let task = container.task.name.as_str();
+            networks.push((self.network_id(task), container.address, Some(task)));
+        }
+        let mut routed = Vec::new();
+        for (id, address, container) in networks {
+            let guarded = self.services_in(container).filter(|service| service.is_guarded());
+            let guarded = guarded
+                .filter_map(|service| Some(GuardedPort { port: self.guarded_port(service)?, service: name(service) }));
+            routed.push(RoutedAlloc { id, address, services: services.clone(), guarded: guarded.collect() });
+        }
+        routed
     }
 
-    /// The access restrictions of the allocation's services, for its own node: routing data has them only while
+    /// The access restrictions of [`Self::services_in`] a network, for its own node: routing data has them only while
     /// instances are registered. A `mesh.allow` that refers to node attributes is resolved by the servers only.
-    pub fn port_guards(&self) -> Vec<PortGuard> {
-        let services = self.task_group().into_iter().flat_map(TaskGroup::all_services);
-        let guards = services.filter_map(|service| {
+    pub fn port_guards(&self, container: Option<&str>) -> Vec<PortGuard> {
+        let guards = self.services_in(container).filter_map(|service| {
             let name = key(self.job_id().namespace(), &service.name).into_owned();
             let at = GuardedPort { port: self.guarded_port(service)?, service: name };
             let allow = balancing::allowed_clients(self.meta_of(service));
@@ -69,8 +83,7 @@ impl Allocation {
 
     fn guarded_port(&self, service: &Service) -> Option<u16> {
         let port = self.port(service.port_label.as_ref()?)?.to;
-        let serves_all = |meta| requested_vip_port(meta) == Ok(Some(EVERY_PORT));
-        Some(if [&service.meta, &service.canary_meta].into_iter().any(serves_all) { EVERY_PORT } else { port })
+        Some(if service.has_every_port() { EVERY_PORT } else { port })
     }
 }
 
@@ -79,7 +92,7 @@ mod tests {
     use super::*;
     use crate::alloc::AllocatedPort;
     use crate::ids::{EvalId, NodeId};
-    use crate::job::Job;
+    use crate::job::{Job, TaskGroup};
     use crate::time::Timestamp;
     use std::sync::Arc;
 
@@ -108,6 +121,6 @@ mod tests {
             allow: allow.iter().map(|range| range.parse().expect("a range")).collect(),
         };
         let expected = [guard(EVERY_PORT, "office", false, &["192.0.2.0/24"]), guard(8080, "db", true, &[])];
-        assert_eq!(alloc.port_guards(), expected);
+        assert_eq!(alloc.port_guards(None), expected);
     }
 }

@@ -188,11 +188,32 @@ impl RoutedMesh {
 }
 
 impl Allocation {
-    /// `None` until its node has set it up, once it has ended, and if it has neither an address nor ports.
-    pub fn routed_in_mesh(&self, node: &Node) -> Option<MeshAlloc> {
-        let is_set_up = self.address.is_some() || self.client != ClientStatus::Pending;
-        let alloc = (self.is_live() && is_set_up).then(|| self.in_mesh(node))?;
-        (alloc.address.is_some() || !alloc.ports.is_empty()).then_some(alloc)
+    /// The allocation, followed by its attached containers. Empty until its node has set it up, and once it has ended.
+    /// The allocation itself is left out if it has neither an address nor ports.
+    pub fn routed_in_mesh(&self, node: &Node) -> Vec<MeshAlloc> {
+        let has_address = self.address.is_some() || self.attached_containers().next().is_some();
+        if !self.is_live() || (self.client == ClientStatus::Pending && !has_address) {
+            return Vec::new();
+        }
+        let mut own = self.in_mesh(node);
+        let is_listed = own.address.is_some() || !own.ports.is_empty();
+
+        // Each container takes the ports that lead to it.
+        let mut routed = Vec::new();
+        for container in self.attached_containers() {
+            let leads_here = |port: &&AllocatedPort| {
+                self.container_at_port(&port.label).is_some_and(|owner| owner.address == container.address)
+            };
+            let published: Vec<_> = self.ports.iter().filter(leads_here).map(AllocatedPort::as_host_port).collect();
+            let ports = own.ports.extract_if(.., |port| published.contains(&(port.host_address, port.host_port)));
+            let ports = ports.collect();
+            let id = self.network_id(&container.task.name);
+            routed.push(MeshAlloc { id, address: Some(container.address), ports, ..own.clone() });
+        }
+        if is_listed {
+            routed.insert(0, own);
+        }
+        routed
     }
 
     pub fn in_mesh(&self, node: &Node) -> MeshAlloc {

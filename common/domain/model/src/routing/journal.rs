@@ -137,6 +137,7 @@ impl RoutingJournal {
                 is_full: is_whole,
                 ports: service.ports.clone(),
                 scaling: service.scaling.clone(),
+                held: service.held.clone(),
             };
             if is_whole {
                 delta.instances.clone_from(&service.instances);

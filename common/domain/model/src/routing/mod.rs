@@ -3,6 +3,7 @@
 
 pub mod addresses;
 mod awaited;
+pub mod held;
 pub mod journal;
 pub mod limits;
 pub mod mapped_ipv6;
@@ -20,6 +21,7 @@ use crate::mesh::guard::RoutedAlloc;
 use crate::mesh::routed::{MeshDelta, RoutedMesh};
 use crate::node::NodeStatus;
 use crate::routing::addresses::Addresses;
+use crate::routing::held::HeldRoutes;
 use crate::routing::mapped_ipv6::MappedIpv6Prefix;
 use crate::routing::node::RoutedNode;
 use crate::routing::nodes::{NodeChange, RoutedNodes};
@@ -69,6 +71,7 @@ pub struct RoutedService {
     /// The ports that jobs declare, even if no instance has them.
     pub ports: Vec<VipPort>,
     pub scaling: ServiceScaling,
+    pub held: HeldRoutes,
 }
 
 /// A port of a service's virtual address.
@@ -127,13 +130,21 @@ pub struct ServiceDelta {
     /// All ports that jobs declare.
     pub ports: Vec<VipPort>,
     pub scaling: ServiceScaling,
+    pub held: HeldRoutes,
 }
 
 impl RoutedService {
     /// `instances` must be sorted already.
     pub fn new(name: impl Into<String>, vip: impl Into<IpAddr>, instances: impl IntoIterator<Item = Instance>) -> Self {
         let instances = instances.into_iter().map(Arc::new).collect();
-        Self { name: name.into(), vip: vip.into(), instances, ports: Vec::new(), scaling: ServiceScaling::Fixed }
+        Self {
+            name: name.into(),
+            vip: vip.into(),
+            instances,
+            ports: Vec::new(),
+            scaling: ServiceScaling::Fixed,
+            held: HeldRoutes::default(),
+        }
     }
 
     pub fn by_name(services: impl IntoIterator<Item = Self>) -> RoutedServices {
@@ -157,6 +168,8 @@ impl RoutedService {
         let mut merged = requested.reduce(crate::Balancing::merge).unwrap_or_default();
         if let Some(standby) = self.standby() {
             merged.allow.clone_from(&standby.allow);
+        } else if !self.held.allow.is_empty() && self.instances.iter().all(|one| one.balancing.is_starting) {
+            merged.allow.clone_from(&self.held.allow);
         }
         merged
     }
@@ -172,6 +185,7 @@ impl RoutedService {
             is_full: false,
             ports: self.ports.clone(),
             scaling: self.scaling.clone(),
+            held: self.held.clone(),
         }
     }
 
@@ -181,6 +195,7 @@ impl RoutedService {
         self.vip = delta.vip;
         self.ports = delta.ports;
         self.scaling = delta.scaling;
+        self.held = delta.held;
         let mut new = delta.instances;
         new.sort_by_key(|instance| (instance.alloc_id, instance.port));
         let current = if delta.is_full { Vec::new() } else { std::mem::take(&mut self.instances) };
@@ -400,6 +415,7 @@ mod tests {
             is_full: false,
             ports,
             scaling: crate::ServiceScaling::Fixed,
+            held: HeldRoutes::default(),
         };
         let generation = Generation(base + 1);
         let base = Generation(base);

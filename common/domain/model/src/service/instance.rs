@@ -81,6 +81,12 @@ impl Instance {
         }
     }
 
+    /// The address families in which [`Self::advertised_addr`] answers. A host port is at the node's IPv4 address.
+    pub fn advertised_families(&self) -> Families {
+        let is_mapped = self.network == InstanceNetwork::Bridge && self.advertised_addr.is_some();
+        if is_mapped && self.balancing.families == Families::Both { Families::Ipv4 } else { self.balancing.families }
+    }
+
     /// The service's name without its namespace.
     pub fn service_name(&self) -> &str {
         namespace::split(&self.service).1
@@ -95,7 +101,10 @@ impl Instance {
         let mut buffer = Uuid::encode_buffer();
         let alloc_id = self.alloc_id.0.hyphenated().encode_lower(&mut buffer);
         // Allocates once. An answer may have thousands of them.
-        ["_nomad-task-", alloc_id, "-", self.service_name(), "-", &self.port.to_string()].concat()
+        // Two containers of an allocation may listen on the same port, but not at the same host port.
+        let is_mapped = self.network == InstanceNetwork::Bridge;
+        let port = if is_mapped { self.advertised_addr().port() } else { self.port };
+        ["_nomad-task-", alloc_id, "-", self.service_name(), "-", &port.to_string()].concat()
     }
 
     pub fn is_native(&self) -> bool {

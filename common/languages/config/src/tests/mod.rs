@@ -140,7 +140,6 @@ fn the_built_in_runtime_is_off_unless_it_is_configured() {
         ("containers {\nruntime = \"runc\"\n}", "runtime"),
         ("containers {\nregistry \"https://a\" {}\n}", "is not a host"),
         ("containers {\nregistry \"a\" {\nmirrors = [\"m\"]\n}\n}", "expected a URL"),
-        ("container_subnet = \"10.0.0.0/8\"", "from /16 to /28"),
     ] {
         let found = problems(&format!("client {{\n{text}\n}}")).join("\n");
         assert!(found.contains(reason), "{found}");

@@ -305,6 +305,10 @@ fn requested_ports<'a>(
     layout: &mut Layout<'_>,
 ) -> BTreeMap<KernelPortRoute, Vec<&'a Instance>> {
     let mut requested: BTreeMap<KernelPortRoute, Vec<&Instance>> = BTreeMap::new();
+    for tag in service.tags_without_instance() {
+        let opened = route_tags::pools::routes(tag, &service.name, addresses).and_then(Result::ok);
+        requested.extend(opened.into_iter().flatten().map(|route| (route, Vec::new())));
+    }
     for instance in &service.instances {
         let mut routes = BTreeSet::new();
         for tag in &instance.tags {

@@ -43,11 +43,12 @@ pub(super) fn why_unreachable(samples: &[Sample<'_>]) -> Option<String> {
     let instance = worst.instance;
     let alloc = worst.alloc.filter(|_| failures(&worst) > 0)?;
 
-    if let Some(problem) = job_health::missing_listener(alloc, instance.port) {
+    let at = (instance.address, instance.port).into();
+    if let Some(problem) = job_health::missing_listener(alloc, at) {
         return Some(format!("{}: {problem}", worst.name()));
     }
     let Instance { node_name, port, .. } = instance;
-    (instance.network == InstanceNetwork::Host && alloc.families_of_port(*port).is_some()).then(|| {
+    (instance.network == InstanceNetwork::Host && alloc.families_of_port(at).is_some()).then(|| {
         format!(
             "{} listens, but connections to it fail; in network mode `host`, the firewall of {node_name} has to allow \
              port {port}",

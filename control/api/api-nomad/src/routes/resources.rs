@@ -146,7 +146,8 @@ pub static SECTIONS: &[Section] = sections! {
         WRITE "/v1/client/metadata" => client::node, All(Kind::Node, Write), "Updates a node's dynamic metadata.";
     }
     "Services" on [Main] {
-        GET "/v1/services" => services::list, ServiceList, "Lists services by namespace.";
+        GET "/v1/services" => services::list, ServiceList,
+            "Lists services by namespace. With `?held=true`, also those that have lost all their instances.";
         GET "/v1/service/{name}" => services::read, Service(Read), "Lists a service's instances.";
         DELETE "/v1/service/{name}/{id}" => services::deregister, Service(Write),
             "Deregisters an external instance.";

@@ -257,6 +257,9 @@ pub(crate) fn group_constraints(group: &TaskGroup) -> impl Iterator<Item = &Cons
 
 /// The implicit constraints that keep a group off the nodes whose agent lacks a feature that it uses.
 fn agent_constraints(group: &TaskGroup) -> impl Iterator<Item = Checker<'_>> {
+    let needs_overlay = |driver: &str| {
+        group.needs_attached_containers() && group.default_containers().any(|task| task.driver.name() == driver)
+    };
     let features = [
         // An agent without the service mesh would run the group without its upstreams.
         ("${attr.consul.connect}", group.connect_services().next().is_some()),
@@ -266,6 +269,9 @@ fn agent_constraints(group: &TaskGroup) -> impl Iterator<Item = Checker<'_>> {
         ("${attr.mesh.intentions}", group.is_guarded()),
         // An agent that does not know egress policies would let the tasks reach everything.
         ("${attr.mesh.egress}", group.has_egress_policy()),
+        // These settings would not apply to a container in its engine's own network.
+        ("${attr.driver.docker.overlay}", needs_overlay("docker")),
+        ("${attr.driver.podman.overlay}", needs_overlay("podman")),
         ("${attr.meshctl.secrets}", group.tasks.iter().any(|task| !task.secrets.is_empty())),
         ("${attr.meshctl.pre_stop}", group.tasks.iter().any(|task| task.pre_stop.is_some())),
     ];

@@ -56,7 +56,10 @@ fn started_with<'a>(job: &'a Job, group: &'a TaskGroup) -> impl PartialEq + use<
     let upstreams: Vec<_> = upstreams.map(|upstream| (&upstream.destination, upstream.local_bind_addr())).collect();
     // It applies from the first packet, and no connection may outlive it.
     let egress = group.egress_policy(job.id.namespace());
-    (job.restarts, &group.network, egress, disk, &group.volumes, tasks, upstreams)
+    // A running container may be in its engine's own network, where such settings would have no effect.
+    let is_attached = group.needs_attached_containers();
+    let attachment = (is_attached, is_attached && group.all_services().any(|service| service.has_every_port()));
+    (job.restarts, &group.network, egress, attachment, disk, &group.volumes, tasks, upstreams)
 }
 
 fn task_started_with<'a>(job: &'a Job, group: &'a TaskGroup, task: &'a Task) -> impl PartialEq + use<'a> {

@@ -56,14 +56,16 @@ impl Catalog {
     fn update_routing_index(&mut self, at: ApplyContext, before: Option<&Allocation>, id: AllocId) {
         // The last guarded allocation must still advance the generation when it ends.
         let guards = before.and_then(Allocation::task_group).is_some_and(TaskGroup::is_guarded);
-        let routed = || before.and_then(Allocation::routed);
-        if (guards || self.allocs.are_routed()) && routed() != self.allocs.get(id).and_then(|alloc| alloc.routed()) {
+        let after = self.allocs.get(id).map(Arc::as_ref);
+        let routed = |alloc: Option<&Allocation>| alloc.map(Allocation::routed).unwrap_or_default();
+        if (guards || self.allocs.are_routed()) && routed(before) != routed(after) {
             self.indexes.routing = at.index;
         }
 
         // The service mesh has its own list of allocations.
-        let in_mesh = |alloc: Option<&Allocation>| alloc.and_then(|alloc| self.nodes.routed_in_mesh(alloc));
-        if self.routes_mesh() && in_mesh(before) != in_mesh(self.allocs.get(id).map(Arc::as_ref)) {
+        let in_mesh =
+            |alloc: Option<&Allocation>| alloc.map(|alloc| self.nodes.routed_in_mesh(alloc)).unwrap_or_default();
+        if self.routes_mesh() && in_mesh(before) != in_mesh(after) {
             self.indexes.routing = at.index;
         }
     }

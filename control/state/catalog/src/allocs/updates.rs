@@ -47,11 +47,16 @@ impl Catalog {
     }
 
     fn updated(&self, alloc: &Allocation, node: &Node, update: &AllocUpdate) -> Allocation {
-        Allocation {
+        let mut updated = Allocation {
             address: update.address.filter(|own| self.is_valid_alloc_address(alloc, node, *own)).or(alloc.address),
             has_unconfirmed_update: alloc.has_unconfirmed_update && !confirms_update(alloc, node, update),
             ..merge(alloc, update, self.rules())
+        };
+        for (_, state) in updated.task_states.iter_mut() {
+            state.address =
+                state.address.filter(|own| self.rules().attaches_containers && is_in_blocks(node, (*own).into()));
         }
+        updated
     }
 
     fn put_alloc_if_changed(&mut self, at: ApplyContext, before: &Allocation, after: Allocation) {
@@ -64,9 +69,12 @@ impl Catalog {
     /// outside the overlay.
     pub(crate) fn is_valid_alloc_address(&self, alloc: &Allocation, node: &Node, address: IpAddr) -> bool {
         let is_cni = alloc.task_group().is_some_and(|group| group.network_mode() == NetworkMode::Cni);
-        let is_of_node = || node.blocks.iter().any(|block| block.contains(&address));
-        if is_cni { self.cluster.unroutable(address).is_none() } else { is_of_node() }
+        if is_cni { self.cluster.unroutable(address).is_none() } else { is_in_blocks(node, address) }
     }
+}
+
+fn is_in_blocks(node: &Node, address: IpAddr) -> bool {
+    node.blocks.iter().any(|block| block.contains(&address))
 }
 
 /// Whether the report tells of the allocation's newest version. An agent that was rolled back will never do so.

@@ -17,34 +17,38 @@ impl Catalog {
     pub(crate) fn grow_address_blocks(&mut self, at: ApplyContext, ids: BTreeSet<NodeId>) {
         if self.rules().grows_address_blocks {
             for id in ids {
-                self.grow_blocks_of(at, id);
+                // One plan may bring more containers than a block has addresses.
+                while self.grow_blocks_of(at, id) && self.rules().attaches_containers {}
             }
         }
     }
 
-    /// Gives the node another address block if it needs one. Half of the range is reserved for future
-    /// nodes.
-    fn grow_blocks_of(&mut self, at: ApplyContext, id: NodeId) {
-        let Some(node) = self.nodes.get(id).cloned() else { return };
+    /// Gives the node another address block if it needs one, and returns whether it has got one. Half of the range is
+    /// reserved for future nodes.
+    fn grow_blocks_of(&mut self, at: ApplyContext, id: NodeId) -> bool {
+        let Some(node) = self.nodes.get(id).cloned() else { return false };
         // A node without blocks is not in the overlay, and needs none.
         if node.blocks.is_empty() {
-            return;
+            return false;
         }
-        let used = self.allocs.on_node(id).map_or(0, |on_node| on_node.usage.addresses);
+        let used = self.allocs.on_node(id).map_or(0, |on_node| {
+            let of_containers = if self.rules().attaches_containers { on_node.usage.container_addresses } else { 0 };
+            on_node.usage.addresses + of_containers
+        });
         if used.saturating_add(FREE_ADDRESSES_MIN) <= capacity::addresses_of(&node) {
-            return;
+            return false;
         }
 
         let Some(IpNet::V4(range)) = self.cluster.bootstrap_record().map(|bootstrap| bootstrap.alloc_range) else {
-            return;
+            return false;
         };
         if self.nodes.index.is_half_allocated(range) {
-            return;
+            return false;
         }
-        if let Ok(block) = self.nodes.index.free_block(range) {
-            let blocks = node.blocks.iter().copied().chain([block]).collect();
-            self.put_node(at, Node { blocks, ..Node::clone(&node) });
-        }
+        let Ok(block) = self.nodes.index.free_block(range) else { return false };
+        let blocks = node.blocks.iter().copied().chain([block]).collect();
+        self.put_node(at, Node { blocks, ..Node::clone(&node) });
+        true
     }
 }
 

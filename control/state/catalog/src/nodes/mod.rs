@@ -119,8 +119,8 @@ impl Nodes {
         self.by_id.get(&alloc.node_id).is_none_or(|node| node.status == NodeStatus::Down)
     }
 
-    pub(crate) fn routed_in_mesh(&self, alloc: &Allocation) -> Option<MeshAlloc> {
-        alloc.routed_in_mesh(self.by_id.get(&alloc.node_id)?)
+    pub(crate) fn routed_in_mesh(&self, alloc: &Allocation) -> Vec<MeshAlloc> {
+        self.by_id.get(&alloc.node_id).map(|node| alloc.routed_in_mesh(node)).unwrap_or_default()
     }
 
     /// Moves this subject's records out of the image.

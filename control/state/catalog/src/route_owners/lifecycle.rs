@@ -53,6 +53,7 @@ impl Catalog {
         }
         let before = self.route_owners.claims_of(&job_holder(id)).into_iter().collect();
         self.claim_for_job(at, id);
+        self.review_held_routes(at, id);
         self.release_unused_claims(at, [job_holder(id)].into());
         self.pass_on_ports(at, &before);
 
@@ -137,6 +138,9 @@ impl Catalog {
             self.refresh_instances(at, id);
         }
 
+        for id in self.held_routes().map(|route| route.job_id.clone()).collect::<BTreeSet<_>>() {
+            self.review_held_routes(at, &id);
+        }
         let holders = self.route_owners.by_holder.iter().map(|(holder, _)| holder.clone()).collect();
         self.release_unused_claims(at, holders);
         self.pass_on_ports(at, &self.route_owners.ports.keys().cloned().collect());
@@ -209,6 +213,7 @@ impl Catalog {
             if let Some(older) = self.job_to_wake(&id).filter(|older| older.version != job.version) {
                 declared.extend(declared_claims(older));
             }
+            declared.extend(self.route_owners.held_of_job(&id).filter_map(|route| Claim::of(&route.tag, "")));
             claims.retain(|claim| !declared.contains(claim));
             // What tags with references resolve to is known only while instances show it.
             if !claims.is_empty() && has_dynamic_claims(job) && !self.shows_all_claims(job) {
@@ -238,7 +243,7 @@ impl Catalog {
     }
 }
 
-fn job_holder(id: &JobId) -> RouteHolder {
+pub(super) fn job_holder(id: &JobId) -> RouteHolder {
     RouteHolder { namespace: id.namespace().to_owned(), name: id.name().to_owned(), is_job: true }
 }
 

@@ -3,15 +3,16 @@
 //! An instance's tag is a route only while its namespace holds the tag's claim. Otherwise the derived instance has the
 //! tag with a prefix that no node takes for a route, so the rule holds for nodes of every release.
 
+mod held;
 mod lifecycle;
 mod ports;
 
 pub(crate) use ports::ports_of;
 
 use crate::Catalog;
-use cluster_state::{CatalogImage, RouteHolder, features};
+use cluster_state::{CatalogImage, HeldRoute, RouteHolder, features};
 use imbl::{OrdMap, OrdSet};
-use model::{AllocId, ClientStatus, Instance, Job, Service, TaskGroup, namespace};
+use model::{AllocId, ClientStatus, Instance, Job, JobId, Service, TaskGroup, namespace};
 use route_tags::claim::{Claim, REFUSED_PREFIX, refused_tag};
 use route_tags::tag::Tag;
 use std::collections::BTreeSet;
@@ -22,7 +23,10 @@ pub(crate) struct RouteOwners {
     by_claim: OrdSet<(Claim, RouteHolder)>,
     /// The service that has each kernel port.
     ports: OrdMap<Claim, String>,
+    /// See [`held`].
+    held: OrdSet<HeldRoute>,
     // The fields below are derived.
+    held_by_service: OrdMap<String, OrdSet<HeldRoute>>,
     by_holder: OrdSet<(RouteHolder, Claim)>,
     /// The allocations and registrations that have a refused tag.
     refused: OrdSet<AllocId>,
@@ -53,6 +57,9 @@ impl RouteOwners {
         owners
             .ports
             .extend(std::mem::take(&mut image.port_owners).into_iter().map(|(claim, owner)| (Claim(claim), owner)));
+        for route in std::mem::take(&mut image.held_routes) {
+            owners.insert_held(route);
+        }
         owners
     }
 
@@ -104,6 +111,30 @@ impl RouteOwners {
     fn remove(&mut self, claim: &Claim, holder: &RouteHolder) {
         self.by_holder.remove(&(holder.clone(), claim.clone()));
         self.by_claim.remove(&(claim.clone(), holder.clone()));
+    }
+
+    fn held_of_job<'a>(&'a self, id: &'a JobId) -> impl Iterator<Item = &'a HeldRoute> {
+        let first = HeldRoute { job_id: id.clone(), service: String::new(), tag: String::new(), allow: Vec::new() };
+        self.held.range(first..).take_while(move |route| route.job_id == *id)
+    }
+
+    fn held_of_service<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a HeldRoute> {
+        self.held_by_service.get(service).into_iter().flatten()
+    }
+
+    fn insert_held(&mut self, route: HeldRoute) {
+        self.held_by_service.entry(route.service.clone()).or_default().insert(route.clone());
+        self.held.insert(route);
+    }
+
+    fn remove_held(&mut self, route: &HeldRoute) {
+        self.held.remove(route);
+        if let Some(of_service) = self.held_by_service.get_mut(&route.service) {
+            of_service.remove(route);
+            if of_service.is_empty() {
+                self.held_by_service.remove(&route.service);
+            }
+        }
     }
 }
 

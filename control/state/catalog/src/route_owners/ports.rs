@@ -117,12 +117,19 @@ impl Catalog {
     pub(super) fn wants_port(&self, claim: &Claim, owner: &str) -> bool {
         self.jobs_declaring_port(claim, owner).next().is_some()
             || self.instances_at_port(claim, owner).any(|one| !one.draining)
+            || self.jobs_holding_port(claim, owner).next().is_some()
+    }
+
+    fn jobs_holding_port<'a>(&'a self, claim: &'a Claim, owner: &'a str) -> impl Iterator<Item = &'a JobId> {
+        let held = self.route_owners.held_of_service(owner);
+        held.filter(move |route| Claim::of_kernel_port(&route.tag).as_ref() == Some(claim)).map(|route| &route.job_id)
     }
 
     /// Whether the owner would keep the port if `job` replaced its present version.
     pub(super) fn keeps_port_against(&self, job: &Job, claim: &Claim, owner: &str) -> bool {
         declared_ports(job).contains(&(claim.clone(), owner.to_owned()))
             || self.jobs_declaring_port(claim, owner).any(|id| id != job.id)
+            || self.jobs_holding_port(claim, owner).any(|id| *id != job.id)
             || self.instances_at_port(claim, owner).any(|one| !one.draining && one.job_id != job.id)
     }
 

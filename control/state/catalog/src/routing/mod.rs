@@ -84,10 +84,11 @@ impl Routing {
         };
         (delta.nodes, delta.removed_nodes) = self.nodes(catalog);
 
-        // A service is routed while it has a virtual address and is declared, has instances or is redirected.
+        // A service is routed while it has a virtual address and is declared, has instances, or is held or redirected.
         for (name, allocs) in self.affected_services(catalog) {
             let exists = self.declared.contains_key(&name)
                 || catalog.services.instances_of(&name).next().is_some()
+                || catalog.held_routes_of_service(&name).is_some()
                 || catalog.is_redirected(&name);
             if let Some(vip) = catalog.services.vip(&name).filter(|_| exists) {
                 if let Some(change) = self.service(catalog, name, vip, allocs) {
@@ -165,15 +166,14 @@ impl Routing {
         }
         // When allocations begin to be routed, agents have none of them yet.
         if !self.seen.allocs.are_routed() {
-            return (catalog.allocs.iter().filter_map(|alloc| alloc.routed()).collect(), removed);
+            return (catalog.allocs.iter().flat_map(|alloc| alloc.routed()).collect(), removed);
         }
 
         diff_rows(self.seen.allocs.table(), catalog.allocs.table(), |Row { before, after }| {
-            match (before.and_then(|alloc| alloc.routed()), after.and_then(|alloc| alloc.routed())) {
-                (Some(before), None) => removed.push(before.id),
-                (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
-                _ => {}
-            }
+            let before = before.map(|alloc| alloc.routed()).unwrap_or_default();
+            let after = after.map(|alloc| alloc.routed()).unwrap_or_default();
+            removed.extend(before.iter().map(|old| old.id).filter(|id| after.iter().all(|new| new.id != *id)));
+            changed.extend(after.into_iter().filter(|new| !before.contains(new)));
         });
         (changed, removed)
     }
@@ -210,21 +210,20 @@ impl Routing {
 
         // Find the allocations that may have changed, and then derive each of them again.
         let mut changed = Vec::new();
-        diff_rows(&allocs, catalog.allocs.table(), |row| {
-            changed.extend(row.after.or(row.before).map(|alloc| alloc.id))
-        });
+        diff_rows(&allocs, catalog.allocs.table(), |row| changed.extend(row.after.or(row.before)));
         // A service's name may interpolate attributes of its node, so a changed node may rename its allocations.
         diff_rows(seen.nodes.table(), catalog.nodes.table(), |row| {
-            changed.extend(row.after.iter().flat_map(|node| catalog.allocs.of_node(node.id)).map(|alloc| alloc.id));
+            changed.extend(row.after.iter().flat_map(|node| catalog.allocs.of_node(node.id)).cloned());
         });
-        for id in changed {
-            match catalog.allocs.get(id).and_then(|alloc| catalog.nodes.routed_in_mesh(alloc)) {
-                Some(alloc) if mesh.allocs.get(&id).is_some_and(|known| **known == alloc) => {}
-                Some(alloc) => {
-                    mesh.allocs.insert(id, Arc::new(alloc));
-                }
-                None => {
-                    mesh.allocs.remove(&id);
+        for alloc in changed {
+            let routed = catalog.allocs.get(alloc.id).map(|alloc| catalog.nodes.routed_in_mesh(alloc));
+            let routed = routed.unwrap_or_default();
+            for id in alloc.network_ids().filter(|id| routed.iter().all(|network| network.id != *id)) {
+                mesh.allocs.remove(&id);
+            }
+            for network in routed {
+                if mesh.allocs.get(&network.id).is_none_or(|known| **known != network) {
+                    mesh.allocs.insert(network.id, Arc::new(network));
                 }
             }
         }
@@ -236,6 +235,10 @@ impl Routing {
         let mut affected = self.redeclared_services(catalog);
         for name in self.scaled.update(&self.seen, catalog) {
             affected.entry(name).or_default();
+        }
+
+        for name in catalog.services_with_changed_holds(&self.seen) {
+            affected.entry(name.clone()).or_default();
         }
 
         for change in self.seen.services.vip_table().diff(catalog.services.vip_table()) {
@@ -300,10 +303,12 @@ impl Routing {
         let ports: BTreeSet<VipPort> = declared.flatten().copied().collect();
         let ports = Vec::from_iter(ports);
         let scaling = self.scaled.of(&name);
+        let held = catalog.held_routes_of_service(&name).unwrap_or_default();
 
         match self.state.services.get(&name) {
             Some(known)
-                if known.vip == vip && known.ports == ports && known.scaling == scaling && allocs.is_empty() =>
+                if (known.vip, &known.ports, &known.scaling, &known.held) == (vip, &ports, &scaling, &held)
+                    && allocs.is_empty() =>
             {
                 return None;
             }
@@ -313,8 +318,16 @@ impl Routing {
         }
 
         // An allocation that has no instance of the service any more is listed as removed.
-        let mut delta =
-            ServiceDelta { name, vip, instances: Vec::new(), removed: Vec::new(), is_full: false, ports, scaling };
+        let mut delta = ServiceDelta {
+            name,
+            vip,
+            instances: Vec::new(),
+            removed: Vec::new(),
+            is_full: false,
+            ports,
+            scaling,
+            held,
+        };
         for id in allocs {
             let instances =
                 catalog.services.instances_of_alloc(id).iter().filter(|instance| instance.service == delta.name);

@@ -61,7 +61,13 @@ impl Catalog {
             holders.extend(self.holders_of(&derived));
         }
         let ports = before.iter().chain(&derived).flat_map(crate::route_owners::ports_of).collect();
+        let lost = self.lost_routes(before, &derived);
+        let job_id =
+            self.allocs.get(id).map(|alloc| alloc.job_id()).or(lost.first().map(|route| &route.job_id)).cloned();
         self.services.replace_instances(at, &mut self.indexes, id, derived);
+        if let Some(job_id) = job_id {
+            self.update_held_routes(at, &job_id, lost, Some(id));
+        }
         self.release_unused_claims(at, holders);
         if has_new_owner {
             self.review_refused(at);
@@ -154,6 +160,9 @@ fn instance(
 ) -> Option<Instance> {
     let (address, network) = match group.network_mode() {
         NetworkMode::Bridge => (alloc.address?, InstanceNetwork::Bridge),
+        NetworkMode::Host if let Some(address) = container_address(alloc, service) => {
+            (address, InstanceNetwork::Bridge)
+        }
         // Others reach it at the node, whose ports the plugins map, unless the service asks for its own address.
         NetworkMode::Cni if service.address_mode == AddressMode::Alloc => (alloc.address?, InstanceNetwork::External),
         NetworkMode::Host | NetworkMode::Cni => host_address(alloc, node, service),
@@ -168,7 +177,7 @@ fn instance(
     // Unless the service is limited to one address family, it has those on which its port is seen to listen.
     let mut balancing = balancing(&meta, address, network);
     if balancing.families == Families::Both {
-        balancing.families = alloc.families_of_port(port).unwrap_or_default();
+        balancing.families = alloc.families_of_port((address, port).into()).unwrap_or_default();
     }
     balancing.is_starting =
         rules.marks_starting_instances && !alloc.has_served && alloc.service_health(service) == Health::Critical;
@@ -192,9 +201,16 @@ fn instance(
         modified_at_index: modified,
         balancing: service.with_connect(balancing),
         meta: meta.into_owned(),
-        advertised_addr: advertised_addr(alloc, node, service, network),
+        advertised_addr: advertised_addr(alloc, node, group, service, network),
         connect_port: alloc.inbound_port(service),
     })
+}
+
+/// The overlay address of the container that has the service's port. A port on loopback is meant for its node alone.
+fn container_address(alloc: &Allocation, service: &Service) -> Option<IpAddr> {
+    let container = alloc.container_of(service)?;
+    let port = alloc.port(service.port_label.as_ref()?)?;
+    port.address.is_none_or(|address| !address.is_loopback()).then_some(container.address)
 }
 
 /// The address of an instance in its node's network. An instance on a named host network counts as external,
@@ -217,12 +233,19 @@ fn balancing(meta: &BTreeMap<String, String>, address: IpAddr, network: Instance
 }
 
 /// The address at which clients outside the overlay reach the instance, if it differs: the one that the service names
-/// or, with `address_mode` `host`, the node's, through which a bridged allocation is reachable.
-fn advertised_addr(alloc: &Allocation, node: &Node, service: &Service, network: InstanceNetwork) -> Option<Advertised> {
+/// or else the node's, for a container in the default network mode and with `address_mode` `host`.
+fn advertised_addr(
+    alloc: &Allocation,
+    node: &Node,
+    group: &TaskGroup,
+    service: &Service,
+    network: InstanceNetwork,
+) -> Option<Advertised> {
     if let Some(explicit) = alloc.explicit_address(node, service) {
         return Some(explicit);
     }
-    if service.address_mode != AddressMode::Host || network != InstanceNetwork::Bridge {
+    let is_at_node = service.address_mode == AddressMode::Host || group.network_mode() == NetworkMode::Host;
+    if !is_at_node || network != InstanceNetwork::Bridge {
         return None;
     }
     let port = alloc.port(service.port_label.as_ref()?)?;

@@ -130,6 +130,7 @@ impl Catalog {
             used.extend(self.services.instances().map(|instance| instance.service.clone()));
         }
         used.extend(self.redirected_services().cloned());
+        used.extend(self.held_routes().map(|route| route.service.clone()));
         self.services.retain_vips(&used);
     }
 

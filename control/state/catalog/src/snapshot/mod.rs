@@ -80,6 +80,7 @@ impl Catalog {
             imports: regions.imports().clone(),
 
             port_owners: self.route_owners.port_records(),
+            held_routes: self.held_routes().cloned().collect(),
             deleted_host_volumes: self.volumes.deleted.to_vec(),
             route_claims: self.route_owners.records(),
             addresses: self.addresses().as_ref().clone(),

@@ -33,6 +33,12 @@ pub struct ServiceHealth {
     /// It has a kernel port, which works without the mesh proxy, and that may lack its keys. `ports` go through the proxy.
     #[serde(default)]
     pub bypasses_proxy: bool,
+    /// A port that its instances ask for, and that does not lead to them on this node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub closed_port: Option<u16>,
+    /// None of its routes is open on this node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_closed: bool,
 }
 
 /// Whether the routes still follow the instances and their checks. They do not without an agent or a server.
@@ -75,6 +81,10 @@ pub enum Unhealthy {
     NoHealthyInstance,
     #[error("the service has healthy instances, but this node cannot reach them; check the network between the nodes")]
     Unreachable,
+    #[error("port {0} does not lead to the service on this node; see `meshctl route` on this node")]
+    PortClosed(u16),
+    #[error("this node serves none of the service's tags; see `meshctl route` on this node")]
+    RoutesClosed,
     #[error("no route leads to an instance that this node can reach; see `meshctl route` on this node")]
     NoRouteWorks,
     #[error(
@@ -87,6 +97,12 @@ pub enum Unhealthy {
 
 impl ServiceHealth {
     pub fn check(&self, freshness: Freshness) -> Result<HealthCheck, Unhealthy> {
+        if let Some(port) = self.closed_port {
+            return Err(Unhealthy::PortClosed(port));
+        }
+        if self.is_closed {
+            return Err(Unhealthy::RoutesClosed);
+        }
         // The agent runs in that case, and sets `is_failing` by probes of its own.
         self.check_routes(if self.bypasses_proxy { Freshness::Current } else { freshness })
     }
@@ -120,9 +136,11 @@ impl HealthCheck {
     ) -> Result<Self, Unhealthy> {
         let mut probes = Vec::new();
         let mut has_down = false;
+        let mut has_closed = false;
         let mut without_proxy = None;
         for service in services.filter(|service| service.is_published) {
             match service.check_routes(freshness) {
+                Ok(_) if service.is_closed => has_closed = true,
                 Ok(check) if freshness == Freshness::Current && !service.is_failing => {
                     return Ok(Self { probes: Vec::new(), ..check });
                 }
@@ -137,6 +155,7 @@ impl HealthCheck {
             return Ok(check);
         }
         match freshness {
+            _ if has_closed && probes.is_empty() => Err(Unhealthy::NoRouteWorks),
             Freshness::Current => Ok(Self { probes, failure: Unhealthy::NoRouteWorks }),
             Freshness::Stale if has_down && probes.is_empty() => Err(Unhealthy::StaleRoutes),
             Freshness::Stale => Ok(Self { probes, failure: Unhealthy::StaleRoutes }),
@@ -198,6 +217,16 @@ mod tests {
         assert!(matches!(both.check(Freshness::Stale).unwrap().probes[..], [Probe::Path(_)]));
         assert!(matches!(of_node(&[kernel_port.clone(), both]).probes[..], [Probe::Listener(..)]));
         assert!(matches!(of_node(&[kernel_port]).probes[..], [Probe::Path(_)]));
+    }
+
+    #[test]
+    fn a_closed_port_fails_its_service_and_a_node_without_another_route() {
+        let open = ServiceHealth { has_healthy_instance: true, is_published: true, ..ServiceHealth::default() };
+        let closed = ServiceHealth { closed_port: Some(80), is_closed: true, ..open.clone() };
+        assert!(matches!(closed.check(Freshness::Current), Err(Unhealthy::PortClosed(80))));
+        let of_node = |services: &[&ServiceHealth]| HealthCheck::of_node(services.iter().copied(), Freshness::Current);
+        assert!(matches!(of_node(&[&closed]), Err(Unhealthy::NoRouteWorks)));
+        assert!(of_node(&[&closed, &open]).is_ok());
     }
 
     #[tokio::test]

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attachment {
+    /// For a container with a network of its own, its [`model::Allocation::network_id`].
     pub alloc_id: AllocId,
     pub address: IpAddr,
     /// The node's overlay address.
@@ -49,7 +50,7 @@ pub struct Attached {
 /// Network objects of this node with an allocation's short id in their names.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ExistingNetwork {
-    /// The first eight digits of the allocation's id, or a [`crate::container_key`].
+    /// The first eight digits of the allocation's id, or a [`crate::nat_container_key`].
     pub short_id: String,
     /// The complete id, which is stored as the link's alias.
     pub owner: Option<AllocId>,
@@ -60,25 +61,13 @@ pub struct ExistingNetwork {
     pub address: Option<IpAddr>,
 }
 
-impl ExistingNetwork {
-    /// Whether it belongs to a single container, and not to a whole allocation.
-    pub fn is_of_container(&self) -> bool {
-        self.short_id.starts_with(CONTAINER_MARK)
-    }
-}
-
 impl Network {
     /// Creates an allocation's network, or completes an existing one.
     pub async fn attach(&self, attachment: &Attachment) -> Result<Attached, Error> {
-        self.attach_as(&attachment.alloc_id.short(), attachment).await
-    }
-
-    /// `key` is the part of the names that distinguishes this network from the node's others.
-    pub(super) async fn attach_as(&self, key: &str, attachment: &Attachment) -> Result<Attached, Error> {
         let address = v4(attachment.address)?;
         let gateway = v4(attachment.gateway)?;
-        let netns = self.netns_dir.join(format!("{}{key}", self.netns_prefix()));
-        let name = format!("{}{key}", self.link_prefix());
+        let netns = self.netns_path(attachment.alloc_id);
+        let name = self.link_name(attachment.alloc_id);
         // A veth without a namespace file means that the file was removed, and tasks still run in the namespace.
         if !netns::is_namespace(&netns)
             && let Some(link) = self.find_link(&name).await?
@@ -104,8 +93,8 @@ impl Network {
 
     /// Removes what `list` has found.
     pub async fn remove_existing(&self, existing: &ExistingNetwork) -> Result<(), Error> {
-        if existing.is_of_container() {
-            self.publish_ports(&existing.short_id, &[])?;
+        if existing.is_behind_nat() {
+            self.remove_ip_table(&existing.short_id)?;
         }
         if let Some((name, _)) = &existing.link {
             self.remove_link(name).await?;

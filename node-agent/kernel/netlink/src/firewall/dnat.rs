@@ -76,12 +76,16 @@ impl Network {
             return Ok(());
         }
         let table = self.dnat_table();
-        let links: BTreeSet<String> =
+        let mut links: BTreeSet<String> =
             ports.iter().filter(|port| !port.is_uplink).map(|port| port.link.clone()).collect();
+        // Such containers have tables of their own, whose ports may be at any interface that is recorded.
+        if self.has_nat_containers() {
+            links.extend(host_network_links(&chains));
+        }
         let mut batch = Batch::begin(NFPROTO_IPV4);
         batch.add_table(&table);
         batch.remove_table(&table);
-        if !ports.is_empty() {
+        if !ports.is_empty() || !links.is_empty() {
             batch.add_table(&table);
             let hook = Hook { number: PREROUTING, priority: DESTINATION_NAT_PRIORITY, kind: "nat" };
             batch.add_chain(&table, INCOMING, Some(hook));

@@ -9,7 +9,7 @@
 use super::dnat::DESTINATION_NAT_PRIORITY;
 use super::nftables::{Batch, Hook, OUTPUT, PREROUTING};
 use super::rules::{Action, Match, Rule};
-use super::{NFPROTO_IPV4, from, list};
+use super::{NFPROTO_IPV4, from};
 use crate::Network;
 use crate::error::Error;
 use crate::node::sysctl;
@@ -17,6 +17,7 @@ use ipnet::Ipv4Net;
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+pub(super) const TABLE: &str = "loopback";
 const SHIELD: &str = "shield";
 const INCOMING: &str = "incoming";
 const LOCAL: &str = "local";
@@ -27,7 +28,7 @@ impl Network {
     /// Forwards exactly these addresses, by TCP and UDP, to the same ports of 127.0.0.1. Call
     /// [`Self::route_to_loopback`] afterwards.
     pub fn forward_to_loopback(&self, addresses: &BTreeSet<SocketAddrV4>) -> Result<(), Error> {
-        let table = self.loopback_table();
+        let table = format!("{}-{TABLE}", self.table());
         let prefix = self.link_prefix();
         let mut batch = Batch::begin(NFPROTO_IPV4);
         batch.add_table(&table);
@@ -55,20 +56,5 @@ impl Network {
     pub fn route_to_loopback(&self) -> Result<(), Error> {
         let enable = |link: &String| sysctl(&format!("/proc/sys/net/ipv4/conf/{link}/route_localnet"), "1");
         self.own_links().iter().try_for_each(enable)
-    }
-
-    pub(super) fn remove_loopback_rules(&self) -> Result<(), Error> {
-        let table = self.loopback_table();
-        // If the kernel cannot list rules, it has none of ours.
-        if !list().is_ok_and(|chains| chains.iter().any(|chain| chain.table == table)) {
-            return Ok(());
-        }
-        let mut batch = Batch::begin(NFPROTO_IPV4);
-        batch.remove_table(&table);
-        batch.commit().map_err(Error::firewall("remove the rules for loopback"))
-    }
-
-    fn loopback_table(&self) -> String {
-        format!("{}-loopback", self.table())
     }
 }

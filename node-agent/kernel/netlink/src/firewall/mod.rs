@@ -34,6 +34,7 @@ mod published;
 mod reverse_path;
 mod rules;
 mod tracking;
+mod unpublished;
 
 use crate::error::Error;
 use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysctl};
@@ -52,6 +53,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
 pub use tracking::TrackingCause;
+pub use unpublished::ContainerPorts;
 
 const POSTROUTING_CHAIN: &str = "outgoing";
 const FORWARD_CHAIN: &str = "passing";
@@ -296,7 +298,8 @@ impl Network {
     /// Removes the rules, and disables forwarding where it was enabled for them.
     pub fn remove_firewall(&self) -> Result<(), Error> {
         self.remove_foreign_rules()?;
-        self.remove_loopback_rules()?;
+        self.remove_ip_table(loopback::TABLE)?;
+        self.publish_ports(&BTreeSet::new())?;
         self.guard_pool_addresses(&Default::default())?;
         self.forward_ports(&BTreeSet::new())?;
         [&IPV4, &IPV6].into_iter().try_for_each(|family| self.remove_family(family))
@@ -432,8 +435,8 @@ fn masquerade_rules(prefix: &str, ports: &RangeInclusive<u16>) -> Vec<Rule> {
     let masquerade = |matches: Vec<Match>| Rule::masquerade(&matches, ports);
     let leaving = masquerade(vec![from(prefix, true), to(prefix, false)]);
     let entering = ENGINES.map(|engine| masquerade(vec![from_link(engine), to(prefix, true)]));
-    let of_builtin = masquerade(vec![from(&format!("{prefix}{CONTAINER_MARK}"), true), to(prefix, true)]);
-    [leaving, of_builtin].into_iter().chain(entering).flatten().collect()
+    let behind_nat = masquerade(vec![from(&format!("{prefix}{CONTAINER_MARK}"), true), to(prefix, true)]);
+    [leaving, behind_nat].into_iter().chain(entering).flatten().collect()
 }
 
 fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
@@ -443,7 +446,7 @@ fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
     let mut rules = wanted.map(|state| rule([inwards(), vec![Match::State(state)]].concat(), Action::Accept)).to_vec();
     rules.extend(ENGINES.map(|engine| rule(vec![from_link(engine), to(prefix, true)], Action::Accept)));
     rules.push(rule(inwards(), Action::Drop));
-    // Allocations, too, reach a container of the built-in runtime only by its published ports.
+    // Allocations, too, reach a container behind NAT only by its published ports.
     let to_container = to(&format!("{prefix}{CONTAINER_MARK}"), true);
     rules.extend(wanted.map(|state| rule(vec![to_container.clone(), Match::State(state)], Action::Accept)));
     rules.push(rule(vec![to_container], Action::Drop));

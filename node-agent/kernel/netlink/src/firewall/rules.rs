@@ -27,6 +27,8 @@ pub enum Match {
     Mark(u32),
     /// The packet is a TCP segment without SYN.
     WithinTcpConnection,
+    /// The packet asks for a new TCP connection.
+    OpensTcpConnection,
     /// The packet's connection has one of these states.
     State(State),
     /// The packet is for this address and port, by UDP or by TCP.
@@ -159,6 +161,7 @@ const DESTINATION: (u32, u32) = (16, 4);
 const DESTINATION_PORT: (u32, u32) = (2, 2);
 const TCP_FLAGS: (u32, u32) = (13, 1);
 const TCP_SYN: u8 = 2;
+const TCP_ACK: u8 = 16;
 const IPV6_SOURCE_AT: u32 = 8;
 const IPV6_DESTINATION: (u32, u32) = (24, 16);
 const TCP: u8 = 6;
@@ -219,6 +222,11 @@ impl Match {
             }
             Self::WithinTcpConnection => {
                 let flags = vec![header(TRANSPORT_HEADER, TCP_FLAGS), masked(&[TCP_SYN]), compare(EQUAL, &[0])];
+                [meta_equals(L4PROTO, TCP), flags].concat()
+            }
+            Self::OpensTcpConnection => {
+                let flags =
+                    vec![header(TRANSPORT_HEADER, TCP_FLAGS), masked(&[TCP_SYN | TCP_ACK]), compare(EQUAL, &[TCP_SYN])];
                 [meta_equals(L4PROTO, TCP), flags].concat()
             }
             Self::State(State::TranslatedAtAll) => connection(CT_STATUS, SOURCE_TRANSLATED | DESTINATION_TRANSLATED),

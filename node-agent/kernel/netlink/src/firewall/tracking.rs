@@ -5,11 +5,11 @@ use super::listing::{self, find};
 use super::nftables::{Chain, INPUT, OUTPUT};
 use super::{ENGINES, IPV4, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, POSTROUTING_CHAIN, TABLE_PREFIX};
 use super::{conntrack, list, ports};
+use crate::Network;
 use crate::address::ADDRESS_METRIC;
 use crate::error::Error;
 use crate::message::{Attributes, DUMP, REQUEST, dump, has_any, message};
 use crate::node::{LOOPBACK, forwarding_path};
-use crate::{CONTAINER_MARK, Network};
 use nix::net::if_::if_indextoname;
 use rtnetlink::sys::protocols::{NETLINK_ROUTE, NETLINK_XFRM};
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ impl fmt::Display for TrackingCause {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Engine(bridge) => write!(formatter, "a container engine has the network {bridge}"),
-            Self::Container => formatter.write_str("a container has a network of its own, outside its group's"),
+            Self::Container => formatter.write_str("nftables forwards a host port to a container"),
             Self::LegacyFirewall => formatter.write_str("iptables-legacy is in use"),
             Self::Ipsec => formatter.write_str("the machine has IPsec policies"),
             Self::Firewall { table, chain } => {
@@ -83,10 +83,9 @@ impl fmt::Display for TrackingCause {
 impl Network {
     /// Those causes that take only a few system calls to find, and of which the kernel may send no notification.
     pub fn obvious_tracking_cause(&self) -> Option<TrackingCause> {
-        let container_prefix = format!("{}{CONTAINER_MARK}", self.link_prefix());
         if let Some(bridge) = ENGINES.into_iter().find(|bridge| Path::new(&forwarding_path(bridge)).exists()) {
             Some(TrackingCause::Engine(bridge))
-        } else if self.own_links().iter().any(|link| link.starts_with(&container_prefix)) {
+        } else if self.publishes_ports || self.has_nat_containers() {
             Some(TrackingCause::Container)
         } else if LEGACY_TABLES.iter().any(|path| fs::read(path).is_ok_and(|names| !names.is_empty())) {
             Some(TrackingCause::LegacyFirewall)

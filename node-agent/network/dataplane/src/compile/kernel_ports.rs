@@ -151,7 +151,7 @@ impl<'a> Compiler<'a> {
 
     /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
     fn kernel_port_routes(&mut self, service: &'a RoutedService) -> BTreeMap<KernelPortRoute, BTreeSet<&'a str>> {
-        let tags: BTreeSet<&str> = tags_of(service).map(String::as_str).collect();
+        let tags: BTreeSet<&str> = service.route_tags().map(String::as_str).collect();
         let mut routes: BTreeMap<KernelPortRoute, BTreeSet<&str>> = BTreeMap::new();
         for tag in tags {
             match route_tags::pools::routes(tag, &service.name, &self.snapshot.routing.addresses) {
@@ -183,14 +183,9 @@ pub fn pool_service(routing: &RoutingSnapshot, key: IpAddr, port: KernelPort) ->
         let route = crate::tags::parse(tag).and_then(Result::ok);
         route.is_some_and(|route| route.port == port && route.address.is_none_or(|only| only == *address))
     };
-    let has_port = |name: &&String| routing.services.get(*name).is_some_and(|service| tags_of(service).any(opens_port));
+    let has_port =
+        |name: &&String| routing.services.get(*name).is_some_and(|service| service.route_tags().any(opens_port));
     Some((*address, names.iter().find(has_port)?))
-}
-
-/// The tags of a service's instances, or those of its job while it is scaled to zero.
-fn tags_of(service: &RoutedService) -> impl Iterator<Item = &String> {
-    let declared = service.standby().into_iter().flat_map(|standby| &standby.tags);
-    service.instances.iter().flat_map(|instance| &instance.tags).chain(declared)
 }
 
 /// The tags that request an address and port of the node.

@@ -106,6 +106,7 @@ pub(super) struct PortMapping {
     to: u16,
     port: KernelPort,
     pub frontend_key: VipKey,
+    families: Families,
 }
 
 /// All addresses and ports at which external clients reach an allocation's own ports.
@@ -113,20 +114,22 @@ pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<Po
     let mut mappings = Vec::new();
     for allocated in &endpoint.ports {
         let addresses = addresses_of(uplink, allocated);
+        // The key of the node's own address also stands for its first IPv6 address, which may be a public one.
+        let families = allocated.address.map_or(Families::Both, Families::of_address);
         for proto in [Proto::Tcp, Proto::Udp] {
             let port = KernelPort { port: allocated.host_port, proto };
             for addr in &addresses {
-                mappings.push(PortMapping { to: allocated.to, port, frontend_key: vip_key(*addr, port) });
+                mappings.push(PortMapping { to: allocated.to, port, frontend_key: vip_key(*addr, port), families });
             }
         }
     }
     mappings
 }
 
-/// The addresses at which a host port is served: that of its host network, or all of the uplink's that belong to none.
+/// The addresses at which a host port is served: the one that it names, or all of the uplink's that belong to none.
 fn addresses_of(uplink: &Uplink, port: &AllocatedPort) -> Vec<Be32> {
     match port.address {
-        // The scheduler lets no allocation with a network of its own have ports there.
+        // The programs would also serve it to neighbours that address their packets there.
         Some(address) if address.is_loopback() => Vec::new(),
         Some(address) => be32(address).into_iter().collect(),
         None => uplink.addresses().filter(|addr| has_default_host_ports(uplink, *addr)).collect(),
@@ -217,12 +220,15 @@ impl Compiler<'_> {
     /// The address families whose packets to the port can reach the allocation. The node itself may use the port, or a
     /// program at this address alone, which is reported.
     fn available_families(&mut self, alloc_id: AllocId, uplink: &Uplink, mapping: &PortMapping) -> Option<Families> {
-        let PortMapping { port, frontend_key, .. } = *mapping;
+        let PortMapping { port, frontend_key, families, .. } = *mapping;
         if uplink.reserved_ports.contains(&port) {
             self.report(&name_of(alloc_id), RouteProblemKind::PortReserved { port: port.port });
             return None;
         }
-        self.free_families(&name_of(alloc_id), uplink, frontend_key, port, Families::Both)
+        if families == Families::Ipv4 {
+            return Some(families);
+        }
+        self.free_families(&name_of(alloc_id), uplink, frontend_key, port, families)
     }
 
     fn add_host_port(

@@ -18,16 +18,17 @@ pub fn host_ports(image: &MapImage) -> BTreeMap<IpAddr, Vec<AllocatedPort>> {
         (backend.service == crate::compile::HOST_PORT).then_some(to)
     };
 
-    // Every host port has an entry for each protocol. One of a host network has them at its address alone, others
-    // at the node's own address and possibly more.
+    // Every host port has an entry for each protocol. One that names an address has them there alone, and only for IPv4.
+    // Others have them at the node's own address and possibly more.
     let is_counted = |key: &VipKey| key.proto == abi::PROTO_TCP && !image.external_addrs.contains_key(&key.addr);
     for (key, value) in image.vips.iter().filter(|(key, _)| is_counted(key)) {
         let Some((address, to)) = target_of(value) else { continue };
-        let at_own = image.vips.get(&VipKey { addr: image.uplink.addr, ..*key }).and_then(target_of);
-        let is_own = key.addr == image.uplink.addr;
-        if is_own || at_own != Some((address, to)) {
+        let at_own = image.vips.get(&VipKey { addr: image.uplink.addr, ..*key });
+        let is_everywhere =
+            at_own.is_some_and(|own| own.flags & abi::VIP_ONLY_IPV4 == 0 && target_of(own) == Some((address, to)));
+        if key.addr == image.uplink.addr || !is_everywhere {
             let label = String::new();
-            let at = (!is_own).then(|| IpAddr::V4(key.addr.into()));
+            let at = (!is_everywhere).then(|| IpAddr::V4(key.addr.into()));
             let port = AllocatedPort { label, host_port: key.port.get(), to, address: at };
             found.entry(address).or_default().push(port);
         }
@@ -61,6 +62,12 @@ pub fn kernel_ports(image: &MapImage) -> BTreeSet<KernelPort> {
     let port =
         |frontend_key: &VipKey| KernelPort { port: frontend_key.port.get(), proto: Proto::of(frontend_key.proto) };
     on_node.map(|(frontend_key, _)| port(frontend_key)).collect()
+}
+
+/// The ports of the frontends at the node's main address in an image.
+pub fn ports_at_own_address(image: &MapImage) -> BTreeSet<KernelPort> {
+    let own = image.vips.keys().filter(|key| key.addr == image.uplink.addr && key.proto & VipKey::IPV6 == 0);
+    own.map(|key| KernelPort { port: key.port.get(), proto: Proto::of(key.proto) }).collect()
 }
 
 /// Whether a kernel port leads to an instance in the node's own network namespace.

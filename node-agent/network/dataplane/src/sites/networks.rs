@@ -65,8 +65,15 @@ pub(super) fn near_weights(instances: &[&Instance]) -> Vec<u16> {
 }
 
 pub(super) fn with_instances(service: &RoutedService, instances: Vec<Arc<Instance>>) -> RoutedService {
-    let RoutedService { name, vip, ports, scaling, .. } = service;
-    RoutedService { name: name.clone(), vip: *vip, instances, ports: ports.clone(), scaling: scaling.clone() }
+    let RoutedService { name, vip, ports, scaling, held, .. } = service;
+    RoutedService {
+        name: name.clone(),
+        vip: *vip,
+        instances,
+        ports: ports.clone(),
+        scaling: scaling.clone(),
+        held: held.clone(),
+    }
 }
 
 /// Overlay addresses are unique in the region, and nodes' own addresses are not.

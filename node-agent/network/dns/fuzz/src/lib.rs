@@ -12,6 +12,7 @@ static ZONE: LazyLock<Arc<Zone>> = LazyLock::new(|| {
         vip: [10, 43, 0, 1].into(),
         ports: Default::default(),
         scaling: Default::default(),
+        held: Default::default(),
         instances: [Arc::new(instance)].into_iter().collect(),
     };
     let services = [(service.name.clone(), Arc::new(service))].into_iter().collect();

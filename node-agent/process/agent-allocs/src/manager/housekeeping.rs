@@ -70,8 +70,9 @@ impl Manager {
         self.update_owners();
 
         // The manager waits for this, so that no allocation can be added while the list is in use.
-        let live = self.live_ids().collect();
-        if let Err(error) = self.context.data_path.retain_networks(live).await {
+        let live = self.entries.values().filter(|entry| entry.is_live());
+        let networks = live.flat_map(|entry| entry.alloc.network_ids()).collect();
+        if let Err(error) = self.context.data_path.retain_networks(networks).await {
             tracing::warn!(error = one_line(&error), "failed to remove the networks of terminated allocations");
         }
 

@@ -88,8 +88,11 @@ impl Runner {
     }
 
     fn listeners(&self, target: SocketAddr) -> Vec<SocketAddr> {
+        let has_target = |task: &&String| self.machine.container_address(task).is_some_and(|own| own == target.ip());
+        let of_container = self.handles.keys().find(has_target).and_then(|task| self.container_netns(task));
+        let netns = of_container.or_else(|| self.network.netns.clone());
         // The hint is optional, and the namespace may be gone.
-        bpf_loader::alloc_listeners(self.network.netns.as_deref(), &BTreeSet::from([target.port()])).unwrap_or_default()
+        bpf_loader::alloc_listeners(netns.as_deref(), &BTreeSet::from([target.port()])).unwrap_or_default()
     }
 }
 

@@ -6,8 +6,7 @@
 //! ```
 
 use super::background::{Outbox, catch_panic};
-use super::network::create_container_network;
-use super::task_of;
+use super::{container_network, task_of};
 use crate::AllocContext;
 use crate::state_machine::{Event, Severity};
 use crate::task_files::{self, PrepareFailure, Prepared, TaskInputs};
@@ -16,8 +15,9 @@ use agent_core::util::api_socket::TaskSocket;
 use drivers::{
     ContainerNetwork, Directories, Driver, Fetched, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec,
 };
-use model::{Allocation, NetworkMode, Node, Task};
+use model::{Allocation, NetworkMode, Node, Service, Task};
 use std::convert::Infallible;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +44,8 @@ pub struct TaskLaunch {
     /// The task has run before, in this allocation.
     pub is_restart: bool,
     pub network: AllocNetwork,
+    /// The overlay address that the container had.
+    pub container_address: Option<Ipv4Addr>,
     pub outbox: Outbox,
 }
 
@@ -99,6 +101,10 @@ impl TaskLaunch {
 
         // The specification is built again, because the node may have changed during the download.
         let mut spec = self.task_spec(ready.files, ready.container_network.as_ref())?;
+        if spec.container_ports.is_some() != ready.container_network.is_some() {
+            let reason = "the node changed its container runtime while the task was starting".to_owned();
+            return Err(LaunchFailure::NotStarted { reason, severity: Severity::Recoverable });
+        }
         ready.fetched.apply_to(&mut spec).map_err(StartError::Spec)?;
         let started = self.start_supervisor(&spec).await;
         drop(ready.permit);
@@ -136,12 +142,13 @@ impl TaskLaunch {
                 format!("It has {allowed}s to stop instead of {asked}s; raise this node's `client.max_kill_timeout`");
             self.record_driver_event(cut).await;
         }
-        let container_network = create_container_network(&self.context, self.alloc.id, &spec).await;
-        let container_network = container_network.map_err(LaunchFailure::recoverable)?;
+        let attaching =
+            container_network::attach(&self.context, &self.alloc, &spec, self.container_address, &self.outbox);
+        let container_network = attaching.await.map_err(LaunchFailure::recoverable)?;
 
         // Wait until the task's first connections would be treated correctly.
         self.context.service_mesh.wait_until_ready(&self.alloc).await.map_err(LaunchFailure::recoverable)?;
-        self.wait_for_intentions().await?;
+        self.wait_for_intentions(container_network.as_ref()).await?;
 
         // The permit comes last, so that a slow download holds up no other task.
         let permit = self.context.launches.acquire(task.driver.name()).await.map_err(|_| LaunchFailure::Canceled)?;
@@ -192,14 +199,16 @@ impl TaskLaunch {
 
     /// Where intentions are enforced, waits until the nodes know which services the allocation has. Otherwise its first
     /// connections would be refused, and its own protected ports would be open.
-    async fn wait_for_intentions(&self) -> Result<(), LaunchFailure> {
+    async fn wait_for_intentions(&self, own: Option<&ContainerNetwork>) -> Result<(), LaunchFailure> {
         let Some(group) = self.alloc.task_group() else { return Ok(()) };
-        if group.all_services().next().is_none() || group.network_mode() != NetworkMode::Bridge {
+        if group.all_services().next().is_none() || (own.is_none() && group.network_mode() != NetworkMode::Bridge) {
             return Ok(());
         }
 
-        let has_protected_ports = group.is_guarded();
-        let waiting = self.context.data_path.wait_for_intentions(self.alloc.id, has_protected_ports);
+        let container = own.map(|_| self.task.as_str());
+        let id = container.map_or(self.alloc.id, |task| self.alloc.network_id(task));
+        let has_protected_ports = self.alloc.services_in(container).any(Service::is_guarded);
+        let waiting = self.context.data_path.wait_for_intentions(id, has_protected_ports);
         let reason = match timeout(INTENTIONS_TIMEOUT, waiting).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => one_line(&error),
@@ -216,7 +225,10 @@ impl TaskLaunch {
 
     async fn start_supervisor(&self, spec: &TaskSpec) -> Result<TaskHandle, StartError> {
         // In the host's network the service mesh knows a task by its cgroup, so it creates that ahead of the process.
-        let cgroup = self.context.service_mesh.announce_task(self.alloc.id, spec).await;
+        let cgroup = match spec.container_ports {
+            Some(_) => None,
+            None => self.context.service_mesh.announce_task(self.alloc.id, spec).await,
+        };
         let started = self.context.launcher.start(spec).await;
         if started.is_err()
             && let Some(cgroup) = cgroup

@@ -18,6 +18,7 @@
 mod adopt;
 mod background;
 mod checks;
+mod container_network;
 mod launch;
 mod launch_limiter;
 mod network;
@@ -182,7 +183,7 @@ struct Runner {
     reload_turns: BTreeMap<String, mpsc::UnboundedSender<()>>,
     cpu_meters: BTreeMap<String, CpuMeter>,
     /// The ports at which the observers look for listeners.
-    service_ports: tokio::sync::watch::Sender<BTreeSet<u16>>,
+    service_ports: tokio::sync::watch::Sender<observe::ServicePorts>,
 
     // The health checks, by ID.
     checks: BTreeMap<String, RunningCheck>,

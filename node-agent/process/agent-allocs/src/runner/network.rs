@@ -1,10 +1,10 @@
 //! Creates an allocation's network, and connects the tasks that run outside of one.
 
 use super::setup::SetupError;
-use super::{Runner, task_of};
+use super::{Runner, container_network, task_of, tasks_of};
 use crate::AllocContext;
 use crate::state_machine::Event;
-use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, NetError, NetworkRequest};
+use agent_core::datapath::{AllocNetwork, NetworkRequest};
 use agent_core::mesh::{MeshMembership, TaskCaller};
 use drivers::{ATTACHED_FILE, Phase, State, TaskHandle, TaskSpec};
 use model::{AllocId, Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
@@ -21,7 +21,7 @@ use usertext::one_line;
 const ATTACH_CONTAINER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause between attempts.
-const RETRY: Duration = Duration::from_millis(250);
+pub const RETRY: Duration = Duration::from_millis(250);
 
 /// The pause between attempts to set up a CNI network, each of which starts several programs.
 const CNI_RETRY: Duration = Duration::from_secs(2);
@@ -29,8 +29,8 @@ const CNI_RETRY: Duration = Duration::from_secs(2);
 /// The network that a task's `config` block chooses, where its group leaves the choice to the task.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TaskNetwork {
-    /// If the task is a container, it has its own namespace in the engine's default bridge network.
-    EngineDefault,
+    /// If the task is a container, it has its own namespace: in the overlay, or behind NAT.
+    Default,
     /// The task uses the host's network, or a network that the user has defined in the engine.
     Other,
 }
@@ -95,24 +95,7 @@ async fn create_cni_network(context: &AllocContext, alloc: &Allocation) -> Resul
     Ok(AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network })
 }
 
-/// Creates the network of a container of the built-in runtime that needs one of its own, or finds it again.
-pub async fn create_container_network(
-    context: &AllocContext,
-    alloc_id: AllocId,
-    spec: &TaskSpec,
-) -> Result<Option<ContainerNetwork>, NetError> {
-    let Some(ports) = spec.published_ports() else { return Ok(None) };
-    let request = ContainerRequest { alloc_id, task: spec.task.clone(), ports };
-    let started = Instant::now();
-    loop {
-        match context.data_path.create_container_network(request.clone()).await {
-            Err(NetError::NoAddressBlock) if started.elapsed() < ATTACH_CONTAINER_TIMEOUT => sleep(RETRY).await,
-            created => return created.map(Some),
-        }
-    }
-}
-
-fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkRequest {
+pub fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkRequest {
     let group = alloc.task_group();
     let mut ports = alloc.ports.clone();
     // A port that a service gives by number has that number as its label.
@@ -120,10 +103,11 @@ fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkReques
         ports.retain(|port| port.label != port.to.to_string());
     }
     NetworkRequest {
+        container: None,
         egress: group.and_then(|group| group.egress_policy(alloc.job_id().namespace())),
         ports,
         disable_socket_lb: group.is_some_and(TaskGroup::socket_lb_disabled),
-        guards: alloc.port_guards(),
+        guards: alloc.port_guards(None),
         address,
     }
 }
@@ -134,11 +118,18 @@ fn network_mode(alloc: &Allocation) -> NetworkMode {
 
 impl Runner {
     pub(super) fn has_own_network(&self) -> bool {
-        self.network.address.is_some()
+        let mut tasks = tasks_of(self.machine.alloc()).iter();
+        self.network.address.is_some() || tasks.any(|task| self.machine.container_address(&task.name).is_some())
+    }
+
+    /// The namespace of a running container that is attached to the overlay.
+    pub(super) fn container_netns(&self, task: &str) -> Option<PathBuf> {
+        self.machine.container_address(task)?;
+        self.handles.get(task)?.spec().ok()??.netns
     }
 
     /// Makes a task of a group in network mode `host` known to the service mesh and the data path. In the other modes
-    /// they know the allocation's namespace, which covers all of its tasks.
+    /// they know the allocation's namespace, which covers all of its tasks. So they do that of an attached container.
     pub(super) fn connect_host_network_task(&mut self, task: &str, handle: TaskHandle) {
         let alloc = self.machine.alloc();
         if network_mode(alloc) != NetworkMode::Host {
@@ -149,7 +140,7 @@ impl Runner {
 
         let mesh = Arc::clone(&self.context.service_mesh);
         self.spawn(identify_to_mesh(mesh, alloc_id, task.to_owned(), handle.clone(), network));
-        if network == TaskNetwork::EngineDefault {
+        if network == TaskNetwork::Default {
             self.spawn(attach_container(Arc::clone(&self.context), handle));
         }
     }
@@ -158,7 +149,8 @@ impl Runner {
     /// process is examined, because the agent that replaced the namespace may have died before it could record that.
     pub(super) fn restart_if_netns_replaced(&mut self, task: &str, handle: TaskHandle) {
         let of_alloc = self.network.netns.clone();
-        let alloc_id = self.machine.alloc().id;
+        let alloc = self.machine.alloc().clone();
+        let recorded = self.machine.container_address(task);
         let context = Arc::clone(&self.context);
         let _span = self.task_span(task).entered();
         let task = task.to_owned();
@@ -166,11 +158,20 @@ impl Runner {
         self.spawn(async move {
             let Some(process) = wait_for_process(&handle).await else { return };
             let expected = match &process.spec {
-                Some(spec) if spec.published_ports().is_some() => {
-                    adopt_container_network(&context, alloc_id, spec).await
+                Some(spec) if spec.container_ports.is_some() => {
+                    match container_network::attach(&context, &alloc, spec, recorded, &outbox).await {
+                        Ok(network) => network.map(|network| network.netns),
+                        Err(error) => {
+                            tracing::warn!(
+                                error = one_line(&error),
+                                "failed to adopt the container's network; restart the task if it is unreachable"
+                            );
+                            None
+                        }
+                    }
                 }
                 // A container may have chosen another network than its group's.
-                Some(spec) if spec.netns.is_none() => None,
+                Some(spec) if spec.netns.is_none() || spec.is_behind_nat() => None,
                 _ => of_alloc,
             };
             let Some(netns) = expected else { return };
@@ -187,45 +188,31 @@ impl Runner {
     }
 }
 
-/// Tells the data path of a running container's network, and returns its namespace.
-async fn adopt_container_network(context: &AllocContext, alloc_id: AllocId, spec: &TaskSpec) -> Option<PathBuf> {
-    match create_container_network(context, alloc_id, spec).await {
-        Ok(network) => network.map(|network| network.netns),
-        Err(error) => {
-            tracing::warn!(
-                error = one_line(&error),
-                "failed to adopt the container's network; restart the task if it is unreachable"
-            );
-            None
-        }
-    }
-}
-
-/// Where the node publishes ports of the allocation's containers, if its group is in the node's network.
+/// The host ports that an engine forwards to the allocation's containers, unless those are attached to the overlay.
 pub fn published_ports(alloc: &Allocation, node: IpAddr) -> Vec<SocketAddr> {
-    let Some(group) = alloc.task_group().filter(|group| group.network_mode() == NetworkMode::Host) else {
-        return Vec::new();
-    };
-    let containers = group.tasks.iter().filter(|task| TaskNetwork::of(task) == TaskNetwork::EngineDefault);
-    let labels = containers.flat_map(|task| task.driver.published_ports());
-    let ports = labels.filter_map(|label| alloc.ports.iter().find(|port| port.label == label));
-    ports.map(|port| port.socket_addr(node)).collect()
+    let is_published = |label: &str| alloc.task_group().is_some_and(|group| group.container_at_port(label).is_some());
+    alloc.ports.iter().filter(|port| is_published(&port.label)).map(|port| port.socket_addr(node)).collect()
 }
 
 impl TaskNetwork {
     fn of(task: &Task) -> Self {
         let TaskDriver::Plugin(config) = &task.driver else { return Self::Other };
         match config.text("network_mode") {
-            None | Some("" | "default" | "bridge") => Self::EngineDefault,
+            None | Some("" | "default" | "bridge") => Self::Default,
             Some(_) => Self::Other,
         }
     }
 }
 
 impl TaskProcess {
-    /// Whether it is a container of an engine.
-    fn is_container(&self) -> bool {
-        self.state.container.is_some()
+    fn is_attached_container(&self) -> bool {
+        self.spec.as_ref().is_some_and(|spec| spec.container_ports.is_some())
+    }
+
+    /// For a task in the default network.
+    fn is_behind_nat(&self) -> bool {
+        let is_of_engine = self.state.container.is_some() && !self.is_attached_container();
+        is_of_engine || self.spec.as_ref().is_some_and(TaskSpec::is_behind_nat)
     }
 
     fn netns(&self) -> PathBuf {
@@ -246,11 +233,11 @@ impl TaskProcess {
     }
 }
 
-/// Lets a container in its engine's default network reach services as allocations do. Containers in user-defined
+/// Lets a container behind NAT, as in its engine's default network, reach services as allocations do. Containers in user-defined
 /// networks cannot.
 async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
     let Some(process) = wait_for_process(&handle).await else { return };
-    if !process.is_container() {
+    if !process.is_behind_nat() {
         return;
     }
     let started = Instant::now();
@@ -280,10 +267,10 @@ async fn identify_to_mesh(
     network: TaskNetwork,
 ) {
     let Some(process) = wait_for_process(&handle).await else { return };
-    let of_builtin = process.spec.as_ref().and_then(|spec| spec.published_ports().and(spec.netns.clone()));
-    let caller = if let Some(netns) = of_builtin {
-        TaskCaller::Netns(netns)
-    } else if network == TaskNetwork::EngineDefault && process.is_container() {
+    if process.is_attached_container() {
+        return;
+    }
+    let caller = if network == TaskNetwork::Default && process.is_behind_nat() {
         TaskCaller::Netns(process.netns())
     } else {
         TaskCaller::Cgroup(process.cgroup_id())

@@ -10,7 +10,7 @@ use crate::state_machine::{Event, Observation};
 use crate::usage::Usage;
 use agent_core::datapath::{DataPath, NetError};
 use drivers::TaskHandle;
-use model::Findings;
+use model::{Allocation, Findings, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -32,6 +32,9 @@ const THROTTLED_SHARES: (f64, f64) = (0.2, 0.05);
 /// A port is stalled once connections have queued there for this long, and the queue has never become shorter.
 const STALLED_AFTER: Duration = Duration::from_secs(8);
 
+/// The ports of an allocation's services, by the attached container that has them. `None` is the group's network.
+pub type ServicePorts = BTreeMap<Option<String>, BTreeSet<u16>>;
+
 /// The ports at which connections wait to be accepted: since when, and how many at the last look.
 #[derive(Default)]
 struct StallMeter(BTreeMap<u16, (Instant, u32)>);
@@ -50,15 +53,19 @@ impl Runner {
             return;
         }
         let alloc = self.machine.alloc();
-        let main_task = tasks_of(alloc).iter().find(|one| one.lifecycle.is_none());
-        let is_main = main_task.is_some_and(|main| main.name == task);
         let limits_cpu = task_of(alloc, task).is_some_and(|task| task.driver.limits_cpu());
-        let egress = self.egress_source().filter(|_| is_main);
+
+        // An attached container looks at its own network, and one of the other tasks at the group's.
+        let container_netns = self.container_netns(task);
+        let container = container_netns.is_some().then(|| task.to_owned());
+        let looks_at_network = container.is_some() || observer_of_group(alloc).is_some_and(|one| one.name == task);
+        let egress = self.egress_source(task).filter(|_| looks_at_network);
+        let published =
+            if container.is_some() { Vec::new() } else { published_ports(alloc, self.context.node().address) };
+        let netns = container_netns.or_else(|| self.network.netns.clone());
 
         self.observe_now();
         let mut service_ports = self.service_ports.subscribe();
-        let netns = self.network.netns.clone();
-        let published = published_ports(self.machine.alloc(), self.context.node().address);
         let data_path = Arc::clone(&self.context.data_path);
         let volumes = self.written_volumes(task);
         let name = task.to_owned();
@@ -74,7 +81,8 @@ impl Runner {
                     () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
                     Ok(()) = service_ports.changed() => pause = PAUSE_MIN,
                 }
-                let ports = if is_main { service_ports.borrow_and_update().clone() } else { BTreeSet::new() };
+                let ports = service_ports.borrow_and_update().get(&container).filter(|_| looks_at_network).cloned();
+                let ports = ports.unwrap_or_default();
                 // The state names the task's cgroup, which stays the same.
                 if state.is_none() {
                     state = handle.status().await.ok();
@@ -109,10 +117,15 @@ impl Runner {
     pub(super) fn observe_now(&self) {
         let alloc = self.machine.alloc();
         let services = alloc.task_group().into_iter().flat_map(|group| group.all_services());
-        let ports = services.filter_map(|service| alloc.service_port(service.port_label.as_ref()?));
-        let has_own_network = self.network.netns.is_some();
-        self.service_ports
-            .send_replace(ports.map(|port| if has_own_network { port.to } else { port.host_port }).collect());
+        let mut by_network = ServicePorts::new();
+        for port in services.filter_map(|service| alloc.service_port(service.port_label.as_ref()?)) {
+            let owner = alloc.task_group().and_then(|group| group.container_at_port(&port.label));
+            let container =
+                owner.map(|task| task.name.clone()).filter(|task| self.machine.container_address(task).is_some());
+            let is_mapped = container.is_some() || self.network.netns.is_some();
+            by_network.entry(container).or_default().insert(if is_mapped { port.to } else { port.host_port });
+        }
+        self.service_ports.send_replace(by_network);
     }
 
     /// A task that is denied a connection, or cannot write, often exits before its observer looks.
@@ -120,7 +133,7 @@ impl Runner {
         if let Some(volume) = first_full(self.written_volumes(task)).await {
             self.apply(Event::VolumeFull { task: task.to_owned(), volume }).await;
         }
-        if let Some(to) = denied_egress(&*self.context.data_path, self.egress_source()).await {
+        if let Some(to) = denied_egress(&*self.context.data_path, self.egress_source(task)).await {
             self.apply(Event::EgressDenied { task: task.to_owned(), to }).await;
         }
     }
@@ -133,12 +146,18 @@ impl Runner {
         names.filter_map(|name| Some((name.clone(), PathBuf::from(node.inventory.volume_path(&name)?)))).collect()
     }
 
-    /// The allocation's address, if it has an egress policy.
-    fn egress_source(&self) -> Option<IpAddr> {
-        self.network
-            .address
-            .filter(|_| self.machine.alloc().task_group().is_some_and(|group| group.has_egress_policy()))
+    /// The task's address, if it has an egress policy.
+    fn egress_source(&self, task: &str) -> Option<IpAddr> {
+        let address = self.machine.container_address(task).map(IpAddr::V4).or(self.network.address);
+        address.filter(|_| self.machine.alloc().task_group().is_some_and(|group| group.has_egress_policy()))
     }
+}
+
+/// The group's first main task, preferably one that shares the group's network.
+fn observer_of_group(alloc: &Allocation) -> Option<&Task> {
+    let group = alloc.task_group()?;
+    let main_tasks = tasks_of(alloc).iter().filter(|task| task.lifecycle.is_none());
+    main_tasks.min_by_key(|task| group.default_containers().any(|container| container.name == task.name))
 }
 
 /// Empty if they cannot be read, which leaves the services with both address families. A `published` port counts as a

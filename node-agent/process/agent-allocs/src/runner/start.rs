@@ -113,6 +113,7 @@ impl Runner {
             alloc: self.machine.alloc().clone(),
             task: task.to_owned(),
             network: self.network.clone(),
+            container_address: self.machine.container_address(task),
             outbox: self.outbox.clone(),
         }
     }

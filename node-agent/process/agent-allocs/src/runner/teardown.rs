@@ -7,7 +7,7 @@ use crate::state_machine::Event;
 use crate::{AllocContext, task_files};
 use agent_core::node::driver_set;
 use drivers::{Directories, TaskHandle};
-use model::{AllocId, Allocation};
+use model::Allocation;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl Runner {
             remove_unused_control_directories(&directory, &alloc).await;
 
             sleep(linger).await;
-            remove_network(&context, alloc.id).await;
+            remove_network(&context, &alloc).await;
             Message::TornDown
         });
     }
@@ -58,13 +58,15 @@ impl Runner {
 }
 
 /// Failures are only logged. The manager's search for leaked resources tries again.
-async fn remove_network(context: &AllocContext, alloc_id: AllocId) {
-    context.service_mesh.leave(alloc_id);
-    if let Err(error) = context.cni.detach(alloc_id).await {
+async fn remove_network(context: &AllocContext, alloc: &Allocation) {
+    context.service_mesh.leave(alloc.id);
+    if let Err(error) = context.cni.detach(alloc.id).await {
         tracing::warn!(error = one_line(&error), "failed to detach the allocation from its CNI network; will retry");
     }
-    if let Err(error) = context.data_path.remove_network(alloc_id).await {
-        tracing::warn!(error = one_line(&error), "failed to remove the allocation's network; will retry");
+    for id in alloc.network_ids() {
+        if let Err(error) = context.data_path.remove_network(id).await {
+            tracing::warn!(error = one_line(&error), "failed to remove the allocation's network; will retry");
+        }
     }
 }
 

@@ -128,7 +128,7 @@ impl AllocStateMachine {
         let families = Balancing::parse(&declared.service.meta).unwrap_or_default().families;
         Some(CheckPlan {
             id: declared.id(),
-            check: declared.check.clone(),
+            check: self.with_host_header(declared),
             protocol: CheckProtocol::FromKind,
             target,
             ipv6: families == Families::Ipv6,
@@ -151,9 +151,26 @@ impl AllocStateMachine {
         if has_own_address && check.address_mode != AddressMode::Host {
             // Inside its own network the task listens at the port that the job maps to.
             Some(SocketAddr::new(self.address?, port.to))
+        } else if let Some(container) = self.address_behind_port(label) {
+            // A kernel port with the host port's number would lead to any instance, and `mesh.allow` may exclude the node.
+            Some((container, port.to).into())
         } else {
             Some(port.socket_addr(self.node_address))
         }
+    }
+
+    /// The check as a container sees it in Nomad: an HTTP request names the node's address and the host port.
+    fn with_host_header(&self, declared: &DeclaredCheck<'_>) -> Check {
+        let mut check = declared.check.clone();
+        let label = declared.check.port_label.as_ref().or(declared.service.port_label.as_ref());
+        if let CheckKind::Http { headers, .. } = &mut check.kind
+            && !headers.keys().any(|name| name.eq_ignore_ascii_case("host"))
+            && let Some(port) = label.filter(|label| self.address_behind_port(label).is_some())
+            && let Some(port) = self.alloc.port(port)
+        {
+            headers.insert("Host".to_owned(), vec![port.socket_addr(self.node_address).to_string()]);
+        }
+        check
     }
 }
 

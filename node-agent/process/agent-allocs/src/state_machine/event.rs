@@ -10,6 +10,8 @@ use std::time::Duration;
 pub enum Event {
     /// Directories, volumes and network exist. `address` is the allocation's own, if it has its own network.
     SetupDone { address: Option<IpAddr> },
+    /// A container has a network of its own in the overlay.
+    Attached { task: String, address: std::net::Ipv4Addr },
     /// The setup has failed and will not be retried.
     SetupFailed { reason: String },
     /// The runner has found a task that an earlier run of the agent started.
@@ -79,6 +81,7 @@ impl Event {
     pub fn name(&self) -> &'static str {
         match self {
             Self::SetupDone { .. } => "setup done",
+            Self::Attached { .. } => "attached",
             Self::SetupFailed { .. } => "setup failed",
             Self::Adopted { .. } => "adopted",
             Self::Unresponsive { .. } => "unresponsive",

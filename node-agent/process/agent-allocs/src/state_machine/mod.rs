@@ -229,6 +229,11 @@ impl AllocStateMachine {
             Event::RestartWanted { task, restart } => actions.extend(self.on_restart_wanted(now, &task, restart)),
             Event::RestartOverdue { reason } => actions.extend(self.begin_pending_restarts(now, Some(reason))),
             Event::Reloaded { task } => self.on_reloaded(&task),
+            Event::Attached { task, address } => {
+                if let Some(run) = self.tasks.get_mut(&task) {
+                    run.state.address = Some(address);
+                }
+            }
             Event::Observed { task, observation } => self.on_observed(now, &task, observation),
             Event::EgressDenied { task, to } => self.on_egress_denied(&task, to),
             Event::VolumeFull { task, volume } => self.on_volume_full(&task, volume),

@@ -5,6 +5,7 @@ use super::task_run::TaskRun;
 use super::{AllocStateMachine, Stage};
 use agent_core::node::store::LocalState;
 use model::{AllocUpdate, ClientStatus, TaskPhase, TaskState};
+use std::net::Ipv4Addr;
 
 impl AllocStateMachine {
     /// The complete state to report to the servers.
@@ -17,6 +18,16 @@ impl AllocStateMachine {
             address: self.address,
             checks: self.checks.iter().map(|(id, tracker)| (id.clone(), tracker.state.clone())).collect(),
         }
+    }
+
+    /// The overlay address of a container with a network of its own.
+    pub fn container_address(&self, task: &str) -> Option<Ipv4Addr> {
+        self.tasks.get(task)?.state.address
+    }
+
+    /// The same for the container to which a host port leads.
+    pub fn address_behind_port(&self, label: &str) -> Option<Ipv4Addr> {
+        self.container_address(&self.alloc.task_group()?.container_at_port(label)?.name)
     }
 
     /// What [`Self::restore`] needs besides the report. The servers never see it.

@@ -36,7 +36,6 @@ impl AgentConfig {
             ("client.vip_clients", self.data_path.vip_clients != other.data_path.vip_clients),
             ("client.host_network", self.data_path.host_networks != other.data_path.host_networks),
             ("client.containers", self.tasks.containers != other.tasks.containers),
-            ("client.container_subnet", self.data_path.container_subnet != other.data_path.container_subnet),
             ("client.cni_…", self.tasks.cni != other.tasks.cni),
             ("client.host_volume…_dir", self.tasks.dynamic_volumes != other.tasks.dynamic_volumes),
             ("client.flows", self.data_path.flows != other.data_path.flows),

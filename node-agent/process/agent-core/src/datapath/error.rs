@@ -65,8 +65,6 @@ pub enum NetError {
     PortInUse(u16),
     #[error("all addresses of this node's blocks are in use; stop an allocation or add a node")]
     AddressesExhausted,
-    #[error("all addresses for containers are in use; set a larger `client.container_subnet`")]
-    ContainerSubnetFull,
     #[error("the allocation's network was removed before it was ready")]
     Cancelled,
     /// The cause is shared by all requests that were waiting for the write.

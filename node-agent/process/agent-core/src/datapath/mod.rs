@@ -3,7 +3,6 @@
 
 mod error;
 
-pub use drivers::ContainerNetwork;
 pub use error::NetError;
 
 use bpf_loader::{AttemptTable, TrafficTable};
@@ -16,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// UDP port of the tunnels between nodes (Geneve).
 pub const TUNNEL_PORT: u16 = 6081;
@@ -49,9 +48,11 @@ pub struct AllocNetwork {
     pub dns: Option<DnsConfig>,
 }
 
-/// What an allocation in bridge mode needs from its network.
+/// What an allocation in bridge mode, or a container in the default mode, needs from its network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkRequest {
+    /// `None` if the network is that of a whole allocation.
+    pub container: Option<TaskContainer>,
     pub ports: Vec<AllocatedPort>,
     /// Do not redirect the allocation's sockets to service instances when they connect; balance each packet
     /// instead.
@@ -64,14 +65,15 @@ pub struct NetworkRequest {
     pub address: Option<IpAddr>,
 }
 
-/// What a container of the built-in runtime needs if it is not in its allocation's network.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ContainerRequest {
+pub struct TaskContainer {
     pub alloc_id: AllocId,
     pub task: String,
-    /// The ports to publish.
-    pub ports: Vec<AllocatedPort>,
+    /// One of its services has all ports of a virtual address, so other nodes reach those that it does not publish.
+    pub serves_every_port: bool,
 }
+
+pub type OpenPorts = Arc<BTreeSet<KernelPort>>;
 
 /// Operations of the data path. Errors appear in task events or in the log.
 pub trait DataPath: Send + Sync {
@@ -88,7 +90,8 @@ pub trait DataPath: Send + Sync {
     fn stall(&self) -> Option<String> {
         None
     }
-    /// Creates the network of an allocation in bridge mode, or adopts the existing one.
+    /// Creates the network of an allocation in bridge mode or of a container, or adopts the existing one. `id` is one of
+    /// [`model::Allocation::network_ids`], here and wherever a network is named.
     fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>>;
     /// Creates a namespace with only a loopback interface, for an allocation in mode `none`, or adopts the
     /// existing one.
@@ -98,20 +101,13 @@ pub trait DataPath: Send + Sync {
     fn add_container_netns(&self, _netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
-    /// Creates the network of a single container, or adopts the existing one. It is removed with the allocation's.
-    fn create_container_network(
-        &self,
-        _request: ContainerRequest,
-    ) -> BoxFuture<'_, Result<ContainerNetwork, NetError>> {
-        Box::pin(async { Err(NetError::Unsupported) })
-    }
     /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if
     /// no service of the cluster wants that. `enforces_intentions`: one of its own does.
     fn wait_for_intentions(&self, _id: AllocId, _enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
     fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>>;
-    /// Removes the networks of all allocations except these.
+    /// Removes all networks except these.
     fn retain_networks(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), NetError>>;
     /// Replaces the routing. Snapshots are complete, so only the newest one matters.
     fn set_routing(&self, routing: RoutingSnapshot) -> BoxFuture<'_, Result<(), NetError>>;
@@ -167,6 +163,10 @@ pub trait DataPath: Send + Sync {
     /// The service that has each kernel port.
     fn kernel_ports(&self) -> BoxFuture<'_, Result<BTreeMap<KernelPort, String>, NetError>> {
         Box::pin(async { Err(NetError::Unsupported) })
+    }
+    /// Follows the ports at the node's own address that the kernel serves. `None` until the data path is attached.
+    fn watch_open_ports(&self) -> watch::Receiver<Option<OpenPorts>> {
+        watch::channel(Some(OpenPorts::default())).1
     }
     /// The number of open plain connections from other nodes to this node's ports in the service mesh. It takes a
     /// millisecond or more for each port.

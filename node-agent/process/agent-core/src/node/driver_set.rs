@@ -142,12 +142,14 @@ pub async fn disk_usage(drivers: &[Box<dyn Driver>], used: &BTreeSet<&str>, node
 pub async fn release(drivers: &[Box<dyn Driver>], alloc: &Allocation) {
     let names = used_by([alloc].into_iter());
     for driver in drivers.iter().filter(|driver| names.contains(driver.name())) {
-        if let Err(error) = driver.release(alloc.id).await {
-            tracing::warn!(
-                driver = driver.name(),
-                error = one_line(&error),
-                "failed to release the allocation's driver resources; will retry"
-            );
+        for network in alloc.network_ids() {
+            if let Err(error) = driver.release(network).await {
+                tracing::warn!(
+                    driver = driver.name(),
+                    error = one_line(&error),
+                    "failed to release the allocation's driver resources; will retry"
+                );
+            }
         }
     }
 }

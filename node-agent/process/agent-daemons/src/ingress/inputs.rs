@@ -4,7 +4,7 @@ use super::routing_cache;
 use super::state::{IngressState, OwnNode, RouteOverrides};
 use agent_core::cluster::client::{Entries, Lookup, ROUTE_OVERRIDES_PREFIX, ServerClient};
 use agent_core::cluster::{AllocReports, SessionStatus};
-use agent_core::datapath::DataPath;
+use agent_core::datapath::{DataPath, OpenPorts};
 use model::RoutingSnapshot;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -23,6 +23,11 @@ pub struct ServerInputs {
     pub overrides: watch::Receiver<Option<Arc<RouteOverrides>>>,
     pub is_drained: watch::Receiver<Option<bool>>,
     pub link: watch::Receiver<SessionStatus>,
+    /// What the data path has made of the routing.
+    pub open_ports: watch::Receiver<Option<OpenPorts>>,
+    /// The ports at which the ingress passes connections through.
+    pub tcp_ports: Arc<[u16]>,
+    pub has_tls: bool,
 }
 
 /// What is needed to serve from the routing cache.
@@ -67,6 +72,9 @@ impl ServerInputs {
             overrides,
             is_drained,
             is_disconnected,
+            open_ports: Some(self.open_ports.borrow().clone()?),
+            tcp_ports: Arc::clone(&self.tcp_ports),
+            has_tls: self.has_tls,
             is_restored: false,
             has_saved_routing: false,
             lacks_kernel_routes: false,
@@ -80,6 +88,9 @@ impl ServerInputs {
             cached.has_saved_routing = false;
         }
         let overrides = self.overrides.borrow().clone().unwrap_or(cached.overrides);
+        cached.open_ports.clone_from(&self.open_ports.borrow());
+        cached.tcp_ports = Arc::clone(&self.tcp_ports);
+        cached.has_tls = self.has_tls;
         IngressState { overrides, is_drained: self.is_drained.borrow().unwrap_or(cached.is_drained), ..cached }
     }
 
@@ -94,6 +105,7 @@ impl ServerInputs {
             changed = self.overrides.changed() => changed.is_ok(),
             changed = self.is_drained.changed() => changed.is_ok(),
             changed = self.link.changed() => changed.is_ok(),
+            Ok(()) = self.open_ports.changed() => true,
         }
     }
 }

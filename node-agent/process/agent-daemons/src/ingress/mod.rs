@@ -11,6 +11,7 @@
 mod asset_fetcher;
 mod assets;
 mod inputs;
+mod ports;
 mod restarts;
 mod routing_cache;
 mod standby;
@@ -134,7 +135,11 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
     };
     tasks.spawn(inputs::watch_overrides(cluster.clone(), overrides_tx));
     tasks.spawn(inputs::watch_drain(cluster.clone(), drained_tx));
-    let from_servers = ServerInputs { routing, overrides, is_drained: is_drained.clone(), link };
+    let open_ports = data_path.watch_open_ports();
+    let tcp_ports = options.map(|options| options.tcp_ports.as_slice().into()).unwrap_or_default();
+    let has_tls = options.is_some_and(|options| options.secure.is_some());
+    let from_servers =
+        ServerInputs { routing, overrides, is_drained: is_drained.clone(), link, open_ports, tcp_ports, has_tls };
     tasks.spawn(inputs::publish_state(own, from_servers, fallback, state_tx));
     tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone(), routing_to_save));
     if let Some(daemon) = &daemon {

@@ -118,6 +118,9 @@ pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {
         has_saved_routing: true,
         is_disconnected: true,
         lacks_kernel_routes: false,
+        open_ports: None,
+        tcp_ports: Arc::default(),
+        has_tls: false,
     })
 }
 
@@ -163,7 +166,10 @@ fn is_instance_running(instance: &Instance, own: NodeId, allocs: &AllocReports) 
     allocs.get(&instance.alloc_id).is_some_and(|alloc| {
         let has_address = match instance.network {
             InstanceNetwork::Host => true,
-            InstanceNetwork::Bridge => alloc.address == Some(instance.address),
+            InstanceNetwork::Bridge => {
+                let of_containers = alloc.task_states.values().filter_map(|state| state.address.map(Into::into));
+                of_containers.chain(alloc.address).any(|address| address == instance.address)
+            }
             // The address of a CNI network, or of one of the node's other networks.
             InstanceNetwork::External => alloc.address.is_none_or(|address| address == instance.address),
         };

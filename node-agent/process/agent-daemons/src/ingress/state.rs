@@ -1,7 +1,7 @@
 //! The inputs of the ingress as a value, and the message that takes the ingress from one such value to the next.
 
 use agent_core::cluster::client::Entries;
-use agent_core::datapath::TUNNEL_PORT;
+use agent_core::datapath::{OpenPorts, TUNNEL_PORT};
 use dataplane::Failing;
 use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
@@ -45,6 +45,12 @@ pub struct IngressState {
     pub has_saved_routing: bool,
     pub is_disconnected: bool,
     pub lacks_kernel_routes: bool,
+    /// The kernel ports at the node's address; `None` if they are not known.
+    pub open_ports: Option<OpenPorts>,
+    /// The ports at which the ingress passes connections through.
+    pub tcp_ports: Arc<[u16]>,
+    /// Whether the ingress has a port for TLS.
+    pub has_tls: bool,
 }
 
 impl RouteOverrides {
@@ -91,6 +97,11 @@ impl IngressState {
             let health = self.health(name);
             if health != previous.health(name) {
                 update.health.insert(name.to_owned(), health);
+            }
+        }
+        if previous.open_ports != self.open_ports {
+            for name in self.services_at_changed_ports(previous) {
+                update.health.insert(name.to_owned(), self.health(name));
             }
         }
         let old = &previous.routing;
@@ -165,7 +176,18 @@ impl IngressState {
             None => (self.probes(&healthy), Vec::new()),
         };
         let bypasses_proxy = self.may_lack_keys() && healthy.iter().any(|one| self.has_kernel_port(name, one));
-        Some(ServiceHealth { has_healthy_instance, probes, ports, is_failing, is_published, bypasses_proxy })
+        let closed_port = self.closed_port(&healthy);
+        let is_closed = self.has_only_closed_routes(&healthy);
+        Some(ServiceHealth {
+            has_healthy_instance,
+            probes,
+            ports,
+            is_failing,
+            is_published,
+            bypasses_proxy,
+            closed_port,
+            is_closed,
+        })
     }
 
     /// Closed ports at the far ends of the tunnels, if all instances are cut off. A kernel port needs the tunnel also for an

@@ -49,6 +49,9 @@ fn ingress_state(instances: impl IntoIterator<Item = Instance>) -> IngressState 
         has_saved_routing: false,
         is_disconnected: false,
         lacks_kernel_routes: false,
+        open_ports: None,
+        tcp_ports: Arc::default(),
+        has_tls: false,
     }
 }
 
@@ -74,6 +77,26 @@ fn services_without_http_routes_have_a_health_too() {
     assert_eq!(sick.update_from(&healthy).unwrap().health["web"], Some(down));
     let removed = IngressState { routing: RoutingSnapshot::default(), ..sick.clone() };
     assert_eq!(removed.update_from(&sick).unwrap().health["web"], None);
+}
+
+#[test]
+fn a_service_is_unhealthy_where_the_way_to_it_is_closed() {
+    for (tags, is_open) in [
+        (&["urlprefix-/"][..], true),
+        (&["canary"], true),
+        (&["urlprefix-:80 proto=tcp"], false),
+        (&["urlprefix-:80 proto=tcp", "urlprefix-/"], false),
+        (&["urlprefix-:80 proto=tcp app_protocol=htp"], false),
+        (&["urlprefix-:5432 proto=tcp pxyproto=true"], false),
+        (&["urlprefix-shop.test/ proto=tcp"], false),
+        (&["urlprefix-/cart stirp=/cart"], false),
+        (&["urlprefix-/cart stirp=/cart", "urlprefix-/"], true),
+    ] {
+        let instance = Instance { tags: tags.iter().map(|tag| (*tag).to_owned()).collect(), ..instance(1, 2) };
+        let state = IngressState { open_ports: Some(Arc::default()), ..ingress_state([instance]) };
+        let health = state.health("web").unwrap();
+        assert_eq!(health.closed_port.is_none() && !health.is_closed, is_open, "{tags:?}");
+    }
 }
 
 #[test]
@@ -178,7 +201,16 @@ fn servers_override_a_cache_with_a_higher_generation() {
     let overrides = watch::channel(None).1;
     let is_drained = watch::channel(None).1;
     let link = watch::channel(Default::default()).1;
-    let merged = ServerInputs { routing, overrides, is_drained, link }.apply_to(restored);
+    let merged = ServerInputs {
+        open_ports: watch::channel(Some(Arc::default())).1,
+        tcp_ports: Arc::default(),
+        has_tls: false,
+        routing,
+        overrides,
+        is_drained,
+        link,
+    }
+    .apply_to(restored);
     assert_eq!(targets(&merged), ["10.64.3.3"]);
     assert!(merged.is_drained && !merged.lacks_kernel_routes);
 }

@@ -163,6 +163,10 @@ impl Members {
                     };
                     local.by_key.insert(task_key(*id, task), Some(own));
                 }
+                Some((identities, TaskCaller::Attached(network))) => {
+                    let own = member.and_then(|member| member.container_listeners(task, network, environment));
+                    local.by_key.insert(task_key(*id, task), own.map(|own| AllocListeners { identities, ..own }));
+                }
             }
         }
         local
@@ -194,6 +198,22 @@ impl Member {
         let targets = group.all_services().flat_map(|service| self.targets(service, listeners.address, environment));
         listeners.targets.extend(targets);
         Some(listeners)
+    }
+
+    fn container_listeners(
+        &self,
+        task: &str,
+        network: &AllocNetwork,
+        environment: &Environment<'_>,
+    ) -> Option<AllocListeners> {
+        let services = self.alloc.services_in(Some(task));
+        Some(AllocListeners {
+            netns: network.netns.clone()?,
+            address: network.address,
+            redirected: true,
+            targets: services.flat_map(|service| self.targets(service, network.address, environment)).collect(),
+            ..AllocListeners::default()
+        })
     }
 
     fn unnamed_host_ports(&self, node: &Node) -> impl Iterator<Item = SocketAddr> {
@@ -237,11 +257,12 @@ impl Member {
     }
 
     /// Where tunnels for the service's instance lead. They are known before it is registered. `own` is the
-    /// allocation's address in the overlay.
+    /// overlay address of the allocation or the container.
     fn targets(&self, service: &Service, own: Option<IpAddr>, environment: &Environment<'_>) -> Vec<Target> {
         let of_host_network = || self.alloc.port(service.port_label.as_ref()?)?.address;
         let address = own.or_else(of_host_network).unwrap_or(environment.node.address);
-        let port = self.alloc.backend_port(service, address).filter(|port| *port != 0);
+        let port = service.port_label.as_ref().and_then(|label| self.alloc.service_port(label));
+        let port = port.map(|port| if own.is_some() { port.to } else { port.host_port });
         let Some((port, identity)) = port.zip(self.alloc.service_identity(environment.node, service)) else {
             return Vec::new();
         };

@@ -242,20 +242,7 @@ impl MeshMembership for ServiceMesh {
             }
             // An engine creates the cgroup and the network only as it starts the process.
             if matches!(spec.isolation, Isolation::Container(_)) {
-                tracing::warn!(
-                    "intentions apply to this container only a moment after its start; use network mode `bridge`"
-                );
-                return None;
-            }
-            if let Some(netns) = spec.published_ports().and(spec.netns.clone()) {
-                self.on_task_started(id, spec.task.clone(), TaskCaller::Netns(netns));
-                let key = members::task_key(id, &spec.task);
-                let is_known = |status: &MeshStatus| !status.is_redirecting || status.containers.contains(&key);
-                if timeout(JOIN_TIMEOUT, self.status.subscribe().wait_for(is_known)).await.is_err() {
-                    tracing::warn!(
-                        "timed out adding the container to the service mesh; its first connections may fail"
-                    );
-                }
+                tracing::warn!("intentions apply to a container outside the overlay only a moment after its start");
                 return None;
             }
             let dir = Hierarchies::detect().ok()?.v2?.join(spec.cgroup_path());
@@ -267,6 +254,17 @@ impl MeshMembership for ServiceMesh {
                 tracing::warn!("timed out adding the task to the service mesh; until then it counts as the node");
             }
             Some(dir)
+        })
+    }
+
+    fn announce_container<'a>(&'a self, id: AllocId, task: &'a str, network: &'a AllocNetwork) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.on_task_started(id, task.to_owned(), TaskCaller::Attached(network.clone()));
+            let key = members::task_key(id, task);
+            let is_known = |status: &MeshStatus| !status.is_redirecting || status.containers.contains(&key);
+            if timeout(JOIN_TIMEOUT, self.status.subscribe().wait_for(is_known)).await.is_err() {
+                tracing::warn!("timed out adding the container to the service mesh; its first connections may fail");
+            }
         })
     }
 

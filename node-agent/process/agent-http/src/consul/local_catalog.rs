@@ -230,6 +230,7 @@ mod tests {
             instances,
             ports: Vec::new(),
             scaling: model::ServiceScaling::Fixed,
+            held: model::HeldRoutes::default(),
         };
         let mut routing = RoutingSnapshot::default();
         routing.services.insert("web".to_owned(), Arc::new(web));

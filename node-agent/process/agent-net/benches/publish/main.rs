@@ -209,6 +209,7 @@ fn change(snapshot: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
         is_full: false,
         ports: service.ports.clone(),
         scaling: model::ServiceScaling::Fixed,
+        held: model::HeldRoutes::default(),
     };
     let delta = RoutingDelta {
         base: snapshot.generation,
@@ -240,6 +241,7 @@ fn add_or_remove(snapshot: &mut RoutingSnapshot, visitor: u32) -> Vec<u8> {
             is_full: false,
             ports: Vec::new(),
             scaling: model::ServiceScaling::Fixed,
+            held: model::HeldRoutes::default(),
         });
     }
     snapshot.apply(delta.clone());

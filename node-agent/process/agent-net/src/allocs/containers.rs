@@ -1,4 +1,4 @@
-//! Containers in their engine's own network, whose sockets reach services like those of allocations.
+//! Containers behind NAT, as in their engine's own network, whose sockets reach services like those of allocations.
 //!
 //! No program sees their packets on the way out; they enter the overlay with the node's overlay address.
 

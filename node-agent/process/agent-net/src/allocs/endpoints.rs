@@ -1,7 +1,7 @@
-//! Local allocations with a network, by the short id in the names of their interfaces.
+//! Local allocations and containers with a network, by the short id in the names of their interfaces.
 
 use super::ipam;
-use agent_core::datapath::NetworkRequest;
+use agent_core::datapath::{NetworkRequest, TaskContainer};
 use dataplane::{LocalEndpoint, MapImage};
 use ipnet::IpNet;
 use model::{AllocId, AllocatedPort, PortGuard, RoutedAlloc, RoutedAllocs, RoutingSnapshot};
@@ -48,6 +48,15 @@ impl LocalAlloc {
         Self { id: Some(alloc_id), address, netns, ifindex, mac, host_mac, cookie, ports, guards, set_up: Some(set_up) }
     }
 
+    pub fn container(&self) -> Option<&TaskContainer> {
+        self.set_up.as_ref()?.request.container.as_ref()
+    }
+
+    /// The allocation to which the network belongs.
+    fn owner(&self) -> Option<AllocId> {
+        self.container().map(|container| container.alloc_id).or(self.id)
+    }
+
     /// Whether one of these services restricts its clients.
     pub fn is_guarded_by_any(&self, services: &BTreeSet<String>) -> bool {
         self.guards.iter().any(|guard| services.contains(&guard.at.service))
@@ -61,7 +70,8 @@ impl LocalAlloc {
     fn allow(&self, routing: &RoutingSnapshot) -> Vec<(u16, Vec<IpNet>)> {
         let is_listed = |guard: &PortGuard| {
             let service = routing.services.get(&guard.at.service);
-            service.is_some_and(|service| service.instances.iter().any(|one| Some(one.alloc_id) == self.id))
+            let mut instances = service.into_iter().flat_map(|service| &service.instances);
+            instances.any(|one| Some(one.alloc_id) == self.owner() && one.address == self.address)
         };
         let unlisted = self.guards.iter().filter(|guard| !guard.allow.is_empty() && !is_listed(guard));
         unlisted.map(|guard| (guard.at.port, guard.allow.clone())).collect()
@@ -160,7 +170,7 @@ impl LocalAllocs {
     /// The allocations in the form that the compiler needs.
     pub fn endpoints(&self, routing: &RoutingSnapshot) -> BTreeMap<IpAddr, LocalEndpoint> {
         let endpoint = |alloc: &LocalAlloc| LocalEndpoint {
-            alloc_id: alloc.id.unwrap_or(AllocId::from_random(0)),
+            alloc_id: alloc.owner().unwrap_or(AllocId::from_random(0)),
             ifindex: alloc.ifindex,
             mac: alloc.mac,
             host_mac: alloc.host_mac,

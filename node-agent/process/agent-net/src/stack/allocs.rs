@@ -57,14 +57,22 @@ impl Stack {
         }
     }
 
-    async fn create(&mut self, id: AllocId, spec: NetworkRequest) -> Result<AllocNetwork, NetError> {
+    async fn create(&mut self, id: AllocId, mut spec: NetworkRequest) -> Result<AllocNetwork, NetError> {
+        // Such a node serves the ports of its own address at its overlay address.
+        if self.is_loopback_only() {
+            for port in &mut spec.ports {
+                port.address.take_if(|address| *address == self.config.address);
+            }
+        }
         self.check_ports(id, &spec)?;
+        self.remove_nat_network(&spec).await?;
         let address = self.address_for(id, spec.address).await?;
         let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
         self.repair.on_adopted(&attachment, &attached);
         self.ensure_masquerade();
         self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
+        self.close_unpublished_ports(id, &spec).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
         self.datapath.attach_veth(attached.ifindex)?;
@@ -89,13 +97,15 @@ impl Stack {
         if self.allocs.set(id, alloc) {
             self.publisher.changed.endpoints.insert(address);
         }
+        self.publish_ports();
         Ok(AllocNetwork { netns, address: Some(address), resolver: self.overlay.address(), dns: None })
     }
 
     /// Refuses host ports on which another program listens, because packets to them would go to the
     /// allocation instead. An allocation that already runs keeps its ports.
     fn check_ports(&self, id: AllocId, spec: &NetworkRequest) -> Result<(), NetError> {
-        if self.uplink.get().is_none() || spec.ports.is_empty() || self.allocs.get(&id.short()).is_some() {
+        let takes_ports = self.uplink.get().is_some() || spec.container.is_some();
+        if !takes_ports || spec.ports.is_empty() || self.allocs.get(&id.short()).is_some() {
             return Ok(());
         }
         self.ports.conflict(&spec.ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
@@ -112,6 +122,7 @@ impl Stack {
         if self.allocs.get(&id.short()).is_some_and(|alloc| alloc.ifindex != before.attached.ifindex) {
             // Only after the new veth's are in force, because these include the enforcement of intentions.
             self.publish_changes();
+            self.restore_published_ports();
             self.datapath.detach_veth(before.attached.ifindex)?;
         }
         Ok(())
@@ -150,11 +161,11 @@ impl Stack {
         }
         let short_id = &id.short();
         let found = self.network.list().await?;
-        self.remove_containers(&found, |container| container.owner == Some(id)).await?;
+        self.remove_nat_networks(&found, |container| container.owner == Some(id)).await?;
         let known = self.allocs.get(short_id).and_then(|alloc| alloc.id);
         let owner = known.or_else(|| found.get(short_id).and_then(|existing| existing.owner));
         if owner.is_some_and(|owner| owner != id) {
-            // It belongs to another allocation whose id begins with the same characters.
+            // It belongs to a container, or to another allocation whose id begins with the same characters.
             return Ok(());
         }
         self.unregister(short_id)?;
@@ -176,9 +187,8 @@ impl Stack {
         let found = self.network.list().await?;
         let is_orphan =
             |container: &netlink::ExistingNetwork| container.owner.is_none_or(|id| !ids.contains(&id.short()));
-        done = done.and(self.remove_containers(&found, is_orphan).await);
-        for existing in
-            found.values().filter(|existing| !existing.is_of_container() && !ids.contains(&existing.short_id))
+        done = done.and(self.remove_nat_networks(&found, is_orphan).await);
+        for existing in found.values().filter(|existing| !existing.is_behind_nat() && !ids.contains(&existing.short_id))
         {
             tracing::info!(alloc = existing.short_id, "removing the network of a deleted allocation");
             done = done.and(self.delete_network(existing).await);

@@ -1,162 +1,136 @@
-//! Gives containers of the built-in runtime what an engine's default network would: a namespace behind NAT, with
-//! published ports. To the data path and the service mesh, they are like an engine's containers.
+//! What the network of a container needs beyond that of an allocation: its host ports answer wherever an engine's would.
 
 use super::Stack;
-use crate::allocs::ipam;
-use crate::host::networks::HostNetworkAddresses;
-use agent_core::datapath::{ContainerNetwork, ContainerRequest, NetError};
-use dataplane::{ForwardedPort, Proto};
-use model::AllocatedPort;
-use netlink::{Attached, Attachment, ExistingNetwork, PublishedPort, container_key};
+use crate::allocs::endpoints::LocalAlloc;
+use crate::problem::Problem;
+use agent_core::datapath::{NetError, NetworkRequest};
+use ipnet::IpNet;
+use model::{AllocId, AllocatedPort, InstanceNetwork, NodeId, RoutingSnapshot};
+use netlink::{ContainerPorts, ExistingNetwork, PublishedPort, nat_container_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use usertext::one_line;
 
-/// The ports of the containers that this agent has created or adopted.
-#[derive(Debug, Default)]
+/// The host ports of containers that nf_tables forwards.
+#[derive(Default)]
 pub(super) struct PublishedPorts {
-    by_key: BTreeMap<String, Vec<PublishedPort>>,
-    /// How the containers' networks were set up, also those without ports.
-    pub networks: BTreeMap<String, (Attachment, Attached)>,
-    /// The address that was assigned last.
-    last_address: Option<IpAddr>,
-}
-
-impl PublishedPorts {
-    /// The ports at addresses of other interfaces than the uplink, from which forwarding has to be enabled.
-    pub fn in_host_networks(&self, networks: &HostNetworkAddresses) -> impl Iterator<Item = ForwardedPort> {
-        let addresses = networks.addresses();
-        let ports = self.by_key.values().flatten();
-        let ports = ports.filter(move |port| addresses.contains(port.at.ip()) && !port.at.ip().is_loopback());
-        ports.map(|port| ForwardedPort { at: port.at.into(), proto: Proto::Tcp, to: port.to.into(), allow: Vec::new() })
-    }
+    /// `None` while the kernel may have anything.
+    written: Option<BTreeSet<PublishedPort>>,
+    /// The addresses and ports at which services are registered in this node's own network, by service.
+    registered: BTreeMap<String, Vec<SocketAddr>>,
+    routing: RoutingSnapshot,
+    pub problem: Problem,
 }
 
 impl Stack {
-    pub(super) async fn create_container(&mut self, request: ContainerRequest) -> Result<ContainerNetwork, NetError> {
-        let gateway = self.overlay.address().ok_or(NetError::NoAddressBlock)?;
-        let key = container_key(request.alloc_id, &request.task);
+    /// Removes the network behind NAT that the container had in an earlier run, whose rules would take its ports.
+    pub(super) async fn remove_nat_network(&mut self, request: &NetworkRequest) -> Result<(), NetError> {
+        let Some(container) = request.container.as_ref().filter(|_| !self.nat_addresses.is_empty()) else {
+            return Ok(());
+        };
+        let key = nat_container_key(container.alloc_id, &container.task);
         let found = self.network.list().await?;
-        let existing = found.get(&key).and_then(|existing| existing.address);
-        let address = match existing {
-            Some(address) => address,
-            None => self.new_container_address(&request, &found)?,
-        };
-
-        // Create the namespace, whose sockets then reach services.
-        let attachment =
-            self.overlay.attachment(request.alloc_id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
-        let attachment = Attachment { ipv6: None, ..attachment };
-        let attached = self.network.attach_container(&key, &attachment).await?;
-        let netns = attached.netns.clone();
-        self.repair.on_adopted(&attachment, &attached);
-        self.published.networks.insert(key.clone(), (attachment, attached));
-        self.ensure_masquerade();
-        self.containers.add(&mut self.datapath, netns.clone(), Some(gateway))?;
-        if self.is_loopback_only() {
-            self.firewall.forward_to_loopback(&self.network, self.loopback.clone());
-        }
-
-        // Publish its ports.
-        let ports: Vec<PublishedPort> =
-            request.ports.iter().flat_map(|port| self.published_at(port, address, gateway)).collect();
-        if !ports.is_empty() {
-            self.network.publish_ports(&key, &ports)?;
-            if existing.is_none() {
-                forget_udp_flows(ports.clone());
-            }
-            self.published.by_key.insert(key, ports);
-            self.publisher.all_changed |= self.published.in_host_networks(&self.host_networks).next().is_some();
-        }
-        Ok(ContainerNetwork { netns, address, gateway })
+        self.remove_nat_networks(&found, |existing| existing.short_id == key).await
     }
 
-    fn new_container_address(
-        &mut self,
-        request: &ContainerRequest,
-        found: &BTreeMap<String, ExistingNetwork>,
-    ) -> Result<IpAddr, NetError> {
-        // The translation would silently take the port from a program that listens on it.
-        if !request.ports.is_empty()
-            && let Some(port) = self.ports.conflict(&request.ports)
-        {
-            return Err(NetError::PortInUse(port));
-        }
-        let used: BTreeSet<IpAddr> = found.values().filter_map(|existing| existing.address).collect();
-        let subnet = [self.config.data_path.container_subnet.into()];
-        let address =
-            ipam::next_free(&subnet, &used, self.published.last_address).ok_or(NetError::ContainerSubnetFull)?;
-        self.published.last_address = Some(address);
-        Ok(address)
-    }
-
-    /// On a node whose only address is loopback, services are routed to its overlay address instead.
-    fn published_at(&self, port: &AllocatedPort, container: IpAddr, overlay: IpAddr) -> Vec<PublishedPort> {
-        let at = port.socket_addr(self.config.address);
-        let alias = self.is_loopback_only().then(|| SocketAddr::new(overlay, port.host_port));
-        let published = |at| match (at, SocketAddr::new(container, port.to)) {
-            (SocketAddr::V4(at), SocketAddr::V4(to)) => Some(PublishedPort { at, to }),
-            _ => None,
-        };
-        [at].into_iter().chain(alias).filter_map(published).collect()
-    }
-
-    /// Removes the networks of containers, among `found`, that `is_obsolete`.
-    pub(super) async fn remove_containers(
+    /// Removes the networks behind NAT, among `found`, that are obsolete.
+    pub(super) async fn remove_nat_networks(
         &mut self,
         found: &BTreeMap<String, ExistingNetwork>,
         is_obsolete: impl Fn(&ExistingNetwork) -> bool,
     ) -> Result<(), NetError> {
-        // Nothing may be left of a network that another program has removed, and it must not be repaired later.
-        let is_gone = |key: &String, attachment: &Attachment| {
-            is_obsolete(&ExistingNetwork {
-                short_id: key.clone(),
-                owner: Some(attachment.alloc_id),
-                ..Default::default()
-            })
-        };
-        self.published.networks.retain(|key, (attachment, _)| !is_gone(key, attachment));
-        for existing in found.values().filter(|existing| existing.is_of_container() && is_obsolete(existing)) {
-            self.publisher.all_changed |= self.published.in_host_networks(&self.host_networks).next().is_some();
-            self.published.by_key.remove(&existing.short_id);
-            self.published.networks.remove(&existing.short_id);
+        for existing in found.values().filter(|existing| existing.is_behind_nat() && is_obsolete(existing)) {
             self.network.remove_existing(existing).await?;
-            self.containers.remove_deleted(&mut self.datapath)?;
+            self.nat_addresses.retain(|address| Some(*address) != existing.address);
         }
         Ok(())
     }
 
-    pub(super) async fn restore_container(&mut self, key: &str) -> Result<(), NetError> {
-        let Some((attachment, attached)) = self.published.networks.get_mut(key) else { return Ok(()) };
-        *attached = self.network.attach_container(key, attachment).await?;
-        self.containers.add(&mut self.datapath, attached.netns.clone(), Some(attachment.gateway))
+    pub(super) async fn close_unpublished_ports(&self, id: AllocId, request: &NetworkRequest) -> Result<(), NetError> {
+        let is_closed = request.container.as_ref().is_some_and(|container| !container.serves_every_port);
+        let Some(IpAddr::V4(node)) = self.overlay.address().filter(|_| is_closed) else { return Ok(()) };
+        let published = request.ports.iter().filter(|port| !is_on_loopback(port)).map(|port| port.to).collect();
+        let ipv4 = |block: &IpNet| if let IpNet::V4(block) = block { Some(*block) } else { None };
+        let neighbours = self.overlay.blocks.iter().filter_map(ipv4).collect();
+        Ok(self.network.close_unpublished_ports(id, &ContainerPorts { published, node, neighbours }).await?)
     }
 
-    /// Writes the rules of all containers again, after another program has changed some.
-    pub(super) fn publish_all_ports_again(&self) {
-        for (key, ports) in &self.published.by_key {
-            if let Err(error) = self.network.publish_ports(key, ports) {
-                tracing::error!(error = one_line(&error), "failed to restore the published ports of a container");
-            }
+    /// Brings the ports that nf_tables forwards up to date with the containers and the routing.
+    pub(super) fn publish_ports(&mut self) {
+        if let Some(routing) = &self.routing {
+            self.published.follow(routing, self.config.node_id);
         }
-    }
-
-    /// Writes the rules that are missing.
-    pub(super) fn restore_published_ports(&self) {
-        if self.published.by_key.is_empty() {
+        let ports: BTreeSet<PublishedPort> =
+            self.allocs.all().flat_map(|alloc| self.published.ports_of(alloc)).collect();
+        // The rules of an earlier agent stay while its containers are being adopted.
+        let is_adopting = self.repair.at_start.is_some() && self.published.written.is_none();
+        if self.published.written.as_ref() == Some(&ports) || (is_adopting && ports.is_empty()) {
             return;
         }
-        let restored = self.network.published_containers().and_then(|present| {
-            let mut missing = self.published.by_key.iter().filter(|(key, _)| !present.contains(*key));
-            missing.try_for_each(|(key, ports)| self.network.publish_ports(key, ports))
-        });
-        if let Err(error) = restored {
-            tracing::error!(
-                error = one_line(&error),
-                "failed to restore the published ports of containers; will retry"
-            );
+
+        let outcome = self.network.publish_ports(&ports);
+        let before = std::mem::replace(&mut self.published.written, outcome.is_ok().then(|| ports.clone()));
+        self.published.problem.record(outcome, "failed to forward host ports to containers");
+        self.network.set_publishes_ports(!ports.is_empty());
+        self.ensure_masquerade();
+        let added: Vec<PublishedPort> = ports.difference(&before.unwrap_or_default()).copied().collect();
+        if !added.is_empty() {
+            forget_udp_flows(added);
         }
     }
+
+    /// Writes the rules again, after another program may have changed them.
+    pub(super) fn restore_published_ports(&mut self) {
+        self.published.written.take_if(|ports| !ports.is_empty());
+        self.publish_ports();
+    }
+
+    pub(super) fn check_published_ports(&mut self) {
+        self.published.written.take_if(|ports| !ports.is_empty() && !self.network.has_published_ports());
+        self.publish_ports();
+    }
+}
+
+impl PublishedPorts {
+    fn follow(&mut self, routing: &RoutingSnapshot, node: NodeId) {
+        for (old, new) in self.routing.services_changed(routing) {
+            let Some(name) = new.or(old).map(|service| &service.name) else { continue };
+            let instances = new.into_iter().flat_map(|service| &service.instances);
+            let on_node = instances.filter(|one| one.node_id == node && one.network == InstanceNetwork::Host);
+            let registered: Vec<SocketAddr> = on_node.map(|one| SocketAddr::new(one.address, one.port)).collect();
+            if registered.is_empty() {
+                self.registered.remove(name);
+            } else {
+                self.registered.insert(name.clone(), registered);
+            }
+        }
+        self.routing = routing.clone();
+    }
+
+    /// The programs deliver to an instance at the node's address as to a process of the node. A container that registers
+    /// itself with `NOMAD_ADDR_*` is such an instance.
+    fn ports_of(&self, alloc: &LocalAlloc) -> Vec<PublishedPort> {
+        let mut published = Vec::new();
+        let Some(network) = alloc.id.filter(|_| alloc.container().is_some()) else { return published };
+        for port in &alloc.ports {
+            let on_loopback = is_on_loopback(port).then(|| port.socket_addr(alloc.address));
+            let registered = self
+                .registered
+                .values()
+                .flatten()
+                .copied()
+                .filter(|at| at.port() == port.host_port && port.address.is_none_or(|address| address == at.ip()));
+            for at in registered.chain(on_loopback) {
+                if let (SocketAddr::V4(at), SocketAddr::V4(to)) = (at, SocketAddr::new(alloc.address, port.to)) {
+                    published.push(PublishedPort { at, to, network });
+                }
+            }
+        }
+        published
+    }
+}
+
+fn is_on_loopback(port: &AllocatedPort) -> bool {
+    port.address.is_some_and(|address| address.is_loopback())
 }
 
 /// Runs on a thread of its own, which inherits the node's network namespace.

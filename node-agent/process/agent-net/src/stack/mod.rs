@@ -46,7 +46,7 @@ use super::report::routes::{mode_name, unknown_pins};
 use super::report::socket_lb::TrafficTotals;
 use super::uplink::{self, WatchedUplink, addresses};
 use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
-use agent_core::datapath::{AllocNetwork, ContainerNetwork, ContainerRequest, NetError, NetworkRequest};
+use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest, OpenPorts};
 use agent_core::util::clock::{every, now};
 use agent_core::util::pulse::Pulse;
 use agent_daemons::resolver::{self, Resolver, Settings};
@@ -97,10 +97,6 @@ pub enum Command {
     AddContainer {
         netns: PathBuf,
         reply: Reply<()>,
-    },
-    CreateContainer {
-        request: ContainerRequest,
-        reply: Reply<ContainerNetwork>,
     },
     WaitForIntentions {
         id: AllocId,
@@ -172,6 +168,7 @@ pub fn run(
     queue: mpsc::Receiver<Command>,
     checked: oneshot::Sender<Result<(), NetError>>,
     attached: &watch::Sender<AttachState>,
+    open_ports: watch::Sender<Option<OpenPorts>>,
     pulse: &Pulse,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -186,7 +183,7 @@ pub fn run(
         if checked.send(Ok(())).is_err() {
             return;
         }
-        match Stack::attach(prerequisites).await {
+        match Stack::attach(prerequisites, open_ports).await {
             Ok(stack) => {
                 attached.send_replace(Some(Ok(())));
                 if let Err(error) = stack.serve(queue, pulse).await {
@@ -277,7 +274,10 @@ struct Stack {
     /// Requests that came before the node had its address block.
     pending_creates: Vec<CreateRequest>,
     containers: ContainerNamespaces,
+    open_ports: watch::Sender<Option<OpenPorts>>,
     published: containers::PublishedPorts,
+    /// The addresses of the containers that still run behind NAT.
+    nat_addresses: Vec<IpAddr>,
     connections: Connections,
     enforcement: Enforcement,
     egress: EgressPolicies,
@@ -292,7 +292,10 @@ struct Stack {
 }
 
 impl Stack {
-    async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
+    async fn attach(
+        prerequisites: Prerequisites,
+        open_ports: watch::Sender<Option<OpenPorts>>,
+    ) -> Result<Self, NetError> {
         let Prerequisites { config, mut kernel, mut network, uplink, resolver } = prerequisites;
         let at_start = network.kernel_state().await?;
         let mut masquerade = Masquerade::new(config.data_path.masquerade, &kernel);
@@ -323,6 +326,9 @@ impl Stack {
         let overlay = OverlayInterface::create(&network, &mut datapath, &uplink, &image, &at_start).await?;
         let found = network.list().await?;
         let allocs = LocalAllocs::adopt(&found, &image);
+        let behind_nat = found.values().filter(|existing| existing.is_behind_nat());
+        let nat_addresses = behind_nat.filter_map(|existing| existing.address).collect();
+        network.set_publishes_ports(network.has_published_ports());
         let repair = repair::RepairState::new(PinKeeper::new(&kernel.pin_root, &kernel.node_id)?, at_start, found);
         log_attached(&datapath, kernel.features, allocs.count());
         let orphans = OrphanedSockets::adopt(&image);
@@ -363,6 +369,8 @@ impl Stack {
             pending_creates: Vec::new(),
             containers: ContainerNamespaces::default(),
             published: containers::PublishedPorts::default(),
+            nat_addresses,
+            open_ports,
             enforcement: Enforcement::default(),
             egress: EgressPolicies::adopt(&kernel)?,
             egress_problem: Problem::default(),
@@ -375,6 +383,7 @@ impl Stack {
         if stack.config.data_path.wireguard {
             stack.ports.reserve_for_wireguard();
         }
+        stack.announce_open_ports();
         stack.sync_offloads().await;
         stack.check_ports_in_use();
         stack.assign_addresses().await;
@@ -467,7 +476,6 @@ impl Stack {
                 self.ensure_masquerade();
                 send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
             }
-            Command::CreateContainer { request, reply } => send_reply(reply, self.create_container(request).await),
             Command::WaitForIntentions { id, enforces_intentions, reply } => {
                 self.enforcement.wait(id, enforces_intentions, reply)
             }
@@ -601,8 +609,7 @@ impl Stack {
             let node_ports = compilation.node_ports(self.config.data_path.snat_port_min);
             let concerns_masquerade = self.masquerade.set_service_ports(&node_ports);
             self.firewall.reserve_ports(&self.network, node_ports);
-            let ports =
-                compilation.forwarded_ports().into_iter().chain(self.published.in_host_networks(&self.host_networks));
+            let ports = compilation.forwarded_ports().into_iter();
             let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(ports, uplink));
             self.firewall.forward_ports(&self.network, forwarded.unwrap_or_default());
             if concerns_masquerade {
@@ -612,7 +619,9 @@ impl Stack {
         if self.is_loopback_only() {
             self.firewall.forward_to_loopback(&self.network, self.loopback.clone());
         }
+        self.publish_ports();
         self.write(&delta)?;
+        self.announce_open_ports();
         if let Some(sites) = self.sites.on_rings_written() {
             self.publish_mesh(&sites)?;
         }
@@ -620,6 +629,11 @@ impl Stack {
         self.connections.update(self.node_view(snapshot.routing));
         self.close_revoked();
         self.attach_enforcement()
+    }
+
+    fn announce_open_ports(&self) {
+        let ports = Some(Arc::new(dataplane::ports_at_own_address(self.publisher.image())));
+        self.open_ports.send_if_modified(|known| std::mem::replace(known, ports.clone()) != ports);
     }
 
     fn node_view(&self, routing: RoutingSnapshot) -> NodeView {

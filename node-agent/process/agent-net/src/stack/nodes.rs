@@ -173,8 +173,8 @@ impl Stack {
         let own = routing.nodes.get(self.config.node_id);
         let blocks = own.map(|node| node.blocks.clone()).unwrap_or_default();
         if !blocks.is_empty() {
-            let containers = self.config.data_path.container_subnet.into();
-            self.resolver.set_alloc_ranges(blocks.iter().copied().chain([containers]));
+            let behind_nat = self.nat_addresses.iter().map(|address| (*address).into());
+            self.resolver.set_alloc_ranges(blocks.iter().copied().chain(behind_nat));
             self.overlay.blocks = blocks;
         }
         self.assign_addresses().await;
@@ -384,8 +384,7 @@ fn services_changed(current: &RoutingSnapshot, new: &RoutingSnapshot) -> Vec<Str
 
 /// The service's tags that ask for kernel ports.
 fn port_tags(service: Option<&RoutedService>) -> BTreeSet<&String> {
-    let instances = service.into_iter().flat_map(|service| &service.instances);
-    let mut tags: BTreeSet<_> = instances.flat_map(|instance| &instance.tags).collect();
+    let mut tags: BTreeSet<_> = service.into_iter().flat_map(RoutedService::route_tags).collect();
     tags.retain(|tag| route_tags::claim::Claim::of_kernel_port(tag).is_some());
     tags
 }

@@ -8,6 +8,7 @@
 //! notifications too; they find no damage, because the records change on the same thread.
 
 use super::Stack;
+use crate::allocs::endpoints::SetUp;
 use crate::overlay::source_check::ipv4;
 use crate::problem::Problem;
 use agent_core::datapath::NetError;
@@ -60,7 +61,6 @@ enum Owner {
     PlainRoutes,
     UnreachableRoutes,
     Alloc(AllocId),
-    Container(String),
 }
 
 /// An owner with damage.
@@ -225,13 +225,8 @@ impl Stack {
             findings[0].damages.extend(self.overlay.offload_drift().map(|drift| Damage::new(DamageKind::Link, drift)));
         }
 
-        let allocs = self.allocs.all().filter_map(|alloc| alloc.set_up.as_ref());
-        let allocs =
-            allocs.map(|set_up| (Owner::Alloc(set_up.attachment.alloc_id), &set_up.attachment, &set_up.attached));
-        let containers = self.published.networks.iter();
-        let containers =
-            containers.map(|(key, (attachment, attached))| (Owner::Container(key.clone()), attachment, attached));
-        for (owner, attachment, attached) in allocs.chain(containers) {
+        for SetUp { attachment, attached, .. } in self.allocs.all().filter_map(|alloc| alloc.set_up.as_ref()) {
+            let owner = Owner::Alloc(attachment.alloc_id);
             let mut finding = Finding::of(owner, state, Expected::of_attached(attachment, attached));
             if !netlink::is_namespace(&attached.netns) {
                 finding.damages.insert(0, removed_namespace(attached));
@@ -265,7 +260,6 @@ impl Stack {
             }
             Owner::UnreachableRoutes => self.sites.restore_routes(&self.network).await?,
             Owner::Alloc(id) => self.restore_alloc(*id, state).await?,
-            Owner::Container(key) => self.restore_container(key).await?,
         }
         Ok(())
     }
@@ -338,10 +332,10 @@ impl Stack {
         self.ensure_masquerade();
         let damage = self.firewall.check(&self.network).map(|what| Damage::new(DamageKind::Firewall, what));
         if damage.is_none() {
-            self.restore_published_ports();
+            self.check_published_ports();
         } else if self.config.repairs.may_repair(damage.as_slice()) {
             self.firewall.repair(&self.network);
-            self.publish_all_ports_again();
+            self.restore_published_ports();
             self.config.repairs.record(damage.as_slice());
         } else {
             self.firewall.check_again_in(RETRY_INTERVAL);
@@ -366,7 +360,6 @@ impl Stack {
 
     fn has_veth(&self, ifindex: u32) -> bool {
         self.allocs.all().any(|alloc| alloc.ifindex == ifindex)
-            || self.published.networks.values().any(|(_, attached)| attached.ifindex == ifindex)
     }
 }
 

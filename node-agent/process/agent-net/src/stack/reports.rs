@@ -67,7 +67,10 @@ impl Stack {
     fn notices(&self, tables: &usage::Tables) -> Vec<String> {
         let unknown = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
-        let notices = notices.chain(self.egress_problem.notice()).chain(self.wireguard.notices());
+        let notices = notices
+            .chain(self.egress_problem.notice())
+            .chain(self.published.problem.notice())
+            .chain(self.wireguard.notices());
         let notices = notices.chain(self.masquerade.notices()).chain(bpf_loader::load_failures());
         let notices = notices
             .chain(usage::notices(tables).into_values())

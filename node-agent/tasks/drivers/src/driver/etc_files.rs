@@ -2,7 +2,7 @@
 //! block. Shared by all drivers that give tasks their own files in `/etc`.
 
 use crate::driver::Launch;
-use model::DnsConfig;
+use model::{AllocId, DnsConfig};
 use std::fs;
 use std::net::IpAddr;
 
@@ -23,12 +23,22 @@ pub(crate) struct EtcFiles {
 impl EtcFiles {
     /// `resolve` replaces `${…}`.
     pub fn of(launch: &Launch<'_>, resolve: &dyn Fn(&str) -> String) -> Self {
-        let hostname = requested_hostname(launch, resolve).unwrap_or_else(|| launch.alloc.id.short());
+        let hostname = requested_hostname(launch, resolve).unwrap_or_else(|| default_hostname(launch.alloc.id));
         // Tasks without an image get the node's own entries, too.
-        let nodes = fs::read_to_string(HOSTS).unwrap_or_else(|_| LOCAL_HOSTS.to_owned());
-        let hosts = hosts_file(&nodes, &hostname, launch.address);
+        let hosts = hosts_file(&nodes_hosts(), &hostname, launch.address);
         Self { hosts, resolv_conf: resolv_conf(&group_dns(launch, resolve), launch.resolver), hostname }
     }
+}
+
+/// The allocation's short id. Resolvers would read one without letters as an IPv4 address, so that gets the id's next part.
+pub(crate) fn default_hostname(id: AllocId) -> String {
+    let short = id.short();
+    if short.bytes().all(|byte| byte.is_ascii_digit()) { id.to_string()[..13].to_owned() } else { short }
+}
+
+/// The node's own hosts file.
+pub(crate) fn nodes_hosts() -> String {
+    fs::read_to_string(HOSTS).map_or_else(|_| LOCAL_HOSTS.to_owned(), |text| format!("{}\n", text.trim_end()))
 }
 
 /// The host name in the group's `network` block, if there is one.
@@ -117,6 +127,12 @@ mod tests {
     fn hosts_file_adds_the_allocation_to_the_nodes_entries() {
         let own = hosts_file("10.0.0.5 db1", "box", Some(IpAddr::from([10, 64, 0, 9])));
         assert_eq!(own, "10.0.0.5 db1\n10.64.0.9 box\n");
+    }
+
+    #[test]
+    fn no_host_name_is_a_number() {
+        let name = |start: &str| default_hostname(format!("{start}-0eed-466b-b8cb-6a21a8cf4282").parse().unwrap());
+        assert_eq!([name("5153755a"), name("51537552")], ["5153755a", "51537552-0eed"]);
     }
 
     #[test]

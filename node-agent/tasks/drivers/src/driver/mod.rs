@@ -80,8 +80,8 @@ pub trait Driver: Send + Sync {
         Box::pin(async { BTreeMap::new() })
     }
 
-    /// Removes what is kept for an allocation beyond its tasks. Called after the last of them has ended.
-    fn release(&self, _alloc: AllocId) -> BoxFuture<'_, Result<(), EngineError>> {
+    /// Removes what is kept for one of [`Allocation::network_ids`]. Called after the allocation's last task has ended.
+    fn release(&self, _network: AllocId) -> BoxFuture<'_, Result<(), EngineError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -134,7 +134,7 @@ pub struct Launch<'a> {
     pub address: Option<IpAddr>,
     /// The only name server for the task; `None` uses the node's `resolv.conf`.
     pub resolver: Option<IpAddr>,
-    /// The network of a container that has asked for one by [`TaskSpec::published_ports`], once it exists.
+    /// The network of a container that has asked for one by [`TaskSpec::container_ports`], once it exists.
     pub container_network: Option<&'a ContainerNetwork>,
     /// The DNS settings of the allocation's network. The job may override them.
     pub dns: Option<&'a DnsConfig>,
@@ -424,6 +424,7 @@ pub(crate) fn task_spec(
         without_cgroup: false,
         cluster_dns: None,
         netns: launch.netns.clone(),
+        container_ports: None,
         isolation,
         work_dir: None,
         rlimits: BTreeMap::new(),

@@ -243,7 +243,7 @@ async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Resu
     if let Network::Sandbox(sandbox) = &task.container.network {
         engine.ensure_sandbox(sandbox, &task.container.images).await?;
     }
-    let files = step("write the container's files", write_files(&spec.dirs, task))?;
+    let files = step("write the container's files", write_files(spec, task))?;
     let mut container = ContainerSpec {
         env: spec.env.clone(),
         user: spec.user.clone().or(Some(image.user).filter(|user| !user.is_empty())),
@@ -540,15 +540,15 @@ impl Logs {
 }
 
 /// Writes the task's generated files into the control directory, which is removed with the task.
-fn write_files(dirs: &Directories, task: &ContainerTask) -> io::Result<Vec<Mount>> {
-    let dir = dirs.control.join("files");
+fn write_files(spec: &TaskSpec, task: &ContainerTask) -> io::Result<Vec<Mount>> {
+    let dir = spec.dirs.control.join("files");
     fs::create_dir_all(&dir)?;
     let write = |(index, (target, text)): (usize, (&String, &String))| {
         let source = dir.join(index.to_string());
         fs::write(&source, text)?;
         fs::set_permissions(&source, fs::Permissions::from_mode(0o644))?;
-        // A task may add names to its hosts file, but not change its resolver.
-        let read_only = target != "/etc/hosts";
+        // A task may add names to its hosts file. In the default network mode, images expect to write the others too.
+        let read_only = target != "/etc/hosts" && spec.container_ports.is_none();
         Ok(Mount { kind: MountKind::Bind { source, propagation: None }, target: target.clone(), read_only })
     };
     task.files.iter().enumerate().map(write).collect()

@@ -242,8 +242,7 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
 
 fn hold_image(spec: &TaskSpec) -> Result<Option<fs::File>, LaunchError> {
     let Some(image) = spec.image() else { return Ok(None) };
-    let has_network = spec.netns.is_some() || spec.published_ports().is_none();
-    match image.fetched.as_ref().filter(|_| has_network) {
+    match &image.fetched {
         Some(fetched) => step("open the task's image", images::hold(&fetched.dir)).map(Some),
         None => {
             Err(LaunchError::Reported("the node changed its container runtime while the task was starting".to_owned()))

@@ -98,16 +98,17 @@ pub struct FetchedImage {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NetworkKind {
-    /// The allocation's namespace, or the node's, as the task's `netns` says.
+    /// The namespace in the task's `netns`, or the node's.
     #[default]
     Shared,
     /// A namespace with only a loopback interface.
     None,
-    /// A namespace of the task's own that the agent connects to the node, like an engine's default network.
-    Own(Vec<Published>),
+    /// Release 0.5.0 has started the task in a namespace behind NAT.
+    #[serde(rename = "Own")]
+    BehindNat(Vec<Published>),
 }
 
-/// The namespace that the agent has created for a container of [`NetworkKind::Own`].
+/// The namespace that the agent has created for a container in the default network mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerNetwork {
     pub netns: PathBuf,

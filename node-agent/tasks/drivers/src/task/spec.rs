@@ -40,6 +40,9 @@ pub struct TaskSpec {
     pub without_cgroup: bool,
     /// The network namespace to join; `None` for the agent's own.
     pub netns: Option<PathBuf>,
+    /// The host ports of a container that gets a network of its own from the agent. `None` for all other tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_ports: Option<Vec<docker_client::Published>>,
     /// `None` leaves the task's nameservers as they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_dns: Option<super::cluster_dns::ClusterDns>,
@@ -303,16 +306,9 @@ impl TaskSpec {
         std::mem::take(&mut pull.force).then_some(spec)
     }
 
-    /// The ports of a container that needs a network namespace of its own from the agent. `None` for all other tasks.
-    pub fn published_ports(&self) -> Option<Vec<model::AllocatedPort>> {
-        let NetworkKind::Own(ports) = &self.image()?.network else { return None };
-        let port = |port: &docker_client::Published| model::AllocatedPort {
-            label: String::new(),
-            host_port: port.host_port,
-            to: port.to,
-            address: port.address.parse().ok(),
-        };
-        Some(ports.iter().map(port).collect())
+    /// Whether it is a container that meshctl itself has put behind NAT.
+    pub fn is_behind_nat(&self) -> bool {
+        self.image().is_some_and(|image| matches!(image.network, NetworkKind::BehindNat(_)))
     }
 
     /// Whether the task is in the node's own network namespace.
@@ -455,6 +451,7 @@ mod tests {
             without_cgroup: false,
             cluster_dns: None,
             netns: None,
+            container_ports: None,
             isolation: Isolation::Raw,
             work_dir: None,
             rlimits: BTreeMap::new(),

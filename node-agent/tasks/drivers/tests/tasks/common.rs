@@ -182,7 +182,7 @@ impl Bench {
         }
 
         // Do what the agent does for a container of the built-in runtime.
-        if spec.published_ports().is_some() {
+        if spec.container_ports.is_some() {
             let container_network = Some(self.container_network.get_or_init(crate::builtin::unconnected_network));
             return crate::builtin::fetch(self, driver, driver.prepare(&Launch { container_network, ..launch })?);
         }

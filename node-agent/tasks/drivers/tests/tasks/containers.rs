@@ -574,7 +574,8 @@ async fn joins_the_allocations_network(driver: &Docker, kind: Plugin, tag: &str)
         assert!(status.success(), "{status} {}", bench.log("stderr", 0));
         handle.forget().await.expect("forgets");
     }
-    let short = bench.alloc_id.short();
+    let id = bench.alloc_id.to_string();
+    let short = if id[..8].parse::<u32>().is_ok() { &id[..13] } else { &id[..8] };
     let once = format!("eth0\nnameserver 10.64.0.1\n10.64.0.9 {short}\n{short}\n1\nkept\n");
     assert_eq!(bench.log("stdout", 0), once.repeat(2));
     driver.release(bench.alloc_id).await.expect("releases");

@@ -236,7 +236,7 @@ message! { AllocatedPort = pb::AllocatedPort { label, host_port, to, address } }
 message! {
     TaskState = pb::TaskState {
         phase, failed, restarts, oom_kills, last_restart, started_at, finished_at, events, pending_restart, reload,
-        findings, leaving,
+        findings, leaving, address,
     }
 }
 

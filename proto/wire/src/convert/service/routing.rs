@@ -5,10 +5,12 @@ use crate::convert::{
     ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, list, message, optional, to_uuid, uuid,
 };
 use crate::pb;
+use cluster_state::HeldRoute;
 use model::discovery::builtin::RoutedServers;
 use model::{
-    Addresses, ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc,
-    RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling, Standby, VipPort,
+    Addresses, ExternalNode, Generation, GuardedPort, HeldRoutes, Instance, MappedIpv6Prefix, PreparedQuery,
+    RoutedAlloc, RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling, Standby,
+    VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -118,7 +120,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
     fn to_model(self) -> Result<RoutingDelta> {
         let mut services: Vec<ServiceDelta> = list(self.steps, "steps")?;
         let full = list::<_, RoutedService>(self.services, "services")?.into_iter();
-        services.extend(full.map(|RoutedService { name, vip, instances, ports, scaling }| ServiceDelta {
+        services.extend(full.map(|RoutedService { name, vip, instances, ports, scaling, held }| ServiceDelta {
             name,
             vip,
             instances,
@@ -126,6 +128,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
             is_full: true,
             ports,
             scaling,
+            held,
         }));
         Ok(RoutingDelta {
             base: Generation(self.base),
@@ -155,7 +158,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
 }
 
 message! {
-    ServiceDelta = pb::ServiceDelta { name, vip, removed as gone, is_full as is_whole, ports }
+    ServiceDelta = pb::ServiceDelta { name, vip, removed as gone, is_full as is_whole, ports, held with omit_default }
     to_pb(delta) {
         instances: to_instances(&delta.instances),
         scaling: to_scaling(&delta.scaling),
@@ -176,6 +179,7 @@ impl ToPb<pb::RoutedService> for RoutedService {
             instances: to_instances(&self.instances),
             ports: all(&self.ports),
             scaling: to_scaling(&self.scaling),
+            held: (self.held != HeldRoutes::default()).then(|| self.held.to_pb()),
         }
     }
 }
@@ -188,6 +192,7 @@ impl ToModel<RoutedService> for pb::RoutedService {
             instances: list(self.instances, "instances")?,
             ports: list(self.ports, "ports")?,
             scaling: scaling(self.scaling)?,
+            held: self.held.map(ToModel::to_model).transpose()?.unwrap_or_default(),
         })
     }
 }
@@ -196,6 +201,8 @@ message! { RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded } }
 
 message! { GuardedPort = pb::GuardedPort { port, service } }
 
+message! { HeldRoutes = pb::HeldRoutes { tags, allow } }
+message! { HeldRoute = pb::HeldRoute { job_id, service, tag, allow } }
 message! { VipPort = pb::VipPort { port, accepts_udp } }
 
 fn to_scaling(scaling: &ServiceScaling) -> Option<pb::ServiceScaling> {

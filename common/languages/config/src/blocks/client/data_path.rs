@@ -4,7 +4,6 @@ use super::node::reserved_ports;
 use document::{Reader, Section};
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +28,6 @@ pub struct DataPathConfig {
     pub snat_port_min: u16,
     /// Host networks in which jobs can reserve ports, by name.
     pub host_networks: BTreeMap<String, NetworkRule>,
-    /// Addresses for containers of the built-in runtime that are in no allocation's network. They never leave the node.
-    pub container_subnet: Ipv4Net,
     /// A directory on bpffs. The node's maps and links are pinned in a subdirectory of their own.
     pub pin_root: PathBuf,
 }
@@ -58,8 +55,6 @@ pub enum MasqueradeMode {
 impl DataPathConfig {
     pub const PIN_ROOT_DEFAULT: &str = "/sys/fs/bpf/meshctl";
     pub const SNAT_PORT_MIN_DEFAULT: u16 = 61_000;
-    /// The end of Docker's default range, which networks avoid already and Docker itself uses last.
-    const CONTAINER_SUBNET_DEFAULT: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 17, 240, 0), 20);
 }
 
 impl Default for DataPathConfig {
@@ -76,7 +71,6 @@ impl Default for DataPathConfig {
             flows: None,
             snat_port_min: Self::SNAT_PORT_MIN_DEFAULT,
             host_networks: BTreeMap::new(),
-            container_subnet: Self::CONTAINER_SUBNET_DEFAULT,
             pin_root: Self::PIN_ROOT_DEFAULT.into(),
         }
     }
@@ -98,6 +92,9 @@ pub(super) fn data_path(
     uplink: Option<&str>,
     last_dynamic_port: u16,
 ) -> DataPathConfig {
+    for entry in client.take("container_subnet") {
+        reader.warn(entry.at, "`container_subnet` has no effect, because containers have overlay addresses; remove it");
+    }
     let default = DataPathConfig::default();
     let uplink_mode = uplink_mode(client, reader).unwrap_or(default.uplink_mode);
     DataPathConfig {
@@ -112,7 +109,6 @@ pub(super) fn data_path(
         flows: reader.number(client, "flows", 1_000, 100_000_000),
         snat_port_min: snat_port_min(client, reader, last_dynamic_port).unwrap_or(default.snat_port_min),
         host_networks: host_networks(client, reader),
-        container_subnet: container_subnet(client, reader).unwrap_or(default.container_subnet),
         pin_root: reader.path(client, "pin_root").unwrap_or(default.pin_root),
     }
 }
@@ -158,13 +154,6 @@ fn masquerade(client: &mut Section, reader: &mut Reader<'_>) -> Option<Masquerad
         "ebpf" => Some(MasqueradeMode::Ebpf),
         "nftables" => Some(MasqueradeMode::Nftables),
         _ => None,
-    })
-}
-
-fn container_subnet(client: &mut Section, reader: &mut Reader<'_>) -> Option<Ipv4Net> {
-    let hint = Some("for example \"172.17.240.0/20\"".to_owned());
-    reader.parsed(client, "container_subnet", "an IPv4 block from /16 to /28", hint, |text| {
-        text.parse::<Ipv4Net>().ok().filter(|block| (16..=28).contains(&block.prefix_len())).map(|block| block.trunc())
     })
 }
 

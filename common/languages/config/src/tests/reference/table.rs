@@ -164,8 +164,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
             "The CAs of that host's certificate."),
         extension("client.containers.registry.NAME.insecure", "bool", "`false`",
             "Accept any certificate of that host, and plain HTTP."),
-        extension("client.container_subnet", "CIDR", "`172.17.240.0/20`",
-            "Addresses for its containers in groups with network mode `host`. They never leave the node."),
+        extension("client.container_subnet", "CIDR", "", "Has no effect, and causes a warning."),
     ]),
     ("Agent: resources and disk", &[
         key("client.cpu_total_compute", "number", "detected", "The node's CPU in MHz."),
@@ -363,7 +362,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
             "At most ten ports to proxy as plain TCP, such as `\"5432,6432\"`."),
         extension("ingress.request_id_header", "string", "", "A header that gets a new ID for each request."),
         extension("ingress.trusted_proxies", "list of CIDRs", "loopback and private ranges",
-            "Proxies whose `X-Forwarded-…` headers are trusted."),
+            "Proxies whose `X-Forwarded-…` headers are trusted. `allow=`, `deny=` and `mesh.allow` judge the client behind those that you name here."),
         extension("ingress.forwarded_headers", "string", "`trust`",
             "`trust` or `derive`: how the headers of trusted proxies are handled."),
         extension("ingress.proxy_protocol", "list of CIDRs", "", "Load balancers that send a PROXY protocol header."),

@@ -176,7 +176,7 @@ impl Tracer<'_> {
                 "the agent of {0} is away, so nothing restarts it; see `meshctl node status {0}`",
                 instance.node_name
             )
-        } else if let Some(problem) = alloc.and_then(|alloc| job_health::missing_listener(alloc, address.port())) {
+        } else if let Some(problem) = alloc.and_then(|alloc| job_health::missing_listener(alloc, *address)) {
             problem.to_string()
         } else if *outcome == CallOutcome::Refused {
             format!(

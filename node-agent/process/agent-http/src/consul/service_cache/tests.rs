@@ -88,6 +88,7 @@ fn routed_db() -> RoutedService {
         instances,
         ports: Vec::new(),
         scaling: model::ServiceScaling::Fixed,
+        held: model::HeldRoutes::default(),
     }
 }
 

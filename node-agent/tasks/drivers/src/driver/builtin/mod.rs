@@ -176,6 +176,7 @@ impl Driver for BuiltIn {
         let own = [
             (builtin::runtime_attribute(self.plugin), builtin::NAME.to_owned()),
             (format!("driver.{}.os_type", self.name()), "linux".to_owned()),
+            (format!("driver.{}.overlay", self.name()), "true".to_owned()),
             (builtin::revision_attribute(self.plugin), builtin::REVISION.to_string()),
         ];
         self.restrictions.attributes(self.plugin).chain(own).collect_map()
@@ -203,6 +204,7 @@ impl Driver for BuiltIn {
             options: &self.restrictions,
             plugin: self.plugin,
             joins_namespaces: true,
+            attaches_containers: true,
             config,
             env: &container_env(launch),
             values: &values,
@@ -234,8 +236,8 @@ impl Driver for BuiltIn {
         self.engine.disk_usage(node)
     }
 
-    fn release(&self, alloc: AllocId) -> BoxFuture<'_, Result<(), docker_client::EngineError>> {
-        if self.restrictions.has_socket() { self.engine.release(alloc) } else { Box::pin(async { Ok(()) }) }
+    fn release(&self, network: AllocId) -> BoxFuture<'_, Result<(), docker_client::EngineError>> {
+        if self.restrictions.has_socket() { self.engine.release(network) } else { Box::pin(async { Ok(()) }) }
     }
 
     /// An engine may have leftovers from the time before the node changed its runtime.

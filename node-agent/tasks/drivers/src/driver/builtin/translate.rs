@@ -2,7 +2,7 @@
 
 use super::{BuiltInOptions, logging};
 use crate::driver::docker::config::ConfigReader;
-use crate::driver::etc_files::{LOCAL_HOSTS, hosts_file, resolv_conf};
+use crate::driver::etc_files::{LOCAL_HOSTS, hosts_file, nodes_hosts, resolv_conf};
 use crate::driver::{PrepareError, task_spec};
 use crate::task::image::{DeviceFile, ImageMount, ImageRoot, MountSource, NetworkKind, NodeNamespaces, Privileges};
 use crate::task::spec::{Isolation, Limits, RootSpec, TaskSpec};
@@ -50,14 +50,14 @@ pub(super) fn task(reader: &ConfigReader<'_>, options: &BuiltInOptions) -> Read<
         Network::Namespace(netns) => (NetworkKind::Shared, Some(netns.clone())),
         Network::Host => (NetworkKind::Shared, None),
         Network::None => (NetworkKind::None, None),
-        Network::Engine(ports) => {
-            (NetworkKind::Own(ports.clone()), launch.container_network.map(|own| own.netns.clone()))
-        }
+        // The agent asks again once it has created the container's network.
+        Network::Engine(_) => (NetworkKind::Shared, None),
         Network::Named(..) | Network::Sandbox(_) => return Err(reader.invalid("network_mode", "requires an engine")),
     };
 
     let mut spec = task_spec(launch, Vec::new(), reader.env.clone(), "SIGTERM", Isolation::Raw);
     spec.netns = netns;
+    spec.container_ports = reader.container_ports()?;
     spec.limits = Limits { oom_kills_one_process: true, ..reader.limits()? };
     if container.tty {
         spec.env.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
@@ -137,11 +137,9 @@ fn names(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<RootSpec>
     if let Some(server) = dns.servers.iter().find(|server| !is_address(server)) {
         return Err(reader.invalid("dns_servers", &format!("invalid server `{server}`: expected an IP address")));
     }
-    let (address, resolver) = match (&container.network, launch.container_network) {
-        (Network::Namespace(_), _) => (launch.address, launch.resolver),
-        (Network::Engine(_), Some(own)) => (Some(own.address), Some(own.gateway)),
-        _ => (None, None),
-    };
+    let is_attached = matches!(container.network, Network::Namespace(_));
+    let address = reader.address().filter(|_| is_attached);
+    let resolver = reader.resolver().filter(|_| is_attached);
     let hosts = match container.network {
         // The node's own name has to resolve as it does on the node.
         Network::Host if container.hostname.is_none() => nodes_hosts(),
@@ -150,10 +148,6 @@ fn names(reader: &ConfigReader<'_>, container: &ContainerSpec) -> Read<RootSpec>
     };
     let hosts = hosts + &reader.extra_hosts(resolver.or(Some(launch.node.address)))?;
     Ok(RootSpec { hosts: Some(hosts), resolv_conf: resolv_conf(&dns, resolver), ..RootSpec::new(hostname) })
-}
-
-fn nodes_hosts() -> String {
-    fs::read_to_string("/etc/hosts").map_or_else(|_| LOCAL_HOSTS.to_owned(), |text| format!("{}\n", text.trim_end()))
 }
 
 /// The kernel's names for capabilities as job files write them.

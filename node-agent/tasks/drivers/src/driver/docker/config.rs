@@ -2,18 +2,16 @@
 //! itself are refused unless the agent's configuration allows them.
 
 use super::DockerOptions;
-use crate::driver::etc_files::{LOCAL_HOSTS, group_dns, hosts_file, requested_hostname, resolv_conf};
 use crate::driver::{CPU_PERIOD_US, Launch, PrepareError, cpu_quota, limits, resources};
 use crate::task::spec::{ContainerTask, CpuQuota, Directories, Limits, Sharing, VolumeBind};
 use docker_client::{
-    Auth, ContainerSpec, Device, Dns, Endpoint, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, LABEL_TASK, ListedVolume, Logging,
-    Mount, MountKind, Network, Published, Pull, SandboxSpec, Ulimit, VolumeOptions, image_name, sandbox_name,
+    Auth, ContainerSpec, Device, Dns, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, LABEL_TASK, ListedVolume, Logging, Mount,
+    MountKind, Network, Pull, Ulimit, VolumeOptions, image_name,
 };
 use model::interpolation::interpolate;
-use model::{ConfigValue, DnsConfig, LogConfig, NetworkMode, Plugin, PluginConfig};
+use model::{ConfigValue, DnsConfig, LogConfig, Plugin, PluginConfig};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,17 +32,19 @@ pub(in crate::driver) struct ConfigReader<'a> {
     pub plugin: Plugin,
     /// Whether the runtime can enter an allocation's network namespace without a sandbox container.
     pub joins_namespaces: bool,
+    /// Whether a container in the default network mode gets its network from the agent, and not from an engine.
+    pub attaches_containers: bool,
     pub config: &'a PluginConfig,
     pub env: &'a BTreeMap<String, String>,
     pub values: &'a BTreeMap<String, String>,
 }
 
-type Read<T> = Result<T, PrepareError>;
+pub(super) type Read<T> = Result<T, PrepareError>;
 
 impl ConfigReader<'_> {
     pub fn task(&self) -> Read<ContainerTask> {
         let network = self.network()?;
-        let files = self.files(&network)?;
+        let mut files = self.files(&network)?;
         let own_names = matches!(network, Network::Sandbox(_) | Network::Namespace(_));
         let DnsConfig { servers, searches, options } = if own_names { DnsConfig::default() } else { self.dns() };
         let extra_hosts = if own_names { Vec::new() } else { self.texts("extra_hosts") };
@@ -96,6 +96,8 @@ impl ConfigReader<'_> {
             ..ContainerSpec::default()
         };
         protect_logs(&mut container, &self.dirs());
+        // As with the engine's own files, a task may mount others in their place.
+        files.retain(|target, _| container.mounts.iter().all(|mount| mount.target != *target));
         Ok(ContainerTask { container, files })
     }
 
@@ -128,62 +130,6 @@ impl ConfigReader<'_> {
         auth.filter(|auth| *auth != Auth::default())
     }
 
-    fn network(&self) -> Read<Network> {
-        let group = self.launch.alloc.task_group().map_or(NetworkMode::Host, |group| group.network_mode());
-        let requested = self.text("network_mode");
-        match (group, &self.launch.netns) {
-            // As in Nomad, the task's setting takes precedence over its group's.
-            (group, _) if requested.is_some() || group == NetworkMode::Host => self.own_network(requested.as_deref()),
-            (_, Some(netns)) if self.joins_namespaces => Ok(Network::Namespace(netns.clone())),
-            (_, Some(netns)) => Ok(Network::Sandbox(self.sandbox(netns))),
-            (_, None) => Err(self.invalid("network", "the allocation has no network namespace")),
-        }
-    }
-
-    fn sandbox(&self, netns: &Path) -> SandboxSpec {
-        let alloc = self.launch.alloc.id;
-        SandboxSpec {
-            name: sandbox_name(&alloc.to_string()),
-            node: self.launch.node.id.short(),
-            alloc: alloc.to_string(),
-            netns: netns.to_owned(),
-            hostname: self.alloc_hostname(),
-        }
-    }
-
-    fn own_network(&self, mode: Option<&str>) -> Read<Network> {
-        match mode {
-            Some("host") => Ok(Network::Host),
-            Some("none") => Ok(Network::None),
-            None | Some("default" | "bridge") => Ok(Network::Engine(self.published()?)),
-            Some(mode) if mode.starts_with("container:") || mode.starts_with("ns:") => {
-                let problem = format!(
-                    "mode `{mode}` is not allowed, because it joins a foreign namespace; use a group network in bridge mode"
-                );
-                Err(self.invalid("network_mode", &problem))
-            }
-            Some(name) => Ok(Network::Named(name.to_owned(), self.published()?)),
-        }
-    }
-
-    /// Name and address settings of a container. They are only supported in user-defined networks.
-    fn endpoint(&self, network: &Network) -> Read<Endpoint> {
-        let keys = ["network_aliases", "ipv4_address", "ipv6_address"];
-        let mac = self.text("mac_address").filter(|mac| !mac.is_empty());
-        let requested = keys.into_iter().find(|key| self.config.config.contains_key(*key));
-        match (requested.or(mac.as_ref().map(|_| "mac_address")), network) {
-            (Some(key), network) if !matches!(network, Network::Named(..)) => {
-                Err(self.invalid(key, "requires a user-defined network of the engine; set one in `network_mode`"))
-            }
-            _ => Ok(Endpoint {
-                aliases: self.texts("network_aliases"),
-                ipv4: self.text("ipv4_address"),
-                ipv6: self.text("ipv6_address"),
-                mac,
-            }),
-        }
-    }
-
     fn logging(&self) -> Read<Option<Logging>> {
         let Some(block) = self.block("logging") else {
             let options = DEFAULT_LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
@@ -202,84 +148,6 @@ impl ConfigReader<'_> {
             options.entry("max-file".to_owned()).or_insert_with(|| files_max.max(1).to_string());
         }
         Ok(Some(Logging { driver, options }))
-    }
-
-    fn published(&self) -> Read<Vec<Published>> {
-        let publish = |label: String| {
-            let port = self.launch.alloc.ports.iter().find(|port| port.label == label);
-            let port =
-                port.ok_or_else(|| self.invalid("ports", &format!("the group's network has no port `{label}`")))?;
-            let address = port.socket_addr(self.launch.node.address).ip().to_string();
-            Ok(Published { address, host_port: port.host_port, to: port.to })
-        };
-        self.texts("ports").into_iter().map(publish).collect()
-    }
-
-    fn group_hostname(&self) -> Option<String> {
-        requested_hostname(self.launch, &|text| self.resolve(text))
-    }
-
-    fn alloc_hostname(&self) -> String {
-        self.group_hostname().unwrap_or_else(|| self.launch.alloc.id.short())
-    }
-
-    /// The container's host name. Tasks that join a shared network namespace also share its host name.
-    fn hostname(&self, network: &Network) -> Read<Option<String>> {
-        if self.text("uts_mode").as_deref() == Some("host") {
-            let conflict = "with uts_mode = \"host\" it is that of the node; remove one of them";
-            let is_requested = self.text("hostname").is_some();
-            return if is_requested { Err(self.invalid("hostname", conflict)) } else { Ok(None) };
-        }
-        match (network, self.text("hostname")) {
-            (Network::Sandbox(_), Some(_)) => Err(self.invalid(
-                "hostname",
-                "set it in the group's network block: tasks that share a network namespace share their host name",
-            )),
-            (Network::Sandbox(_), None) => Ok(None),
-            (Network::Host, None) => Ok(self.group_hostname()),
-            (_, requested) => Ok(Some(requested.unwrap_or_else(|| self.alloc_hostname()))),
-        }
-    }
-
-    /// DNS settings; those of the task take precedence over those of its group.
-    pub fn dns(&self) -> DnsConfig {
-        let group = group_dns(self.launch, &|text| self.resolve(text));
-        let or = |own: Vec<String>, groups: Vec<String>| if own.is_empty() { groups } else { own };
-        DnsConfig {
-            servers: or(self.texts("dns_servers"), group.servers),
-            searches: or(self.texts("dns_search_domains"), group.searches),
-            options: or(self.texts("dns_options"), group.options),
-        }
-    }
-
-    /// Generated files for `/etc`. In the allocation's own network, the agent determines names instead of
-    /// the engine.
-    fn files(&self, network: &Network) -> Read<BTreeMap<String, String>> {
-        if !matches!(network, Network::Sandbox(_) | Network::Namespace(_)) {
-            return Ok(BTreeMap::new());
-        }
-        let hosts = hosts_file(LOCAL_HOSTS, &self.alloc_hostname(), self.launch.address);
-        let hosts = hosts + &self.extra_hosts(self.launch.resolver)?;
-        let resolver = resolv_conf(&self.dns(), self.launch.resolver);
-        let resolver = resolver.map(|text| ("/etc/resolv.conf".to_owned(), text));
-        Ok([("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect_map())
-    }
-
-    /// The lines that `extra_hosts` adds to the hosts file. `gateway` is the node's address in the container's network.
-    pub fn extra_hosts(&self, gateway: Option<IpAddr>) -> Read<String> {
-        let mut hosts = String::new();
-        for line in self.texts("extra_hosts") {
-            let invalid = || self.invalid("extra_hosts", &format!("invalid entry `{line}`: expected name:IP-address"));
-            let (name, address) = line.split_once(['=', ':']).ok_or_else(invalid)?;
-            let address: Option<IpAddr> = match address.trim_matches([' ', '[', ']']) {
-                "host-gateway" => gateway,
-                "own-address" => self.launch.address,
-                address => address.parse().ok(),
-            };
-            let address = address.ok_or_else(invalid)?;
-            hosts.push_str(&format!("{address} {name}\n"));
-        }
-        Ok(hosts)
     }
 
     /// The container's labels. Ours are added last, so that a task cannot imitate another one's.
@@ -654,11 +522,11 @@ impl ConfigReader<'_> {
         PrepareError::Config { task, driver, key, problem: problem.to_owned() }
     }
 
-    fn resolve(&self, text: &str) -> String {
+    pub(super) fn resolve(&self, text: &str) -> String {
         interpolate(text, self.env, self.values)
     }
 
-    fn text(&self, key: &str) -> Option<String> {
+    pub(super) fn text(&self, key: &str) -> Option<String> {
         self.config.text(key).map(|text| self.resolve(text)).filter(|text| !text.is_empty())
     }
 

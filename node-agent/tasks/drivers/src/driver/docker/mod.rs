@@ -2,6 +2,7 @@
 //! collection. `config` translates a task's `config` block to a container.
 
 pub(super) mod config;
+mod network;
 
 use crate::driver::{
     Driver, FetchError, Fetched, IsLive, Launch, PrepareError, TaskPaths, status, task_env_of, task_spec, wrong_driver,
@@ -150,13 +151,13 @@ impl Docker {
     fn properties(&self) -> Vec<(&'static str, String)> {
         let Some(info) = &*self.info.lock() else { return Vec::new() };
         let text = |key: &str| info[key].as_str().unwrap_or_default().to_owned();
+        let overlay = ("overlay", can_enter_namespaces(info).to_string());
         if self.plugin == Plugin::Docker {
             let runtimes = info["Runtimes"].as_object().into_iter().flat_map(|runtimes| runtimes.keys().cloned());
-            return vec![("os_type", text("OSType")), ("runtimes", runtimes.collect::<Vec<_>>().join(","))];
+            return vec![("os_type", text("OSType")), ("runtimes", runtimes.collect::<Vec<_>>().join(",")), overlay];
         }
-        let mut options = info["SecurityOptions"].as_array().into_iter().flatten();
-        let is_rootless = info["Rootless"] == true || options.any(|option| option == "name=rootless");
-        vec![("rootless", is_rootless.to_string()), ("cgroupVersion", format!("v{}", text("CgroupVersion")))]
+        let cgroup_version = format!("v{}", text("CgroupVersion"));
+        vec![("rootless", is_rootless(info).to_string()), ("cgroupVersion", cgroup_version), overlay]
     }
 
     /// Parent cgroup of containers: that of the node's other tasks, so that they share its limits. Only root could
@@ -203,6 +204,19 @@ impl Docker {
         }
         Ok(done)
     }
+}
+
+fn has_security_option(info: &Value, name: &str) -> bool {
+    info["SecurityOptions"].as_array().into_iter().flatten().any(|option| option == name)
+}
+
+fn is_rootless(info: &Value) -> bool {
+    info["Rootless"] == true || has_security_option(info, "name=rootless")
+}
+
+/// Whether the engine's containers can join a network namespace of the agent. From a user namespace, they cannot.
+fn can_enter_namespaces(info: &Value) -> bool {
+    !is_rootless(info) && !has_security_option(info, "name=userns")
 }
 
 /// The environment of a container, without what its image adds.
@@ -283,6 +297,8 @@ impl Driver for Docker {
             options: &self.options,
             plugin: self.plugin,
             joins_namespaces: self.plugin == Plugin::Podman,
+            attaches_containers: launch.node.has_data_path()
+                && self.info.lock().as_ref().is_none_or(can_enter_namespaces),
             config,
             env: &env.clone(),
             values: &values,
@@ -293,6 +309,10 @@ impl Driver for Docker {
         let argv = task.container.entrypoint.iter().chain(&task.container.command).cloned().collect();
         let mut spec = task_spec(launch, argv, env, "SIGTERM", Isolation::Container(Box::new(task)));
         spec.limits = limits;
+        spec.container_ports = reader.container_ports()?;
+        if let Some(own) = launch.container_network.filter(|_| spec.container_ports.is_some()) {
+            spec.netns = Some(own.netns.clone());
+        }
         spec.check()?;
         Ok(spec)
     }
@@ -330,10 +350,10 @@ impl Driver for Docker {
         })
     }
 
-    fn release(&self, alloc: AllocId) -> BoxFuture<'_, Result<(), EngineError>> {
+    fn release(&self, network: AllocId) -> BoxFuture<'_, Result<(), EngineError>> {
         Box::pin(async move {
             let engine = Engine::open(&self.options.socket).await?;
-            engine.remove(&sandbox_name(&alloc.to_string())).await
+            engine.remove(&sandbox_name(&network.to_string())).await
         })
     }
 

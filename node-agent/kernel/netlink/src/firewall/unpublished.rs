@@ -1,0 +1,59 @@
+//! Keeps the rest of the overlay from the TCP ports that a container does not publish, as its engine's own network would.
+//!
+//! The rules are inside the container's namespace, because packets from the overlay pass no hook of netfilter on the node.
+//! They keep no state: connection tracking would slow down every packet of the container. So UDP stays open, where a
+//! request looks like an answer.
+
+use super::nftables::{Batch, Hook, INPUT};
+use super::rules::{Action, Match, Rule};
+use super::{FILTER_PRIORITY, NFPROTO_INET, from_link};
+use crate::error::Error;
+use crate::{INNER_LINK, Network};
+use ipnet::Ipv4Net;
+use model::AllocId;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+const CHAIN: &str = "unpublished";
+
+/// Who may reach which ports of a container.
+pub struct ContainerPorts {
+    /// Open to everyone.
+    pub published: BTreeSet<u16>,
+    /// The node's overlay address, which reaches all ports.
+    pub node: Ipv4Addr,
+    /// The node's blocks of the overlay. As on an engine's bridge, neighbours reach all ports.
+    pub neighbours: Vec<Ipv4Net>,
+}
+
+impl Network {
+    pub async fn close_unpublished_ports(&self, network: AllocId, ports: &ContainerPorts) -> Result<(), Error> {
+        let rules = ports.rules();
+        let table = self.table();
+        let write = move || {
+            let mut batch = Batch::begin(NFPROTO_INET);
+            batch.add_table(&table);
+            batch.remove_table(&table);
+            batch.add_table(&table);
+            batch.add_chain(&table, CHAIN, Some(Hook { number: INPUT, priority: FILTER_PRIORITY, kind: "filter" }));
+            rules.iter().for_each(|rule| batch.add_rule(&table, CHAIN, rule.expressions()));
+            batch.commit()
+        };
+        self.run_in_netns(network, write).await?.map_err(Error::firewall("close a container's unpublished ports"))
+    }
+}
+
+impl ContainerPorts {
+    fn rules(&self) -> Vec<Rule> {
+        let accept = |matches| Rule { matches, action: Action::Accept };
+        let mut rules = vec![accept(vec![Match::WithinTcpConnection])];
+        for port in self.published.iter().copied() {
+            rules.push(accept(vec![Match::Port { port, is_udp: false }]));
+        }
+        for source in self.neighbours.iter().copied().chain([self.node.into()]) {
+            rules.push(accept(vec![Match::Ipv4, Match::Source(source)]));
+        }
+        rules.push(Rule { matches: vec![from_link(INNER_LINK), Match::OpensTcpConnection], action: Action::Drop });
+        rules
+    }
+}
