@@ -17,7 +17,7 @@ use netns::docker::Engine;
 use netns::traffic::dns::DnsLoad;
 use netns::traffic::http_load::{Counts, Load};
 use netns::traffic::kv_writes::Writes;
-use netns::{Cluster, ClusterOptions, Lab, instances, wait_for};
+use netns::{Cluster, ClusterOptions, Lab, Process, instances, wait_for};
 use project::Project;
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -61,21 +61,21 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Ok(String::new())
     })?;
     Lab::reap_dead()?;
-    let engine = Engine::start()?;
-    let mut upgrade = Upgrade::set_up(earlier, &engine)?;
+    let mut upgrade = Upgrade::set_up(earlier)?;
     let done = upgrade.run(arguments);
     match &done {
         Ok(()) => upgrade.cluster.lab.passed(),
         Err(_) => eprintln!("{}", upgrade.cluster.logs()),
     }
-    drop(upgrade);
-    engine.stop()?;
     done
 }
 
 struct Upgrade {
     mesh: Option<StrictMesh>,
+    _registries: Vec<Process>,
     cluster: Cluster,
+    /// Dropped after the cluster, whose tasks they run.
+    _engines: Vec<Engine>,
     earlier: String,
 }
 
@@ -90,15 +90,20 @@ struct Clients {
 }
 
 impl Upgrade {
-    fn set_up(earlier: String, engine: &Engine) -> Result<Upgrade> {
+    fn set_up(earlier: String) -> Result<Upgrade> {
         let mut cluster = Cluster::create("upgrade", ClusterOptions { servers: SERVERS, nodes: NODES })?;
         cluster.stop_captures();
         cluster.binary = Some(earlier.clone());
         let volumes = workload::volumes(&cluster)?;
-        let socket = engine.socket().display().to_string();
-        cluster.agent_flags =
-            ["--raw-exec", "--docker-socket", &socket, "--config", &volumes].map(str::to_owned).to_vec();
-        Ok(Upgrade { mesh: None, cluster, earlier })
+        cluster.agent_flags = ["--raw-exec", "--config", &volumes].map(str::to_owned).to_vec();
+        let mut engines = Vec::new();
+        for node in &mut cluster.nodes {
+            let engine = Engine::start_on(&node.machine)?;
+            node.flags = vec!["--docker-socket".to_owned(), engine.socket().display().to_string()];
+            engines.push(engine);
+        }
+        let registries = workload::start_registries(&cluster)?;
+        Ok(Upgrade { mesh: None, _registries: registries, cluster, _engines: engines, earlier })
     }
 
     fn run(&mut self, arguments: &Arguments) -> Result<()> {
@@ -116,7 +121,7 @@ impl Upgrade {
             self.cluster.meshctl(&["server", "members"])
         })?;
         step("jobs of every kind, keys, variables, a lock, policies and tokens", || {
-            workload::start(&self.cluster)?;
+            workload::start(&self.cluster, arguments.strict_mesh)?;
             workload::store(&self.cluster)
         })?;
         if let Some(project) = &project {

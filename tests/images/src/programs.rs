@@ -21,6 +21,7 @@ error_log /dev/stderr;
 events {}
 http {
   access_log /dev/stdout;
+  keepalive_requests 1000000;
   server {
     listen 80;
     location / { return 200 "nginx $hostname $remote_addr\n"; }

@@ -136,7 +136,7 @@ struct Trial {
 
 impl Trial {
     fn start(scenario: Scenario) -> Result<Trial> {
-        let cluster = crate::app::start_cluster("alb", 3)?;
+        let cluster = crate::app::start_container_cluster("alb", 3)?;
         let job = Job { scenario, count: 2, release: 1, canaries: 0 };
         job.submit(&cluster)?;
         job.wait_until_deployed(&cluster)?;

@@ -4,8 +4,40 @@ use crate::cluster::START_TIMEOUT;
 use crate::instances::wait_for_backends;
 use crate::{Cluster, ClusterOptions, Machine, artifacts, wait_for};
 use anyhow::{Context, Result};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::net::SocketAddr;
+use test_images::{Image, Layer};
+
+/// The image whose entry point is `lab-app`.
+pub const IMAGE: &str = "lab-app:1";
+
+const VOLUME: &str = r#"volume "lab" {
+      type      = "host"
+      source    = "lab"
+      read_only = true
+    }"#;
+
+const EXEC: &str = r#"driver = "exec"
+      config {
+        command = "/lab/lab-app"
+        args    = ["graceful"]
+      }
+      volume_mount {
+        volume      = "lab"
+        destination = "/lab"
+      }"#;
+
+/// The part of a task that runs [`IMAGE`] with the group's port `http`. See `lab-app` for the ways to exit.
+pub fn container_driver(exit: &str) -> String {
+    format!(
+        r#"driver = "docker"
+      config {{
+        image = {IMAGE:?}
+        args  = [{exit:?}]
+        ports = ["http"]
+      }}"#
+    )
+}
 
 /// A job, its only group and its service, which all have one name. The task is `app`, and its check `alive`.
 #[derive(Clone, Copy)]
@@ -25,7 +57,10 @@ pub struct App<'a> {
     pub meta: &'a [(&'a str, &'a str)],
     /// Further HCL for the service.
     pub service_hcl: &'a str,
-    /// The port of the node at which it listens, in network mode `host`. `None`: port 8080 in mode `bridge`.
+    /// Whether it is a container in the default network mode, which needs [`start_with_image`]. Otherwise it is a
+    /// task of the driver `exec`.
+    pub is_container: bool,
+    /// The static port of the node at which it is reached. `None`: it listens at port 8080 of its own network.
     pub host_port: Option<u16>,
     /// The name of the node that runs all instances. `None`: they are spread.
     pub node: Option<&'a str>,
@@ -70,6 +105,34 @@ pub fn start_without_agents(purpose: &str, nodes: usize) -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Starts the servers and the agents of a cluster whose nodes run [`IMAGE`], with the built-in runtime.
+pub fn start_with_image(cluster: &mut Cluster) -> Result<()> {
+    let settings = cluster.lab.dir().join("runtime.hcl");
+    std::fs::write(&settings, "client {\n  containers { runtime = \"built-in\" }\n}\n")?;
+    cluster.agent_flags.extend(["--config".to_owned(), settings.display().to_string()]);
+    add_volume(cluster)?;
+    cluster.stop_captures();
+    cluster.start_servers()?;
+    cluster.start_agents()?;
+
+    // Without its debugging information, the program is small enough to be copied from node to node.
+    let program = cluster.lab.dir().join("lab-app");
+    crate::run(std::process::Command::new("strip").arg("-o").arg(&program).arg(artifacts::lab_app()))?;
+    let layer = Layer::default().file("lab-app", 0o755, std::fs::read(program)?);
+    let image = Image::new(json!({ "Entrypoint": ["/lab-app"] })).layer_with(layer, <[u8]>::to_vec);
+    let archive = cluster.lab.dir().join("lab-app.tar").display().to_string();
+    std::fs::write(&archive, image.archive(IMAGE))?;
+    let push = || cluster.meshctl(&["image", "push", "-archive", &archive, IMAGE]).map(Some);
+    wait_for("the nodes to take the image", START_TIMEOUT, push).map(drop)
+}
+
+/// Starts one server, and nodes that can run the application as a container, too.
+pub fn start_container_cluster(purpose: &str, nodes: usize) -> Result<Cluster> {
+    let mut cluster = Cluster::create(purpose, ClusterOptions { servers: 1, nodes })?;
+    start_with_image(&mut cluster)?;
+    Ok(cluster)
+}
+
 /// Submits one job with a group for each of these.
 pub fn submit_together(cluster: &Cluster, job: &str, apps: &[App<'_>]) -> Result<()> {
     cluster.meshctl(&["job", "run", "-detach", &write_job(cluster, job, apps)?]).map(drop)
@@ -89,7 +152,7 @@ fn write_job(cluster: &Cluster, job: &str, apps: &[App<'_>]) -> Result<String> {
     Ok(file.display().to_string())
 }
 
-/// The instances of a service in network mode `bridge`.
+/// The instances of a service that have a network of their own, with the addresses that the catalog shows.
 pub fn instances(cluster: &Cluster, service: &str) -> Result<Vec<Instance>> {
     let found: Vec<Value> =
         serde_json::from_str(&cluster.meshctl(&["operator", "api", &format!("/v1/service/{service}")])?)?;
@@ -103,7 +166,7 @@ pub fn instances(cluster: &Cluster, service: &str) -> Result<Vec<Instance>> {
     found.iter().map(|found| instance(found).with_context(|| format!("unexpected instance: {found}"))).collect()
 }
 
-/// Waits until a service in network mode `bridge` has an instance, and returns it.
+/// Waits until a service has one of the [`instances`], and returns it.
 pub fn instance(cluster: &Cluster, service: &str) -> Result<Instance> {
     wait_for(&format!("an instance of {service}"), START_TIMEOUT, || Ok(instances(cluster, service)?.pop()))
 }
@@ -147,9 +210,15 @@ impl<'a> App<'a> {
             service: None,
             meta: &[],
             service_hcl: "",
+            is_container: false,
             host_port: None,
             node: None,
         }
+    }
+
+    /// As [`Self::named`], written as most jobs for Nomad are: the driver `docker`, and the default network mode.
+    pub const fn plain(name: &'a str) -> App<'a> {
+        App { is_container: true, ..App::named(name) }
     }
 
     /// Writes the job file, and returns its path.
@@ -173,8 +242,10 @@ impl<'a> App<'a> {
         let meta: String = self.meta.iter().map(|(key, value)| format!("\n        {key:?} = {value:?}")).collect();
         let on_node = |node| format!("constraint {{\n attribute = \"${{node.unique.name}}\"\n value = {node:?}\n}}");
         let constraint = self.node.map(on_node).unwrap_or_default();
-        let (mode, port) =
-            self.host_port.map_or(("bridge", "to = 8080".to_owned()), |port| ("host", format!("static = {port}")));
+        let mode = if self.is_container || self.host_port.is_some() { "" } else { r#"mode = "bridge""# };
+        let port = self.host_port.map_or("to = 8080".to_owned(), |port| format!("static = {port}"));
+        let (volume, driver) =
+            if self.is_container { ("", container_driver("graceful")) } else { (VOLUME, EXEC.into()) };
         let listen_port = self.host_port.unwrap_or(8080);
         let calls = self.calls.join(" ");
         let env: String = self.env.iter().map(|(name, value)| format!("\n        {name} = {value:?}")).collect();
@@ -191,14 +262,10 @@ impl<'a> App<'a> {
       delay    = "3s"
     }}
     network {{
-      mode = "{mode}"
+      {mode}
       port "http" {{ {port} }}
     }}
-    volume "lab" {{
-      type      = "host"
-      source    = "lab"
-      read_only = true
-    }}
+    {volume}
     service {{
       name = "{service}"
       port = "http"
@@ -216,18 +283,10 @@ impl<'a> App<'a> {
       }}
     }}
     task "app" {{
-      driver = "exec"
-      config {{
-        command = "/lab/lab-app"
-        args    = ["graceful"]
-      }}
+      {driver}
       env {{
         LAB_PORT  = "{listen_port}"
         LAB_CALLS = "{calls}"{env}
-      }}
-      volume_mount {{
-        volume      = "lab"
-        destination = "/lab"
       }}
       resources {{
         cpu    = 50

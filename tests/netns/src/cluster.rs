@@ -71,6 +71,8 @@ pub struct Node {
     pub uplink: &'static str,
     /// Further HCL for the `client` block of its next agent.
     pub settings: &'static str,
+    /// Further flags for its next agent.
+    pub flags: Vec<String>,
     pub agent: Option<Process>,
 }
 
@@ -173,7 +175,15 @@ impl Cluster {
             let name = format!("n{number}");
             let address = format!("10.{net}.0.{}", 10 + number);
             let machine = cluster.member(&name, &address)?;
-            cluster.nodes.push(Node { name, machine, address, uplink: "eth0", settings: "", agent: None });
+            cluster.nodes.push(Node {
+                name,
+                machine,
+                address,
+                uplink: "eth0",
+                settings: "",
+                flags: Vec::new(),
+                agent: None,
+            });
         }
         Ok(cluster)
     }
@@ -402,7 +412,7 @@ impl Cluster {
         let zone = format!("zone={}", Segment::of(&node.address).zone);
         words.extend(["--meta", &zone]);
         words.extend(token.iter().flat_map(|token| ["--token", *token]));
-        words.extend(self.agent_flags.iter().map(String::as_str));
+        words.extend(self.agent_flags.iter().chain(&node.flags).map(String::as_str));
         let agent = self.lab.spawn(&node.machine, &node.name, &words)?;
         self.nodes[index].agent = Some(agent);
         Ok(())

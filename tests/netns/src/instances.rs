@@ -3,10 +3,10 @@
 
 use crate::cluster::Cluster;
 use crate::traffic::echo::Echo;
-use crate::wait_for;
+use crate::{Machine, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ pub struct Instance {
     pub id: String,
     /// The first eight digits of the allocation's id, which is also the echo server's name.
     pub name: String,
+    /// Where it listens.
     pub address: SocketAddrV4,
     pub namespace: PathBuf,
     /// Index among the cluster's nodes.
@@ -46,12 +47,22 @@ fn serve(cluster: &Cluster, found: &Value) -> Result<Instance> {
     let node_name = status["Name"].as_str().context("a node without a name")?;
     let index = cluster.nodes.iter().position(|node| node.name == node_name).context("a node of another lab")?;
     let port = u16::try_from(found["Port"].as_u64().context("no port")?)?;
-    let address = SocketAddrV4::new(text("Address")?.parse()?, port);
-    let in_host = cluster.nodes.iter().any(|node| node.address == address.ip().to_string());
-    let bridged = PathBuf::from(format!("/run/netns/meshctl-{}-{name}", &node[..8]));
-    let namespace = if in_host { cluster.nodes[index].machine.path() } else { bridged };
-    let echo = Echo::serve(&namespace, port, &name)?;
+    let own_network = Machine::new(&format!("meshctl-{}", &node[..8]), &name);
+    let (namespace, address) = if own_network.path().exists() {
+        let alloc = crate::mesh::api(cluster, &format!("/v1/allocation/{id}"))?;
+        let mapped = alloc["AllocatedResources"]["Shared"]["Ports"][0]["To"].as_u64().filter(|to| *to > 0);
+        (own_network.path(), SocketAddrV4::new(own_address(&own_network)?, mapped.map_or(Ok(port), u16::try_from)?))
+    } else {
+        (cluster.nodes[index].machine.path(), SocketAddrV4::new(text("Address")?.parse()?, port))
+    };
+    let echo = Echo::serve(&namespace, address.port(), &name)?;
     Ok(Instance { id, name, address, namespace, node: index, _echo: echo })
+}
+
+/// The address of an allocation's or a container's network. The catalog shows the node's for a container.
+pub fn own_address(network: &Machine) -> Result<Ipv4Addr> {
+    let links: Value = serde_json::from_str(&network.sh("ip -json -4 address show dev eth0")?)?;
+    Ok(links[0]["addr_info"][0]["local"].as_str().context("eth0 has no address")?.parse()?)
 }
 
 /// Waits until every node's maps distribute new flows to `count` backends of a service.

@@ -2,18 +2,23 @@
 
 use super::TIMEOUT;
 use anyhow::{Context, Result, ensure};
+use netns::cluster::Node;
 use netns::docker::IMAGE;
 use netns::http::Connection;
 use netns::tasks::Tasks;
-use netns::{Cluster, artifacts, instances, wait_for};
+use netns::{Cluster, Process, instances, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
+use test_images::programs;
+use test_images::registry::Storage;
 
 /// Web servers behind port 80 of every node and behind its HTTP ingress.
-const WEB: &str = "examples/demo.nomad.hcl";
+const WEB: &str = include_str!("web.nomad.hcl");
+/// Every node has a registry here, where no runtime asks for TLS.
+const REGISTRY: &str = "127.0.0.1:5000";
 pub(super) const INSTANCES: usize = 6;
 
 /// Jobs with a task `t` each: their names, and what is special about them.
@@ -70,10 +75,21 @@ pub(super) fn volumes(cluster: &Cluster) -> Result<String> {
     Ok(file.to_string_lossy().into_owned())
 }
 
-/// Starts the jobs, and waits until clients are answered.
-pub(super) fn start(cluster: &Cluster) -> Result<()> {
-    let web = fs::read_to_string(artifacts::repository_file(WEB))?;
-    register(cluster, "demo", &web.replace("urlprefix-web.example/", "urlprefix-/"))?;
+pub(super) fn start_registries(cluster: &Cluster) -> Result<Vec<Process>> {
+    let storage = Storage::new(&cluster.lab.dir().join("registry"));
+    storage.publish("nginx", "1", &[&programs::nginx()]);
+    let command = storage.command(REGISTRY, "");
+    let start = |node: &Node| {
+        cluster.lab.spawn(&node.machine, &format!("{}-registry", node.name), &command.each_ref().map(String::as_str))
+    };
+    cluster.nodes.iter().map(start).collect()
+}
+
+/// Starts the jobs, and waits until clients are answered. Earlier releases let only allocations in network mode
+/// `bridge` call through the mesh.
+pub(super) fn start(cluster: &Cluster, is_in_mesh: bool) -> Result<()> {
+    let network = if is_in_mesh { "network {\n mode = \"bridge\"" } else { "network {" };
+    register(cluster, "demo", &WEB.replace("network {", network).replace("@REGISTRY@", REGISTRY))?;
     for (name, group, task) in JOBS {
         register(cluster, name, &job(name, group, task))?;
     }

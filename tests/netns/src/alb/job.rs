@@ -1,7 +1,7 @@
 //! The job behind the load balancer, and what the cluster says about it.
 
 use super::{Exit, Scenario, TIMEOUT};
-use crate::{Cluster, wait_for};
+use crate::{Cluster, app, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -50,6 +50,7 @@ impl Job {
             Exit::Graceful => ("graceful", "0s"),
             Exit::Abrupt => ("abrupt", "2s"),
         };
+        let driver = app::container_driver(exit);
         format!(
             r#"
 job "{NAME}" {{
@@ -67,13 +68,7 @@ job "{NAME}" {{
       min_healthy_time = "1s"
     }}
     network {{
-      mode = "bridge"
       port "http" {{ to = 8080 }}
-    }}
-    volume "lab" {{
-      type      = "host"
-      source    = "lab"
-      read_only = true
     }}
     service {{
       name = "{NAME}"
@@ -88,19 +83,11 @@ job "{NAME}" {{
       }}
     }}
     task "app" {{
-      driver         = "exec"
+      {driver}
       shutdown_delay = "{shutdown_delay}"
       kill_signal    = "SIGTERM"
-      config {{
-        command = "/lab/lab-app"
-        args    = ["{exit}"]
-      }}
       env {{
         RELEASE = "{release}"
-      }}
-      volume_mount {{
-        volume      = "lab"
-        destination = "/lab"
       }}
       resources {{
         cpu    = 100

@@ -76,6 +76,7 @@ pub(super) fn agent_settings(cluster: &Cluster) -> Result<String> {
 pub(super) fn start_registry(cluster: &Cluster) -> Result<Process> {
     let storage = Storage::new(&cluster.lab.dir().join("registry"));
     storage.publish("redis", "7", &[&programs::redis()]);
+    storage.publish("nginx", "1", &[&programs::nginx()]);
     cluster.lab.spawn(&cluster.router, "registry", &storage.command(REGISTRY, "").each_ref().map(String::as_str))
 }
 
@@ -95,7 +96,7 @@ pub(super) fn submit(cluster: &Cluster, job: &str, revision: u32) -> Result<()> 
         "sleeper" => include_str!("jobs/sleeper.nomad.hcl"),
         _ => include_str!("jobs/report.nomad.hcl"),
     };
-    submit_text(cluster, job, &text.replace("@REVISION@", &revision.to_string()).replace("@REGISTRY@", REGISTRY))
+    submit_text(cluster, job, &text.replace("@REVISION@", &revision.to_string()))
 }
 
 /// Submits the version of `web` that runs now with one of the [`FAULTS`]. It has to be reverted.
@@ -111,7 +112,7 @@ pub(super) fn submit_broken(cluster: &Cluster, fault: usize) -> Result<()> {
 }
 
 fn submit_text(cluster: &Cluster, job: &str, text: &str) -> Result<()> {
-    let file = write(cluster, &format!("{job}.nomad.hcl"), text)?;
+    let file = write(cluster, &format!("{job}.nomad.hcl"), &text.replace("@REGISTRY@", REGISTRY))?;
     meshctl(cluster, &["job", "run", "-detach", &file]).map(drop)
 }
 

@@ -92,15 +92,14 @@ impl FailoverLab {
     pub fn start(variant: Variant, servers: usize, binary: Option<String>) -> Result<Self> {
         let mut cluster = Cluster::create("failover", ClusterOptions { servers, nodes: 3 })?;
         cluster.binary = binary;
-        app::add_volume(&mut cluster)?;
-        cluster.stop_captures();
-        cluster.start_servers()?;
-        cluster.start_agents()?;
+        app::start_with_image(&mut cluster)?;
         if variant == Variant::StrictMesh {
             mesh::set_mode(&cluster, None, "strict")?;
         }
         let web = App {
             count: 3,
+            // An A record has no port.
+            host_port: Some(8080),
             tags: &["urlprefix-:80 proto=tcp", "urlprefix-:80 proto=udp", "urlprefix-/"],
             env: &[("LAB_UDP", "1")],
             group: "constraint { distinct_hosts = true }",
@@ -108,10 +107,10 @@ impl FailoverLab {
             service_hcl: &format!(
                 "check {{\n type = \"http\"\n path = \"/health\"\n interval = \"{CHECK:?}\"\n timeout = \"{CHECK:?}\"\n}}"
             ),
-            ..App::named("web")
+            ..App::plain("web")
         };
         web.submit(&cluster)?;
-        App { node: Some("n1"), ..App::named("caller") }.submit(&cluster)?;
+        App { node: Some("n1"), ..App::plain("caller") }.submit(&cluster)?;
         let lab = Self { caller: app::instance(&cluster, "caller")?.network, cluster, frozen: Vec::new() };
         lab.wait_until_whole()?;
         Ok(lab)

@@ -6,7 +6,7 @@ use netns::mesh::{self, TIMEOUT};
 use netns::{Cluster, Process, wait_for};
 use std::fs;
 
-const SHOP: App<'_> = App { tags: &["urlprefix-:80 proto=tcp", "urlprefix-/"], ..App::named("shop") };
+const SHOP: App<'_> = App { tags: &["urlprefix-:80 proto=tcp", "urlprefix-/"], ..App::plain("shop") };
 
 fn fails_with(cluster: &Cluster, command: &[&str], cause: &str) -> Result<()> {
     let binary = cluster.binary();
@@ -50,7 +50,7 @@ fn shop_with_artifact(cluster: &Cluster, name: &str) -> Result<String> {
 #[test]
 #[ignore = "needs lab"]
 fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> {
-    let mut cluster = app::start_cluster("changes", 2)?;
+    let mut cluster = app::start_container_cluster("changes", 2)?;
     let _files = [serve_files(&cluster, 0)?, serve_files(&cluster, 1)?];
     let artifact = cluster.lab.dir().join("v1");
     fs::write(&artifact, "1")?;
@@ -63,7 +63,7 @@ fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> 
         ("urlprefix-:8000 proto=tcp", "another program"),
         ("urlprefix-192.0.2.1:81 proto=tcp", "no ready node has the address"),
     ] {
-        let admin = App { tags: &[tag], ..App::named("admin") }.write(&cluster)?;
+        let admin = App { tags: &[tag], ..App::plain("admin") }.write(&cluster)?;
         fails_with(&cluster, &["job", "run", &admin], cause)?;
     }
     let on_host = |port| App { host_port: Some(port), ..App::named("metrics") }.write(&cluster);
@@ -108,7 +108,7 @@ fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> 
 #[test]
 #[ignore = "needs lab"]
 fn every_command_that_waits_for_a_rollout_fails_with_it() -> Result<()> {
-    let mut cluster = app::start_cluster("rollouts", 1)?;
+    let mut cluster = app::start_container_cluster("rollouts", 1)?;
     let _files = serve_files(&cluster, 0)?;
     let artifact = cluster.lab.dir().join("v1");
     let submit = |build: &str, flags: &[&str]| {
@@ -169,7 +169,7 @@ fn wait_for_log(cluster: &Cluster, text: &str) -> Result<()> {
 #[test]
 #[ignore = "needs lab"]
 fn a_single_node_keeps_its_tasks_on_a_bad_day() -> Result<()> {
-    let mut cluster = app::start_cluster("bad-day", 1)?;
+    let mut cluster = app::start_container_cluster("bad-day", 1)?;
     cluster.meshctl(&["job", "run", &SHOP.write(&cluster)?])?;
     let process = shop_process(&cluster)?;
     // A deployment shows that the node has acted on all that the servers want.

@@ -36,7 +36,7 @@ plugin "docker" {
 }
 "#;
 
-/// Two containers of one group listen on the same port, each in a network of its own.
+/// Three containers of one group listen on the same port, each in a network of its own.
 const WEB: &str = r#"
 network {
   port "http" {
@@ -74,6 +74,13 @@ task "second" {
     image    = "REGISTRY/nginx"
     hostname = "second"
     ports    = ["side"]
+  }
+}
+task "private" {
+  driver = "docker"
+  config {
+    image    = "REGISTRY/nginx"
+    hostname = "private"
   }
 }
 "#;
@@ -287,6 +294,18 @@ impl Fleet {
         serves(&self.neighbour, "10.79.0.1:8081", "nginx second")
     }
 
+    fn other_nodes_reach_only_published_ports(&self) -> Result<()> {
+        let url_of = |task| -> Result<String> {
+            let address = self.on_alloc(&["alloc", "exec", "-task", task], "web", &["hostname", "-i"])?;
+            Ok(format!("http://{}/", address.trim()))
+        };
+        let private = url_of("private")?;
+        self.sees("web", "first", &["timeout", "2", "wget", "-qO-", &private], "nginx private")?;
+        self.sees("db", "postgres", &["timeout", "2", "wget", "-qO-", &url_of("first")?], "nginx first")?;
+        let from_afar = format!("timeout 2 wget -qO- {private} || echo closed");
+        self.sees("db", "postgres", &["sh", "-c", &from_afar], "closed")
+    }
+
     /// The client keeps its source port, so its flow is still tracked when the container is replaced.
     fn a_udp_port_follows_its_container(&self) -> Result<()> {
         let layer = Layer::default().program("/usr/bin/perl").file("echo.pl", 0o644, ECHO_SCRIPT);
@@ -416,8 +435,8 @@ impl Fleet {
         }
         let node = &self.cluster.nodes[0].machine;
         wait_for("the containers' networks to go", TIMEOUT, || {
-            let left = node.sh("ip route")? + &node.sh("nft list ruleset")?;
-            Ok((!left.contains("172.17.240.")).then_some(()))
+            let left = node.sh("ip link show type veth")? + &node.sh("nft list tables")?;
+            Ok((!left.contains("link-netns meshctl-") && !left.contains("published")).then_some(()))
         })?;
         let pulled = self.image(&["pull", &format!("{}/redis:7", self.registry)])?;
         ensure!(pulled.starts_with("Pulled"), "{pulled}");
@@ -451,6 +470,7 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     side_by_side(&jobs, |(name, node, group)| fleet.run(name, node, group).map(drop))?;
     fleet.ports_are_published()?;
     fleet.services_reach_each_other()?;
+    fleet.other_nodes_reach_only_published_ports()?;
     fleet.a_udp_port_follows_its_container()?;
     fleet.commands_show_the_runtime_and_its_tasks()?;
     ensure!(!fleet.cluster.logs().contains("another program has changed"), "the agent reports its own changes");
@@ -484,7 +504,7 @@ fn dev_serves_a_container_on_loopback() -> Result<()> {
     let meshctl = |words: &[&str]| machine.run(&[&[&*binary], words].concat());
     wait_for("the node", TIMEOUT, || Ok(meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
 
-    // The example of `job init`, whose group has a network, and a container that publishes a port.
+    // The example of `job init`, and a container that publishes a static port.
     let example = fs::read_to_string(artifacts::repository_file("examples/docker.nomad.hcl"))?;
     for (name, job) in
         [("web", example.replace("nginx:alpine", "127.0.0.1:5000/nginx")), ("published", PUBLISHED.to_owned())]

@@ -24,7 +24,6 @@ job "cache" {
     }
 
     network {
-      mode = "bridge"
       port "main" { to = 6379 }
     }
 
@@ -47,6 +46,7 @@ job "cache" {
 
       config {
         image   = "@REGISTRY@/redis:7"
+        ports   = ["main"]
         command = "/bin/sh"
         args = ["-c", <<-END
           sleep 2

@@ -31,7 +31,6 @@ job "web" {
     }
 
     network {
-      mode = "bridge"
       port "main" { to = 8080 }
     }
 
@@ -52,13 +51,14 @@ job "web" {
     }
 
     task "nginx" {
-      driver = "exec"
+      driver = "docker"
 
       template {
         destination = "local/nginx.conf"
         splay       = "1s"
         data        = <<-END
           daemon off;
+          user web;
           pid /tmp/nginx.pid;
           events {}
           http {
@@ -79,6 +79,8 @@ job "web" {
       }
 
       config {
+        image   = "@REGISTRY@/nginx:1"
+        ports   = ["main"]
         command = "/bin/sh"
         args = ["-c", <<-END
           sleep 2

@@ -243,7 +243,7 @@ fn expect_copies(mut download: impl Read, file: &[u8]) -> Result<()> {
 /// that service's.
 fn downloads_inside(lab: &Services) -> Result<()> {
     let three = sum_of(lab, 3)?;
-    for (node, from) in [(lab.bridged[0].node, &lab.bridged[0].namespace), (0, &lab.node(0).path())] {
+    for (node, from) in [(lab.plain[0].node, &lab.plain[0].namespace), (0, &lab.node(0).path())] {
         let before = lab.route(node, &[])?;
         for service in FILES {
             let frontends = named(&before, service)?["frontends"].as_array().into_iter().flatten();
@@ -288,7 +288,7 @@ fn narrower_uplinks(lab: &Services) -> Result<()> {
         for node in 0..NODES.len() {
             lab.node(node).sh(&format!("ip link set eth0 mtu {mtu}"))?;
         }
-        for allocation in &lab.bridged {
+        for allocation in &lab.plain {
             let show = || inside(&allocation.namespace, "ip route show default");
             wait_for("allocations to follow", TIMEOUT, || Ok(show()?.contains(inner).then_some(())))?;
         }
@@ -385,11 +385,11 @@ fn dns_queries(lab: &Services) -> Result<()> {
 fn own_names(lab: &Services) -> Result<()> {
     let answered = || (0..NODES.len()).map(|node| lab.drops(node, "dns_answered")).sum::<Result<u64>>();
     let before = answered()?;
-    for allocation in &lab.bridged {
+    for allocation in &lab.plain {
         let run = |line: &str| inside(&allocation.namespace, line);
         let route = run("ip route show default")?;
         let server = route.split(' ').nth(2).context("no default route")?;
-        for name in ["bridged.cluster A", "Bridged.Service.Cluster AAAA", "bridged.service.consul AAAA"] {
+        for name in ["boxed.cluster A", "Boxed.Service.Cluster AAAA", "boxed.service.consul AAAA"] {
             let ask = |how: &str| -> Result<BTreeSet<String>> {
                 let found = run(&format!("dig {how} +short +tries=1 +time=3 @{server} {name}"))?;
                 Ok(found.lines().map(str::to_owned).collect())
@@ -400,7 +400,7 @@ fn own_names(lab: &Services) -> Result<()> {
         }
     }
     let answered = answered()? - before;
-    let request = 3 * lab.bridged.len() as u64;
+    let request = 3 * lab.plain.len() as u64;
     ensure!(answered >= request, "the kernels answered {answered} of {request} queries");
     Ok(())
 }
@@ -429,7 +429,7 @@ fn echoes(lab: &Services) -> Result<()> {
     for (address, size) in edges.flat_map(|address| [(address, 56), (address, 4_000)]) {
         shell(lab, &format!("ping -q -c 3 -i 0.05 -W 1 -s {size} {address}"))?;
     }
-    let allocations = lab.bridged.iter().map(|allocation| allocation.namespace.clone());
+    let allocations = lab.plain.iter().map(|allocation| allocation.namespace.clone());
     let vip = lab.vip.ip();
     allocations
         .chain((0..NODES.len()).map(|node| lab.node(node).path()))

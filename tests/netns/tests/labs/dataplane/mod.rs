@@ -13,7 +13,7 @@ mod restarts;
 mod tasks;
 
 use anyhow::{Context, Result, ensure};
-use netns::docker::Engine;
+use netns::docker::{Engine, IMAGE};
 use netns::instances::{self, Instance};
 use netns::scenarios::{Scenarios, side_by_side};
 use netns::traffic::echo::{Echo, EchoReply, Line, by_tcp, by_udp};
@@ -41,9 +41,16 @@ const NEAR: u16 = 7009;
 /// The port of the service whose nodes prefer their own instances.
 const LOCAL: u16 = 7008;
 
+const MAPPED_PORT: &str = r#"port "echo" { to = 7000 }"#;
+const EXEC: &str = r#"driver = "exec"
+      config {
+        command = "/bin/busybox"
+        args    = ["sleep", "100000"]
+      }"#;
+
 /// A job with one allocation per node. The test's own server runs in the allocations' namespaces. They are a second
 /// service as well, whose replies go straight to clients.
-fn job(name: &str, mode: &str, port: &str, edge: u16) -> String {
+fn job(name: &str, network: &str, task: &str, edge: u16) -> String {
     let direct = edge + DIRECT;
     format!(
         r#"
@@ -55,8 +62,7 @@ job "{name}" {{
       value    = "true"
     }}
     network {{
-      mode = "{mode}"
-      port "echo" {{ {port} }}
+      {network}
     }}
     service {{
       name = "{name}"
@@ -73,11 +79,7 @@ job "{name}" {{
       meta = {{ "mesh.mode" = "direct" }}
     }}
     task "t" {{
-      driver = "exec"
-      config {{
-        command = "/bin/busybox"
-        args    = ["sleep", "100000"]
-      }}
+      {task}
       resources {{
         cpu    = 20
         memory = 16
@@ -89,8 +91,8 @@ job "{name}" {{
     )
 }
 
-/// As [`job`], with a service that stays in its zone, and one that stays on its node.
-fn bridged() -> String {
+/// As [`job`], of Docker's containers in the default network mode. One more service stays in its zone, and one on its node.
+fn plain() -> String {
     let near = format!(
         r#"service {{
       name = "near"
@@ -106,19 +108,28 @@ fn bridged() -> String {
     }}
     task "t""#
     );
-    job("bridged", "bridge", "to = 7000", 7000).replace("task \"t\"", &near)
+    let container = format!(
+        r#"driver = "docker"
+      kill_signal = "SIGKILL"
+      config {{
+        image = {IMAGE:?}
+        args  = ["sleep", "100000"]
+        ports = ["echo"]
+      }}"#
+    );
+    job("boxed", MAPPED_PORT, &container, 7000).replace("task \"t\"", &near)
 }
 
 /// As [`job`], for a service with every port of its address. No program leads the sockets of its allocations, so what
 /// they send is balanced packet by packet.
 fn whole() -> String {
-    let text = job("whole", "bridge", "to = 7000", 7003).replace("\"7000\"", "\"any\"");
+    let text = job("whole", &format!("mode = \"bridge\"\n{MAPPED_PORT}"), EXEC, 7003).replace("\"7000\"", "\"any\"");
     text.replace("count = 3", "count = 3\n    meta = { \"mesh.sockets\" = \"off\" }")
 }
 
 struct Services {
     cluster: Cluster,
-    bridged: Vec<Instance>,
+    plain: Vec<Instance>,
     hosted: Vec<Instance>,
     whole: Vec<Instance>,
     vip: SocketAddrV4,
@@ -143,11 +154,11 @@ impl Services {
             netns::paths::wait_for_mode(mode, "", || cluster.meshctl_on(&node.machine, &["route", "--json"]))?;
         }
         let world = Echo::serve(&cluster.client.path(), WORLD.port(), "world")?;
-        let bridged = run(&cluster, "bridged", &bridged())?;
-        let hosted = run(&cluster, "hosted", &job("hosted", "host", "", 7001))?;
+        let plain = run(&cluster, "boxed", &plain())?;
+        let hosted = run(&cluster, "hosted", &job("hosted", r#"port "echo" {}"#, EXEC, 7001))?;
         let whole = run(&cluster, "whole", &whole())?;
-        let vip = frontend(&cluster, "bridged")?;
-        Ok(Services { cluster, bridged, hosted, whole, vip, _world: world, engine })
+        let vip = frontend(&cluster, "boxed")?;
+        Ok(Services { cluster, plain, hosted, whole, vip, _world: world, engine })
     }
 
     fn client(&self) -> PathBuf {
@@ -262,7 +273,7 @@ fn run_scenarios(mode: &str) -> Result<()> {
 }
 
 fn world_sees_the_nodes_address(lab: &Services) -> Result<()> {
-    for allocation in &lab.bridged {
+    for allocation in &lab.plain {
         for reply in [by_tcp(&allocation.namespace, 0, WORLD)?, by_udp(&allocation.namespace, 0, WORLD)?] {
             ensure!(reply.client.ip() == NODES[allocation.node], "the world saw {reply:?}");
         }
@@ -274,7 +285,7 @@ fn world_sees_the_nodes_address(lab: &Services) -> Result<()> {
 }
 
 fn allocations_see_each_other(lab: &Services) -> Result<()> {
-    let pairs = lab.bridged.iter().flat_map(|from| lab.bridged.iter().map(move |to| (from, to)));
+    let pairs = lab.plain.iter().flat_map(|from| lab.plain.iter().map(move |to| (from, to)));
     for (from, to) in pairs.filter(|(from, to)| from.node != to.node) {
         for reply in [by_tcp(&from.namespace, 0, to.address)?, by_udp(&from.namespace, 0, to.address)?] {
             ensure!(reply.by == to.name && reply.client.ip() == *from.address.ip(), "{reply:?}");
@@ -286,7 +297,7 @@ fn allocations_see_each_other(lab: &Services) -> Result<()> {
 /// Traffic from outside does not reach allocations, even if the router has a route to them, as a neighbour on
 /// the segment could add.
 fn unsolicited_traffic_is_dropped(lab: &Services) -> Result<()> {
-    side_by_side(&lab.bridged, |allocation| {
+    side_by_side(&lab.plain, |allocation| {
         let route = format!("{}/32 via {}", allocation.address.ip(), NODES[allocation.node]);
         lab.cluster.router.sh(&format!("ip route add {route}"))?;
         side_by_side(&[by_tcp::<SocketAddrV4>, by_udp::<SocketAddrV4>], |ask| {
@@ -302,7 +313,7 @@ fn unsolicited_traffic_is_dropped(lab: &Services) -> Result<()> {
 /// entry node or straight back.
 fn every_edge(lab: &Services) -> Result<()> {
     for address in (0..NODES.len()).flat_map(|node| [IpAddr::V4(NODES[node]), edge_ipv6(node)]) {
-        for (port, serving) in [(7000, &lab.bridged), (7001, &lab.hosted)] {
+        for (port, serving) in [(7000, &lab.plain), (7001, &lab.hosted)] {
             serves(lab, SocketAddr::new(address, port), serving)?;
             serves(lab, SocketAddr::new(address, port + DIRECT), serving)?;
         }
@@ -325,7 +336,7 @@ fn serves(lab: &Services, edge: SocketAddr, serving: &[Instance]) -> Result<()> 
 /// The first two nodes are in one zone, and the last is in another.
 fn a_service_stays_in_its_zone(lab: &Services) -> Result<()> {
     for (entry, zone) in [(0, &[0, 1][..]), (2, &[2])] {
-        let in_zone = lab.bridged.iter().filter(|instance| zone.contains(&instance.node));
+        let in_zone = lab.plain.iter().filter(|instance| zone.contains(&instance.node));
         let in_zone: BTreeSet<String> = in_zone.map(|instance| instance.name.clone()).collect();
         wait_for("the zone's instances, for both protocols", TIMEOUT, || {
             Ok((instances::active_backends(&lab.cluster, entry, "near")? == 2 * zone.len()).then_some(()))
@@ -343,7 +354,7 @@ fn a_service_stays_in_its_zone(lab: &Services) -> Result<()> {
 
 fn a_service_stays_on_its_node(lab: &Services) -> Result<()> {
     let vip = frontend(&lab.cluster, "nearest")?;
-    for own in &lab.bridged {
+    for own in &lab.plain {
         for (from, to) in [(lab.client(), SocketAddrV4::new(NODES[own.node], LOCAL)), (lab.node(own.node).path(), vip)]
         {
             let replies = answering(&to.to_string(), |_| by_tcp(&from, 0, to))?;
@@ -358,9 +369,9 @@ fn a_service_stays_on_its_node(lab: &Services) -> Result<()> {
 /// Allocations and the nodes themselves reach every instance at the service's own address, whether a program leads
 /// their sockets or their packets.
 fn virtual_addresses(lab: &Services) -> Result<()> {
-    let allocations = lab.bridged.iter().chain(&lab.whole).map(|instance| instance.namespace.clone());
+    let allocations = lab.plain.iter().chain(&lab.whole).map(|instance| instance.namespace.clone());
     let clients: Vec<PathBuf> = allocations.chain((0..NODES.len()).map(|node| lab.node(node).path())).collect();
-    for (service, serving) in [("bridged", &lab.bridged), ("hosted", &lab.hosted)] {
+    for (service, serving) in [("boxed", &lab.plain), ("hosted", &lab.hosted)] {
         let addresses = [IpAddr::V4(*frontend(&lab.cluster, service)?.ip()), mapped_ipv6_vip(lab, service)?.into()];
         for (vip, from) in
             addresses.iter().flat_map(|vip| clients.iter().map(|from| (SocketAddr::new(*vip, 7000), from)))
@@ -381,11 +392,11 @@ fn virtual_addresses(lab: &Services) -> Result<()> {
 /// A program sees the virtual address that it asked for, while its socket is connected to an instance. So no packet
 /// needs to be rewritten.
 fn sockets_are_connected_to_instances(lab: &Services) -> Result<()> {
-    let from = &lab.bridged[0].namespace;
+    let from = &lab.plain[0].namespace;
     let mut line = Line::open(from, 0, lab.vip)?;
     let reply = line.request()?;
     ensure!(reply.from == lab.vip.into(), "{reply:?}");
-    let instance = lab.bridged.iter().find(|instance| instance.name == reply.by).context("an unknown instance")?;
+    let instance = lab.plain.iter().find(|instance| instance.name == reply.by).context("an unknown instance")?;
     let socket = clients::inside(from, &format!("ss -4Htn state established sport = :{}", reply.client.port()))?;
     ensure!(socket.ends_with(&instance.address.to_string()), "{} has answered {socket}", instance.address);
     Ok(())
@@ -396,7 +407,7 @@ fn every_port_of_an_address(lab: &Services) -> Result<()> {
     let more = lab.whole.iter().map(|instance| Echo::serve(&instance.namespace, 7100, &instance.name));
     let _more: Vec<Echo> = more.collect::<Result<_>>()?;
     let vip = *frontend(&lab.cluster, "whole")?.ip();
-    for from in [&lab.bridged[0].namespace, &lab.whole[0].namespace, &lab.node(0).path()] {
+    for from in [&lab.plain[0].namespace, &lab.whole[0].namespace, &lab.node(0).path()] {
         for ask in [by_tcp::<SocketAddrV4>, by_udp::<SocketAddrV4>] {
             let ends = [7000, 7100].map(|port| SocketAddrV4::new(vip, port));
             wait_for("an answer", TIMEOUT, || ask(from, 0, ends[0]).map(Some))?;
@@ -437,13 +448,13 @@ fn one_port_towards_every_entry(lab: &Services) -> Result<()> {
 /// An allocation dials another node's address: the connection leaves the mesh, enters it again like any
 /// client's, and may end on the allocation's own node.
 fn edge_address_reached_from_inside(lab: &Services) -> Result<()> {
-    for (allocation, port) in lab.bridged.iter().flat_map(|one| [(one, 7000), (one, 7000 + DIRECT)]) {
+    for (allocation, port) in lab.plain.iter().flat_map(|one| [(one, 7000), (one, 7000 + DIRECT)]) {
         let edge = SocketAddrV4::new(NODES[(allocation.node + 1) % NODES.len()], port);
         for reply in [
             answering("another node's edge, TCP", |port| by_tcp(&allocation.namespace, port, edge))?,
             answering("another node's edge, UDP", |port| by_udp(&allocation.namespace, port, edge))?,
         ] {
-            ensure!(served_by(&reply) == names(&lab.bridged), "{edge}: {reply:?}");
+            ensure!(served_by(&reply) == names(&lab.plain), "{edge}: {reply:?}");
             ensure!(reply.iter().all(|reply| reply.client.ip() == NODES[allocation.node]), "{reply:?}");
         }
     }
@@ -454,14 +465,14 @@ fn edge_address_reached_from_inside(lab: &Services) -> Result<()> {
 /// Allocations have their own localhost.
 fn ports_at_localhost(lab: &Services) -> Result<()> {
     let node = lab.node(0).path();
-    let allocation = &lab.bridged[0];
+    let allocation = &lab.plain[0];
     let addresses = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     for localhost in addresses.map(|address| SocketAddr::new(address, 7000)) {
         for reply in [
             answering("localhost, TCP", |_| by_tcp(&node, 0, localhost))?,
             answering("localhost, UDP", |_| by_udp(&node, 0, localhost))?,
         ] {
-            ensure!(served_by(&reply) == names(&lab.bridged), "{reply:?}");
+            ensure!(served_by(&reply) == names(&lab.plain), "{reply:?}");
             ensure!(reply.iter().all(|reply| reply.from == localhost), "{reply:?}");
         }
         ensure!(by_tcp(&allocation.namespace, 0, localhost)?.by == allocation.name, "an allocation was led away");
@@ -507,14 +518,14 @@ fn an_ipv6_instance_without_an_agent(lab: &Services) -> Result<()> {
     let vip = wait_for("the node to know of it", TIMEOUT, || Ok(mapped_ipv6_vip(lab, "far").ok()))?;
     let vip = SocketAddr::new(vip.into(), WORLD.port());
     for (namespace, original_dst) in
-        [(lab.client(), edge), (lab.bridged[0].namespace.clone(), vip), (lab.node(0).path(), vip)]
+        [(lab.client(), edge), (lab.plain[0].namespace.clone(), vip), (lab.node(0).path(), vip)]
     {
         for reply in [
             answering("TCP", |_| by_tcp(&namespace, 0, original_dst))?,
             answering("UDP", |_| by_udp(&namespace, 0, original_dst))?,
         ] {
             ensure!(served_by(&reply) == ["world".to_owned()].into(), "{reply:?}");
-            let node = if original_dst == vip && namespace != lab.node(0).path() { lab.bridged[0].node } else { 0 };
+            let node = if original_dst == vip && namespace != lab.node(0).path() { lab.plain[0].node } else { 0 };
             let seen = |reply: &EchoReply| (reply.client.ip(), reply.from) == (edge_ipv6(node), original_dst);
             ensure!(reply.iter().all(seen), "{reply:?}");
         }
@@ -539,20 +550,20 @@ fn edge_ipv6(node: usize) -> IpAddr {
 /// Repeats over IPv6 what concerns allocations' own addresses: between them, from the node itself, to the outside, and
 /// from outside, which must be refused.
 fn allocations_by_ipv6(lab: &Services) -> Result<()> {
-    let vip = mapped_ipv6_vip(lab, "bridged")?;
+    let vip = mapped_ipv6_vip(lab, "boxed")?;
     let mapped = |address: &Ipv4Addr| {
         let mut octets = vip.octets();
         octets[12..].copy_from_slice(&address.octets());
         IpAddr::from(octets)
     };
-    let from = lab.bridged.iter().map(|instance| instance.namespace.clone()).chain([lab.node(0).path()]);
+    let from = lab.plain.iter().map(|instance| instance.namespace.clone()).chain([lab.node(0).path()]);
     for namespace in from {
-        for to in lab.bridged.iter().chain(&lab.hosted) {
+        for to in lab.plain.iter().chain(&lab.hosted) {
             let reply = by_tcp(&namespace, 0, SocketAddr::new(mapped(to.address.ip()), to.address.port()))?;
             ensure!(reply.by == to.name, "{reply:?}");
         }
     }
-    side_by_side(&lab.bridged, |allocation| {
+    side_by_side(&lab.plain, |allocation| {
         let reply = by_tcp(&allocation.namespace, 0, SocketAddr::new(CLIENT_IPV6.into(), WORLD.port()))?;
         ensure!(reply.client.ip() == edge_ipv6(allocation.node), "the world saw {reply:?}");
         let own = mapped(allocation.address.ip());
@@ -568,7 +579,7 @@ fn allocations_by_ipv6(lab: &Services) -> Result<()> {
 fn another_ipv6_address(lab: &Services) -> Result<()> {
     const MORE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x99);
     lab.node(0).sh(&format!("ip -6 addr add {MORE}/64 dev eth0 nodad"))?;
-    for (port, serving) in [(7000, &lab.bridged), (7001, &lab.hosted), (7000 + DIRECT, &lab.bridged)] {
+    for (port, serving) in [(7000, &lab.plain), (7001, &lab.hosted), (7000 + DIRECT, &lab.plain)] {
         serves(lab, SocketAddr::new(MORE.into(), port), serving)?;
     }
     lab.node(0).sh(&format!("ip -6 addr del {MORE}/64 dev eth0")).map(drop)
@@ -595,7 +606,7 @@ fn trace_predicts_forwarding(lab: &Services) -> Result<()> {
         let reply =
             if proto == "tcp" { by_tcp(&lab.client(), port, edge)? } else { by_udp(&lab.client(), port, edge)? };
         ensure!(trace.contains(&format!("allocation {}", reply.by)), "{} served, but {trace}", reply.by);
-        let local = lab.bridged.iter().any(|instance| instance.name == reply.by && instance.node == 0);
+        let local = lab.plain.iter().any(|instance| instance.name == reply.by && instance.node == 0);
         let verdict = output["verdict"].as_str().unwrap_or_default();
         ensure!(
             verdict.contains(if local { "delivered to the allocation" } else { "through the tunnel" }),
@@ -632,12 +643,12 @@ fn replaced_uplink_forwards(lab: &Services) -> Result<()> {
     let agent = lab.cluster.nodes[0].agent.as_ref().context("the agent is not running")?;
     lab.node(0).sh("ip link del eth0")?;
     wait_for("the agent to notice", TIMEOUT, || Ok(agent.log().contains("the uplink is unusable").then_some(())))?;
-    ensure!(lab.route(0, &["bridged"])?["services"][0]["backends"].is_array(), "the agent stopped working");
+    ensure!(lab.route(0, &["boxed"])?["services"][0]["backends"].is_array(), "the agent stopped working");
     lab.cluster.replace_uplink(0)?;
     let edge = SocketAddrV4::new(NODES[0], 7000);
     wait_for("the node to follow", TIMEOUT, || {
         let reply: Result<Vec<EchoReply>> = (0..10).map(|port| by_udp(&lab.client(), 24_000 + port, edge)).collect();
-        Ok((served_by(&reply?) == names(&lab.bridged)).then_some(()))
+        Ok((served_by(&reply?) == names(&lab.plain)).then_some(()))
     })?;
     let forwarding = lab.node(0).sh("sysctl -n net.ipv4.conf.eth0.forwarding")?;
     ensure!(forwarding.trim() == "1", "{forwarding}");

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-const SERVICE: &str = "bridged";
+const SERVICE: &str = "boxed";
 
 pub fn all(lab: &Services) -> Result<()> {
     services(lab).context("route list and route show")?;
@@ -29,8 +29,8 @@ fn services(lab: &Services) -> Result<()> {
     let shown = &lab.route(0, &["show", SERVICE])?["services"][0];
     ensure!(listed.is_some_and(|listed| listed["vip"] == shown["vip"]), "{list}, {shown}");
     let text = lab.cluster.meshctl_on(lab.node(0), &["route", "show", SERVICE])?;
-    let instances = lab.bridged.iter().filter(|one| text.lines().any(|line| line.contains(&one.name)));
-    ensure!(instances.count() == lab.bridged.len() && text.contains(" active "), "{text}");
+    let instances = lab.plain.iter().filter(|one| text.lines().any(|line| line.contains(&one.name)));
+    ensure!(instances.count() == lab.plain.len() && text.contains(" active "), "{text}");
     Ok(())
 }
 
@@ -40,7 +40,7 @@ fn flows(lab: &Services, client: IpAddr, edge: SocketAddr) -> Result<()> {
     // The third packet confirms the flow.
     let reply = [line.request()?, line.request()?];
     let EchoReply { by, .. } = &reply[0];
-    let instance = lab.bridged.iter().find(|one| one.name == *by).context("an unknown instance")?;
+    let instance = lab.plain.iter().find(|one| one.name == *by).context("an unknown instance")?;
     for filter in [&["--client", &client.to_string()][..], &["--backend", &instance.address.ip().to_string()]] {
         let report = lab.route(instance.node, &[&["flows", "--limit", "100000"], filter].concat())?;
         let mut flows = report["flows"].as_array().into_iter().flatten();
@@ -65,7 +65,7 @@ fn rates(lab: &Services) -> Result<()> {
 
 /// A connection that a task keeps open is listed at its node, and what it sends counts at once.
 fn from_inside(lab: &Services) -> Result<()> {
-    let task = &lab.bridged[0];
+    let task = &lab.plain[0];
     let mut line = Line::open(&task.namespace, 0, lab.vip)?;
     let reply = line.request()?;
     let report = lab.route(task.node, &["flows", "--limit", "100000", "--client", &task.address.ip().to_string()])?;
@@ -86,7 +86,7 @@ fn from_inside(lab: &Services) -> Result<()> {
 
 /// A task dials a service whose instance does not listen.
 fn refused(lab: &Services) -> Result<()> {
-    let task = &lab.bridged[0];
+    let task = &lab.plain[0];
     let instance = format!("{}:9", APPLIANCE.ip());
     lab.cluster.meshctl(&["service", "register", "deaf", "--instance", &instance])?;
     let look = || Ok(lab.route(task.node, &["show", "deaf"]).ok().map(|mut report| report["services"][0].take()));
@@ -109,7 +109,7 @@ fn events(lab: &Services) -> Result<()> {
 fn metrics(lab: &Services) -> Result<()> {
     let page = lab.cluster.meshctl_on(lab.node(0), &["operator", "api", "/v1/metrics?format=prometheus"])?;
     for wanted in [
-        "meshctl_route_new_flows_total{service=\"bridged\"",
+        "meshctl_route_new_flows_total{service=\"boxed\"",
         "meshctl_route_table_capacity{table=\"outside_ports\"} 4536",
     ] {
         ensure!(page.contains(wanted), "{wanted} is not in {page}");

@@ -42,10 +42,10 @@ job "guest" {
   }
 }"#;
 
-/// Kills the agent of the first instance of `bridged`.
+/// Kills the agent of the first instance of `boxed`.
 pub fn tasks_maps_and_connections_outlive_agents(lab: &mut Services) -> Result<()> {
-    let node = lab.bridged[0].node;
-    let namespace = lab.bridged[0].namespace.clone();
+    let node = lab.plain[0].node;
+    let namespace = lab.plain[0].namespace.clone();
     let tasks = tasks::running(&lab.cluster, node)?;
     let pins = pins_in(&lab.cluster.lab.pin_root())?;
     let guest = GUEST.replace("NODE", &lab.cluster.nodes[node].name).replace("SECONDS", SECONDS);
@@ -58,7 +58,7 @@ pub fn tasks_maps_and_connections_outlive_agents(lab: &mut Services) -> Result<(
     kill_agent(&mut lab.cluster, node)?;
     ensure!(held.request()? == before, "while the agent is away");
     super::by_tcp(&namespace, 0, super::WORLD).context("a new connection while the agent is away")?;
-    let resolved = lab.node(node).sh("dig +short @127.0.0.1 -p 8600 bridged.cluster")?;
+    let resolved = lab.node(node).sh("dig +short @127.0.0.1 -p 8600 boxed.cluster")?;
     ensure!(resolved.trim() == lab.vip.ip().to_string(), "without its agent, the node resolves {resolved:?}");
 
     for kill in 0..KILLS {

@@ -134,7 +134,7 @@ fn outcomes(routing: &RoutingSnapshot) -> Outcomes {
 }
 
 /// The virtual addresses and the kernel ports of the first node.
-fn in_kernel(routing: &RoutingSnapshot) -> Outcomes {
+pub fn in_kernel(routing: &RoutingSnapshot) -> Outcomes {
     let snapshot = Snapshot {
         node_id: NodeId::from_random(1),
         now: Timestamp::NEVER,
@@ -171,7 +171,7 @@ fn in_kernel(routing: &RoutingSnapshot) -> Outcomes {
     outcomes
 }
 
-fn at_ingress(routing: &RoutingSnapshot) -> Outcomes {
+pub fn at_ingress(routing: &RoutingSnapshot) -> Outcomes {
     let overrides = Overrides::default();
     let tags = routing.services.iter().filter_map(|(name, one)| ServiceTags::of(name, Some(one), &overrides, None));
     let table = Table::of(Matcher::Prefix, tags);
@@ -194,7 +194,7 @@ fn at_ingress(routing: &RoutingSnapshot) -> Outcomes {
     outcomes
 }
 
-fn in_dns(routing: &RoutingSnapshot) -> Outcomes {
+pub fn in_dns(routing: &RoutingSnapshot) -> Outcomes {
     let zone = dns::Zone::from_routing(routing, "cluster", "dc1").unwrap();
     let mut outcomes = Outcomes::new();
     for name in ["shop.cluster.", "shop.service.cluster."] {

@@ -8,7 +8,7 @@ use cluster_state::{
 use model::alloc::preparation::{PREPARES_ATTRIBUTE, PreparationState};
 use model::{
     AllocId, AllocUpdate, Allocation, CheckState, ClientStatus, DesiredStatus, DriverStatus, Epoch, EvalId, Health,
-    Job, JobId, Node, NodeId, NodeResources, OnUpdate, TaskPhase, TaskState, Timestamp,
+    Job, JobId, Node, NodeId, NodeResources, OnUpdate, Task, TaskPhase, TaskState, Timestamp,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -248,8 +248,13 @@ impl Cluster {
 impl Process {
     fn start(alloc: &Allocation, now: Timestamp) -> Self {
         let state = TaskState { phase: TaskPhase::Running, started_at: now, ..TaskState::default() };
+        let [.., high, low] = *alloc.id.0.as_bytes();
+        let state_of = |task: &Task| TaskState {
+            address: task.is_container().then_some([10, 95, high, low].into()),
+            ..state.clone()
+        };
         let tasks = alloc.task_group().unwrap().tasks.iter();
-        let task_states = tasks.map(|task| (task.name.clone(), state.clone())).collect();
+        let task_states = tasks.map(|task| (task.name.clone(), state_of(task))).collect();
         let report = AllocUpdate { alloc_id: alloc.id, task_states, ..fixtures::alloc_update() };
         Self { job: Arc::clone(&alloc.job), age: 0, is_sick: false, report }
     }
@@ -297,7 +302,7 @@ fn node(number: u32) -> Node {
         name: format!("n{number}"),
         address: [10, 0, 0, number as u8].into(),
         resources: NodeResources { cpu_mhz: 8000, memory_mb: 8000, disk_mb: 8000 },
-        drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
+        drivers: ["exec", "docker"].map(|driver| (driver.to_owned(), healthy.clone())).into(),
         attributes: attributes.into_iter().chain([(PREPARES_ATTRIBUTE.to_owned(), "true".to_owned())]).collect(),
         epoch: Epoch(1),
         ..fixtures::node()

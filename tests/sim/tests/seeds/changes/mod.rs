@@ -1,6 +1,7 @@
 //! No change of a job leaves fewer instances serving than its limit allows, even if the new version is broken.
 #![cfg(test)]
 
+mod arrivals;
 mod clients;
 mod cluster;
 mod mutation;
