@@ -40,8 +40,15 @@ fn serve_files(cluster: &Cluster, node: usize) -> Result<Process> {
     Ok(server)
 }
 
+/// Without a limit or a volume, a job follows Nomad's rules, and its replacements are not prepared.
+fn write_with_limit(cluster: &Cluster, app: App<'_>) -> Result<String> {
+    let file = app.write(cluster)?;
+    fs::write(&file, fs::read_to_string(&file)?.replace("update {", "update {\nmax_parallel = 1"))?;
+    Ok(file)
+}
+
 fn shop_with_artifact(cluster: &Cluster, name: &str) -> Result<String> {
-    let file = SHOP.write(cluster)?;
+    let file = write_with_limit(cluster, SHOP)?;
     let block = format!("artifact {{ source = \"http://{}:8000/{name}\" }}\nresources {{", cluster.nodes[0].address);
     fs::write(&file, fs::read_to_string(&file)?.replace("resources {", &block))?;
     Ok(file)
@@ -74,7 +81,7 @@ fn a_change_that_cannot_work_fails_and_leaves_the_service_alone() -> Result<()> 
     fails_with(&cluster, &["job", "restart", "-batch-size", "1", "admin"], "nothing was restarted")?;
     fails_with(&cluster, &["job", "restart", "admin"], "nothing was restarted")?;
 
-    let at_busy_port = App { host_port: Some(8000), ..SHOP }.write(&cluster)?;
+    let at_busy_port = write_with_limit(&cluster, App { host_port: Some(8000), ..SHOP })?;
     fails_with(&cluster, &["job", "run", &at_busy_port], "in use by another program")?;
 
     fs::write(&artifact, "{{ if }}")?;
