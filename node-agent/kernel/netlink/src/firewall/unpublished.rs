@@ -32,8 +32,10 @@ impl Network {
         let table = self.table();
         let write = move || {
             let mut batch = Batch::begin(NFPROTO_INET);
-            batch.add_table(&table);
-            batch.remove_table(&table);
+            // A removal makes the kernel wait for a grace period, which would delay every start.
+            if super::chains()?.iter().any(|chain| chain.table == table) {
+                batch.remove_table(&table);
+            }
             batch.add_table(&table);
             batch.add_chain(&table, CHAIN, Some(Hook { number: INPUT, priority: FILTER_PRIORITY, kind: "filter" }));
             rules.iter().for_each(|rule| batch.add_rule(&table, CHAIN, rule.expressions()));
