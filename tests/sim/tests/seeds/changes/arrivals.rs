@@ -88,7 +88,7 @@ fn run(level: u32, seed: u64) -> Result<(), String> {
                 return Err(format!("{path} leads to {outcome} after {history:?}"));
             }
             if in_dns(&routing).remove("name shop.cluster. A") != name {
-                return Err(format!("shop.cluster is no longer {name:?} after {history:?}"));
+                return Err(format!("shop.cluster differs from {name:?} after {history:?}"));
             }
         }
     }
