@@ -165,7 +165,7 @@ const TCP_ACK: u8 = 16;
 const IPV6_SOURCE_AT: u32 = 8;
 const IPV6_DESTINATION: (u32, u32) = (24, 16);
 const TCP: u8 = 6;
-const UDP: u8 = 17;
+pub(super) const UDP: u8 = 17;
 
 /// `IFNAMSIZ`
 const NAME_MAX: usize = 16;

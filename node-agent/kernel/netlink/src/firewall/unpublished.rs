@@ -1,11 +1,10 @@
-//! Keeps the rest of the overlay from the TCP ports that a container does not publish, as its engine's own network would.
+//! Keeps the rest of the overlay from the ports that a container does not publish, as its engine's own network would.
 //!
 //! The rules are inside the container's namespace, because packets from the overlay pass no hook of netfilter on the node.
-//! They keep no state: connection tracking would slow down every packet of the container. So UDP stays open, where a
-//! request looks like an answer.
+//! Only connection tracking tells a UDP request from an answer, so that namespace has it.
 
 use super::nftables::{Batch, Hook, INPUT};
-use super::rules::{Action, Match, Rule};
+use super::rules::{Action, Match, Rule, State, UDP};
 use super::{FILTER_PRIORITY, NFPROTO_INET, from_link};
 use crate::error::Error;
 use crate::{INNER_LINK, Network};
@@ -22,7 +21,7 @@ pub struct ContainerPorts {
     pub published: BTreeSet<u16>,
     /// The node's overlay address, which reaches all ports.
     pub node: Ipv4Addr,
-    /// The node's blocks of the overlay. As on an engine's bridge, neighbours reach all ports.
+    /// The node's own address and its blocks of the overlay. As on an engine's bridge, neighbours reach all ports.
     pub neighbours: Vec<Ipv4Net>,
 }
 
@@ -50,12 +49,15 @@ impl ContainerPorts {
         let accept = |matches| Rule { matches, action: Action::Accept };
         let mut rules = vec![accept(vec![Match::WithinTcpConnection])];
         for port in self.published.iter().copied() {
-            rules.push(accept(vec![Match::Port { port, is_udp: false }]));
+            rules.extend([false, true].map(|is_udp| accept(vec![Match::Port { port, is_udp }])));
         }
         for source in self.neighbours.iter().copied().chain([self.node.into()]) {
             rules.push(accept(vec![Match::Ipv4, Match::Source(source)]));
         }
-        rules.push(Rule { matches: vec![from_link(INNER_LINK), Match::OpensTcpConnection], action: Action::Drop });
+        rules.push(accept(vec![Match::State(State::Established)]));
+        for request in [Match::OpensTcpConnection, Match::Protocol(UDP)] {
+            rules.push(Rule { matches: vec![from_link(INNER_LINK), request], action: Action::Drop });
+        }
         rules
     }
 }

@@ -50,7 +50,9 @@ impl Stack {
         let Some(IpAddr::V4(node)) = self.overlay.address().filter(|_| is_closed) else { return Ok(()) };
         let published = request.ports.iter().filter(|port| !is_on_loopback(port)).map(|port| port.to).collect();
         let ipv4 = |block: &IpNet| if let IpNet::V4(block) = block { Some(*block) } else { None };
-        let neighbours = self.overlay.blocks.iter().filter_map(ipv4).collect();
+        // The node's unconnected UDP sockets send from its own address.
+        let own = IpNet::from(self.config.address);
+        let neighbours = self.overlay.blocks.iter().chain([&own]).filter_map(ipv4).collect();
         Ok(self.network.close_unpublished_ports(id, &ContainerPorts { published, node, neighbours }).await?)
     }
 
