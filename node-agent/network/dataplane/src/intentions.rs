@@ -200,6 +200,10 @@ impl Intentions {
         be32(address).is_some_and(|address| self.protected.contains(&address))
     }
 
+    pub fn own_address(&self) -> Option<IpAddr> {
+        self.own.last().map(IpNet::addr)
+    }
+
     pub fn own_ranges(&self) -> impl Iterator<Item = IpNet> {
         self.own.iter().copied()
     }
@@ -302,6 +306,7 @@ impl Intentions {
     }
 }
 
+/// This node's blocks, followed by its address.
 fn own_ranges(snapshot: &Snapshot) -> Vec<IpNet> {
     let own = snapshot.routing.nodes.get(snapshot.node_id);
     own.into_iter().flat_map(|own| own.blocks.iter().copied().chain([own.address.into()])).collect()

@@ -159,7 +159,13 @@ impl Explainer<'_> {
             Some(format!("{} ({})", service.name, found.source.as_str()))
         };
         let services: Vec<String> = self.services().iter().filter_map(named).collect();
-        if services.is_empty() {
+        let has_key = |service: &&ServiceRoutes| service.vip_keys.iter().any(|(own, _)| own == key);
+        if services.is_empty()
+            && self.image.node_by_addr.contains_key(&key.addr)
+            && let Some(service) = self.services().iter().find(has_key)
+        {
+            format!("{destination} belongs to {} (port of another node, reached through the overlay)", service.name)
+        } else if services.is_empty() {
             format!("{destination} is a frontend of an unknown service")
         } else {
             format!("{destination} belongs to {}", services.join(", "))

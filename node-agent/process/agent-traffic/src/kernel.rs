@@ -222,6 +222,8 @@ fn target(
     let (service, route) = match ends.original_dst {
         OriginalDst::Vip(vip) => match directory.service_at(vip) {
             Some(service) => (&service.name, None),
+            // A guarded host port of another node.
+            None if directory.is_node(vip) => (&first_instance()?.service, None),
             None => {
                 let (address, service) =
                     directory.pool_service(vip, KernelPort { port: ends.port, proto: ends.proto })?;

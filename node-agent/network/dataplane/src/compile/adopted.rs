@@ -24,6 +24,7 @@ impl Compilation {
             kernel_ports: Default::default(),
             allowlists: Default::default(),
             snat_services: Default::default(),
+            sharing_services: Default::default(),
             next_changes: Default::default(),
             peers: Default::default(),
             placements: Default::default(),
@@ -66,6 +67,9 @@ fn frontends(image: &MapImage) -> BTreeMap<u32, Vec<FrontendRoute>> {
         // A frontend's entry does not name its service, but the backends in its ring do.
         let first = image.rings.get(&vip.ring).and_then(|ring| image.backends.get(ring.slots.first()?));
         let Some(backend) = first else { continue };
+        if vip.flags & abi::VIP_CLUSTER_IP != 0 && image.node_by_addr.contains_key(&key.addr) {
+            continue; // a host port of another node
+        }
         let source = if vip.flags & abi::VIP_NODE_ADDR == 0 { FrontendSource::Vip } else { FrontendSource::KernelPort };
         let address = IpAddr::V4(key.addr.into());
         let port = key.port.get();

@@ -12,6 +12,7 @@ mod kernel_ports;
 mod peers;
 mod placements;
 mod ports;
+mod remote_ports;
 mod update;
 
 pub use kernel_ports::pool_service;
@@ -54,6 +55,8 @@ pub struct Compilation {
     allowlists: Allowlists,
     /// Services whose flows this node may source-NAT.
     snat_services: BTreeSet<String>,
+    /// Services that share a host port of another node. Only a full compilation hands its frontend from one to another.
+    sharing_services: BTreeSet<String>,
     /// Times at which services have to be compiled again although nothing has changed, because a slow start
     /// progresses.
     next_changes: BTreeMap<String, Timestamp>,
@@ -113,6 +116,17 @@ impl Compilation {
         let ports = |backend: &'a BackendRoute| Some(self.host_ports.get(&backend.address)?.to(backend));
         service.frontends.iter().chain(service.backends.iter().filter_map(ports).flatten())
     }
+
+    /// The ids under which the kernel counts an instance's traffic: its own, and that of its host port on this node.
+    pub fn counter_ids(&self, backend: &BackendRoute) -> impl Iterator<Item = u32> {
+        let leads_there = |id: &u32| {
+            let entry = self.image().backends.get(id);
+            entry.is_some_and(|entry| entry.port.get() == backend.port && entry.proto == backend.proto.number())
+        };
+        let of_host_port =
+            self.host_ports.get(&backend.address).and_then(|ports| ports.backends.iter().copied().find(leads_there));
+        [backend.id].into_iter().chain(of_host_port)
+    }
 }
 
 pub fn compile(snapshot: &Snapshot, before: &Indices) -> Compilation {
@@ -141,6 +155,7 @@ pub fn compile(snapshot: &Snapshot, before: &Indices) -> Compilation {
         kernel_ports,
         allowlists,
         snat_services,
+        sharing_services,
         next_changes,
         peers,
         ..
@@ -154,6 +169,7 @@ pub fn compile(snapshot: &Snapshot, before: &Indices) -> Compilation {
         kernel_ports,
         allowlists,
         snat_services,
+        sharing_services,
         next_changes,
         peers,
         placements: Placements::of(&snapshot.routing.services),
@@ -172,6 +188,7 @@ struct Compiler<'a> {
     kernel_ports: BTreeMap<VipKey, PortOwner>,
     allowlists: Allowlists,
     snat_services: BTreeSet<String>,
+    sharing_services: BTreeSet<String>,
     /// The service that has each virtual address and port, so that another one cannot take it over.
     vip_owners: BTreeMap<VipKey, String>,
     /// Frontend keys of the service or allocation that is being added, with their rings.
@@ -210,6 +227,7 @@ impl<'a> Compiler<'a> {
             kernel_ports: BTreeMap::new(),
             allowlists: Allowlists::default(),
             snat_services: BTreeSet::new(),
+            sharing_services: BTreeSet::new(),
             vip_owners: BTreeMap::new(),
             pending_keys: Vec::new(),
             overflow: BTreeMap::new(),
@@ -308,6 +326,7 @@ impl<'a> Compiler<'a> {
         let mut frontends = self.add_vips(service, &placed);
         frontends.extend(self.add_kernel_ports(service, &placed));
         let frontends = self.in_both_families(frontends);
+        self.add_remote_ports(service, &placed, &requested.allow);
 
         // Record the routes. An incremental compilation finds the service's entries by them.
         let in_map = placed.iter().map(|placed| self.route(placed, requested.slow_start));

@@ -261,9 +261,11 @@ impl Compiler<'_> {
     }
 }
 
-/// Clients that may reach an allocation's port through a host port; empty for all. A port that intentions protect is
-/// limited to this node's addresses: other clients, even allocations, arrive with their node's address and cannot be
-/// identified. Clients in `mesh.allow` are still allowed.
+/// Clients that may reach an allocation's port through a host port; empty for all.
+///
+/// Allocations of other nodes arrive with their node's address. So an allowlist that admits this node admits its
+/// allocations too, and the verdict does not depend on where a caller runs. A port that intentions protect is limited to
+/// this node's addresses and `mesh.allow`; callers on other nodes get there by [`super::remote_ports`].
 fn clients_of(
     allowlists: &Allowlists,
     intentions: &Intentions,
@@ -271,10 +273,14 @@ fn clients_of(
     unlisted: &[(u16, Vec<IpNet>)],
 ) -> Vec<IpNet> {
     let mut allow = allowlists.allow(address, port, unlisted);
-    if intentions.protects(address, port) {
+    if intentions.protects(address, port) || intentions.own_address().is_some_and(|own| admits(&allow, own)) {
         allow.extend(intentions.own_ranges());
     }
     allow
+}
+
+pub(super) fn admits(allow: &[IpNet], client: IpAddr) -> bool {
+    allow.iter().any(|range| range.contains(&client))
 }
 
 /// Name under which an allocation's problems are reported.

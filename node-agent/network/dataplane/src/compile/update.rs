@@ -51,11 +51,11 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
         return None;
     }
 
-    // Host ports that intentions protect are restricted to this node's ranges. If those change, all such ports do.
+    // The clients of guarded host ports depend on this node's ranges. If those change, all such ports do.
     let affected =
         if changes.intentions || changes.nodes { compiler.intentions.update(snapshot) } else { Affected::default() };
     let has_moved = !compiler.intentions.own_ranges().eq(current.indices.intentions.own_ranges());
-    if has_moved && compiler.intentions.is_needed() {
+    if has_moved {
         return None;
     }
 
@@ -75,7 +75,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
             services.insert(current.service(waiting)?.name.clone());
         }
     }
-    if has_port_conflict(current, &services) {
+    if has_port_conflict(current, &services) || !current.sharing_services.is_disjoint(&services) {
         return None;
     }
 
@@ -102,7 +102,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     // Check that the new entries can replace the old ones without any effect on the rest.
     let mut old = extract_entries(current, &services, &endpoints, old_nodes)?;
     compiler.replace_intentions(current.image(), &affected, &mut old)?;
-    if affects_others(current.image(), &old, &compiler) {
+    if affects_others(current.image(), &old, &compiler) || !compiler.sharing_services.is_empty() {
         return None;
     }
 

@@ -4,6 +4,7 @@ mod adopted;
 mod egress;
 mod intentions;
 mod mesh;
+mod remote_ports;
 mod sites;
 mod size;
 
@@ -1336,6 +1337,22 @@ fn allowlists_that_overflow_only_together_are_reported() {
     assert!(whole.waits_for_capacity() && whole.image().sources.len() == abi::maps::SOURCES_MAX as usize);
 }
 
+/// As [`conflicting_services`], and some instances have guarded host ports, which services may share.
+fn guarded_services() -> impl Strategy<Value = Vec<RoutedService>> {
+    (conflicting_services(), prop::collection::vec(0..4_u8, 24)).prop_map(|(mut services, guards)| {
+        let instances = services.iter_mut().flat_map(|service| &mut service.instances).map(Arc::make_mut);
+        for (instance, guard) in instances.zip(guards) {
+            remote_ports::advertise(instance);
+            match guard {
+                0 => remote_ports::enforce(instance),
+                1 => instance.balancing.allow = vec!["10.64.0.0/16".parse().expect("a range")],
+                _ => {}
+            }
+        }
+        services
+    })
+}
+
 /// Local allocations: whether each exists, and the host port that forwards to it.
 fn arbitrary_endpoints() -> impl Strategy<Value = BTreeMap<IpAddr, LocalEndpoint>> {
     let port = prop::sample::select(vec![None, Some(80), Some(23_000), Some(23_001)]);
@@ -1356,7 +1373,7 @@ proptest! {
     #[test]
     fn an_incremental_update_equals_a_full_compilation(
         history in prop::collection::vec(
-            (conflicting_services(), prop::collection::btree_set(0..4_usize, 0..3), arbitrary_endpoints(), 0..9_usize, 0..3_u64),
+            (prop_oneof![conflicting_services(), guarded_services()], prop::collection::btree_set(0..4_usize, 0..3), arbitrary_endpoints(), 0..9_usize, 0..3_u64),
             1..8,
         ),
     ) {

@@ -67,9 +67,10 @@ pub fn kind_name(kind: bpf_loader::ReasonKind) -> &'static str {
     }
 }
 
-/// The ids of a report's backends, in its order.
-pub fn backend_ids(compilation: &Compilation) -> Vec<u32> {
-    compilation.services.iter().flat_map(|service| &service.backends).map(|backend| backend.id).collect()
+/// The [counter ids](Compilation::counter_ids) of each of a report's backends, in its order.
+pub fn backend_ids(compilation: &Compilation) -> Vec<Vec<u32>> {
+    let backends = compilation.services.iter().flat_map(|service| &service.backends);
+    backends.map(|backend| compilation.counter_ids(backend).collect()).collect()
 }
 
 fn services(compilation: &Compilation, counters: &Counters<'_>) -> Vec<routes::RouteService> {
@@ -112,7 +113,7 @@ fn report_backend(
     compilation: &Compilation,
     counters: &Counters<'_>,
 ) -> routes::RouteBackend {
-    let counted = counters.backends.get(&backend.id).copied().unwrap_or_default();
+    let counted: Vec<_> = compilation.counter_ids(backend).filter_map(|id| counters.backends.get(&id)).collect();
     // Where it serves every port, the kernel's table has none.
     let port = compilation.image().backends.get(&backend.id).map_or(backend.port, |entry| entry.port.get());
     let resets = counters.backend_resets.get(&SocketAddr::new(backend.address, port)).copied();
@@ -127,9 +128,9 @@ fn report_backend(
         state: backend.state.as_str().to_owned(),
         reason: String::new(),
         ring_share: service.ring_share(backend, compilation.image()),
-        packets: counted.packets,
-        bytes: counted.bytes,
-        flows: counted.flows,
+        packets: counted.iter().map(|one| one.packets).sum(),
+        bytes: counted.iter().map(|one| one.bytes).sum(),
+        flows: counted.iter().map(|one| one.flows).sum(),
         resets: resets.filter(|_| backend.proto == Proto::Tcp).unwrap_or_default(),
         connections: None,
         moved: None,

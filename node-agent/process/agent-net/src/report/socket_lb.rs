@@ -42,15 +42,15 @@ impl SocketLister {
 /// between the reading of the counters and of the sockets is in neither.
 #[derive(Debug, Default)]
 pub struct TrafficTotals {
-    /// Packets and bytes, by the backend's id and its allocation.
-    traffic: BTreeMap<(u32, String), [u64; 2]>,
+    /// Packets and bytes, by the backend's ids and its allocation.
+    traffic: BTreeMap<(Vec<u32>, String), [u64; 2]>,
     cooldown_until: Option<Instant>,
 }
 
 impl TrafficTotals {
     /// Adds what open connections have sent to a report whose counters were read before. `ids` are those of its
     /// backends, in order.
-    pub fn add_open_sockets(&mut self, report: &mut RouteReport, ids: &[u32], lister: &SocketLister) {
+    pub fn add_open_sockets(&mut self, report: &mut RouteReport, ids: &[Vec<u32>], lister: &SocketLister) {
         let started = Instant::now();
         let is_due = self.cooldown_until.is_none_or(|until| until <= started);
         let open = if is_due { sum(lister.list()) } else { BTreeMap::new() };
@@ -60,15 +60,18 @@ impl TrafficTotals {
         self.add(report, ids, &open);
     }
 
-    fn add(&mut self, report: &mut RouteReport, ids: &[u32], open: &BTreeMap<u32, BackendCounters>) {
+    fn add(&mut self, report: &mut RouteReport, ids: &[Vec<u32>], open: &BTreeMap<u32, BackendCounters>) {
         let mut traffic = BTreeMap::new();
         let backends = report.services.iter_mut().flat_map(|service| &mut service.backends);
-        for (backend, id) in backends.zip(ids) {
-            let key = (*id, backend.alloc_id.clone());
+        for (backend, ids) in backends.zip(ids) {
+            for open in ids.iter().filter_map(|id| open.get(id)) {
+                backend.packets += open.packets;
+                backend.bytes += open.bytes;
+            }
+            let key = (ids.clone(), backend.alloc_id.clone());
             let [packets, bytes] = self.traffic.get(&key).copied().unwrap_or_default();
-            let open = open.get(id).copied().unwrap_or_default();
-            backend.packets = packets.max(backend.packets + open.packets);
-            backend.bytes = bytes.max(backend.bytes + open.bytes);
+            backend.packets = packets.max(backend.packets);
+            backend.bytes = bytes.max(backend.bytes);
             traffic.insert(key, [backend.packets, backend.bytes]);
         }
         self.traffic = traffic;
@@ -174,7 +177,7 @@ mod tests {
         let mut reported = TrafficTotals::default();
         let mut add = |counted: &[(&str, u64)], open: &[SocketLbConnection]| {
             let mut report = report(counted);
-            reported.add(&mut report, &[1, 2], &sum(open.iter().cloned()));
+            reported.add(&mut report, &[vec![1], vec![2]], &sum(open.iter().cloned()));
             report.services[0].backends.iter().map(|backend| (backend.packets, backend.bytes)).collect::<Vec<_>>()
         };
         let open = [socket(1, 0, Some((1, 40))), socket(2, 0, Some((1, 2))), socket(3, 0, None)];

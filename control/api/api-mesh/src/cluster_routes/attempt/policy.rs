@@ -29,7 +29,12 @@ impl Tracer<'_> {
             "`mesh.allow` in the `meta` of `{key}` admits only {}",
             joined(allowed.iter().map(ToString::to_string))
         );
-        let of_caller = self.caller.map(|alloc| source_address(alloc, self.nodes[0].0));
+        let node = self.nodes[0].0;
+        // A host port also admits the allocations of a listed node.
+        let is_host_port = plan.entries.first().is_some_and(|(_, dialed)| *dialed == instance.advertised_addr());
+        let is_judged_as_node = is_host_port && instance.advertised_addr.is_some() && is_listed(node.address);
+        let of_caller =
+            self.caller.map(|alloc| if is_judged_as_node { node.address } else { source_address(alloc, node) });
         match of_caller.or(self.request.client) {
             Some(client) if !is_listed(client) => {
                 return Err(Stop::Failed("policy", format!("{list}, and the caller is {client}")));

@@ -1,0 +1,70 @@
+//! Guarded host ports of other nodes, at which the catalog advertises their instances.
+//!
+//! A connection to another node's address leaves with this node's address, so the guards there cannot tell which
+//! allocation it comes from. Where they would refuse it for that reason, the host port becomes a frontend of this node, and
+//! the connection goes through the overlay. Other host ports get no frontend: every node would need one for each instance
+//! of the cluster.
+
+use super::ports::admits;
+use super::{Compiler, Placed, be32, policy_flag, vip_key};
+use crate::indices::RingMember;
+use crate::maglev::Member;
+use crate::routes::FrontendSource;
+use crate::tags::KernelPort;
+use abi::VipKey;
+use ipnet::IpNet;
+use model::service::balancing::enforces_intentions;
+use model::{Balancing, Instance, InstanceNetwork, RoutedService};
+
+impl Compiler<'_> {
+    /// `allow`: the service's allowlist.
+    pub(super) fn add_remote_ports(&mut self, service: &RoutedService, placed: &[Placed<'_>], allow: &[IpNet]) {
+        for placed in placed {
+            let Some(allow) = self.callers_to_translate(placed.instance, allow) else { continue };
+            let Some(key) = self.remote_port(placed) else { continue };
+
+            // Services that share a host port lead to the same socket, so the first one's frontend serves for all.
+            if let Some(holder) = self.vip_owners.get(&key) {
+                self.sharing_services.extend([holder.clone(), service.name.clone()]);
+                continue;
+            }
+            self.vip_owners.insert(key, service.name.clone());
+
+            // Like the host port itself, the frontend leads to the instance whatever its health.
+            let members =
+                vec![RingMember { member: Member { key: placed.key.member_key(), weight: 1 }, id: placed.id }];
+            let settings = Balancing { allow, ..Balancing::default() };
+            let flags = abi::VIP_CLUSTER_IP | abi::VIP_ONLY_IPV4 | policy_flag(&settings);
+            let added = self.add_frontend(&service.name, key, flags, members, FrontendSource::HostPort);
+            if let Some(frontend) = self.or_report(&service.name, added) {
+                self.add_policy(&service.name, key, frontend.ring, &settings);
+            }
+        }
+    }
+
+    /// The callers on this node that only the overlay gets past the instance's guards; empty for all, `None` for none.
+    fn callers_to_translate(&self, instance: &Instance, allow: &[IpNet]) -> Option<Vec<IpNet>> {
+        if enforces_intentions(&instance.meta) {
+            return Some(Vec::new());
+        }
+        if allow.is_empty() || admits(allow, self.snapshot.uplink.as_ref()?.address) {
+            return None;
+        }
+        let has_local_callers =
+            |range: &&IpNet| self.intentions.own_ranges().any(|own| range.contains(&own) || own.contains(*range));
+        let local: Vec<IpNet> = allow.iter().filter(has_local_callers).copied().collect();
+        (!local.is_empty()).then_some(local)
+    }
+
+    /// The instance's host port, if it is advertised at the address of another node.
+    fn remote_port(&self, placed: &Placed<'_>) -> Option<VipKey> {
+        let instance = placed.instance;
+        let node = self.snapshot.routing.nodes.get(instance.node_id)?;
+        let advertised = instance.advertised_addr();
+        let is_remote = instance.node_id != self.snapshot.node_id && advertised.ip() == node.address;
+        if !is_remote || instance.network != InstanceNetwork::Bridge {
+            return None;
+        }
+        Some(vip_key(be32(node.address)?, KernelPort { port: advertised.port(), proto: placed.proto }))
+    }
+}
