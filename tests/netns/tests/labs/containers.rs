@@ -138,6 +138,44 @@ task "postgres" {
 }
 "#;
 
+/// Two containers: one with intentions, and one that only nodes may call.
+const GUARDED: &str = r#"
+network {
+  port "safe" {
+    static = 8082
+    to     = 80
+  }
+  port "lan" {
+    static = 8083
+    to     = 80
+  }
+}
+service {
+  name = "safe"
+  port = "safe"
+  meta = { "mesh.intentions" = "enforce" }
+}
+service {
+  name = "lan"
+  port = "lan"
+  meta = { "mesh.allow" = "10.77.0.0/24" }
+}
+task "safe" {
+  driver = "docker"
+  config {
+    image = "REGISTRY/nginx"
+    ports = ["safe"]
+  }
+}
+task "lan" {
+  driver = "docker"
+  config {
+    image = "REGISTRY/nginx"
+    ports = ["lan"]
+  }
+}
+"#;
+
 const PUBLISHED: &str = r#"
 job "published" {
   group "g" {
@@ -198,8 +236,8 @@ task "perl" {
 }
 "#;
 
-/// Answers each datagram at UDP port 7 with its argument.
-const ECHO_SCRIPT: &str = "socket(S, 2, 2, 0); bind(S, pack('S n x12', 2, 7)) or die;
+/// Answers each datagram at UDP ports 7 and 8 with its argument.
+const ECHO_SCRIPT: &str = "$port = fork() ? 7 : 8; socket(S, 2, 2, 0); bind(S, pack('S n x12', 2, $port)) or die;
                            while ($from = recv(S, $_, 100, 0)) { send(S, $ARGV[0], 0, $from) }";
 
 const STALL: &str = "table ip stall { chain out { type filter hook output priority 0; \
@@ -302,8 +340,38 @@ impl Fleet {
         let private = url_of("private")?;
         self.sees("web", "first", &["timeout", "2", "wget", "-qO-", &private], "nginx private")?;
         self.sees("db", "postgres", &["timeout", "2", "wget", "-qO-", &url_of("first")?], "nginx first")?;
-        let from_afar = format!("timeout 2 wget -qO- {private} || echo closed");
-        self.sees("db", "postgres", &["sh", "-c", &from_afar], "closed")
+        let from_afar = format!("timeout 2 wget -qO- {private} 2>&1 || true");
+        self.sees("db", "postgres", &["sh", "-c", &from_afar], "Connection refused")?;
+
+        // A node without an instance tests its path at a closed port.
+        let health = format!("http://{}:9998/health/web", self.cluster.nodes[1].address);
+        wait_for(&health, TIMEOUT, || self.cluster.client.run(&["curl", "-sSf", "-m", "5", &health]).map(Some))
+            .map(drop)
+    }
+
+    /// `web` runs beside the instances, and `db` and `cache` on the other node.
+    fn guards_know_their_callers_at_host_ports(&self) -> Result<()> {
+        for (verdict, caller) in [("-allow", "web"), ("-allow", "db"), ("-deny", "cache")] {
+            self.cluster.meshctl(&["intention", "create", verdict, caller, "safe"])?;
+        }
+        self.run("guarded", "n1", GUARDED)?;
+        for (job, task, port, answer) in [
+            ("web", "first", 8082, "nginx"),
+            ("db", "postgres", 8082, "nginx"),
+            ("cache", "redis", 8082, "not permitted"),
+            ("web", "first", 8083, "nginx"),
+            ("db", "postgres", 8083, "nginx"),
+        ] {
+            let call = format!("timeout 2 wget -qO- http://{N1}:{port}/ 2>&1 || true");
+            self.sees(job, task, &["sh", "-c", &call], answer)?;
+        }
+        ensure!(get(&self.cluster.client, &format!("{N1}:8082")).is_err(), "an outside client passes the intentions");
+
+        let report = self.cluster.meshctl_on(&self.cluster.nodes[0].machine, &["route", "--json", "lan"])?;
+        let flows = serde_json::from_str::<Value>(&report)?["services"][0]["backends"][0]["flows"].as_u64();
+        ensure!(flows >= Some(2), "the calls at the host port are not counted: {report}");
+        self.cluster.meshctl(&["job", "stop", "-purge", "guarded"])?;
+        self.cluster.meshctl(&["intention", "delete", "cache", "safe"]).map(drop)
     }
 
     /// The client keeps its source port, so its flow is still tracked when the container is replaced.
@@ -322,6 +390,21 @@ impl Fleet {
                 Ok((&buffer[..length] == answer.as_bytes()).then_some(()))
             })?;
         }
+        Ok(())
+    }
+
+    fn other_nodes_reach_only_published_udp_ports(&self) -> Result<()> {
+        let address = self.on_alloc(&["alloc", "exec", "-task", "perl"], "echo", &["hostname", "-i"])?;
+        let ask = |node: usize, port: u16| -> Result<bool> {
+            let socket = self.cluster.nodes[node].machine.enter(|| UdpSocket::bind("0.0.0.0:0"))?.join().ok().flatten();
+            let socket = socket.context("failed to enter the node's namespace")??;
+            socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+            socket.send_to(b"?", (address.trim(), port))?;
+            Ok(socket.recv(&mut [0; 16]).is_ok())
+        };
+        wait_for("the unpublished port, from its node", TIMEOUT, || Ok(ask(0, 8)?.then_some(())))?;
+        wait_for("the published port, from another node", TIMEOUT, || Ok(ask(1, 7)?.then_some(())))?;
+        ensure!(!ask(1, 8)?, "another node reaches an unpublished UDP port");
         Ok(())
     }
 
@@ -471,7 +554,9 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     fleet.ports_are_published()?;
     fleet.services_reach_each_other()?;
     fleet.other_nodes_reach_only_published_ports()?;
+    fleet.guards_know_their_callers_at_host_ports()?;
     fleet.a_udp_port_follows_its_container()?;
+    fleet.other_nodes_reach_only_published_udp_ports()?;
     fleet.commands_show_the_runtime_and_its_tasks()?;
     ensure!(!fleet.cluster.logs().contains("another program has changed"), "the agent reports its own changes");
     fleet.containers_outlive_the_agent_and_its_firewall_rules()?;
@@ -521,6 +606,10 @@ fn dev_serves_a_container_on_loopback() -> Result<()> {
             get(&machine, address.trim()).map(Some)
         })?;
     }
+    // The machine has no IPv6. Its "network is unreachable" would take effect only at the second SYN.
+    let call = "timeout 5 wget -qO- 'http://[2001:db8::1]/' 2>&1 || true";
+    let outcome = meshctl(&["alloc", "exec", "-job", "published", "sh", "-c", call])?;
+    ensure!(outcome.contains("Connection refused"), "a connection to an outside IPv6 address: {outcome}");
     dev.stop()?;
     ensure!(!machine.sh("nft list ruleset")?.contains("172.17.240."), "rules are left");
     lab.passed();

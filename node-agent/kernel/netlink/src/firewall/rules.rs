@@ -75,6 +75,10 @@ pub enum State {
 pub enum Action {
     Accept,
     Drop,
+    /// Answers a TCP segment with a reset.
+    Reset,
+    /// Answers with "port unreachable". Only for tables of both families.
+    PortUnreachable,
     MarkAndAccept(u32),
     /// Replaces the source address by that of the outgoing interface, and the source port by one in this
     /// range, if there is one.
@@ -136,6 +140,11 @@ const MASQUERADE_PORT_MIN: u16 = 2;
 const MASQUERADE_PORT_MAX: u16 = 3;
 /// `NF_NAT_RANGE_PROTO_SPECIFIED`
 const WITH_PORTS: u32 = 2;
+const REJECT_TYPE: u16 = 1;
+const REJECT_ICMP_CODE: u16 = 2;
+const REJECT_TCP_RST: u32 = 1;
+const REJECT_ICMPX_UNREACH: u32 = 2;
+const REJECT_ICMPX_PORT_UNREACH: u8 = 1;
 const EXTENSION_NAME: u16 = 1;
 const EXTENSION_REVISION: u16 = 2;
 const EXTENSION_INFO: u16 = 3;
@@ -264,6 +273,11 @@ impl Action {
         match self {
             Self::Accept => vec![verdict(NF_ACCEPT)],
             Self::Drop => vec![verdict(NF_DROP)],
+            Self::Reset => vec![("reject", Attributes::default().number(REJECT_TYPE, REJECT_TCP_RST))],
+            Self::PortUnreachable => {
+                let by_icmp = Attributes::default().number(REJECT_TYPE, REJECT_ICMPX_UNREACH);
+                vec![("reject", by_icmp.bytes(REJECT_ICMP_CODE, &[REJECT_ICMPX_PORT_UNREACH]))]
+            }
             Self::MarkAndAccept(mark) => vec![
                 immediate(REGISTER, value(&mark.to_ne_bytes())),
                 ("meta", Attributes::default().number(META_KEY, MARK).number(META_SOURCE, REGISTER)),
