@@ -85,6 +85,7 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     check("/health/db%40team", "200", "OK");
     check("/health/sick", "503", "no healthy instance");
     check("/health/far", "503", "cannot reach");
+    check("/health/sick@default", "503", "no healthy instance");
     check("/health/db", "404", "unknown service");
     control.call(&Update { is_drained: true, ..ports_only }).await.unwrap();
     check("/health", "503", "drained");

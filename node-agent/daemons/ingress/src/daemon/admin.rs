@@ -120,7 +120,8 @@ async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Respo
 /// The service in a path of the form `/health/SERVICE`.
 pub(super) fn service_in(path: &str) -> Option<String> {
     // The separator of namespaces is the only character of a name that clients may escape.
-    Some(path.strip_prefix("/health/")?.replace("%40", "@"))
+    let service = path.strip_prefix("/health/")?.replace("%40", "@");
+    Some(service.strip_suffix("@default").unwrap_or(&service).to_owned())
 }
 
 fn all_metrics(coordinator: &Coordinator) -> Vec<metrics::Family> {
