@@ -29,6 +29,18 @@ http {
 }
 "#;
 
+const HTTP_ECHO_SCRIPT: &str = r#"#!/bin/sh
+port=5678
+for word; do
+  case $word in -text=*) text=${word#-text=} ;; -listen=:*) port=${word#-listen=:} ;; esac
+done
+cat > /tmp/nginx.conf <<END
+daemon off; user root root; events {}
+http { access_log off; keepalive_requests 1000000000; server { listen $port; return 200 "$text\n"; } }
+END
+exec nginx -e stderr -c /tmp/nginx.conf
+"#;
+
 const POSTGRES_SCRIPT: &str = r#"#!/bin/sh
 set -e
 if ! test -e "$PGDATA/PG_VERSION"; then
@@ -76,6 +88,13 @@ pub fn nginx() -> Image {
         .symlink("var/log/nginx/error.log", "/dev/stderr")
         .file("entrypoint.sh", 0o755, "#!/bin/sh\necho starting as pid $$\nexec \"$@\"\n");
     busybox(config).layer(Layer::default().program("/usr/sbin/nginx")).layer(settings)
+}
+
+/// Takes the arguments of `hashicorp/http-echo`, and answers every request with their text.
+pub fn http_echo() -> Image {
+    let config = json!({ "Entrypoint": ["/http-echo"], "Env": ["PATH=/usr/sbin:/bin"], "StopSignal": "SIGQUIT" });
+    let script = Layer::default().dir("var/lib/nginx", 0o755).file("http-echo", 0o755, HTTP_ECHO_SCRIPT);
+    busybox(config).layer(Layer::default().program("/usr/sbin/nginx")).layer(script)
 }
 
 pub fn redis() -> Image {

@@ -1,4 +1,4 @@
-# Two services behind the ALB of main.tf. Both run the small web server in the node's own meshctl binary.
+# Two services behind the ALB of main.tf. Both run a small web server from Docker Hub.
 #
 #   ALB ── /api/* ──> port 80, in the kernel ──> api, api    (datacenter private)
 #       └─ others ──> port 9999, the ingress ──> web, web    (datacenter public)
@@ -18,8 +18,9 @@ job "shop" {
     }
 
     network {
-      mode = "bridge"
-      port "http" {}
+      port "http" {
+        to = 5678
+      }
     }
 
     service {
@@ -41,14 +42,12 @@ job "shop" {
     }
 
     task "server" {
-      driver = "exec"
-
-      # Longer than the longest request, because this program does not finish open requests when it is stopped.
-      shutdown_delay = "5s"
+      driver = "docker"
 
       config {
-        command = "/proc/self/exe"
-        args    = ["example-server", "-port", "${NOMAD_PORT_http}"]
+        image = "hashicorp/http-echo:1.0"
+        args  = ["-text=hello from api[${NOMAD_ALLOC_INDEX}]"]
+        ports = ["http"]
       }
 
       resources {
@@ -71,8 +70,9 @@ job "shop" {
     }
 
     network {
-      mode = "bridge"
-      port "http" {}
+      port "http" {
+        to = 5678
+      }
     }
 
     service {
@@ -92,14 +92,12 @@ job "shop" {
     }
 
     task "server" {
-      driver = "exec"
-
-      # Longer than the longest request, because this program does not finish open requests when it is stopped.
-      shutdown_delay = "5s"
+      driver = "docker"
 
       config {
-        command = "/proc/self/exe"
-        args    = ["example-server", "-port", "${NOMAD_PORT_http}"]
+        image = "hashicorp/http-echo:1.0"
+        args  = ["-text=hello from web[${NOMAD_ALLOC_INDEX}]"]
+        ports = ["http"]
       }
 
       resources {

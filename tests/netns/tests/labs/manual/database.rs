@@ -10,7 +10,7 @@ use test_images::registry::Storage;
 const MIRROR: &str = "10.0.0.1:5000";
 
 #[test]
-#[ignore = "needs lab, busybox, postgresql, registry"]
+#[ignore = "needs lab, busybox, nginx, postgresql, registry"]
 fn the_database_page_works_as_written() -> Result<()> {
     let mut lab = Lab::new("database")?;
     {

@@ -14,9 +14,13 @@ use nix::sys::signal::Signal;
 use page::Step;
 use std::fs;
 use std::time::Duration;
+use test_images::programs;
 
 /// A backup leaves the processor to others, so it takes minutes beside a build.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(480);
+
+/// The image of the guides' first job.
+const WEB_IMAGE: &str = "hashicorp/http-echo:1.0";
 
 /// Separates the attempts at one step in its log.
 const ATTEMPT: &str = "--- attempt ---";
@@ -44,6 +48,8 @@ fn installed<'a>(lab: &'a Lab, name: &str, role: &str) -> Result<Host<'a>> {
         fs::write(units.join(unit), text.replace("/usr/bin/meshctl", "/usr/local/bin/meshctl"))?;
     }
     host.run(&format!("mkdir -p /etc/meshctl /usr/local/bin; ln -s '{}' /usr/local/bin/meshctl", artifacts::binary()))?;
+    // The guides' machines have no Docker, unlike the one that runs the tests.
+    host.run("for program in $(which -a dockerd); do mount --bind /dev/null $program; done")?;
     Ok(host)
 }
 
@@ -56,9 +62,21 @@ fn run(host: &Host<'_>, log: &str, script: &str) -> Result<String> {
     Ok(output)
 }
 
+/// Gives the cluster a stand-in for [`WEB_IMAGE`], because labs reach no registry.
+fn push_web_image(host: &Host<'_>) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let archive = directory.path().join("image.tar");
+    fs::write(&archive, programs::http_echo().archive(WEB_IMAGE))?;
+    let push = format!("meshctl image push -archive {archive:?} {WEB_IMAGE}");
+    wait_for("the nodes to take the image", START_TIMEOUT, || host.run(&push).map(Some)).map(drop)
+}
+
 /// A step that shows output only reads. It is repeated, because a reader is slower than this test.
 fn follow(host: &Host<'_>, number: usize, step: &Step, script: &str) -> Result<String> {
     let log = format!("{}-step{number}", host.machine.name());
+    if script.contains(WEB_IMAGE) {
+        push_web_image(host)?;
+    }
     if step.shown.is_empty() {
         return run(host, &log, script);
     }
@@ -71,7 +89,7 @@ fn follow(host: &Host<'_>, number: usize, step: &Step, script: &str) -> Result<S
 }
 
 #[test]
-#[ignore = "needs lab"]
+#[ignore = "needs lab, busybox, nginx"]
 fn the_quick_start_works_as_written() -> Result<()> {
     let steps = page::read("docs/start/quick-start.md")?;
     let (first_shell, second_shell) = steps.split_first().context("the page has no commands")?;

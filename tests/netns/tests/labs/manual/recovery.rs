@@ -14,7 +14,7 @@ const DIG: &str = "dig +short @127.0.0.1 -p 8600";
 const NODES: [&str; 2] = ["n1", "n2"];
 
 #[test]
-#[ignore = "needs lab, postgresql"]
+#[ignore = "needs lab, busybox, nginx, postgresql"]
 fn the_cluster_guide_and_the_recovery_page_work_as_written() -> Result<()> {
     let mut lab = Lab::new("guide")?;
     recover_in_every_way(&lab)?;
@@ -84,7 +84,7 @@ fn change_jobs(cluster: &Guided<'_>) -> Result<()> {
     let on_n2 = r#"constraint {\nattribute = "${node.unique.name}"\nvalue = "n2"\n}"#;
     let script = format!(
         r#"cd /run
-           sed 's/driver = "exec"/&\nenv {{ VERSION = "2" }}/' hello.nomad.hcl >new.nomad.hcl
+           sed 's/driver = "docker"/&\nenv {{ VERSION = "2" }}/' hello.nomad.hcl >new.nomad.hcl
            sed 's/"hello"/"late"/; s/"web"/"late"/; s/8080/8081/; s/count = 2/{on_n2}/' hello.nomad.hcl >late.nomad.hcl
            meshctl job run -detach new.nomad.hcl
            meshctl job run -detach late.nomad.hcl"#
@@ -192,7 +192,12 @@ impl Clients {
         let mut loads = Vec::new();
         for service in services {
             for node in NODES {
-                loads.push(Load::patient(4, &cluster.host(node)?.machine, SocketAddr::new(address(service)?, 80), 20)?);
+                loads.push(Load::patient(
+                    4,
+                    &cluster.host(node)?.machine,
+                    SocketAddr::new(address(service)?, 5678),
+                    20,
+                )?);
             }
         }
         let script = format!(
