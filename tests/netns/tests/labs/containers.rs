@@ -323,6 +323,16 @@ impl Fleet {
         self.sees("web", "second", &["sh", "-c", "printf 'PING\\r\\nQUIT\\r\\n' | nc -w 2 cache.cluster 6379"], "+PONG")
     }
 
+    /// PostgreSQL listens on both families. A caller that came by IPv6 would match no line of a usual `pg_hba.conf`.
+    fn only_mode_bridge_has_ipv6(&self) -> Result<()> {
+        let count = ["sh", "-c", "echo addresses: $(grep -c eth0 /proc/net/if_inet6)"];
+        self.sees("db", "postgres", &count, "addresses: 0")?;
+        self.sees("cache", "redis", &count, "addresses: 1")?;
+        let records = self.cluster.nodes[0].machine.sh("dig +short -p 8600 @127.0.0.1 db.cluster AAAA")?;
+        ensure!(records.trim().is_empty(), "db.cluster has an IPv6 address: {records}");
+        Ok(())
+    }
+
     fn ports_are_published(&self) -> Result<()> {
         let Cluster { client, nodes, .. } = &self.cluster;
         let client_address = self.registry.split(':').next().unwrap_or_default();
@@ -553,6 +563,7 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     side_by_side(&jobs, |(name, node, group)| fleet.run(name, node, group).map(drop))?;
     fleet.ports_are_published()?;
     fleet.services_reach_each_other()?;
+    fleet.only_mode_bridge_has_ipv6()?;
     fleet.other_nodes_reach_only_published_ports()?;
     fleet.guards_know_their_callers_at_host_ports()?;
     fleet.a_udp_port_follows_its_container()?;
@@ -606,10 +617,6 @@ fn dev_serves_a_container_on_loopback() -> Result<()> {
             get(&machine, address.trim()).map(Some)
         })?;
     }
-    // The machine has no IPv6. Its "network is unreachable" would take effect only at the second SYN.
-    let call = "timeout 5 wget -qO- 'http://[2001:db8::1]/' 2>&1 || true";
-    let outcome = meshctl(&["alloc", "exec", "-job", "published", "sh", "-c", call])?;
-    ensure!(outcome.contains("Connection refused"), "a connection to an outside IPv6 address: {outcome}");
     dev.stop()?;
     ensure!(!machine.sh("nft list ruleset")?.contains("172.17.240."), "rules are left");
     lab.passed();

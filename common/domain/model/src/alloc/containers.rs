@@ -7,6 +7,7 @@ use crate::job::driver::TaskDriver;
 use crate::job::{NetworkMode, Task, TaskGroup};
 use crate::service::validation::requested_vip_port;
 use crate::service::{EVERY_PORT, Service};
+use crate::{Balancing, Families};
 use std::net::IpAddr;
 use uuid::Uuid;
 
@@ -110,6 +111,13 @@ impl Allocation {
     /// The attached container that listens for the service.
     pub fn container_of(&self, service: &Service) -> Option<AttachedContainer<'_>> {
         self.container_at_port(service.port_label.as_ref()?)
+    }
+
+    /// Whether an attached container gets an IPv6 address. It has none unless a service asks, as in an engine's network:
+    /// programs prefer IPv6 where they can, and their peers' lists of IPv4 clients would lock them out.
+    pub fn container_has_ipv6(&self, task: &str) -> bool {
+        let asks = |meta| Balancing::parse(meta).is_ok_and(|balancing| balancing.families == Families::Ipv6);
+        self.services_in(Some(task)).any(|service| asks(&service.meta) || asks(&service.canary_meta))
     }
 
     /// The services whose ports lead to this container, or with `None` to the group's own network.

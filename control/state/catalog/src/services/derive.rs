@@ -176,7 +176,10 @@ fn instance(
 
     // Unless the service is limited to one address family, it has those on which its port is seen to listen.
     let mut balancing = balancing(&meta, address, network);
-    if balancing.families == Families::Both {
+    let container = alloc.container_of(service).filter(|container| container.address == address);
+    if container.is_some_and(|container| !alloc.container_has_ipv6(&container.task.name)) {
+        balancing.families = Families::Ipv4;
+    } else if balancing.families == Families::Both {
         balancing.families = alloc.families_of_port((address, port).into()).unwrap_or_default();
     }
     balancing.is_starting =

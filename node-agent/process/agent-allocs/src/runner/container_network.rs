@@ -26,8 +26,9 @@ pub async fn attach(
     let Some(ports) = host_ports(alloc, spec) else { return Ok(None) };
     let task = &spec.task;
     let serves_every_port = alloc.services_in(Some(task)).any(Service::has_every_port);
+    let has_ipv6 = alloc.container_has_ipv6(task);
     let request = NetworkRequest {
-        container: Some(TaskContainer { alloc_id: alloc.id, task: task.clone(), serves_every_port }),
+        container: Some(TaskContainer { alloc_id: alloc.id, task: task.clone(), serves_every_port, has_ipv6 }),
         ports,
         guards: alloc.port_guards(Some(task)),
         ..network_request(alloc, recorded.map(IpAddr::V4))

@@ -71,6 +71,7 @@ pub struct TaskContainer {
     pub task: String,
     /// One of its services has all ports of a virtual address, so other nodes reach those that it does not publish.
     pub serves_every_port: bool,
+    pub has_ipv6: bool,
 }
 
 pub type OpenPorts = Arc<BTreeSet<KernelPort>>;

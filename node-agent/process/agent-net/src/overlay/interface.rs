@@ -3,7 +3,7 @@
 
 use crate::stack::OWN_NETNS;
 use crate::uplink::WatchedUplink;
-use agent_core::datapath::NetError;
+use agent_core::datapath::{NetError, NetworkRequest};
 use bpf_loader::Datapath;
 use dataplane::MapImage;
 use ipnet::IpNet;
@@ -203,9 +203,16 @@ impl OverlayInterface {
     }
 
     /// How to attach an allocation; `None` before the node has its overlay address.
-    pub fn attachment(&self, alloc_id: AllocId, address: IpAddr, uplink: &WatchedUplink) -> Option<Attachment> {
+    pub fn attachment(
+        &self,
+        alloc_id: AllocId,
+        address: IpAddr,
+        request: &NetworkRequest,
+        uplink: &WatchedUplink,
+    ) -> Option<Attachment> {
         let gateway = self.address?;
-        let mapped = |address| self.ipv6_prefix.and_then(|prefix| prefix.map_ip(address));
+        let prefix = self.ipv6_prefix.filter(|_| request.container.as_ref().is_none_or(|container| container.has_ipv6));
+        let mapped = |address| prefix.and_then(|prefix| prefix.map_ip(address));
         let ipv6 = mapped(address).zip(mapped(gateway)).map(|(address, gateway)| AllocIpv6 { address, gateway });
         Some(Attachment { alloc_id, address, gateway, mtu: uplink.mtu(), path_mtu: uplink.path_mtu(), ipv6 })
     }

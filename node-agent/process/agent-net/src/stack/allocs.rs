@@ -67,7 +67,7 @@ impl Stack {
         self.check_ports(id, &spec)?;
         self.remove_nat_network(&spec).await?;
         let address = self.address_for(id, spec.address).await?;
-        let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
+        let attachment = self.overlay.attachment(id, address, &spec, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
         self.repair.on_adopted(&attachment, &attached);
         self.ensure_masquerade();
@@ -252,7 +252,9 @@ impl Stack {
     /// Applies the uplink's new MTU to running allocations, whose packets could otherwise be too large for
     /// the tunnel. Adopted ones that were not requested again since the restart get it when they are.
     pub(super) async fn update_alloc_mtus(&mut self) {
-        let attachment = |alloc: &LocalAlloc| self.overlay.attachment(alloc.id?, alloc.address, &self.uplink);
+        let attachment = |alloc: &LocalAlloc| {
+            self.overlay.attachment(alloc.id?, alloc.address, &alloc.set_up.as_ref()?.request, &self.uplink)
+        };
         for attachment in self.allocs.all().filter_map(attachment).collect::<Vec<_>>() {
             if let Err(error) = self.network.attach(&attachment).await {
                 tracing::error!(

@@ -53,10 +53,7 @@ impl Stack {
         // The node's unconnected UDP sockets send from its own address.
         let own = IpNet::from(self.config.address);
         let neighbours = self.overlay.blocks.iter().chain([&own]).filter_map(ipv4).collect();
-        let has_ipv6 = !self.publisher.image().uplink.external_ipv6.is_zero();
-        let only_ipv6 = self.overlay.ipv6_prefix.filter(|_| !has_ipv6).map(|prefix| prefix.network());
-        let ports = ContainerPorts { published, node, neighbours, only_ipv6 };
-        Ok(self.network.close_unpublished_ports(id, &ports).await?)
+        Ok(self.network.close_unpublished_ports(id, &ContainerPorts { published, node, neighbours }).await?)
     }
 
     /// Brings the ports that nf_tables forwards up to date with the containers and the routing.

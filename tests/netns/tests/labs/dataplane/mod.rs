@@ -92,6 +92,7 @@ job "{name}" {{
 }
 
 /// As [`job`], of Docker's containers in the default network mode. One more service stays in its zone, and one on its node.
+/// The last one gives the containers IPv6 addresses.
 fn plain() -> String {
     let near = format!(
         r#"service {{
@@ -105,6 +106,11 @@ fn plain() -> String {
       port = "echo"
       tags = ["urlprefix-:{LOCAL} proto=tcp"]
       meta = {{ "mesh.node" = "prefer", vip_port = "7000" }}
+    }}
+    service {{
+      name = "six"
+      port = "echo"
+      meta = {{ "mesh.families" = "ipv6" }}
     }}
     task "t""#
     );
