@@ -1,9 +1,9 @@
 //! Guarded host ports of other nodes, at which the catalog advertises their instances.
 //!
 //! A connection to another node's address leaves with this node's address, so the guards there cannot tell which
-//! allocation it comes from. Where they would refuse it for that reason, the host port becomes a frontend of this node, and
-//! the connection goes through the overlay. Other host ports get no frontend: every node would need one for each instance
-//! of the cluster.
+//! allocation it comes from. If the mesh tunnels it, it does not pass the host port at all. So a guarded host port becomes a
+//! frontend of this node, which applies the allowlist and leads through the overlay. Other host ports get no frontend: every
+//! node would need one for each instance of the cluster.
 
 use super::ports::admits;
 use super::{Compiler, Placed, be32, policy_flag, vip_key};
@@ -20,7 +20,7 @@ impl Compiler<'_> {
     /// `allow`: the service's allowlist.
     pub(super) fn add_remote_ports(&mut self, service: &RoutedService, placed: &[Placed<'_>], allow: &[IpNet]) {
         for placed in placed {
-            let Some(allow) = self.callers_to_translate(placed.instance, allow) else { continue };
+            let Some(allow) = self.allowlist_here(placed.instance, allow) else { continue };
             let Some(key) = self.remote_port(placed) else { continue };
 
             // Services that share a host port lead to the same socket, so the first one's frontend serves for all.
@@ -42,18 +42,20 @@ impl Compiler<'_> {
         }
     }
 
-    /// The callers on this node that only the overlay gets past the instance's guards; empty for all, `None` for none.
-    fn callers_to_translate(&self, instance: &Instance, allow: &[IpNet]) -> Option<Vec<IpNet>> {
+    /// The allowlist of the frontend, which is empty if intentions decide. `None` if no guard concerns this node's callers.
+    fn allowlist_here(&self, instance: &Instance, allow: &[IpNet]) -> Option<Vec<IpNet>> {
         if enforces_intentions(&instance.meta) {
             return Some(Vec::new());
         }
         if allow.is_empty() || admits(allow, self.snapshot.uplink.as_ref()?.address) {
             return None;
         }
+        // Only this node's callers use the frontend, so the other ranges need no room in the table. One range stays in any
+        // case, because an empty list would admit everyone.
         let has_local_callers =
             |range: &&IpNet| self.intentions.own_ranges().any(|own| range.contains(&own) || own.contains(*range));
         let local: Vec<IpNet> = allow.iter().filter(has_local_callers).copied().collect();
-        (!local.is_empty()).then_some(local)
+        Some(if local.is_empty() { allow[..1].to_vec() } else { local })
     }
 
     /// The instance's host port, if it is advertised at the address of another node.

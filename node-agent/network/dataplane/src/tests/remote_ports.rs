@@ -67,7 +67,9 @@ fn a_port_with_intentions_is_reached_through_the_overlay_whatever_its_health() {
 fn an_allowlist_gives_one_verdict_wherever_the_instance_runs() {
     let caller = "10.64.1.9";
     // Without a frontend, the other node judges this node's address.
-    for (range, here, there) in [(NODES, true, None), (ALLOCATIONS, true, Some(true)), ("192.0.2.0/24", false, None)] {
+    for (range, here, there) in
+        [(NODES, true, None), (ALLOCATIONS, true, Some(true)), ("192.0.2.0/24", false, Some(false))]
+    {
         let compilation = fresh(&allowing(range));
         assert_eq!(admits(&compilation, "10.77.0.11", caller), Some(here), "{range}");
         assert_eq!(admits(&compilation, "10.77.0.12", caller), there, "{range}");
