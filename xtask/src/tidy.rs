@@ -128,7 +128,10 @@ const ACYCLIC: [&str; 11] = [
 ];
 
 /// One thread compiles most of a crate, so a large one keeps the other cores waiting.
-const PRODUCT_LINES_MAX: usize = 20_000;
+const CRATE_LINES_MAX: usize = 20_000;
+
+/// Every line has to be read, built and kept right. Delete something before you raise this, and never pack code for it.
+const PRODUCT_LINES_MAX: usize = 400_000;
 
 /// Packages that must not be anywhere in the dependency tree.
 const BANNED: [(&str, &str); 3] = [
@@ -303,12 +306,17 @@ fn layer_violations(graph: &Graph) -> Vec<String> {
 }
 
 fn size_violations(crates: &[(PathBuf, usize)]) -> Vec<String> {
-    let too_large = crates.iter().filter(|(_, lines)| *lines > PRODUCT_LINES_MAX);
-    too_large
-        .map(|(path, lines)| {
-            format!("{} has {lines} product lines, over {PRODUCT_LINES_MAX}: split it", path.display())
-        })
-        .collect()
+    let mut violations = Vec::new();
+    for (path, lines) in crates.iter().filter(|(_, lines)| *lines > CRATE_LINES_MAX) {
+        violations.push(format!("{} has {lines} product lines, over {CRATE_LINES_MAX}: split it", path.display()));
+    }
+    let total: usize = crates.iter().map(|(_, lines)| lines).sum();
+    if total > PRODUCT_LINES_MAX {
+        violations.push(format!(
+            "the product has {total} lines, over {PRODUCT_LINES_MAX}: delete some; `cargo xtask weight` shows where they are"
+        ));
+    }
+    violations
 }
 
 fn cycle_violations(src: &Path, sources: &[(PathBuf, String)]) -> Result<Vec<String>> {
@@ -441,6 +449,14 @@ mod tests {
     fn a_crate_over_the_line_limit_is_named() {
         let crates = [("cli".into(), 20_001), ("common/domain/model".into(), 20_000)];
         assert_eq!(size_violations(&crates), ["cli has 20001 product lines, over 20000: split it"]);
+    }
+
+    #[test]
+    fn the_product_has_a_limit_although_each_crate_is_within_its_own() {
+        let mut crates = vec![(PathBuf::from("crate"), 20_000); 20];
+        assert!(size_violations(&crates).is_empty());
+        crates.push(("last".into(), 1));
+        assert!(size_violations(&crates)[0].starts_with("the product has 400001 lines, over 400000"));
     }
 
     #[test]
