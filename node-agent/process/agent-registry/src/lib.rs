@@ -6,6 +6,7 @@
 mod aliases;
 mod definitions;
 mod hostnames;
+mod migration;
 mod recent;
 mod records;
 mod request;
@@ -100,17 +101,9 @@ pub struct Registry {
 impl Registry {
     /// Restores the services of an earlier agent. Must be called in a Tokio runtime.
     pub fn start(node_id: NodeId, name: &str, address: IpAddr, style: Style, store: Store) -> Result<Self, StoreError> {
-        let mut stored = store.registrations()?;
-        let legacy = store.legacy_registrations()?;
-        // Every write removes the document of earlier releases. If it is there, it is newer than any record.
-        let (records, outdated) = match legacy.and_then(|bytes| parsed(records::decode_legacy(&bytes))) {
-            Some(records) => {
-                // Differs from any record, so that the first change writes even if it leaves nothing to store.
-                stored.insert(NODE.to_owned(), Vec::new());
-                (records, stored.keys().cloned().collect())
-            }
-            None => (stored.values().filter_map(|bytes| parsed(serde_json::from_slice(bytes))).collect(), Vec::new()),
-        };
+        migration::run(&store)?;
+        let stored = store.registrations()?;
+        let records: Vec<Record> = stored.values().filter_map(|bytes| parsed(serde_json::from_slice(bytes))).collect();
         let (sender, inbox) = mpsc::channel(RESULTS_MAX);
         let registry = Self {
             node_id,
@@ -128,7 +121,6 @@ impl Registry {
             admissions: Arc::default(),
             aliased_nodes: Arc::default(),
         };
-        registry.storage.mark(outdated);
         records.into_iter().for_each(|record| registry.restore(record));
         registry.broadcast();
         Ok(registry)

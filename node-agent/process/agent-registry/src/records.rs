@@ -1,13 +1,10 @@
 //! The registry's format in the state file: one JSON record for each service with its checks, and one for the node.
-//!
-//! Earlier releases stored everything in a single document. It is read if it is there, and the first write replaces it.
 
 use super::hostnames::HostName;
 use super::state::{ActiveCheck, NODE, RegisteredService, Source, State};
 use consul_api::{CheckRegistration, ServiceRegistration, parse_status};
 use model::{CheckState, Health, Timestamp};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Record {
@@ -51,17 +48,6 @@ pub struct StoredCheck {
     pub changed_at: u64,
 }
 
-#[derive(Deserialize)]
-struct LegacyDocument {
-    services: Vec<(ServiceRegistration, Option<String>)>,
-    checks: Vec<StoredCheck>,
-    /// By service id.
-    #[serde(default)]
-    names: BTreeMap<String, HostName>,
-    #[serde(default)]
-    maintenance: Option<String>,
-}
-
 /// The owner's record; `None` if there is nothing to store.
 pub fn encode(state: &State, owner: &str) -> Option<Vec<u8>> {
     let from = |source| state.checks_of(owner).filter(move |check| check.source == source);
@@ -91,24 +77,13 @@ pub fn encode(state: &State, owner: &str) -> Option<Vec<u8>> {
         }
         None => return None,
     };
-    Some(serde_json::to_vec(&record).expect("maps with text keys serialize to JSON"))
+    Some(record.to_json())
 }
 
-/// Converts the single document of earlier releases.
-pub fn decode_legacy(bytes: &[u8]) -> Result<Vec<Record>, serde_json::Error> {
-    let LegacyDocument { services, checks, mut names, maintenance } = serde_json::from_slice(bytes)?;
-    let mut records = BTreeMap::from([(NODE.to_owned(), Record { maintenance, ..Record::default() })]);
-    for (request, maintenance) in services {
-        let id = request.id.clone();
-        let name = names.remove(&request.id);
-        records.insert(id, Record { service: Some(request), name, maintenance, ..Record::default() });
+impl Record {
+    pub fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("maps with text keys serialize to JSON")
     }
-    for check in checks {
-        if let Some(record) = records.get_mut(&check.request.service_id) {
-            record.checks.push(check);
-        }
-    }
-    Ok(records.into_values().collect())
 }
 
 impl StoredCheck {

@@ -65,9 +65,7 @@ impl Secret {
     }
 
     pub fn expires_in(&self) -> Option<Duration> {
-        // Agents of earlier releases did not record when a lease ends.
-        let expires = self.expires.or((!self.lease.is_empty()).then_some(0))?;
-        Some(Duration::from_secs(expires.saturating_sub(now())))
+        Some(Duration::from_secs(self.expires?.saturating_sub(now())))
     }
 
     /// Waits until the secret is due, then renews its lease or token, or reads it again. Tries for as long as it takes.
@@ -204,7 +202,12 @@ fn now() -> u64 {
 /// The secrets that templates of the task used last.
 pub fn load(layout: &TaskLayout) -> Vec<Secret> {
     let found = layout.private_file(FILE).read(FILE_BYTES_MAX).ok().flatten();
-    found.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+    let mut secrets: Vec<Secret> = found.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+    // Earlier releases did not record when a lease ends, so it may have ended.
+    for secret in secrets.iter_mut().filter(|secret| !secret.lease.is_empty()) {
+        secret.expires.get_or_insert(0);
+    }
+    secrets
 }
 
 /// Stores the secrets. If that fails, the templates will later be rendered from new ones.
