@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// Requests everything that a successor needs: see [`super::Handover`].
 pub const HAND_OVER: u8 = 3;
 pub const STOP: u8 = 4;
-/// Is answered with the same frame. Releases before 0.4.0 close the connection instead.
+/// Is answered with the same frame.
 pub const PING: u8 = 255;
 
 /// Largest frame; has room for the routing of a whole cluster.

@@ -84,7 +84,7 @@ impl Pinger {
         let mut idle_steps = 0;
         for step in 1..=BUSY_STEPS_MAX {
             match timeout(STEP, stream.read(&mut answer)).await {
-                // Earlier releases close the connection, which shows that they run.
+                // A daemon that closes the connection is not stuck.
                 Ok(Ok(0) | Err(_)) => return None,
                 Ok(Ok(_)) => {
                     self.connection = Some(stream);

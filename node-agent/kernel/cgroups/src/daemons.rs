@@ -4,7 +4,7 @@
 //! with all tasks as one, however many they are, and is outside their memory limit. The scheduler also has only one level
 //! of cgroups to update whenever the daemon sleeps or wakes.
 
-use crate::{Cgroup, CgroupError, Hierarchies, TOP, create_dir, limit_cpus_v1, write_if_present};
+use crate::{Cgroup, CgroupError, Hierarchies, create_dir, limit_cpus_v1, write_if_present};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -64,20 +64,17 @@ pub fn avoid_oom_killer() -> std::io::Result<()> {
     if current > OOM_SCORE_ADJ { fs::write(FILE, OOM_SCORE_ADJ.to_string()) } else { Ok(()) }
 }
 
-/// The version 2 directories in which a daemon's processes can be. The first is created, so that its id is known before
-/// the daemon starts.
-pub fn daemon_dirs(node: &str, command: &str) -> Vec<PathBuf> {
-    let Some(mount) = Hierarchies::detect().ok().and_then(|found| found.v2) else { return Vec::new() };
-    let dirs = paths(node, command).map(|path| mount.join(path));
+/// A daemon's version 2 directory. It is created, so that its id is known before the daemon starts.
+pub fn daemon_dir(node: &str, command: &str) -> Option<PathBuf> {
+    let dir = Hierarchies::detect().ok()?.v2?.join(daemon_path(node, command));
     // If this fails, it does for the daemon too, which logs it.
-    let _ = create_dir(&dirs[0]);
-    dirs.into()
+    let _ = create_dir(&dir);
+    Some(dir)
 }
 
 /// Kills all processes of a daemon.
 pub fn kill_daemon(node: &str, command: &str) -> Result<(), CgroupError> {
-    let hierarchies = Hierarchies::detect()?;
-    paths(node, command).iter().try_for_each(|path| hierarchies.kill(path))
+    Hierarchies::detect()?.kill(&daemon_path(node, command))
 }
 
 /// The cgroups of the node's daemons in the hierarchy that is mounted here, relative to it.
@@ -89,11 +86,6 @@ pub(crate) fn of_node(mount: &Path, node: &str) -> Vec<PathBuf> {
 
 fn daemon_path(node: &str, command: &str) -> PathBuf {
     format!("{PREFIX}{node}.{command}").into()
-}
-
-/// The daemon's cgroup, and the one beside the tasks in which a process of release 0.2.0 may still run.
-fn paths(node: &str, command: &str) -> [PathBuf; 2] {
-    [daemon_path(node, command), [TOP, node, command].iter().collect()]
 }
 
 #[cfg(test)]

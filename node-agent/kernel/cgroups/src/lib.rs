@@ -10,7 +10,7 @@ mod devices;
 mod freezer;
 mod limits;
 
-pub use daemons::{avoid_oom_killer, daemon_dirs, join_daemon, join_own, kill_daemon};
+pub use daemons::{avoid_oom_killer, daemon_dir, join_daemon, join_own, kill_daemon};
 pub use device_program::Mknod;
 pub use limits::{CpuQuota, Limits};
 

@@ -196,7 +196,7 @@ impl Datapath {
 
     /// An earlier agent may have had an uplink.
     fn detach_uplink(&mut self) -> Result<UplinkMode, KernelError> {
-        for link in [pins::XDP_NATIVE, pins::XDP_GENERIC, pins::EGRESS] {
+        for link in [pins::XDP_NATIVE, pins::EGRESS] {
             pins::remove(&self.pins.link(link))?;
         }
         interfaces::detach_others(&self.pins, &self.config.node_id, &[])?;

@@ -104,12 +104,6 @@ impl Datapath {
         let ifindex = if_nametoindex(uplink).map_err(|_| PreflightError::NoInterface(uplink.to_owned()))?;
         self.write_own_addresses()?;
 
-        // The kernel rejects native mode beside a generic program, so TC serves in between.
-        if self.pins.link(pins::XDP_GENERIC).exists() {
-            self.attach_at(uplink, TcAttachType::Ingress)?;
-            pins::detach(&self.pins.link(pins::XDP_GENERIC))?;
-        }
-
         let mut hooks = Vec::new();
         if self.config.interfaces.mode == UplinkMode::Native && self.attach_native(uplink, ifindex)? {
             self.mode = UplinkMode::Native;
@@ -227,12 +221,12 @@ impl Datapath {
     }
 }
 
-/// The mode that an earlier agent has left. Generic XDP counts as TC, because the driver has no part in either.
+/// The mode that an earlier agent has left.
 pub fn pinned_mode(pin_root: &Path, node_id: &str) -> UplinkMode {
     let pins = Pins::of(pin_root, node_id);
     if pins.link(pins::XDP_NATIVE).exists() {
         UplinkMode::Native
-    } else if pins.link(pins::XDP_GENERIC).exists() || pins.directory(DIRECTORY).exists() {
+    } else if pins.directory(DIRECTORY).exists() {
         UplinkMode::Tc
     } else {
         UplinkMode::Absent

@@ -61,9 +61,6 @@ const NEW: &str = "new-";
 
 const LINKS: &str = "links";
 
-/// Link of an uplink program in generic mode, which releases before 0.5.0 used.
-pub(crate) const XDP_GENERIC: &str = "uplink-generic";
-
 /// Link of an uplink program in native mode.
 pub(crate) const XDP_NATIVE: &str = "uplink-native";
 
@@ -493,7 +490,7 @@ fn is_map(path: &Path) -> bool {
 
 fn is_link(path: &Path) -> bool {
     let name = file_name(path);
-    let known = [XDP_GENERIC, XDP_NATIVE, EGRESS, VERDICT, SOCKET_STATS];
+    let known = [XDP_NATIVE, EGRESS, VERDICT, SOCKET_STATS];
     known.contains(&&*name)
         || programs::SOCKET_HOOKS.contains(&&*name)
         || programs::TRAFFIC_HOOKS.contains(&&*name)

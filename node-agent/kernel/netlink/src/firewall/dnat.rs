@@ -7,7 +7,7 @@
 
 use super::nftables::{Batch, Chain, Hook, PREROUTING};
 use super::rules::{Action, Match, Rule};
-use super::{IPV4, NFPROTO_IPV4, forwarding_marks, from, from_link, list, recorded_links};
+use super::{IPV4, NFPROTO_IPV4, from, from_link, list, recorded_links};
 use crate::Network;
 use crate::error::Error;
 use ipnet::Ipv4Net;
@@ -56,9 +56,9 @@ fn incoming(prefix: &str, ports: &BTreeSet<ForwardedPort>) -> Vec<Rule> {
     rules
 }
 
-/// The interfaces besides the uplink that have ports. Releases before 0.5.0 recorded them by their forwarding marks.
+/// The interfaces besides the uplink that have ports.
 pub(super) fn host_network_links(chains: &[Chain]) -> BTreeSet<String> {
-    recorded_links(chains, WITH_PORTS).into_iter().chain(forwarding_marks(chains).into_keys()).collect()
+    recorded_links(chains, WITH_PORTS).into_iter().collect()
 }
 
 impl Network {
@@ -94,17 +94,10 @@ impl Network {
             incoming.iter().for_each(|rule| batch.add_rule(&table, INCOMING, rule.expressions()));
         }
         batch.commit().map_err(Error::firewall("forward ports to allocations"))?;
-        let taken_over = self.forwarding_marks(&IPV4)?;
-        if links != host_network_links(&chains) && !taken_over.is_empty() {
+        if links != host_network_links(&chains) && !self.forwarding_marks(&IPV4)?.is_empty() {
             self.rewrite_rules(&IPV4, &self.reserved_ports()?)?;
         }
-
-        // Undo what an older release has recorded here, unless the node's main table has taken that over.
-        let recorded = forwarding_marks(&chains);
-        recorded
-            .iter()
-            .filter(|(link, _)| !taken_over.contains_key(*link))
-            .try_for_each(|entry| IPV4.restore_forwarding(entry))
+        Ok(())
     }
 
     pub(super) fn dnat_chains(&self) -> Result<Vec<Chain>, Error> {

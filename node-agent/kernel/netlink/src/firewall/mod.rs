@@ -180,11 +180,7 @@ impl Network {
     fn apply_family(&self, family: &Family, uplink: Option<&str>, others: &BTreeSet<String>) -> Result<(), Error> {
         let device = uplink.map(family.forwarding_link);
         let others: BTreeSet<String> = others.iter().map(|link| (family.forwarding_link)(link)).collect();
-        let mut before = self.forwarding_marks(family)?;
-        if family.number == NFPROTO_IPV4 {
-            // Releases before 0.5.0 recorded the interfaces of host networks there.
-            before.extend(forwarding_marks(&self.dnat_chains()?));
-        }
+        let before = self.forwarding_marks(family)?;
         let marked = |link: &String| Some((link.clone(), family.mark(link, before.get(link).copied())?));
         let marks_by_link: ForwardingMarks = device.iter().chain(&others).filter_map(marked).collect_map();
         let further = marks_by_link.keys().filter(|link| Some(*link) != device.as_ref()).cloned().collect();

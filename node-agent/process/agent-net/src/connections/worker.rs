@@ -63,10 +63,6 @@ pub struct Worker {
 impl Worker {
     pub fn new(node_id: NodeId, pin_root: PathBuf) -> Self {
         let features = Features::probe();
-        if !HttpHooks::exist(&pin_root, &node_id.to_string()) {
-            // A killed agent of release 0.2.0 leaves its filters behind.
-            bpf_loader::remove_http_filters(&node_id.to_string(), features);
-        }
         Self {
             node_id,
             pin_root,

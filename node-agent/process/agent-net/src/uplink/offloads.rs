@@ -1,8 +1,7 @@
 //! Disables the stripping of VLAN tags at the uplink and the devices beneath it, while XDP needs to see them.
 //!
 //! A card that removes a tag passes it on beside the packet, where XDP cannot see it: the program's answers would leave
-//! without one. TC needs no offload disabled. Those that are no longer in the way are enabled again, also the GRO that
-//! older releases have disabled for generic XDP.
+//! without one. TC needs no offload disabled. Those that are no longer in the way are enabled again.
 
 use crate::problem::Problem;
 use agent_core::datapath::NetError;

@@ -74,7 +74,6 @@ fn apply(interface: &str, card: &Nic, limits: &Limits) -> Result<(), TuneError> 
     let Some(adjustment) = limits.if_refused(card) else { return Ok(()) };
     match nic::try_native_xdp(interface) {
         Ok(NativeXdpTrial::Accepted | NativeXdpTrial::Occupied(XdpMode::Native)) => Ok(()),
-        // An older release has fallen back to generic mode.
         Ok(NativeXdpTrial::Refused(_) | NativeXdpTrial::Occupied(XdpMode::Generic)) => adjust(adjustment),
         Err(error) => Err(TuneError::Probe(error)),
     }

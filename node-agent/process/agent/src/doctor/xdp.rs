@@ -74,7 +74,7 @@ fn without_advice(uplink: &Uplink, refusal: Option<String>) -> Finding {
 pub fn foreign_program(uplink: &Uplink) -> Option<Finding> {
     let name = &uplink.name;
     (uplink.xdp_mode == Some(XdpMode::Generic)).then(|| {
-        let found = format!("{name} has a generic XDP program of other software, or of a release before 0.5.0");
+        let found = format!("{name} has a generic XDP program of other software");
         Finding::warning(
             CHECK,
             found,

@@ -460,7 +460,8 @@ fn start_service_mesh(
         return ServiceMesh::default();
     }
     let dir = daemon_dir(config, local, service_mesh::directory(&config.data_dir));
-    let ingress_cgroups = config.ingress.as_ref().map(|_| cgroups::daemon_dirs(&dir.node, ingress::DAEMON.command));
+    let ingress_cgroups =
+        config.ingress.as_ref().map(|_| Vec::from_iter(cgroups::daemon_dir(&dir.node, ingress::DAEMON.command)));
     // A saved routing must not replace what the proxy has, because its keys and intentions are not saved.
     let (view_tx, view) = watch::channel(None);
     work.spawn(watchers::relay_after(cluster.routing.clone(), cluster.effective_views.whole.clone(), view_tx));
