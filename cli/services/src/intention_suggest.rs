@@ -1,6 +1,6 @@
 //! `meshctl intention suggest`: the intentions that observed traffic needs, as a script or as config entries.
 
-use super::route::{caller_name, widest, with_upgrade_hint};
+use super::route::{caller_name, widest};
 use super::service_name::ServiceName;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
@@ -42,8 +42,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         None => (widest(endpoint), None),
     };
     let parameters = [("service", service.as_deref()), ("window", Some(&options.window))];
-    let reply: Reply<IntentionSuggestions> =
-        scoped.get(&with_query("/v1/mesh/traffic/intentions", parameters)).map_err(with_upgrade_hint)?;
+    let reply: Reply<IntentionSuggestions> = scoped.get(&with_query("/v1/mesh/traffic/intentions", parameters))?;
     let Format::Config = options.format else { return reply.print(options.json, |found| script(&found)) };
     let found = reply.decode()?;
     eprintln!("{}", comments(&found));

@@ -41,20 +41,17 @@ pub enum AgentMessage {
         /// The resources that the machine is short of. Whether that blocks placements is not the agent's to say.
         pressure: model::Pressure,
     },
-    /// How a daemon has ended, and its last lines. Only for clusters of the level
-    /// [`cluster_state::features::DAEMON_CRASHES`] or higher.
+    /// How a daemon has ended, and its last lines.
     DaemonCrash(String),
-    /// What the agent has repaired. Only for clusters of the level [`cluster_state::features::NODE_REPAIRS`] or higher.
+    /// What the agent has repaired.
     Repair(String),
-    /// Only for clusters of the level [`cluster_state::features::VOLUME_DATA`] or higher.
     BackupProblem(String),
     Allocs(Vec<AllocUpdate>),
     /// Acknowledges routing that was [compressed](crate::chunks::compress).
     RoutingReceived,
     /// All services and checks that are registered at the agent.
     Services(Registrations),
-    /// What has changed since the last message about them. Only for servers of the level
-    /// [`cluster_state::features::NODE_SERVICE_CHANGES`] or higher.
+    /// What has changed since the last message about them.
     ServiceChanges(RegistrationChanges),
     /// What this node knows about the peers that it probes.
     Probes {
@@ -80,10 +77,6 @@ pub struct Hello {
     /// Reports on the node's allocations. If they are too many for one message, the others follow as
     /// [`AgentMessage::Allocs`].
     pub allocs: Vec<AllocUpdate>,
-    /// The agent accepts changes of single instances, and routing data in chunks.
-    pub accepts_routing_deltas: bool,
-    /// The agent accepts compressed routing, and answers each with [`AgentMessage::RoutingReceived`].
-    pub accepts_compressed_routing: bool,
     /// Only in answer to [`ServerMessage::RecordsWanted`].
     pub records: Option<model::NodeRecords>,
     /// The agent has lost its state file, so `records` does not say which allocations have ended.
@@ -112,8 +105,6 @@ pub enum ServerMessage {
         feature_level: u32,
         heartbeat_interval: Duration,
         servers: Vec<SocketAddr>,
-        /// The server's own feature level, whatever the cluster's is.
-        server_level: u32,
     },
     NotLeader {
         leader: Option<SocketAddr>,
@@ -121,13 +112,12 @@ pub enum ServerMessage {
     Refused {
         reason: String,
     },
-    /// The agent has to try again with an epoch above `known`. Older agents take this for [`Self::Refused`].
+    /// The agent has to try again with an epoch above `known`.
     EpochTooLow {
         known: model::Epoch,
         reason: String,
     },
-    /// The agent has to try again with its records. Only for agents of the level
-    /// [`cluster_state::features::CLUSTER_SUCCESSION`] or higher.
+    /// The agent has to try again with its records.
     RecordsWanted,
     /// All allocations of the node that are not terminal, including those that are to stop.
     Allocations {
@@ -135,7 +125,7 @@ pub enum ServerMessage {
         allocs: Vec<Allocation>,
     },
     Routing(RoutingSnapshot),
-    /// Changes since the state of generation `base`. Only sent to agents with `accepts_routing_deltas`.
+    /// Changes since the state of generation `base`.
     RoutingDelta(RoutingDelta),
     AllocationsDelta {
         base: Generation,
@@ -253,8 +243,9 @@ impl ToPb<pb::Hello> for Hello {
             node: Some(self.node.to_pb()),
             allocs: all(&self.allocs),
             records: self.records.as_ref().map(ToPb::to_pb),
-            accepts_routing_deltas: self.accepts_routing_deltas,
-            accepts_compressed_routing: self.accepts_compressed_routing,
+            // Servers of 0.5.0 ask for both.
+            accepts_routing_deltas: true,
+            accepts_compressed_routing: true,
             lacks_allocs: self.lacks_allocs,
             last_generation: self.last_generation.0,
             resume: self.resume.map(|resume| pb::Resume {
@@ -274,8 +265,6 @@ impl ToModel<Hello> for pb::Hello {
             node: required(self.node, "node")?,
             allocs: list(self.allocs, "allocs")?,
             records: optional(self.records, "records")?,
-            accepts_routing_deltas: self.accepts_routing_deltas,
-            accepts_compressed_routing: self.accepts_compressed_routing,
             lacks_allocs: self.lacks_allocs,
             last_generation: Generation(self.last_generation),
             resume: self.resume.map(|resume| Resume {
@@ -339,12 +328,13 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
 
 fn to_server_message(message: &ServerMessage) -> PbServer {
     match message {
-        ServerMessage::Welcome { feature_level, heartbeat_interval, servers, server_level } => {
+        ServerMessage::Welcome { feature_level, heartbeat_interval, servers } => {
             PbServer::Welcome(pb::Welcome {
                 feature_level: *feature_level,
                 heartbeat_interval: Some(to_span(*heartbeat_interval)),
                 servers: all(servers),
-                server_level: *server_level,
+                // Agents of 0.5.0 read it.
+                server_level: cluster_state::FEATURE_LEVEL,
             })
         }
         ServerMessage::NotLeader { leader } => {
@@ -383,7 +373,6 @@ fn from_welcome(welcome: pb::Welcome) -> Result<ServerMessage> {
         feature_level: welcome.feature_level,
         heartbeat_interval: span(welcome.heartbeat_interval, "heartbeat_interval")?,
         servers: list(welcome.servers, "servers")?,
-        server_level: welcome.server_level.max(1),
     })
 }
 

@@ -162,11 +162,12 @@ proptest! {
         let text = serde_json::to_string(&nomad_api::Job::from(&job)).expect("serialises");
         let read: nomad_api::Job = serde_json::from_str(&text).expect("parses");
         let mut read = model::Job::try_from(read).expect("converts");
-        cluster_state::features::adapt_job(&mut read, cluster_state::features::BASELINE, model::ServiceProvider::Nomad);
-        // The baseline level does not record whether a limit was explicit.
         let mut expected = model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job };
-        for policy in expected.groups.iter_mut().filter_map(|group| group.update.as_mut()) {
-            policy.limit_explicit = None;
+        // Only the default limit can be either explicit or not.
+        let policies = expected.groups.iter_mut().filter_map(|group| group.update.as_mut());
+        policies.filter(|policy| !policy.has_default_limit()).for_each(|policy| policy.limit_explicit = None);
+        for job in [&mut read, &mut expected] {
+            cluster_state::features::adapt_job(job, model::ServiceProvider::Nomad);
         }
         prop_assert_eq!(read, expected);
     }

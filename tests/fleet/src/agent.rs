@@ -243,8 +243,6 @@ impl Agent {
             feature_level: cluster_state::FEATURE_LEVEL,
             node: Node { epoch, ..self.node.clone() },
             allocs: if state.is_started { state.reports.clone() } else { Vec::new() },
-            accepts_routing_deltas: true,
-            accepts_compressed_routing: true,
             lacks_allocs: false,
             last_generation: model::Generation(0),
             records: None,

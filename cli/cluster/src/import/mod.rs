@@ -21,7 +21,7 @@ mod source;
 mod tests;
 mod write;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use api::Reader;
 use clap::{ArgGroup, Args};
 use cli_base::client::{Endpoint, is_not_found};
@@ -109,12 +109,7 @@ fn check_target(target: &Endpoint) -> Result<()> {
             target.url()
         )
     })?;
-    let needed = cluster_state::features::STOPPED_REGISTRATION;
-    ensure!(
-        level >= needed.into(),
-        "the cluster has feature level {level} and needs {needed}; upgrade all its servers first"
-    );
-    Ok(())
+    Ok(cluster_state::features::check_peer("the cluster", level.try_into()?)?)
 }
 
 fn progress_bar() -> ProgressBar {

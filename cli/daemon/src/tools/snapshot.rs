@@ -62,7 +62,6 @@ fn restore(endpoint: &Endpoint, file: &Path, force: bool) -> Result<()> {
     if prompt::is_interactive() && !prompt::assumes_yes() && Program::current() == Program::Meshctl {
         match plan_restore(endpoint, file, force) {
             Ok(plan) => println!("{}\n", describe_plan(&plan)),
-            // Servers of earlier releases have no preview.
             Err(error) => eprintln!("Warning: failed to preview the restore: {error:#}"),
         }
         let question = format!("Replace all jobs, keys, variables and ACLs with those of {taken_at}?");

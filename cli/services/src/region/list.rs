@@ -49,8 +49,6 @@ fn admission(region: &RegionStatus) -> String {
     match (region.admission.as_str(), &region.via) {
         ("introduced", Some(by)) => format!("introduced by {by}"),
         ("known", Some(via)) => format!("not linked, known via {via}"),
-        // Older releases know only invitations.
-        ("", _) => "invited".to_owned(),
         (other, _) => other.to_owned(),
     }
 }

@@ -1,6 +1,5 @@
 //! `meshctl route trace -try`: has the cluster make a call step by step.
 
-use super::scope::with_upgrade_hint;
 use anyhow::{Result, bail};
 use cli_base::client::Endpoint;
 use cli_base::output::{columns, print_json};
@@ -10,7 +9,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub fn run(endpoint: &Endpoint, request: &AttemptRequest, json: bool) -> Result<()> {
-    let attempt: Attempt = endpoint.with_timeout(TIMEOUT).put(PATH, request).map_err(with_upgrade_hint)?;
+    let attempt: Attempt = endpoint.with_timeout(TIMEOUT).put(PATH, request)?;
     if json {
         print_json(&serde_json::to_value(&attempt)?);
     } else {

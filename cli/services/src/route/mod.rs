@@ -17,7 +17,7 @@ mod trace_url;
 mod unmatched;
 
 pub(super) use cluster::caller_name;
-pub(super) use scope::{widest, with_upgrade_hint};
+pub(super) use scope::widest;
 
 use crate::service_name::ServiceName;
 use anyhow::Result;
@@ -150,7 +150,7 @@ fn show(endpoint: &Endpoint, view: &ViewOptions, service: Option<&str>) -> Resul
     Ok(())
 }
 
-/// The addresses from pools, or those of one service. Older servers have none, and not every token may read them.
+/// The addresses from pools, or those of one service. Not every token may read them.
 fn addresses(endpoint: &Endpoint, view: &View, service: Option<&str>) -> Vec<AddressStatus> {
     let (mut addresses, shown): (Vec<AddressStatus>, Vec<String>) = match view {
         View::Node(report) | View::Both(report, _) => {

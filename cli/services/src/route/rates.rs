@@ -88,9 +88,6 @@ pub fn run(endpoint: &Endpoint, options: &Options, rows: Rows) -> Result<()> {
 }
 
 fn of_node(node: &Node<'_>, first: RouteReport, options: &Options, rows: Rows) -> Result<()> {
-    if first.calls.is_none() {
-        eprintln!("The agent of node {} is of an earlier release, which counts no requests here", first.node);
-    }
     let title = format!("Node {}", first.node);
     let count = |mut report: RouteReport| -> Result<(Instant, Counts)> {
         options.service.as_ref().map_or(Ok(()), |name| retain_service(&mut report, name, node.endpoint))?;

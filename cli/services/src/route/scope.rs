@@ -94,14 +94,14 @@ impl<'a> Node<'a> {
 
     fn ask<T>(&self, route: &str, query: &str, request: impl FnOnce(&str) -> Result<T>) -> Result<Option<T>> {
         let Some(id) = &self.id else { return unless_missing(request(&format!("/v1/mesh/{route}?{query}"))) };
-        request(&format!("/v1/client/{route}?node_id={id}&{query}")).map(Some).map_err(with_upgrade_hint)
+        request(&format!("/v1/client/{route}?node_id={id}&{query}")).map(Some)
     }
 }
 
 /// Requests a route that servers have for the cluster, or for the node with a given id, and agents for their own node.
 /// `request` gets its path, which is ready for more parameters.
 pub fn ask_either<T>(node: Option<Node<'_>>, route: &str, request: impl Fn(&str) -> Result<T>) -> Result<T> {
-    let of_cluster = |query: &str| request(&format!("/v1/mesh/cluster/{route}?{query}")).map_err(with_upgrade_hint);
+    let of_cluster = |query: &str| request(&format!("/v1/mesh/cluster/{route}?{query}"));
     match node.map(|node| node.id) {
         None => of_cluster(""),
         Some(Some(id)) => of_cluster(&format!("node_id={id}")),
@@ -118,16 +118,6 @@ fn unless_missing<T>(reply: Result<T>) -> Result<Option<T>> {
     match reply {
         Err(error) if is_not_found(&error) => Ok(None),
         reply => reply.map(Some),
-    }
-}
-
-/// Explains the 404 of a server or agent that lacks the route. Theirs have no text, or name the path.
-pub fn with_upgrade_hint(error: anyhow::Error) -> anyhow::Error {
-    let text = error.to_string();
-    if is_not_found(&error) && (text.starts_with("404") || text.contains("/v1/")) {
-        error.context("the server or the node's agent is of an earlier release; upgrade it, or run this on the node")
-    } else {
-        error
     }
 }
 
@@ -163,14 +153,5 @@ mod tests {
         let ask = |id| ask_either(Some(Node { endpoint: &endpoint, id }), "tap", |path| endpoint.get::<u8>(path));
         assert_eq!([ask(None).unwrap(), ask(Some("ab".to_owned())).unwrap()], [1, 2]);
         assert_eq!(paths(&requests), ["/v1/mesh/tap?", "/v1/mesh/cluster/tap?", "/v1/mesh/cluster/tap?node_id=ab"]);
-    }
-
-    #[test]
-    fn only_a_missing_route_is_blamed_on_the_release() {
-        let is_blamed = |text| {
-            let error = mock_api("404 Not Found", text).get::<Value>("/").unwrap_err();
-            with_upgrade_hint(error).to_string().contains("earlier release")
-        };
-        assert_eq!(["", NO_ROUTE.1, "node ab is not connected to the leader"].map(is_blamed), [true, true, false]);
     }
 }

@@ -105,7 +105,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let report: TraceReport = node.get("trace", &(query + &call.collect::<String>()))?;
     ensure!(
         report.mesh.is_some() || (options.from.is_none() && path.is_none()),
-        "failed to apply -from or -path: {dst} leads to no instance, or the node's agent is of an earlier release",
+        "failed to apply -from or -path: {dst} leads to no instance",
         dst = options.target.clone().unwrap_or_else(|| or_empty(options.dst)),
     );
     if *json {

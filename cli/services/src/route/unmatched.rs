@@ -11,7 +11,7 @@ pub fn run(endpoint: &Endpoint, node: Option<Node<'_>>, json: bool) -> Result<()
     fetch(endpoint, node)?.print(json, |unmatched| render(&unmatched))
 }
 
-/// Older releases have no such list, and not every token may read it.
+/// Not every token may read the list.
 pub fn print_section(endpoint: &Endpoint, node: Option<Node<'_>>) {
     if let Ok(unmatched) = fetch(endpoint, node).and_then(|reply| reply.decode())
         && !unmatched.calls.is_empty()

@@ -82,7 +82,7 @@ fn node_problems(deployed: &Deployed, plan: &Plan) -> Result<Vec<String>> {
         driver.get(&revision).and_then(|text| text.parse().ok()) >= Some(builtin::REVISION_FOR_COMPOSE)
     });
     if drivers.is_empty() {
-        let needs = "root, 0.4.0 and `client.containers.runtime = \"auto\"`; if Docker is installed but does not run, \
+        let needs = "root and `client.containers.runtime = \"auto\"`; if Docker is installed but does not run, \
                      start it, or set \"built-in\" (`meshctl dev -container-runtime built-in`)";
         return Ok(vec![format!("no node has the built-in container runtime, which needs {needs}")]);
     }

@@ -5,7 +5,7 @@ use super::{job_path, outcome, regions, status};
 use crate::{deployment, eval, health};
 use anyhow::{Result, ensure};
 use clap::Args;
-use cli_base::client::{Endpoint, is_not_found};
+use cli_base::client::Endpoint;
 use cli_base::output::print_json;
 use cli_base::program::Program;
 use cli_base::wording;
@@ -50,9 +50,6 @@ pub struct Options {
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let job = options.file.read(endpoint)?;
     let endpoint = &endpoint.for_job(&job);
-    if !options.output {
-        check_analysis_support(endpoint, &job)?;
-    }
     let multiregion = job.multiregion.clone();
     let source = job.source.clone().unwrap_or_default();
     let job = Job::as_written(&job);
@@ -172,18 +169,6 @@ pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: b
     outcome::confirm(endpoint, &eval.job_id)
 }
 
-/// Older servers ignore fields that they do not know, and would promote the canaries without a look at their traffic.
-/// They also lack the list of job states.
-fn check_analysis_support(endpoint: &Endpoint, job: &model::Job) -> Result<()> {
-    let is_needed = job.groups.iter().any(|group| group.analysis().is_some());
-    let is_missing = || endpoint.open("/v1/mesh/jobs/health?prefix=%20").is_err_and(|error| is_not_found(&error));
-    ensure!(
-        !(is_needed && is_missing()),
-        "the server does not support `analysis` in `update`; upgrade all servers, or remove the block"
-    );
-    Ok(())
-}
-
 /// The job file for the servers to store. `None` if it is over their limit: together with a large job, it could exceed
 /// the maximum size of a request.
 fn submission(source: &JobSource) -> Option<JobSubmission> {
@@ -248,15 +233,6 @@ mod tests {
         let request = requests.iter().nth(1).expect("a second request");
         assert!(request.starts_with("PUT /v1/job/web/revert ") && request.contains("\"JobVersion\":3"), "{request}");
         assert!(start(&mock_api("200 OK", r#"{ "Stop": false }"#), "web", true).is_err());
-    }
-
-    #[test]
-    fn a_job_with_an_analysis_is_not_sent_to_a_server_that_would_drop_it() {
-        let update = model::UpdatePolicy { analysis: Some(Default::default()), ..Default::default() };
-        let group = model::TaskGroup { update: Some(update), ..model::TaskGroup::named("g") };
-        let job = model::Job { groups: vec![group], ..model::Job::named("web") };
-        let is_sent = |status| check_analysis_support(&mock_api(status, "[]"), &job).is_ok();
-        assert_eq!(["200 OK", "403 Forbidden", "404 Not Found"].map(is_sent), [true, true, false]);
     }
 
     #[test]

@@ -258,7 +258,7 @@ impl Restart<'_> {
         }
         match self.endpoint.put::<Value>(&format!("/v1/client/allocation/{}/queue-restart", stub.id), request) {
             Ok(reply) => Ok(reply["Queued"] == true),
-            // Servers and agents of earlier releases do not have the route.
+            // Nomad does not have the route.
             Err(error) if is_not_found(&error) => Ok(false),
             Err(error) => Err(error),
         }

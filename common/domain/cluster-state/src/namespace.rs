@@ -76,7 +76,7 @@ pub enum NamespaceChange {
 }
 
 impl AllowDenyList {
-    /// Brings the lists into the form in which servers below [`crate::features::NAMESPACE_LIST_ORDER`] store them.
+    /// Brings the lists into the form in which servers below feature level 12 stored them.
     pub fn sort(&mut self) {
         for list in [&mut self.allowed, &mut self.denied] {
             list.sort();

@@ -45,10 +45,7 @@ pub(crate) fn with_defaults(
     }
 
     match catalog.nodes().named(&node.node) {
-        Some(_) if !catalog.keeps_verbatim_registrations() => Err(has_agent(&node.node)),
         Some(agent) => Ok(record_beside(agent)),
-        // Servers of earlier releases cannot store an id.
-        None if !catalog.keeps_verbatim_registrations() => Ok(CatalogNodeRequest { id: String::new(), ..node }),
         None => Ok(node),
     }
 }
@@ -93,7 +90,6 @@ pub(crate) fn set_node(node: CatalogNodeRequest) -> Result<ExternalChange, HttpE
 pub(crate) fn set_service(
     request: CatalogServiceRequest,
     node: &CatalogNodeRequest,
-    catalog: &Catalog,
 ) -> Result<ExternalChange, HttpError> {
     if request.service.is_empty() {
         return Err(HttpError::bad_request("Must provide service name with ID; set Service.Service"));
@@ -111,9 +107,7 @@ pub(crate) fn set_service(
         request;
     let ip = if address.is_empty() { &node.address } else { &address }.parse::<IpAddr>().ok();
     let verbatim = Verbatim { address, enable_tag_override, overridden_tags: None, extras: extras.encode() };
-    // Earlier releases accept what they can route, and know nothing else about it.
-    let is_plain = ip.is_some() && extras.kind.is_empty() && extras.ports.is_empty();
-    let verbatim = (catalog.keeps_verbatim_registrations() || !is_plain).then(|| Arc::new(verbatim));
+    let verbatim = Some(Arc::new(verbatim));
 
     let vip_port = validation::requested_vip_port(&meta).map_err(HttpError::bad_request)?.unwrap_or(port);
     // Clients send back what they have read, including the virtual address.
@@ -341,7 +335,7 @@ mod tests {
             ("192.0.2.1", "0.0.0.0", None),
             ("192.0.2.1", "fd00::1", Some("fd00::1")),
         ] {
-            let found = set_service(read(own), &node_at(node), &Catalog::default()).ok();
+            let found = set_service(read(own), &node_at(node)).ok();
             let found = found.map(|change| match change {
                 ExternalChange::Register(found) => {
                     (found.address.to_string(), found.weights, found.catalog_entry.expect("a catalog entry").id)

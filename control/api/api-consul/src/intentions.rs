@@ -13,7 +13,7 @@ use api_core::views::intentions::{id_of, split_namespace, to_intention};
 use axum::extract::{Path, Query, State};
 use catalog::Catalog;
 use cluster_state::mesh::intention::IntentionDetails;
-use cluster_state::{Intention, IntentionChange, Table, features};
+use cluster_state::{Intention, IntentionChange, Table};
 use consul_api::{Created, IntentionCheck, IntentionRequest};
 use http_util::read_body;
 use mesh_config::Permissions;
@@ -266,13 +266,10 @@ fn from_request(
         (_, false) => return Err(refuse("Action must be omitted if Permissions are set")),
     };
 
-    // Below the feature level, an intention with meta or permissions is refused, with the reason.
-    let has_details =
-        state.snapshot().feature_level() >= features::INTENTION_DETAILS || !meta.is_empty() || !permissions.is_empty();
     let id = IntentionId::from_random(clock::random_bits());
     let created_at = Timestamp::NEVER;
     let updated_at = Timestamp::NEVER;
-    let details = has_details.then_some(IntentionDetails { id, meta, permissions, created_at, updated_at });
+    let details = Some(IntentionDetails { id, meta, permissions, created_at, updated_at });
     let intention = Intention {
         source,
         destination,

@@ -244,12 +244,8 @@ async fn store(
     request: PreparedQueryRequest,
     id: QueryId,
 ) -> Result<Index, HttpError> {
-    let mut query = parse_query(request, id)?;
+    let query = parse_query(request, id)?;
     authorize(options, &query, Verb::Write)?;
-    if !state.snapshot().keeps_verbatim_registrations() {
-        // The other details only read back; ignored checks have an effect, and are refused until every server knows them.
-        query.details = QueryDetails { ignored_checks: query.details.ignored_checks, ..QueryDetails::default() };
-    }
     Ok(state.propose(Command::ChangeQuery(QueryChange::Set(Box::new(query)))).await?.index)
 }
 

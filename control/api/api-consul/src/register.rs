@@ -62,7 +62,7 @@ async fn try_register(
         }
     }
     if let Some(service) = request.service {
-        changes.push(set_service(service, &node, &catalog)?);
+        changes.push(set_service(service, &node)?);
     }
     for check in request.check.into_iter().chain(request.checks) {
         changes.push(set_check(check, &node.node)?);

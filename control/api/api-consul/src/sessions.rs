@@ -14,8 +14,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use catalog::Catalog;
 use cluster_state::store::lock::{
-    LOCK_DELAY_DEFAULT, LOCK_DELAY_MAX, LockChange, LockSession, SessionBehavior, SessionDetails, TTL_MAX, TTL_MIN,
-    ttl_floor,
+    LOCK_DELAY_DEFAULT, LOCK_DELAY_MAX, LockChange, LockSession, SessionBehavior, SessionDetails, TTL_FLOOR, TTL_MAX,
+    TTL_MIN,
 };
 use cluster_state::{Command, Table};
 use consul_api::{Created, NODE_CHECK_ID, Session, SessionRequest, Style};
@@ -100,7 +100,7 @@ fn parse_session(
 
     // The details let the session be read back as it was given. The TTL's text is kept only if it cannot be derived.
     let text = body.ttl.clone().unwrap_or_default();
-    let ttl = parse_ttl(&text, ttl_min.max(ttl_floor(catalog.feature_level())))?;
+    let ttl = parse_ttl(&text, ttl_min.max(TTL_FLOOR))?;
     let details = SessionDetails {
         external_node,
         ttl: if text == ttl_text(ttl) { String::new() } else { text },
@@ -118,13 +118,13 @@ fn parse_session(
         behavior,
         created_at_index: Index(0),
         renewed_at_index: Index(0),
-        details: if catalog.keeps_verbatim_registrations() { details } else { SessionDetails::default() },
+        details,
     })
 }
 
 /// The node with an agent, or else the external one.
 fn node(catalog: &Catalog, name: &str) -> Result<(Option<NodeId>, Option<String>), HttpError> {
-    let external = catalog.registrations().external_node(name).filter(|_| catalog.keeps_verbatim_registrations());
+    let external = catalog.registrations().external_node(name);
     match (catalog.nodes().named(name), external) {
         (Some(node), _) => Ok((Some(node.id), None)),
         (None, Some(node)) => Ok((None, Some(node.name.clone()))),
@@ -136,7 +136,7 @@ fn node(catalog: &Catalog, name: &str) -> Result<(Option<NodeId>, Option<String>
 fn catalog_record_with_checks(catalog: &Catalog, node: NodeId, checks: &BTreeSet<String>) -> Option<String> {
     let name = &catalog.nodes().get(node)?.name;
     let is_used = checks.iter().any(|id| catalog.registrations().external_check(name, id).is_some());
-    (is_used && catalog.feature_level() >= cluster_state::features::SESSION_CATALOG_CHECKS).then(|| name.clone())
+    is_used.then(|| name.clone())
 }
 
 /// Says in Consul's words what the catalog would refuse.

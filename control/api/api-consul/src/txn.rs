@@ -209,7 +209,7 @@ impl<'a> StepParser<'a> {
             let existing = self.catalog.registrations().external_node(&node).map(|existing| existing.address.clone());
             let node =
                 CatalogNodeRequest { node, address: existing.unwrap_or_default(), ..CatalogNodeRequest::default() };
-            set_service(service, &with_defaults(self.state, &self.catalog, node)?, &self.catalog)
+            set_service(service, &with_defaults(self.state, &self.catalog, node)?)
         };
         external_step(&verb, index, id, set, delete)
     }

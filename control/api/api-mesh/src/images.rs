@@ -39,10 +39,6 @@ pub(crate) async fn remove(State(state): AppState, options: QueryOptions) -> Api
 async fn namespace<'a>(state: &ServerState, options: &'a QueryOptions) -> Result<&'a str, HttpError> {
     state.read_barrier().await?;
     let catalog = state.snapshot();
-    // An older server would send nodes to a registry for the same name.
-    if catalog.feature_level() < cluster_state::features::VOLUME_DATA {
-        return Err(HttpError::bad_request("pushed images need all servers to run 0.4.0; upgrade the others"));
-    }
     match catalog.namespaces().get(options.namespace()) {
         Some(_) => Ok(options.namespace()),
         None => Err(HttpError::bad_request(format!("namespace `{}` not found; create it", options.namespace()))),

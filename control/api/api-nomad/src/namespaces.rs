@@ -80,16 +80,8 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
         // Clients look for Nomad's words.
         return Err(invalid(options, format!("Invalid namespace {name:?}: invalid name {name:?}. It {reason}")));
     }
-    let mut namespace = Namespace::try_from(request)
+    let namespace = Namespace::try_from(request)
         .map_err(|error| invalid(options, format!("Invalid namespace {name:?}: {error}")))?;
-
-    // Below this feature level, the lists of a namespace do not keep their order.
-    if state.snapshot().feature_level() < cluster_state::features::NAMESPACE_LIST_ORDER {
-        let Namespace { drivers, network_modes, pools, keys, hosts, .. } = &mut namespace;
-        for list in [drivers, network_modes, pools, keys, hosts] {
-            list.sort();
-        }
-    }
 
     // If the change is refused and the namespace's quota does not exist, say so in Nomad's words.
     let missing_quota = namespace
@@ -157,12 +149,10 @@ async fn change(state: &ServerState, options: &QueryOptions, change: NamespaceCh
 pub(crate) fn apply_defaults(catalog: &Catalog, options: &QueryOptions, job: &mut Job) {
     let provider =
         if options.compatibility_mode { model::ServiceProvider::Consul } else { model::ServiceProvider::Nomad };
-    features::adapt_job(job, catalog.feature_level(), provider);
+    features::adapt_job(job, provider);
 
-    // Servers below this feature level cannot store the field.
-    let is_supported = catalog.feature_level() >= features::EXPLICIT_DISK_SIZES;
     for group in job.groups.iter_mut().filter(|group| group.disk_mb == DEFAULT_DISK_MB) {
-        group.disk_explicit = is_supported.then_some(group.sets_disk_size());
+        group.disk_explicit = Some(group.sets_disk_size());
     }
 
     if job.node_pool.is_empty() {

@@ -13,7 +13,7 @@ use api_core::response::{
 };
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use cluster_state::{Command, EvalTrigger, Evaluation, Garbage, Retention, Table, features};
+use cluster_state::{Command, EvalTrigger, Evaluation, Garbage, Retention, Table};
 use http_util::Filter;
 use model::{Allocation, Drain, Eligibility, Index, Node, NodeId, Timestamp};
 use serde_json::json;
@@ -148,7 +148,7 @@ pub(crate) async fn evaluate(State(state): AppState, Path(id): Path<String>, opt
 
 /// Removes a node that is down and empty, or in compatibility mode any node. If its agent runs, it registers again.
 pub(crate) async fn purge(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
-    if options.compatibility_mode && state.snapshot().feature_level() >= features::FORCED_NODE_PURGE {
+    if options.compatibility_mode {
         let command = |node_id, evals| Command::PurgeNode { node_id, evals };
         return change_node(&state, &options, &id, EvalTrigger::NodeUpdate, command).await;
     }

@@ -251,11 +251,7 @@ fn with_view<T>(
     let job = catalog.jobs().get(&eval.job_id).map(AsRef::as_ref);
     let unmet = job.map(|job| unmet(catalog, job)).unwrap_or_default();
     let settings = catalog.cluster().scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
-    let sticky_claims = match job {
-        _ if catalog.feature_level() < cluster_state::features::VOLUME_DATA => None,
-        Some(job) => Some(catalog.volumes().sticky_claims_for(job).collect()),
-        None => Some(Vec::new()),
-    };
+    let sticky_claims = job.map(|job| catalog.volumes().sticky_claims_for(job).collect()).unwrap_or_default();
     let view = ClusterView {
         unmet_dependencies: unmet,
         recovery_hold: catalog.recovery_hold(&eval.job_id),
@@ -266,7 +262,6 @@ fn with_view<T>(
         force_reschedule: covered(catalog, eval, time.now).any(|eval| eval.force_reschedule),
         quota: catalog.namespaces().quota_budget(eval.job_id.namespace()),
         clock_jump: time.ahead,
-        feature_level: catalog.feature_level(),
         sticky_claims,
         regional: catalog.jobs().record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
         ..ClusterView::new(state, catalog.jobs().versions(&eval.job_id), allocs, deployment)

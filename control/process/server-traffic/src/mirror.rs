@@ -9,15 +9,13 @@ use pki::RPC_MESSAGE_BYTES_MAX;
 use server_core::clock;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 use traffic::{MIRROR_INTERVAL, Mirror};
 use wire::pb;
 use wire::pb::traffic_mirror_client::TrafficMirrorClient;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a leader of an older release is left alone.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 
 /// Another server's store. It has a connection of its own, so that large blocks delay no forwarded command.
 struct Source {
@@ -61,7 +59,7 @@ async fn follow(traffic: &Traffic, leader: ServerId) {
     loop {
         let Err(status) = poll(traffic, leader).await;
         tracing::debug!(server = leader.0, reason = status.message(), "failed to fetch traffic metrics; will retry");
-        sleep(if status.code() == Code::Unimplemented { UNSUPPORTED_PAUSE } else { MIRROR_INTERVAL }).await;
+        sleep(MIRROR_INTERVAL).await;
     }
 }
 

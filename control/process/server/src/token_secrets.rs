@@ -2,7 +2,6 @@
 //! copy is bound to its secret's digest, so it cannot be moved to another token.
 
 use crate::ServerState;
-use cluster_state::features;
 use pki::SealError;
 
 /// A secret in the forms that a token stores.
@@ -13,8 +12,7 @@ pub struct StoredSecret {
 
 pub fn store_secret(state: &ServerState, secret: &str) -> Result<StoredSecret, SealError> {
     let digest = pki::sha256(secret.as_bytes());
-    let is_kept = state.config().acl.store_secrets == Some(true)
-        && state.snapshot().feature_level() >= features::ACL_TOKEN_DETAILS;
+    let is_kept = state.config().acl.store_secrets == Some(true);
     let sealed = if is_kept { Some(state.seal().seal_as(&purpose(&digest), secret.as_bytes())?) } else { None };
     Ok(StoredSecret { digest, sealed })
 }

@@ -71,10 +71,8 @@ pub struct ClusterView<'a> {
     pub regional: RegionalView,
     /// While it is set, the job's allocations stay as they are.
     pub recovery_hold: Option<RecoveryHold>,
-    /// The cluster's feature level. A plan must not rely on rules of a higher one.
-    pub feature_level: u32,
-    /// The job's claims on sticky volumes, ordered by slot. `None` if the cluster's feature level has none.
-    pub sticky_claims: Option<Vec<&'a StickyClaim>>,
+    /// The job's claims on sticky volumes, ordered by slot.
+    pub sticky_claims: Vec<&'a StickyClaim>,
 }
 
 impl<'a> ClusterView<'a> {
@@ -100,8 +98,7 @@ impl<'a> ClusterView<'a> {
             is_dry_run: false,
             regional: RegionalView::default(),
             recovery_hold: None,
-            feature_level: cluster_state::FEATURE_LEVEL,
-            sticky_claims: None,
+            sticky_claims: Vec::new(),
         }
     }
 }

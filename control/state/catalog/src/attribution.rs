@@ -3,9 +3,10 @@
 //! This runs after a command has been applied, and compares the states before and after it. So a command that changes
 //! nothing leaves no record, and the code that applies commands knows nothing of authors.
 
+use crate::features;
 use crate::{Catalog, Jobs};
 use cluster_state::job::history::{JobAction, JobChange};
-use cluster_state::{Command, DeploymentUpdate, Envelope, TagChange, VariableChange, features};
+use cluster_state::{Command, DeploymentUpdate, Envelope, TagChange, VariableChange};
 use model::attribution::Actor;
 use model::{DeploymentStatus, JobId, Timestamp};
 use std::sync::Arc;

@@ -2,8 +2,9 @@
 //! searches for candidates from time to time. Each candidate is checked again when the command is
 //! applied, in case it is needed again by then.
 
+use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{Deployment, EvalStatus, Evaluation, Garbage, JobRecord, Retention, features};
+use cluster_state::{Deployment, EvalStatus, Evaluation, Garbage, JobRecord, Retention};
 use model::{AllocId, Allocation, ClientStatus, Job, JobId, JobKind, Node, NodeStatus, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

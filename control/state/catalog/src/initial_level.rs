@@ -10,8 +10,8 @@
 //! collection, were refused at the initial level, and a restore never lowers the level. This module can go once such
 //! logs need not be read any more.
 
+use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::features;
 
 /// Each rule is off at the initial level and on above it, unless it names a higher one.
 #[derive(Clone, Copy, Debug)]

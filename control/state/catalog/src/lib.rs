@@ -52,6 +52,7 @@ mod cas;
 mod cluster;
 mod deployments;
 mod evals;
+mod features;
 mod gc;
 mod initial_level;
 mod jobs;
@@ -93,7 +94,6 @@ pub use watch::feed::{Batch, Feed, Lagged};
 pub use watch::removal_indexes::RemovalIndexes;
 
 use apply::ApplyContext;
-use cluster_state::features;
 use model::Index;
 use snapshot::chunked_restore::RestoreChunks;
 use watch::modify_indexes::ModifyIndexes;

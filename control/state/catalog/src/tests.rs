@@ -30,7 +30,7 @@ mod verbatim;
 mod volumes;
 
 use crate::Catalog;
-use cluster_state::features::{BASELINE, INITIAL};
+use crate::features::{FIRST_RELEASE, INITIAL};
 use cluster_state::{
     CertificateAuthority, Command, Deployment, EvalStatus, Evaluation, JobIndices, JoinToken, Plan, PlannedStop,
     Refusal, Retention, SigningKey, SigningKeyChange, Table,
@@ -74,8 +74,8 @@ fn an_old_index_is_refused() {
 fn feature_levels_grow_and_bound_commands() {
     let mut log = Log::ready().at_initial_level();
     let mut envelope = at(1, Command::UpsertEvals(Vec::new()));
-    envelope.feature_level = BASELINE;
-    let refusal = Refusal::FeatureLevelTooLow { cluster: INITIAL, needed: BASELINE };
+    envelope.feature_level = FIRST_RELEASE;
+    let refusal = Refusal::FeatureLevelTooLow { cluster: INITIAL, needed: FIRST_RELEASE };
     assert_eq!(log.state.clone().apply(Index(100), &envelope), Err(refusal));
     log.raise_level();
     assert!(log.state.clone().apply(Index(100), &envelope).is_ok());
@@ -227,7 +227,7 @@ fn the_late_end_of_a_cancelled_drain_leaves_its_node_eligible() {
 
 #[test]
 fn deployments_record_the_indices_of_their_job() {
-    for (level, records) in [(INITIAL, false), (BASELINE, true)] {
+    for (level, records) in [(INITIAL, false), (FIRST_RELEASE, true)] {
         let mut log = Log::ready();
         log.state.feature_level = level;
         log.register(job("web", 1));
@@ -428,7 +428,7 @@ fn only_the_oldest_and_newest_evaluations_stay_pending() {
 
 #[test]
 fn the_newest_evaluation_inherits_requests_of_canceled_ones() {
-    for (level, passes) in [(INITIAL, false), (BASELINE, true)] {
+    for (level, passes) in [(INITIAL, false), (FIRST_RELEASE, true)] {
         let mut log = Log::running();
         log.state.feature_level = level;
         let in_progress = log.new_eval("web");
@@ -734,7 +734,7 @@ fn a_poststart_sidecar_that_has_crashed_drains_nothing() {
     report.task_states = ["main", "shipper"].map(str::to_owned).into_iter().zip(states).collect();
     log.update(1, vec![report]);
     assert!(log.state.services().instances().next().unwrap().draining);
-    log.must(Command::SetFeatureLevel { level: cluster_state::features::INDEPENDENT_SIDECARS });
+    log.must(Command::SetFeatureLevel { level: crate::features::INDEPENDENT_SIDECARS });
     assert!(!log.state.services().instances().next().unwrap().draining);
 }
 

@@ -143,18 +143,12 @@ pub struct Allocs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerContact {
     Lost,
-    /// The cluster's feature level is too low for permits to restart.
-    WithoutGate,
-    WithGate,
+    Connected,
 }
 
 impl ServerContact {
     pub fn of(status: &SessionStatus) -> Self {
-        match status.connected_to {
-            None => Self::Lost,
-            Some(_) if status.feature_level < cluster_state::features::DISRUPTION_GATE => Self::WithoutGate,
-            Some(_) => Self::WithGate,
-        }
+        if status.connected_to.is_some() { Self::Connected } else { Self::Lost }
     }
 }
 

@@ -103,7 +103,7 @@ pub fn send_reports(agent: ApiState) -> BoxFuture<'static, ()> {
                         Err(error) if error.status().is_server_error() || error.status().as_u16() == 429 => {
                             sleep(RETRY_DELAY).await;
                         }
-                        // A server of an earlier release keeps no audit log, and rejects the report.
+                        // A report that the server rejects would be rejected again.
                         _ => queue.remove(count, report.dropped),
                     }
                 }

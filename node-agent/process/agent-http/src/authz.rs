@@ -27,7 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 use wire::pb::{CheckReply, CheckRequest};
 
 const CACHE_TTL: Duration = Duration::from_secs(10);
@@ -229,8 +229,6 @@ impl Authorizer {
                 self.cache_decision(check.clone(), reply.clone());
                 return Ok(reply);
             }
-            // The server does not support ACLs.
-            Err(status) if status.code() == Code::Unimplemented => return Ok(CheckReply::default()),
             Err(status) => status,
         };
         cached.map(|(_, reply)| reply).ok_or(error)

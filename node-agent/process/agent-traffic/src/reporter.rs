@@ -6,15 +6,13 @@ use agent_core::cluster::client::ServerClient;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tokio::time::timeout;
+use tonic::Status;
 use traffic::Report;
 use wire::pb::traffic_client::TrafficClient;
 
 /// Shorter than the interval of reports, so that none waits for its predecessor.
 const SEND_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a server of an older release is left alone. It may be upgraded at the same address.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 
 pub async fn run(
     mut reports: mpsc::Receiver<Report>,
@@ -22,7 +20,6 @@ pub async fn run(
     session: watch::Receiver<SessionStatus>,
     totals: TrafficTotals,
 ) {
-    let mut reporter = Reporter::default();
     // Keeps the connection open between reports.
     let mut _connection = None;
     while let Some(report) = reports.recv().await {
@@ -32,39 +29,23 @@ pub async fn run(
             let message = message.clone();
             async move { TrafficClient::new(channel).report(message).await }
         });
-        let (delivery, reply) = reporter.deliver(server, send).await;
+        let (delivery, reply) = deliver(server, send).await;
         _connection = reply.map(|(_, connection)| connection);
         totals.count_report(delivery);
     }
 }
 
-#[derive(Default)]
-struct Reporter {
-    /// A server that takes no reports, and when it said so.
-    unsupported: Option<(SocketAddr, Instant)>,
-}
-
-impl Reporter {
-    /// Runs `send` unless that is pointless.
-    async fn deliver<T>(
-        &mut self,
-        server: Option<SocketAddr>,
-        send: impl Future<Output = Result<T, Status>>,
-    ) -> (Delivery, Option<T>) {
-        let Some(server) = server else { return (Delivery::NoSession, None) };
-        if self.unsupported.is_some_and(|(old, since)| old == server && since.elapsed() < UNSUPPORTED_PAUSE) {
-            return (Delivery::Unsupported, None);
-        }
-        match timeout(SEND_TIMEOUT, send).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))) {
-            Ok(reply) => (Delivery::Sent, Some(reply)),
-            Err(status) if status.code() == Code::Unimplemented => {
-                self.unsupported = Some((server, Instant::now()));
-                (Delivery::Unsupported, None)
-            }
-            Err(status) => {
-                tracing::debug!(%server, error = status.message(), "failed to send a traffic report; dropping it");
-                (Delivery::Failed, None)
-            }
+/// Runs `send` unless that is pointless.
+async fn deliver<T>(
+    server: Option<SocketAddr>,
+    send: impl Future<Output = Result<T, Status>>,
+) -> (Delivery, Option<T>) {
+    let Some(server) = server else { return (Delivery::NoSession, None) };
+    match timeout(SEND_TIMEOUT, send).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))) {
+        Ok(reply) => (Delivery::Sent, Some(reply)),
+        Err(status) => {
+            tracing::debug!(%server, error = status.message(), "failed to send a traffic report; dropping it");
+            (Delivery::Failed, None)
         }
     }
 }
@@ -75,20 +56,13 @@ mod tests {
     use std::future::{pending, ready};
 
     #[tokio::test(start_paused = true)]
-    async fn absent_slow_and_old_servers_lose_only_their_own_reports() {
-        let mut reporter = Reporter::default();
-        let began = Instant::now();
-        let [old, new] = [1, 2].map(|number| Some(SocketAddr::from(([192, 0, 2, number], 4647))));
-        let accept = || ready(Ok(()));
+    async fn absent_and_slow_servers_lose_only_their_own_reports() {
+        let began = tokio::time::Instant::now();
+        let server = Some(SocketAddr::from(([192, 0, 2, 1], 4647)));
         let hang = pending::<Result<(), Status>>;
-        assert_eq!(reporter.deliver(None, hang()).await.0, Delivery::NoSession);
-        assert_eq!(reporter.deliver(new, hang()).await.0, Delivery::Failed);
+        assert_eq!(deliver(None, hang()).await.0, Delivery::NoSession);
+        assert_eq!(deliver(server, hang()).await.0, Delivery::Failed);
         assert!(began.elapsed() < traffic::REPORT_INTERVAL);
-        let refuse = ready(Err::<(), _>(Status::unimplemented("")));
-        assert_eq!(reporter.deliver(old, refuse).await.0, Delivery::Unsupported);
-        assert_eq!(reporter.deliver(old, accept()).await.0, Delivery::Unsupported, "it is not asked again");
-        assert_eq!(reporter.deliver(new, accept()).await.0, Delivery::Sent);
-        tokio::time::advance(UNSUPPORTED_PAUSE).await;
-        assert_eq!(reporter.deliver(old, accept()).await.0, Delivery::Sent, "it was upgraded");
+        assert_eq!(deliver(server, ready(Ok(()))).await.0, Delivery::Sent);
     }
 }

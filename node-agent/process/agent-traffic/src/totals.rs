@@ -23,8 +23,6 @@ const BOUNDS_LOG2: [u32; 9] = [8, 10, 12, 14, 16, 18, 20, 22, 24];
 pub enum Delivery {
     Sent,
     NoSession,
-    /// The server is of a release that takes no reports.
-    Unsupported,
     /// The server was too slow, or has refused it.
     Failed,
     /// The agent was held up, so the report would have covered too long a time.
@@ -32,13 +30,12 @@ pub enum Delivery {
 }
 
 impl Delivery {
-    pub const ALL: [Self; 5] = [Self::Sent, Self::NoSession, Self::Unsupported, Self::Failed, Self::Late];
+    pub const ALL: [Self; 4] = [Self::Sent, Self::NoSession, Self::Failed, Self::Late];
 
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Sent => "sent",
             Self::NoSession => "no_session",
-            Self::Unsupported => "unsupported",
             Self::Failed => "failed",
             Self::Late => "late",
         }

@@ -75,7 +75,7 @@ mod tests {
         let command = Command::MarkStable { job_id: JobId::in_default("web"), version: 1, stable: true };
         let command = command.attributed_to(author);
         let envelope = Envelope { proposed_at: at, feature_level: command.feature_level(), command };
-        assert_eq!(envelope.feature_level, cluster_state::features::ATTRIBUTION);
+        assert_eq!(envelope.feature_level, cluster_state::features::BASELINE);
         assert_eq!(crate::command::decode(&crate::command::encode(&envelope)).unwrap(), envelope);
     }
 }

@@ -246,7 +246,7 @@ fn a_job_that_says_everything_is_read_as_written() {
 /// A job as a cluster of the current level stores it.
 fn stored(job: Value) -> model::Job {
     let mut job = read(job).expect("is valid");
-    cluster_state::features::adapt_job(&mut job, FEATURE_LEVEL, model::ServiceProvider::Nomad);
+    cluster_state::features::adapt_job(&mut job, model::ServiceProvider::Nomad);
     job
 }
 

@@ -1611,8 +1611,6 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
     let hello =
         (word(), any::<u32>(), node(), vec(update(), 0..2)).prop_map(|(version, feature_level, node, allocs)| {
             AgentMessage::Hello(Box::new(Hello {
-                accepts_routing_deltas: feature_level % 2 == 0,
-                accepts_compressed_routing: feature_level % 6 == 0,
                 lacks_allocs: feature_level % 4 == 0,
                 last_generation: model::Generation(feature_level.into()),
                 resume: (feature_level % 5 != 0).then_some(crate::session::Resume {
@@ -1783,14 +1781,9 @@ fn service_delta(service: &RoutedService) -> ServiceDelta {
 
 pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
     prop_oneof![
-        (any::<u32>(), 1..9u32, span(), vec(address(), 0..3)).prop_map(
-            |(feature_level, server_level, heartbeat_interval, servers)| ServerMessage::Welcome {
-                feature_level,
-                heartbeat_interval,
-                servers,
-                server_level,
-            }
-        ),
+        (any::<u32>(), span(), vec(address(), 0..3)).prop_map(|(feature_level, heartbeat_interval, servers)| {
+            ServerMessage::Welcome { feature_level, heartbeat_interval, servers }
+        }),
         option::of(address()).prop_map(|leader| ServerMessage::NotLeader { leader }),
         (text(), any::<Option<u64>>()).prop_map(|(reason, known)| match known {
             Some(known) => ServerMessage::EpochTooLow { known: model::Epoch(known), reason },

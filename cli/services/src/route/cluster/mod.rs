@@ -2,7 +2,7 @@
 
 use super::metrics::{self, percent};
 use super::regions;
-use super::scope::{widest, with_upgrade_hint};
+use super::scope::widest;
 use crate::service_name::ServiceName;
 use anyhow::{Result, bail};
 use cli_base::client::{Endpoint, with_query};
@@ -28,7 +28,7 @@ pub fn fetch(endpoint: &Endpoint, query: &Query<'_>) -> Result<Reply<ClusterRout
     let get = |endpoint: &Endpoint, service: Option<&str>| {
         let targets = query.omits_targets.then_some("false");
         let parameters = [("service", service), ("window", query.window), ("targets", targets)];
-        endpoint.get::<Reply<_>>(&with_query("/v1/mesh/cluster/routes", parameters)).map_err(with_upgrade_hint)
+        endpoint.get::<Reply<_>>(&with_query("/v1/mesh/cluster/routes", parameters))
     };
     let Some(text) = query.service else { return get(&widest(endpoint), None) };
     for ServiceName { name, namespace } in ServiceName::readings(text).into_iter().filter(|it| !it.name.is_empty()) {

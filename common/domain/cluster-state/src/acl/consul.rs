@@ -89,21 +89,6 @@ pub enum ConsulAclChange {
     DeleteRole(RoleId),
 }
 
-impl ConsulAclChange {
-    /// Whether it involves the built-in read-only policy, which older servers do not have.
-    pub fn needs_read_only_policy(&self) -> bool {
-        let grants = match self {
-            Self::Bootstrap(token) | Self::AddToken(token) | Self::UpdateToken(token) => &token.grants,
-            Self::SetRole(role) => &role.grants,
-            Self::SetPolicy(ConsulPolicy { id, .. }) | Self::DeletePolicy(id) => {
-                return *id == ConsulPolicy::GLOBAL_READ_ONLY;
-            }
-            Self::DeleteTokens(_) | Self::DeleteRole(_) => return false,
-        };
-        grants.policies.contains(&ConsulPolicy::GLOBAL_READ_ONLY)
-    }
-}
-
 /// All of Consul's records, for snapshots, in the order of their ids. Built-in ones are included once they are changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsulAclRecords {

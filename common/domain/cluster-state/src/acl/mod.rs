@@ -7,7 +7,6 @@ pub mod sso;
 use crate::acl::consul::{ConsulAclChange, ConsulAclRecords};
 use crate::acl::replication::{ReplicationChange, ReplicationRecords};
 use crate::acl::sso::{Login, LoginToken, SsoChange, SsoRecords, UsedFlow};
-use crate::features;
 use model::acl::AclSettings;
 use model::{AccessorId, Index, RoleId, ServerId, Timestamp};
 use std::collections::BTreeSet;
@@ -128,30 +127,6 @@ pub struct AclRecords {
     pub replication: ReplicationRecords,
     /// The tokens that only a restore has removed, oldest first. A later snapshot may bring them back.
     pub displaced: Vec<AccessorId>,
-}
-
-impl AclChange {
-    pub fn feature_level(&self) -> u32 {
-        match self {
-            Self::Consul(change) if change.needs_read_only_policy() => features::CONSUL_ACL_DEFAULTS,
-            Self::Consul(_) | Self::PublishSettings { .. } | Self::Sso(_) | Self::Login { .. } => features::CONSUL_ACLS,
-            Self::Replicate(_) => features::ACL_REPLICATION,
-            Self::RetypeToken(_) => features::ACL_TOKEN_DETAILS,
-            Self::Bootstrap(token) | Self::AddToken(token)
-                if token.sealed_secret.is_some() || !token.ttl.is_zero() || token.login.is_some() =>
-            {
-                features::ACL_TOKEN_DETAILS
-            }
-            Self::Bootstrap(_)
-            | Self::AddToken(_)
-            | Self::UpdateToken { .. }
-            | Self::DeleteTokens(_)
-            | Self::SetPolicy(_)
-            | Self::DeletePolicy { .. }
-            | Self::SetRole(_)
-            | Self::DeleteRole { .. } => features::BASELINE,
-        }
-    }
 }
 
 impl AclPolicy {

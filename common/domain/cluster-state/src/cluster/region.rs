@@ -1,6 +1,5 @@
 //! Links to other clusters. Each cluster is a region, and linked regions forward requests to each other.
 
-use crate::features;
 use model::{Index, LinkId};
 use std::net::SocketAddr;
 
@@ -43,14 +42,4 @@ pub enum LinkChange {
     Revoke(String),
     /// Ends the revocation of this region.
     Forget(String),
-}
-
-impl LinkChange {
-    pub fn feature_level(&self) -> u32 {
-        match self {
-            Self::Add(link) | Self::Update(link) if link.introduction.is_some() => features::REGION_INTRODUCTIONS,
-            Self::Revoke(_) | Self::Forget(_) => features::REGION_INTRODUCTIONS,
-            Self::Add(_) | Self::Update(_) | Self::Remove(_) => features::BASELINE,
-        }
-    }
 }

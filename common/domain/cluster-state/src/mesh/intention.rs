@@ -1,6 +1,5 @@
 //! Intentions, which say which service may connect to which. Names and limits are Consul's.
 
-use crate::features;
 use model::federation::caller::split_caller;
 use model::ids::IntentionId;
 use model::namespace::{DEFAULT, check_name, split};
@@ -23,7 +22,7 @@ pub struct Intention {
     pub destination: String,
     pub allow: bool,
     pub description: String,
-    /// `None` if it was last written below [`features::INTENTION_DETAILS`].
+    /// `None` if it was last written below feature level 11.
     pub details: Option<IntentionDetails>,
     pub created_at_index: Index,
     pub modified_at_index: Index,
@@ -96,16 +95,6 @@ impl Intention {
             (true, false) => 8,
             (false, true) => 6,
             (true, true) => 5,
-        }
-    }
-}
-
-impl IntentionChange {
-    pub fn feature_level(&self) -> u32 {
-        match self {
-            Self::Set(intention) if split_caller(&intention.source).0.is_some() => features::REGION_SERVICES,
-            Self::Set(Intention { details: None, .. }) | Self::Delete { .. } => features::BASELINE,
-            Self::Set(_) | Self::Replace { .. } => features::INTENTION_DETAILS,
         }
     }
 }

@@ -12,9 +12,7 @@ use std::time::Duration;
 pub const TTL_MIN: Duration = Duration::from_secs(10);
 
 /// The shortest TTL that the catalog accepts. A server's configuration may lower [`TTL_MIN`] this far.
-pub fn ttl_floor(feature_level: u32) -> Duration {
-    if feature_level >= crate::features::SHORT_SESSION_TTLS { Duration::from_secs(1) } else { TTL_MIN }
-}
+pub const TTL_FLOOR: Duration = Duration::from_secs(1);
 
 pub const TTL_MAX: Duration = Duration::from_secs(86_400);
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);

@@ -172,7 +172,7 @@ pub fn path_problem(path: &str) -> Option<&'static str> {
     }
 }
 
-/// Whether Nomad's web interface keeps a job template at this path. See [`crate::features::JOB_TEMPLATE_VARIABLES`].
+/// Whether Nomad's web interface keeps a job template at this path.
 pub fn is_job_template(path: &str) -> bool {
     path.strip_prefix("nomad/job-templates/").is_some_and(|name| !name.contains('/'))
 }

@@ -3,7 +3,6 @@
 //! The catalog's record says who may mount a volume, and the node's agent reports whether it has it. The catalog
 //! combines the two in the node's [`model::OfferedVolume`], so that placement only has to look at nodes.
 
-use crate::features;
 use crate::volume::relocation::{MovePolicy, MoveStage, Relocation};
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::validation::{self, invalid};
@@ -121,15 +120,6 @@ impl HostVolumeSpec {
         }
         self.moves.validate()?;
         self.backup.as_ref().map_or(Ok(()), BackupPolicy::validate)
-    }
-
-    /// Below this level, servers would drop a part of it.
-    pub(crate) fn feature_level(&self) -> u32 {
-        match &self.backup {
-            Some(policy) if policy.verify_percent > 0 => features::VOLUME_RECOVERY,
-            None if self.moves == MovePolicy::default() => features::DYNAMIC_HOST_VOLUMES,
-            _ => features::VOLUME_DATA,
-        }
     }
 
     fn bytes(&self) -> usize {

@@ -9,7 +9,7 @@ use api_core::views::cluster::raft_stats;
 use axum::extract::{Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
-use cluster_state::{Command, Garbage, LeftNode, Retention, ServerRecord, Table, features};
+use cluster_state::{Command, Garbage, LeftNode, Retention, ServerRecord, Table};
 use consul_api::AgentMember;
 use futures::future::join_all;
 use model::{Index, Node, NodeStatus};
@@ -137,17 +137,14 @@ pub(crate) async fn force_leave(
     }
 
     // Pruning comes last, so that it also removes the record that was just written.
-    let catalog = state.snapshot();
-    if request.options.is_set("prune") && catalog.feature_level() >= features::LEFT_NODES {
+    if request.options.is_set("prune") {
         state.propose(Command::ForgetLeftNode { name }).await?;
     }
     Ok(().into_response())
 }
 
 async fn list_as_left(state: &ServerState, node: &Node) -> Result<(), HttpError> {
-    if state.snapshot().feature_level() >= features::LEFT_NODES {
-        state.propose(Command::RecordLeftNode(LeftNode::new(node, clock::now()))).await?;
-    }
+    state.propose(Command::RecordLeftNode(LeftNode::new(node, clock::now()))).await?;
     Ok(())
 }
 

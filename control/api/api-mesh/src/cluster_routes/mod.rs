@@ -52,8 +52,6 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Why a request to a node's agent has no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NodeError {
-    #[error("its agent is of an earlier release; upgrade it")]
-    Outdated,
     #[error(transparent)]
     Tunnel(#[from] TunnelError),
     #[error("{}", .0.text())]
@@ -131,7 +129,7 @@ pub(crate) fn with_query(path: &str, parameters: impl IntoIterator<Item = (&'sta
     format!("{path}?{}", parameters.into_iter().filter_map(pair).collect::<Vec<_>>().join("&"))
 }
 
-/// Requests a route of a node's agent that earlier releases lack.
+/// Requests a route of a node's agent.
 pub(crate) async fn ask_node(state: &ServerState, node_id: NodeId, target: &str) -> Result<Response, NodeError> {
     let too_long = |_| NodeError::Request(HttpError::bad_request("the query is too long"));
     let request = Request::get(target).body(Body::empty()).map_err(too_long)?;
@@ -154,14 +152,12 @@ async fn read_json<T: DeserializeOwned>(response: Response) -> Result<T, HttpErr
 
 async fn send_to_node(state: &ServerState, node_id: NodeId, request: Request) -> Result<Response, NodeError> {
     let response = http_util::forward(state.tunnels().open_tunnel(node_id).await?, request).await;
-    let response = response.map_err(NodeError::Request)?;
-    if response.status() == StatusCode::NOT_FOUND { Err(NodeError::Outdated) } else { Ok(response) }
+    response.map_err(NodeError::Request)
 }
 
 impl From<NodeError> for HttpError {
     fn from(error: NodeError) -> Self {
         match error {
-            NodeError::Outdated => Self::not_implemented(format!("failed to ask the node: {error}")),
             NodeError::Tunnel(error) => error.into(),
             NodeError::Request(error) => error,
         }

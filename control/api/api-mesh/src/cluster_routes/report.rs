@@ -289,7 +289,7 @@ impl<'a> Reporter<'a> {
         let mut edges = Vec::new();
         for (caller, total) in by_peer {
             let traffic = total.metrics();
-            // Nodes of release 0.1.0 refuse without reporting it.
+            // A guard at the instance's node refuses without the caller's node counting a denial.
             let is_refused = traffic.counters.connections_failed > 0 && (is_guarded || traffic.counters.denied > 0);
             let denial = match caller {
                 Some(traffic::Caller::Service(source))

@@ -142,16 +142,12 @@ impl Follower {
         Self { node: node.to_owned(), selection, lines, is_interrupted: false }
     }
 
-    /// Says once that the node is lost, and tries again until it is back. Returns if its agent is too old.
+    /// Says once that the node is lost, and tries again until it is back.
     async fn run<F: Future<Output = Result<Response, NodeError>>>(mut self, open: impl Fn() -> F) {
         loop {
             let Err(interruption) = self.relay(open()).await;
-            let is_final = matches!(interruption, Interruption::Open(NodeError::Outdated));
-            if !std::mem::replace(&mut self.is_interrupted, true) || is_final {
+            if !std::mem::replace(&mut self.is_interrupted, true) {
                 self.notify(format!("left out: {interruption}")).await;
-            }
-            if is_final {
-                return;
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -228,14 +224,16 @@ mod tests {
         Ok(Body::from_stream(stream::iter(chunks).chain(stream::pending()).map(Ok::<_, Infallible>)).into_response())
     }
 
-    /// What a reader gets of a node that answers like this and then turns out to be old, without heartbeats.
+    /// What a reader gets of a node that answers like this and then stays away, without heartbeats.
     async fn read(answers: Vec<Opened>, rate: u32) -> Vec<String> {
         let query = TapQuery { namespaces: Some("default".to_owned()), ..TapQuery::default() };
         let (lines, received) = mpsc::channel(QUEUE_MAX);
         let answers = Mutex::new(VecDeque::from(answers));
         let follower = Follower::new("n1", Arc::new(query.parse().unwrap()), lines);
-        let next = || std::future::ready(answers.lock().pop_front().unwrap_or(Err(NodeError::Outdated)));
-        let ((), lines) = tokio::join!(follower.run(next), throttled(received, rate).collect::<Vec<_>>());
+        let away = || Err(NodeError::Request(HttpError::internal("unreachable")));
+        let next = || std::future::ready(answers.lock().pop_front().unwrap_or_else(away));
+        let following = tokio::time::timeout(Duration::from_secs(60), follower.run(next));
+        let (_, lines) = tokio::join!(following, throttled(received, rate).collect::<Vec<_>>());
         let text = |line| match line {
             TapLine::Flow(flow) => Some(format!("{}: {}", flow.node, flow.service)),
             TapLine::Notice { node, message } => Some(format!("{node}: {message}")),
@@ -245,35 +243,29 @@ mod tests {
         lines.into_iter().filter_map(text).collect()
     }
 
-    const OUTDATED: &str = "n1: left out: its agent is of an earlier release; upgrade it";
     const SILENT: &str = "n1: left out: its agent has sent nothing for 10 s";
-
-    #[tokio::test(start_paused = true)]
-    async fn a_tap_of_old_nodes_says_so_and_ends() {
-        assert_eq!(read(Vec::new(), 1).await, [OUTDATED]);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_lost_node_is_reported_once_and_followed_again() {
         let gone = || Err(NodeError::Request(HttpError::internal("unreachable")));
         let answers = vec![Ok(flow("a").into_response()), gone(), gone(), open(vec![flow("b")])];
         let closed = "n1: left out: the connection to its agent was closed";
-        assert_eq!(read(answers, 9).await, ["n1: a", closed, "n1: following again", "n1: b", SILENT, OUTDATED]);
+        assert_eq!(read(answers, 9).await, ["n1: a", closed, "n1: following again", "n1: b", SILENT]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn lines_are_reassembled_filtered_and_limited() {
         let text = [flow("secret@team"), flow(""), flow("web").repeat(1000)].concat();
         let chunks = text.as_bytes().chunks(70).map(|chunk| String::from_utf8_lossy(chunk).into_owned()).collect();
-        assert_eq!(read(vec![open(chunks)], 2).await, ["n1: web", "n1: web", "skipped 998", SILENT, OUTDATED]);
+        assert_eq!(read(vec![open(chunks)], 2).await, ["n1: web", "n1: web", "skipped 998", SILENT]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn refusals_and_endless_lines_interrupt_a_node() {
         let refusal = Ok((StatusCode::TOO_MANY_REQUESTS, "too many taps").into_response());
-        assert_eq!(read(vec![refusal], 1).await, ["n1: left out: too many taps", OUTDATED]);
+        assert_eq!(read(vec![refusal], 1).await, ["n1: left out: too many taps"]);
         let endless = open(vec!["x".repeat(LINE_BYTES_MAX + 1)]);
-        assert_eq!(read(vec![endless], 1).await, ["n1: left out: its agent has sent an invalid line", OUTDATED]);
+        assert_eq!(read(vec![endless], 1).await, ["n1: left out: its agent has sent an invalid line"]);
     }
 
     #[test]

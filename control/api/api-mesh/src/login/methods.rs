@@ -84,8 +84,6 @@ async fn set(
     let MethodRequest { mut method, client_secret, mut warnings } =
         sso::method::read(api, body, existing.as_deref()).map_err(invalid)?;
     check_locality(state, &method)?;
-    // Older servers would drop the field, and then differ from the others.
-    method.is_explicitly_local &= state.snapshot().feature_level() >= cluster_state::features::CONSUL_ACL_DEFAULTS;
     check_token_ttl(state, &method)?;
     provider::check_cas(&method.config)?;
 

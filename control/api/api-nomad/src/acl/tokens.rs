@@ -15,7 +15,7 @@ use api_core::views::tokens::to_nomad_token;
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use cluster_state::acl::{AclChange, AclRole, AclToken};
-use cluster_state::{Command, Table, features};
+use cluster_state::{Command, Table};
 use model::{AccessorId, Index, RoleId, Timestamp};
 use nomad_api::{replies, rfc3339};
 use ordered::SharedSort;
@@ -27,7 +27,6 @@ use server::auth::task_identity::TaskIdentity;
 use server::clock;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 const NAME_BYTES_MAX: usize = 256;
 
@@ -158,8 +157,6 @@ pub(crate) async fn create(
     let expires_at = expiration.deadline(clock::now(), limits.token_ttl_min, limits.token_ttl_max);
     let expires_at = expires_at.map_err(|error| invalid("token", &format!("expiration time {error}")))?;
 
-    // Build the token. Servers below this feature level can store when it expires, but not its TTL.
-    let keeps_ttl = catalog.feature_level() >= features::ACL_TOKEN_DETAILS;
     let secret = NewSecret::new(&state, "SecretID", body.secret)?;
     let defaults = new_token(&secret, &body.name);
     let token = AclToken {
@@ -170,7 +167,7 @@ pub(crate) async fn create(
         is_management,
         is_global: body.global.unwrap_or_default(),
         expires_at,
-        ttl: if keeps_ttl { expiration.ttl } else { Duration::ZERO },
+        ttl: expiration.ttl,
         roles: resolve_roles(&catalog, body.roles)?,
         policies: body.policies,
         ..defaults

@@ -55,12 +55,11 @@ mod tests {
     #[test]
     fn connect_blocks_survive_json_and_the_log() {
         let mut job = parsed(JOB);
-        features::adapt_job(&mut job, features::CONNECT_JOB_FORMS, ServiceProvider::Nomad);
-        assert_eq!(features::job_level(&job), features::CONNECT_JOB_FORMS);
+        features::adapt_job(&mut job, ServiceProvider::Nomad);
         let json: nomad_api::Job = serde_json::from_value(json!(nomad_api::Job::from(&job))).unwrap();
         assert_eq!(json.warnings().len(), 3, "{:?}", json.warnings());
         let mut read = Job::try_from(json).unwrap();
-        features::adapt_job(&mut read, features::CONNECT_JOB_FORMS, ServiceProvider::Nomad);
+        features::adapt_job(&mut read, ServiceProvider::Nomad);
         assert_eq!(read, job);
         let eval = super::super::new_job_eval(&job, cluster_state::EvalTrigger::JobRegister, None);
         let command = cluster_state::Command::RegisterJob { job: Box::new(job), eval, enforce_index: None };

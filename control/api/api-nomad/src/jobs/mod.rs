@@ -35,7 +35,7 @@ use api_core::views::jobs::{JOB_TABLES, job_summary, status};
 use axum::extract::{Path, State};
 use axum::response::Response;
 use catalog::Catalog;
-use cluster_state::{Command, EvalTrigger, Evaluation, NodePool, Refusal, StopTarget, Table, features};
+use cluster_state::{Command, EvalTrigger, Evaluation, NodePool, Refusal, StopTarget, Table};
 use http_util::Filter;
 use model::namespace::DEFAULT;
 use model::{Index, Job, JobId};
@@ -503,16 +503,7 @@ async fn validate_job(
     let region = if is_multiregion(&job) { Some(state.region()) } else { options.get("region") };
     job.region = region.map(str::to_owned).or(job.region);
 
-    // Below this feature level, the job would not be registered as stopped.
     let stopped = job.stop == Some(true);
-    let cluster = state.snapshot().feature_level();
-    let needed = features::STOPPED_REGISTRATION;
-    if stopped && cluster < needed {
-        return Err(prefixed(
-            "cannot register a job with Stop",
-            &ProposeError::FeatureLevel { cluster, needed }.into(),
-        ));
-    }
 
     // The body may name the namespace, so the route could not check the capability in it. Check it before the
     // validation, whose cost the caller controls.

@@ -64,8 +64,7 @@ pub(crate) async fn scale(
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
     let eval_id = if has_count { eval.id.to_string() } else { String::new() };
     // Another change of the job may have been proposed since the check above.
-    let can_enforce = catalog.feature_level() >= cluster_state::features::CONDITIONAL_SCALING;
-    let enforce_index = (can_enforce && expected != Index(0)).then_some(expected);
+    let enforce_index = (expected != Index(0)).then_some(expected);
     let applied = state.propose(Command::ScaleJob { job_id: job.id.clone(), event, eval, enforce_index }).await;
     // Nomad's texts for these do not begin with the job's name.
     let index = match applied {

@@ -6,13 +6,10 @@ use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use audit::{Entry, Head};
 use cluster_state::Command;
 use cluster_state::cluster::audit::AuditCheckpoint;
-use cluster_state::features::AUDIT_CHECKPOINTS;
 use std::sync::Arc;
 
 #[derive(Debug, thiserror::Error)]
 enum CheckpointError {
-    #[error("the cluster's feature level is too low")]
-    FeatureLevel,
     #[error(transparent)]
     Log(#[from] AuditError),
     #[error(transparent)]
@@ -34,9 +31,6 @@ pub(super) async fn run(log: &Arc<AuditLog>, replica: &Replica) {
 }
 
 async fn commit(log: &Arc<AuditLog>, replica: &Replica, has_compared: &mut bool) -> Result<(), CheckpointError> {
-    if replica.snapshot().feature_level() < AUDIT_CHECKPOINTS {
-        return Err(CheckpointError::FeatureLevel);
-    }
     let stored =
         || replica.snapshot().cluster().audit_checkpoint(replica.id()).map(|one| Head { seq: one.seq, mac: one.mac });
     if !*has_compared {

@@ -77,8 +77,7 @@ impl Replica {
     }
 
     async fn propose_with_retries(&self, command: Command) -> Result<Applied, ProposeError> {
-        let records_authors = self.catalog.borrow().feature_level() >= features::ATTRIBUTION;
-        let command = command.attributed_to(super::current_author().filter(|_| records_authors));
+        let command = command.attributed_to(super::current_author());
         let feature_level = command.feature_level();
         self.require_feature_level(feature_level).await?;
 
@@ -201,11 +200,15 @@ impl Replica {
         Ok((committed.index, committed.response))
     }
 
-    /// Fails unless every server supports the level. A new cluster, or a server that is still replaying its log, is
-    /// below the baseline only for a moment, so that is waited for.
+    /// Fails unless every server supports the level. A cluster that is new or of an old release, or a server that is still
+    /// replaying its log, is below the baseline only for a moment, so that is waited for.
     async fn require_feature_level(&self, needed: u32) -> Result<(), ProposeError> {
         if self.catalog.borrow().feature_level() < needed.min(features::BASELINE) {
-            tokio::time::timeout(PROPOSE_TIMEOUT, self.when_initialized()).await.map_err(|_| ProposeError::NoLeader)?;
+            let has_risen = tokio::time::timeout(PROPOSE_TIMEOUT, self.when_initialized()).await.is_ok();
+            let is_starting = self.leader().is_none() || self.catalog.borrow().feature_level() == features::INITIAL;
+            if !has_risen && is_starting {
+                return Err(ProposeError::NoLeader);
+            }
         }
         self.check_feature_level(needed)
     }

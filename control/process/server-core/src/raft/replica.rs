@@ -145,7 +145,7 @@ impl Replica {
         }
     }
 
-    /// Resolves when the cluster's first server has set the feature level, which is the last step of bootstrapping.
+    /// Resolves when the feature level has reached the baseline, which is the last step of bootstrapping.
     pub async fn when_initialized(&self) {
         let _ = self.catalog.clone().wait_for(|catalog| catalog.feature_level() >= features::BASELINE).await;
     }

@@ -22,7 +22,7 @@ pub(crate) struct RoutingHistory {
     round: u64,
     digester: Arc<Mutex<RoutingDigester>>,
     digest: OnceLock<u64>,
-    messages: Mutex<HashMap<(Content, Encoding), SharedMessage>>,
+    messages: Mutex<HashMap<Content, SharedMessage>>,
 }
 
 /// Whether a delta makes the agent compare its resulting state with the leader's.
@@ -30,13 +30,6 @@ pub(crate) struct RoutingHistory {
 pub(crate) enum DigestCheck {
     Skipped,
     Required,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Encoding {
-    /// For agents before 0.5.0.
-    Plain,
-    Compressed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -73,18 +66,13 @@ impl RoutingHistory {
     }
 
     /// `None` if the runtime is shutting down.
-    pub async fn full(self: &Arc<Self>, encoding: Encoding) -> Option<pb::ServerMessage> {
-        self.message(Content::Full, encoding).await
+    pub async fn full(self: &Arc<Self>) -> Option<pb::ServerMessage> {
+        self.message(Content::Full).await
     }
 
     /// `None` unless the history [covers](Self::covers) `held`.
-    pub async fn delta(
-        self: &Arc<Self>,
-        held: Generation,
-        check: DigestCheck,
-        encoding: Encoding,
-    ) -> Option<pb::ServerMessage> {
-        self.message(Content::Delta(held, check), encoding).await
+    pub async fn delta(self: &Arc<Self>, held: Generation, check: DigestCheck) -> Option<pb::ServerMessage> {
+        self.message(Content::Delta(held, check)).await
     }
 
     pub(super) fn state(&self) -> &RoutingSnapshot {
@@ -94,8 +82,8 @@ impl RoutingHistory {
     /// Encodes the delta that most agents will need. Blocks.
     pub(super) fn prepare_delta(&self, held: Generation) {
         let content = Content::Delta(held, DigestCheck::Skipped);
-        let message = self.encode(content, Encoding::Compressed);
-        self.messages.lock().insert((content, Encoding::Compressed), Arc::new(OnceCell::new_with(message)));
+        let message = self.encode(content);
+        self.messages.lock().insert(content, Arc::new(OnceCell::new_with(message)));
     }
 
     /// Blocks.
@@ -108,16 +96,16 @@ impl RoutingHistory {
         self.catalog.routing() == *self.state()
     }
 
-    async fn message(self: &Arc<Self>, content: Content, encoding: Encoding) -> Option<pb::ServerMessage> {
-        let cell = Arc::clone(self.messages.lock().entry((content, encoding)).or_default());
+    async fn message(self: &Arc<Self>, content: Content) -> Option<pb::ServerMessage> {
+        let cell = Arc::clone(self.messages.lock().entry(content).or_default());
         let encode = async || {
             let history = Arc::clone(self);
-            tokio::task::spawn_blocking(move || history.encode(content, encoding)).await.ok().flatten().ok_or(())
+            tokio::task::spawn_blocking(move || history.encode(content)).await.ok().flatten().ok_or(())
         };
         cell.get_or_try_init(encode).await.ok().cloned()
     }
 
-    fn encode(&self, content: Content, encoding: Encoding) -> Option<pb::ServerMessage> {
+    fn encode(&self, content: Content) -> Option<pb::ServerMessage> {
         let message = match content {
             Content::Full => ServerMessage::Routing(self.state().clone()),
             Content::Delta(held, check) => {
@@ -126,9 +114,6 @@ impl RoutingHistory {
                 ServerMessage::RoutingDelta(delta)
             }
         };
-        Some(match encoding {
-            Encoding::Plain => message.into(),
-            Encoding::Compressed => chunks::compress(message.into(), self.generation()),
-        })
+        Some(chunks::compress(message.into(), self.generation()))
     }
 }

@@ -9,7 +9,7 @@ mod history;
 mod transfers;
 
 pub(crate) use admission::Admission;
-pub(crate) use history::{DigestCheck, Encoding, RoutingHistory};
+pub(crate) use history::{DigestCheck, RoutingHistory};
 pub(crate) use transfers::TransferSlot;
 
 use super::sessions::Sessions;

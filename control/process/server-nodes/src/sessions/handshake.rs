@@ -44,11 +44,12 @@ pub(super) async fn accept(
     if is_revoked(&catalog, node_id) {
         return Err(reject(context, REVOKED.to_owned()));
     }
-    if !hello.node.has_data_path() && catalog.feature_level() < features::NODES_WITHOUT_DATA_PATH {
-        return Err(reject(context, "nodes without a data path need newer servers; upgrade all servers".to_owned()));
+    // The agent would take this cluster for one of an old release.
+    if catalog.feature_level() < features::BASELINE {
+        return Err(retry(context));
     }
     check_log_is_whole(context, &hello).await?;
-    let shows_records = hello.feature_level >= features::CLUSTER_SUCCESSION && catalog.wants_records_of(node_id);
+    let shows_records = catalog.wants_records_of(node_id);
     if shows_records && hello.records.is_none() {
         return Err(ServerMessage::RecordsWanted);
     }
@@ -143,7 +144,7 @@ fn is_ahead_of(catalog: &Catalog, hello: &Hello) -> bool {
 fn registration(catalog: &Catalog, node: Node, hello: &Hello) -> Command {
     let was_given_up = catalog.nodes().get(node.id).is_some_and(|known| !known.status.is_reachable())
         && liveness::is_unconfirmed(catalog.nodes().status_reason(node.id));
-    if !was_given_up || catalog.feature_level() < features::RETURNING_ALLOCS {
+    if !was_given_up {
         return Command::RegisterNode(Box::new(node));
     }
     if hello.lacks_allocs {
@@ -182,7 +183,7 @@ async fn epoch_to_keep(
         return Err(retry(context));
     }
     let catalog = context.replica.snapshot();
-    let is_unchanged = catalog.feature_level() >= features::RESUMED_SESSIONS && catalog.is_registered_as(node);
+    let is_unchanged = catalog.is_registered_as(node);
     let known = catalog.nodes().get(node.id).map(|known| known.epoch);
     Ok(known.filter(|known| is_unchanged && *known >= resume.first_epoch))
 }
@@ -239,8 +240,8 @@ enum HelloError {
     WrongNode { certificate: NodeId, hello: NodeId },
     #[error("invalid node: {0}")]
     InvalidNode(model::ValidationError),
-    #[error("agent feature level {0} is not supported, the minimum is {min}; upgrade the agent", min = features::BASELINE)]
-    FeatureLevel(u32),
+    #[error(transparent)]
+    TooOld(#[from] features::PeerTooOld),
 }
 
 async fn read_hello(context: &SessionContext, inbound: &mut Streaming<pb::AgentMessage>) -> Result<Hello, HelloError> {
@@ -256,10 +257,7 @@ fn check_hello(node_id: NodeId, hello: &Hello) -> Result<(), HelloError> {
         return Err(HelloError::WrongNode { certificate: node_id, hello: hello.node.id });
     }
     hello.node.check_limits().map_err(HelloError::InvalidNode)?;
-    if hello.feature_level < features::BASELINE {
-        return Err(HelloError::FeatureLevel(hello.feature_level));
-    }
-    Ok(())
+    Ok(features::check_peer("the agent", hello.feature_level)?)
 }
 
 fn not_leader(context: &SessionContext) -> ServerMessage {

@@ -5,7 +5,7 @@
 
 use super::SessionContext;
 use catalog::Catalog;
-use cluster_state::{Command, features};
+use cluster_state::Command;
 use model::discovery::validation;
 use model::{Epoch, Node, NodeCheck, NodeId, NodeService, RegistrationChanges, Registrations, ValidationError};
 use server_core::raft::ProposeError;
@@ -89,8 +89,7 @@ impl<'a> ServiceCommitter<'a> {
     pub async fn commit(&mut self, pending: PendingServices) {
         let catalog = self.context.replica.snapshot();
         let Some(node) = catalog.nodes().get(self.node_id) else { return };
-        let is_incremental = pending.all.is_none() && catalog.feature_level() >= features::NODE_SERVICE_CHANGES;
-        let committed = if is_incremental && pending.change_bytes <= self.change_bytes_left {
+        let committed = if pending.all.is_none() && pending.change_bytes <= self.change_bytes_left {
             let left = self.change_bytes_left - pending.change_bytes;
             self.commit_changes(valid_changes(&catalog, node, pending)).await.map(|()| left)
         } else {

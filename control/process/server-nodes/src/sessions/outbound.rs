@@ -3,7 +3,7 @@
 use super::routing_sender::RoutingSender;
 use super::{Outbound, Session, SessionChannels, SessionContext};
 use catalog::Catalog;
-use cluster_state::{CaState, FEATURE_LEVEL, Table};
+use cluster_state::{CaState, Table};
 use model::{AllocId, Allocation, Generation};
 use server_core::state::watch::{Topic, Watch};
 use std::net::SocketAddr;
@@ -102,7 +102,6 @@ impl Outgoing {
             feature_level: catalog.feature_level(),
             heartbeat_interval: self.context.heartbeat_interval,
             servers,
-            server_level: FEATURE_LEVEL,
         }
     }
 

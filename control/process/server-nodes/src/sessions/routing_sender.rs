@@ -1,9 +1,9 @@
 //! Decides which routing message an agent gets next: a delta if possible, and otherwise the whole state when it is its turn.
 //!
 //! A large message waits for a turn, which lasts until the agent has acknowledged it. Only then is the next one made, so a slow
-//! agent gets merged changes. For agents before 0.5.0, the turn ends when the connection has taken the message.
+//! agent gets merged changes.
 
-use crate::routing::{DigestCheck, Encoding, RoutingFeed, RoutingHistory, TransferSlot};
+use crate::routing::{DigestCheck, RoutingFeed, RoutingHistory, TransferSlot};
 use model::Generation;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -15,8 +15,6 @@ pub(super) struct RoutingSender {
     newest: watch::Receiver<Option<Arc<RoutingHistory>>>,
     /// Routing data of earlier generations may contain an outdated entry for this node, and are not sent.
     since: Generation,
-    accepts_deltas: bool,
-    encoding: Encoding,
     /// Whether the agent computes the same digests as this server.
     compares_digests: bool,
     /// What the agent has, once it has received all that was sent.
@@ -38,13 +36,11 @@ impl RoutingSender {
         acknowledgements: watch::Receiver<()>,
     ) -> Self {
         // Another release may encode rows differently, or lack some of their fields.
-        let resume = hello.resume.filter(|_| hello.accepts_routing_deltas && hello.version == model::VERSION);
+        let resume = hello.resume.filter(|_| hello.version == model::VERSION);
         Self {
             newest: feed.subscribe(),
             feed,
             since,
-            accepts_deltas: hello.accepts_routing_deltas,
-            encoding: if hello.accepts_compressed_routing { Encoding::Compressed } else { Encoding::Plain },
             compares_digests: resume.is_some(),
             held: resume.and_then(|resume| resume.routing),
             checked_round: None,
@@ -73,7 +69,7 @@ impl RoutingSender {
         }
 
         let message = self.rest.take()?;
-        let (chunk, rest) = if self.accepts_deltas { chunks::split(message) } else { (message, None) };
+        let (chunk, rest) = chunks::split(message);
         self.awaits_acknowledgement = chunks::is_compressed(&chunk);
         if rest.is_none() && !self.awaits_acknowledgement {
             self.transfer = None;
@@ -106,11 +102,11 @@ impl RoutingSender {
         if self.held == Some(history.generation()) && !is_check_due {
             return None;
         }
-        let Some(held) = self.held.filter(|held| self.accepts_deltas && history.covers(*held)) else {
+        let Some(held) = self.held.filter(|held| history.covers(*held)) else {
             return self.full_state(history).await;
         };
         let check = if is_check_due { DigestCheck::Required } else { DigestCheck::Skipped };
-        let message = history.delta(held, check, self.encoding).await?;
+        let message = history.delta(held, check).await?;
         self.transfer = chunks::bulk_bytes(&message).map(|bytes| self.feed.request_delta(bytes));
         if self.checked_round.is_none() {
             self.feed.count(|stats| stats.resumed += 1);
@@ -125,10 +121,10 @@ impl RoutingSender {
         }
         match &self.transfer {
             Some(slot) if !slot.is_granted() => return None,
-            Some(_) if self.accepts_deltas => history = self.feed.state_to_transfer(&history, self.since),
-            _ => {}
+            Some(_) => history = self.feed.state_to_transfer(&history, self.since),
+            None => {}
         }
-        let message = history.full(self.encoding).await?;
+        let message = history.full().await?;
         self.feed.count(|stats| stats.full_transfers += 1);
         self.on_sent(&history);
         Some(message)

@@ -81,7 +81,7 @@ impl PushedImages {
         }
         let holders = self.holders(namespace, touch).await;
         if holders.is_empty() {
-            let text = "no node can store images: that needs a ready node of 0.4.0 with the built-in container runtime; \
+            let text = "no node can store images: that needs a ready node with the built-in container runtime; \
                         set `client.containers.runtime = \"built-in\"`";
             return Err(HttpError::new(StatusCode::CONFLICT, text));
         }

@@ -9,7 +9,7 @@ pub use drains::{has_volumes_to_move, why_drain_waits};
 pub use targets::{check_target, choose_target, first_step, suits_dependents};
 
 use catalog::Catalog;
-use cluster_state::{Command, DynamicVolume, HostVolumeState, MoveStep, features};
+use cluster_state::{Command, DynamicVolume, HostVolumeState, MoveStep};
 use http_util::HttpError;
 use model::node::volume_backup::VOLUME_DATA_ATTRIBUTE;
 use model::{HostVolumeId, NodeId, NodeStatus, Timestamp};
@@ -79,11 +79,9 @@ impl VolumeMoves {
             let catalog = moves.replica.snapshot();
             let now = clock::now();
             let mut due = stale_copies(&catalog);
-            if catalog.feature_level() >= features::VOLUME_DATA {
-                for volume in catalog.volumes().host_volumes() {
-                    for work in due_work(&catalog, volume, now) {
-                        due.push((volume.id, work));
-                    }
+            for volume in catalog.volumes().host_volumes() {
+                for work in due_work(&catalog, volume, now) {
+                    due.push((volume.id, work));
                 }
             }
             for (id, work) in due {

@@ -234,8 +234,7 @@ pub(super) fn may_stop_users(catalog: &Catalog, volume: &DynamicVolume, now: Tim
 /// What the new node has to prepare before this user of a volume stops.
 pub(super) fn replacement_of(catalog: &Catalog, alloc: &Allocation, to: NodeId) -> Option<Replacement> {
     let job = next_version(catalog, alloc);
-    let is_needed = catalog.feature_level() >= cluster_state::features::PREPARATIONS
-        && alloc.needs_preparation(job, job.group(&alloc.group)?, catalog.nodes().get(to)?);
+    let is_needed = alloc.needs_preparation(job, job.group(&alloc.group)?, catalog.nodes().get(to)?);
     is_needed.then(|| Replacement {
         node_id: to,
         job_version: job.version,

@@ -4,7 +4,7 @@ use super::membership::Membership;
 use super::trust::JoinTrust;
 use crate::config::is_valid_name;
 use catalog::Catalog;
-use cluster_state::{Command, JoinToken, Refusal, ServerRecord};
+use cluster_state::{Command, JoinToken, Refusal, ServerRecord, features};
 use model::{NodeId, NodeStatus, Role, ServerId, Timestamp};
 use pki::{ExpiredIdentity, SignError, Subject, Token, TokenError};
 use server_core::auth::ca::{self, CERTIFICATE_UNTIL, CaError, unix_seconds};
@@ -54,6 +54,8 @@ pub enum JoinError {
          join again"
     )]
     FeatureLevel { cluster: u32, found: u32 },
+    #[error(transparent)]
+    TooOld(#[from] features::PeerTooOld),
     #[error("too many concurrent joins; try again in a moment")]
     Busy,
     #[error("node {0} is a live member; stop its agent first, or join with an empty data directory")]
@@ -268,6 +270,7 @@ pub(crate) fn check_token(token: &Token, catalog: &Catalog, role: Role) -> Resul
 /// Rejects servers with a lower feature level than the cluster's, because they would halt on commands that they do not
 /// know.
 fn check_level(catalog: &Catalog, role: Role, found: u32) -> Result<(), JoinError> {
+    features::check_peer("the joining machine", found)?;
     let cluster = catalog.feature_level();
     if role == Role::Server && found < cluster { Err(JoinError::FeatureLevel { cluster, found }) } else { Ok(()) }
 }
@@ -359,7 +362,7 @@ impl From<JoinError> for Status {
         let text = error.to_string();
         match error {
             JoinError::Request(_) | JoinError::Name | JoinError::Sign(_) => Status::invalid_argument(text),
-            JoinError::FeatureLevel { .. } => Status::failed_precondition(text),
+            JoinError::FeatureLevel { .. } | JoinError::TooOld(_) => Status::failed_precondition(text),
             // On this code, the joining server tries the next address.
             JoinError::Busy => Status::unavailable(text),
             JoinError::Token(_)
@@ -425,10 +428,13 @@ mod tests {
 
     #[test]
     fn a_server_below_the_clusters_feature_level_cannot_join() {
-        let catalog = Catalog::from_image(CatalogImage { feature_level: 2, ..CatalogImage::default() });
-        let refused = check_level(&catalog, Role::Server, 1);
-        assert!(matches!(refused, Err(JoinError::FeatureLevel { cluster: 2, found: 1 })));
-        assert!(check_level(&catalog, Role::Server, 2).is_ok());
-        assert!(check_level(&catalog, Role::Agent, 1).is_ok()); // its hello is checked
+        use features::{BASELINE, FEATURE_LEVEL};
+        let catalog = Catalog::from_image(CatalogImage { feature_level: FEATURE_LEVEL, ..CatalogImage::default() });
+        let refused = check_level(&catalog, Role::Server, BASELINE);
+        assert!(matches!(refused, Err(JoinError::FeatureLevel { cluster: FEATURE_LEVEL, found: BASELINE })));
+        assert!(check_level(&catalog, Role::Server, FEATURE_LEVEL).is_ok());
+        assert!(check_level(&catalog, Role::Agent, BASELINE).is_ok());
+        let too_old = check_level(&catalog, Role::Agent, BASELINE - 1).unwrap_err().to_string();
+        assert!(too_old.contains("upgrade everything to 0.5.0 first"), "{too_old}");
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod join_client;
 pub mod members;
 pub mod membership;
 pub(crate) mod multiregion;
+pub(crate) mod old_peers;
 pub(crate) mod peer_join;
 pub mod regions;
 mod server_tunnel;

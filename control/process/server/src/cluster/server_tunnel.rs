@@ -5,7 +5,6 @@ use model::ServerId;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 
 const QUEUED_CHUNKS: usize = 4;
 
@@ -18,8 +17,7 @@ impl Membership {
         match client.api(ReceiverStream::new(chunks)).await {
             Ok(inbound) => Ok(http_util::byte_stream(inbound.into_inner(), to)),
             Err(status) => {
-                let reason =
-                    if status.code() == Code::Unimplemented { "it runs an older release" } else { status.message() };
+                let reason = status.message();
                 Err(MembershipError::Unavailable(format!("failed to forward the request to server {id}: {reason}")))
             }
         }

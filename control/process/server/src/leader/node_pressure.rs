@@ -1,6 +1,6 @@
 //! Copies the resources that nodes are short of from their heartbeats to the catalog.
 
-use cluster_state::{Command, features};
+use cluster_state::Command;
 use model::Node;
 use server_core::raft::Replica;
 use server_nodes::sessions::Sessions;
@@ -12,9 +12,6 @@ pub(super) async fn run(replica: &Replica, sessions: &Sessions) {
     loop {
         tokio::time::sleep(TICK).await;
         let catalog = replica.snapshot();
-        if catalog.feature_level() < features::NODE_PRESSURE {
-            continue;
-        }
 
         let nodes: Vec<&Node> = catalog.nodes().iter().map(AsRef::as_ref).collect();
         let changes = liveness::pressure_changes(&nodes, &sessions.pressure());

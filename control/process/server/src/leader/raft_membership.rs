@@ -4,6 +4,7 @@
 use super::autopilot::HealthTracker;
 use crate::cluster::membership::Membership;
 use catalog::Catalog;
+use cluster_state::features::BASELINE;
 use cluster_state::{Autopilot, Command, FEATURE_LEVEL};
 use consensus::{ChangeError, MembershipChange};
 use futures::future::join_all;
@@ -54,8 +55,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Raises the feature level, which enables new commands, once every server supports it. A server that does not respond
-/// may run an older release, so all have to respond.
+/// Raises the feature level, which enables new commands; see [`next_level`].
 async fn raise_feature_level(replica: &Replica, membership: &Membership, catalog: &Catalog) {
     let level = catalog.feature_level();
     if level >= FEATURE_LEVEL || catalog.cluster().bootstrap_record().is_none() {
@@ -64,15 +64,26 @@ async fn raise_feature_level(replica: &Replica, membership: &Membership, catalog
 
     let others = catalog.cluster().servers().filter(|server| server.id != replica.id());
     let hellos = join_all(others.map(|server| membership.hello_of(server.id))).await;
-    let levels = hellos.into_iter().map(|hello| Some(hello?.feature_level));
-    // `None` is less than any level, so one missing response leaves no common level.
-    let Some(common) = levels.chain([Some(FEATURE_LEVEL)]).min().flatten() else { return };
-    if common > level {
-        match replica.propose(Command::SetFeatureLevel { level: common }).await {
-            Ok(_) => tracing::info!(level = common, "raised the cluster's feature level"),
-            Err(error) => tracing::warn!(%error, "failed to raise the feature level; will retry"),
-        }
+    let levels: Vec<Option<u32>> = hellos.into_iter().map(|hello| Some(hello?.feature_level)).collect();
+    let Some(next) = next_level(level, &levels) else { return };
+    match replica.propose(Command::SetFeatureLevel { level: next }).await {
+        Ok(_) => tracing::info!(level = next, "raised the cluster's feature level"),
+        Err(error) => tracing::warn!(%error, "failed to raise the feature level; will retry"),
     }
+}
+
+/// The level to rise to, given those of the other servers that respond. One that does not may run the previous release,
+/// so the level passes the baseline only when all respond. The baseline itself needs only a majority, because the cluster
+/// accepts no writes below it.
+fn next_level(current: u32, others: &[Option<u32>]) -> Option<u32> {
+    let responding = others.iter().flatten().count() + 1;
+    let servers = others.len() + 1;
+    let common = others.iter().flatten().fold(FEATURE_LEVEL, |common, level| common.min(*level));
+    if common < BASELINE || responding <= servers / 2 {
+        return None;
+    }
+    let next = if responding == servers { common } else { BASELINE };
+    (next > current).then_some(next)
 }
 
 /// Applies the settings from this server's configuration, unless somebody has changed them before.
@@ -154,4 +165,25 @@ async fn change_membership(replica: &Replica, changes: &[MembershipChange]) -> b
         Err(_) => tracing::warn!(changes = described, "timed out waiting for a membership change"),
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_level_passes_the_baseline_only_when_all_servers_respond() {
+        let newest = Some(FEATURE_LEVEL);
+        assert_eq!(next_level(BASELINE, &[newest, newest]), newest);
+        assert_eq!(next_level(BASELINE, &[newest, None]), None);
+        assert_eq!(next_level(BASELINE, &[newest, Some(BASELINE)]), None);
+    }
+
+    #[test]
+    fn an_old_cluster_reaches_the_baseline_without_a_lost_server_but_not_beside_an_old_one() {
+        let newest = Some(FEATURE_LEVEL);
+        assert_eq!(next_level(8, &[newest, None]), Some(BASELINE));
+        assert_eq!(next_level(8, &[None, None]), None);
+        assert_eq!(next_level(8, &[newest, Some(BASELINE - 1)]), None);
+    }
 }

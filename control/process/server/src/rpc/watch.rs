@@ -251,7 +251,7 @@ fn reply(
     Ok(pb::WatchReply { index, found: entries.is_some(), entries: entries.unwrap_or_default() })
 }
 
-/// Older agents read only `rules`, which is the anonymous policy, or empty and then allows nothing.
+/// `rules` is the anonymous policy. If it is empty, it allows nothing.
 fn rule_entries(rules: Rules) -> Vec<pb::KeyValue> {
     let mut entries = vec![pair("rules", rules.whole.first().map_or("", String::as_str).as_bytes())];
     for (at, text) in rules.whole.iter().enumerate().skip(1) {

@@ -46,7 +46,7 @@ async fn write_missing(state: &ServerState) -> Result<(), SetupError> {
 
     // The caller tries again when this server has been listed, or the feature level has risen.
     let is_member = state.snapshot().cluster().servers().any(|member| member.id == server);
-    if !is_member || state.snapshot().feature_level() < features::CONSUL_ACLS {
+    if !is_member || state.snapshot().feature_level() < features::BASELINE {
         return Ok(());
     }
 

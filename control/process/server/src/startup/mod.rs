@@ -2,7 +2,7 @@
 //! subsystems are created and their background tasks spawned.
 
 use crate::cluster::aws::bootstrap::cluster_secret;
-use crate::cluster::{clock_check, membership, peer_join};
+use crate::cluster::{clock_check, membership, old_peers, peer_join};
 use crate::config::{Mode, ServerConfig};
 use crate::rpc::http::{HttpApi, NoHttpApi};
 use crate::server_state::{ServerIdentity, ServerState};
@@ -215,7 +215,7 @@ impl Server {
         Ok(token)
     }
 
-    /// Resolves with a message for the operator when the cluster has removed this server.
+    /// Resolves with a message for the operator when the cluster has removed this server, or is too old for it.
     pub async fn removed(&self) -> String {
         let mut removed = self.removed.clone();
         match removed.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
@@ -352,6 +352,7 @@ impl Server {
             state.multiregion_jobs().clone().run().boxed(),
             state.traffic().clone().run(),
             state.audit_log().clone().run(state.replica().clone()),
+            old_peers::watch(state.replica().clone(), state.membership().clone(), set_removed.clone()).boxed(),
             membership::watch_for_removal(state.membership().clone(), set_removed).boxed(),
         ];
 

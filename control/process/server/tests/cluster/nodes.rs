@@ -113,7 +113,7 @@ async fn a_node_that_fails_probes_is_disconnected_and_then_down() {
         let mut node = node(id, name, 1);
         node.address = std::net::IpAddr::from([127, 0, 0, number as u8 + 1]);
         let mut session = FakeAgent::open(server.rpc_address(), &credentials, node).await.unwrap();
-        assert!(matches!(session.next().await, Some(ServerMessage::Welcome { server_level: 2.., .. })));
+        assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
         agents.push((id, session));
     }
     let ids: Vec<NodeId> = agents.iter().map(|(id, _)| *id).collect();

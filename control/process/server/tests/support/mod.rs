@@ -192,8 +192,6 @@ pub fn hello(node: Node) -> Hello {
         feature_level: FEATURE_LEVEL,
         node,
         allocs: Vec::new(),
-        accepts_routing_deltas: true,
-        accepts_compressed_routing: true,
         lacks_allocs: false,
         last_generation: model::Generation(0),
         records: None,
@@ -208,6 +206,7 @@ pub struct FakeAgent {
     chunks: Reassembler,
     /// The node's allocations, if deltas are turned into full states.
     allocs: Option<BTreeMap<model::AllocId, model::Allocation>>,
+    routing: model::RoutingSnapshot,
     _keepalive: Arc<()>,
 }
 
@@ -235,13 +234,7 @@ impl FakeAgent {
         credentials: &Credentials,
         node: Node,
     ) -> Result<Self, Status> {
-        let is_current = feature_level >= FEATURE_LEVEL;
-        let hello = Hello {
-            feature_level,
-            accepts_routing_deltas: is_current,
-            accepts_compressed_routing: is_current,
-            ..hello(node)
-        };
+        let hello = Hello { feature_level, ..hello(node) };
         Self::open_with(hello, every, server, credentials).await
     }
 
@@ -272,7 +265,14 @@ impl FakeAgent {
                 tokio::time::sleep(every).await;
             }
         });
-        Ok(Self { outbox, inbox, chunks: Reassembler::default(), allocs: None, _keepalive: keepalive })
+        Ok(Self {
+            outbox,
+            inbox,
+            chunks: Reassembler::default(),
+            allocs: None,
+            routing: Default::default(),
+            _keepalive: keepalive,
+        })
     }
 
     pub async fn send(&self, message: AgentMessage) {
@@ -308,6 +308,14 @@ impl FakeAgent {
             ServerMessage::AllocationsDelta { generation, allocs, removed, .. } => {
                 known.retain(|id, _| !removed.contains(id));
                 (generation, allocs)
+            }
+            ServerMessage::Routing(routing) => {
+                self.routing = routing.clone();
+                return ServerMessage::Routing(routing);
+            }
+            ServerMessage::RoutingDelta(delta) => {
+                assert!(self.routing.apply(delta), "a routing delta does not fit its base");
+                return ServerMessage::Routing(self.routing.clone());
             }
             other => return other,
         };

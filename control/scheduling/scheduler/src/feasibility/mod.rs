@@ -263,7 +263,7 @@ fn agent_constraints(group: &TaskGroup) -> impl Iterator<Item = Checker<'_>> {
     let features = [
         // An agent without the service mesh would run the group without its upstreams.
         ("${attr.consul.connect}", group.connect_services().next().is_some()),
-        // An older agent would ignore gateways, exposed paths and the proxy's settings.
+        // A node without the data path would ignore gateways, exposed paths and the proxy's settings.
         ("${attr.meshctl.proxy_features}", group.has_proxy_features()),
         // An agent that cannot enforce intentions would let every client connect.
         ("${attr.mesh.intentions}", group.is_guarded()),
@@ -272,8 +272,6 @@ fn agent_constraints(group: &TaskGroup) -> impl Iterator<Item = Checker<'_>> {
         // These settings would not apply to a container in its engine's own network.
         ("${attr.driver.docker.overlay}", needs_overlay("docker")),
         ("${attr.driver.podman.overlay}", needs_overlay("podman")),
-        ("${attr.meshctl.secrets}", group.tasks.iter().any(|task| !task.secrets.is_empty())),
-        ("${attr.meshctl.pre_stop}", group.tasks.iter().any(|task| task.pre_stop.is_some())),
     ];
     let used = features.into_iter().filter(|(_, is_used)| *is_used);
     used.map(|(attribute, _)| Checker::new(attribute, Operator::Equal, "true"))

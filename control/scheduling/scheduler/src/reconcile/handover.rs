@@ -6,7 +6,6 @@ use super::restarts::RESTARTED;
 use super::slots::{EmptySlot, Refill, Slot};
 use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler};
 use crate::deployment::stage::{GroupUpdate, Stage};
-use cluster_state::features;
 use model::{Allocation, JobKind, TaskGroup, UpdateOrder};
 use std::time::Duration;
 
@@ -25,9 +24,7 @@ pub(super) enum Successor {
 
 impl<'a> Reconciler<'_, 'a> {
     pub(super) fn moves_start_first(&self, group: &TaskGroup) -> bool {
-        self.job.kind == JobKind::Service
-            && self.feature_level >= features::DISRUPTION_GATE
-            && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst)
+        self.job.kind == JobKind::Service && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst)
     }
 
     /// Whether the allocation moves in that order. The version that its successor will run has to agree.

@@ -35,7 +35,6 @@ use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
 use cluster_state::{
     ClaimedNode, Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, StickyClaim,
-    features,
 };
 use disconnect::{Connectivity, connectivity, forbids_successor};
 use model::{
@@ -94,11 +93,10 @@ struct Reconciler<'p, 'a> {
     now: Timestamp,
     clock_jump: ClockJump,
     drains_without_capacity: bool,
-    feature_level: u32,
     /// Whether replacements wait for their nodes; see [`prepare`].
     prepares: bool,
     last_placed_on: Option<NodeId>,
-    sticky_claims: Option<&'a [&'a StickyClaim]>,
+    sticky_claims: &'a [&'a StickyClaim],
     seed: u64,
     /// What the ids assigned by this plan have in common; see [`AllocId`].
     plan_bits: u64,
@@ -203,10 +201,9 @@ pub(crate) fn reconcile<'a>(
         now,
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
-        feature_level: view.feature_level,
-        prepares: view.feature_level >= features::PREPARATIONS && !view.is_dry_run,
+        prepares: !view.is_dry_run,
         last_placed_on: None,
-        sticky_claims: view.sticky_claims.as_deref(),
+        sticky_claims: &view.sticky_claims,
         seed,
         plan_bits,
     };
@@ -409,7 +406,7 @@ impl<'a> Reconciler<'_, 'a> {
 
     /// Whether an allocation's successor has to wait for its end, so that the same work never runs twice at once.
     fn runs_sequentially(&self) -> bool {
-        self.job.kind.is_batch() && self.feature_level >= features::SEQUENTIAL_BATCH
+        self.job.kind.is_batch()
     }
 
     /// Keeps this plan from the slots whose allocation may still run and must get no successor yet: one that is out of
@@ -613,8 +610,7 @@ impl<'a> Reconciler<'_, 'a> {
         // An instance that wakes returns to the node with its data, even if that node is ineligible. Otherwise the
         // slot's sticky volumes decide which nodes may be chosen.
         let claimed = self.node_with_data(job, &group.name, empty);
-        let last =
-            empty.last.filter(|last| self.feature_level >= features::UPDATES_AT_ZERO && claimed.admits(last.node_id));
+        let last = empty.last.filter(|last| claimed.admits(last.node_id));
         request.select_slot(empty.slot);
         let empty = &self.follow_preparation(request, empty, job);
         let returning = last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));

@@ -8,7 +8,6 @@ use crate::deployment::stage::Stage;
 use crate::feasibility::Feasibility;
 use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
-use cluster_state::features;
 use model::{Allocation, TaskGroup, UpdateOrder};
 use std::sync::Arc;
 
@@ -41,8 +40,8 @@ impl<'a> Reconciler<'_, 'a> {
         if !self.job.gates_update_from(&alloc.job, &alloc.group) {
             return Some(Update::Immediate);
         }
-        // With an older release, only a new allocation can show that the version works.
-        if self.feature_level < features::GATED_RELOADS || !node.verifies_reloads() {
+        // If the node confirms no update, only a new allocation can show that the version works.
+        if !node.verifies_reloads() {
             return Some(Update::Replaced);
         }
         self.rolled_in_place.insert(alloc.id);

@@ -16,10 +16,8 @@ impl Reconciler<'_, '_> {
             return ClaimedNode::Any;
         };
 
-        // At a feature level without claims, only the slot's last allocation tells where the data is.
-        let Some(claims) = self.sticky_claims else { return self.node_of_last(empty.last) };
-
         // The claims are ordered by slot.
+        let claims = self.sticky_claims;
         let of_slot = &claims[claims.partition_point(|claim| claim.slot < empty.slot)..];
         let of_slot = &of_slot[..of_slot.partition_point(|claim| claim.slot == empty.slot)];
         let binding = binding_claims(of_slot, job, group, empty.slot);

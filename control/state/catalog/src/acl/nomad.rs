@@ -2,9 +2,10 @@
 
 use super::{Acl, POLICIES_MAX, RULES_BYTES_MAX, TOKENS_MAX};
 use crate::ApplyContext;
+use crate::features;
 use crate::refusals::invalid;
+use cluster_state::Refusal;
 use cluster_state::acl::{AclPolicy, AclRole, AclToken, TaskScope};
-use cluster_state::{Refusal, features};
 use model::{AccessorId, Index, RoleId};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -7,9 +7,10 @@ mod assign;
 mod pool_error;
 mod pools;
 
+use crate::features;
 use crate::{ApplyContext, Catalog};
 use assign::{Request, assign};
-use cluster_state::{CatalogImage, Refusal, Table, features};
+use cluster_state::{CatalogImage, Refusal, Table};
 use imbl::OrdMap;
 use model::interpolation::has_references;
 use model::{Addresses, AllocId, Instance, Job, JobId, NodeId, TaskGroup, namespace};

@@ -1,10 +1,11 @@
 //! Takes over a node's allocations, and the versions of jobs that they run.
 
+use crate::features;
 use crate::jobs::validation::check_job;
 use crate::jobs::versions::{first_registration, with_version};
 use crate::snapshot::restored_allocs::{ENDED_SINCE, is_same_version};
 use crate::{ApplyContext, Catalog};
-use cluster_state::{JobRecord, Namespace, Predecessor, RecoveryHold, Refusal, features};
+use cluster_state::{JobRecord, Namespace, Predecessor, RecoveryHold, Refusal};
 use model::{AllocId, Allocation, ClientStatus, DesiredStatus, Job, JobId, NodeId};
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Prepares the state of a server that goes on without the others, whose last changes it may have missed.
 
+use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{JobRecord, features};
+use cluster_state::JobRecord;
 use model::node::NO_LONGER_AWAITED;
 use model::{AWAITING_REJOIN, Drain, Index, Node, NodeStatus, Timestamp};
 

@@ -198,8 +198,7 @@ impl Catalog {
         let mut slots_seen = BTreeSet::new();
         for (age, alloc) in ended.iter().enumerate() {
             let node = alloc.job.kind.is_system().then_some(alloc.node_id);
-            let is_tie =
-                self.feature_level >= cluster_state::features::UPDATES_AT_ZERO && self.jobs.ties_scaled_slot(alloc);
+            let is_tie = self.feature_level >= crate::features::UPDATES_AT_ZERO && self.jobs.ties_scaled_slot(alloc);
             if self.jobs.slot_exists(alloc) || is_tie {
                 let is_newest_of_slot = slots_seen.insert((alloc.group.clone(), alloc.slot, node));
                 if is_newest_of_slot {

@@ -289,7 +289,7 @@ impl Catalog {
         // An ineligible node may still take the successor of an allocation that has left its data there.
         let node = self.nodes.get(planned.node_id)?;
         let previous = planned.previous.and_then(|id| self.allocs.get(id));
-        let previous = previous.filter(|_| self.feature_level >= cluster_state::features::UPDATES_AT_ZERO);
+        let previous = previous.filter(|_| self.feature_level >= crate::features::UPDATES_AT_ZERO);
         let is_node_usable = node.is_schedulable() || previous.is_some_and(|last| node.takes_back(last));
         if !is_node_usable {
             return None;

@@ -47,7 +47,7 @@ impl Catalog {
             let place = alloc.task_group().zip(self.nodes.get(alloc.node_id));
             let is_held = place.is_some_and(|(group, node)| alloc.needs_preparation(&alloc.job, group, node));
             alloc.failed_update_to(version).is_some()
-                || (has_placed_nothing && is_held && self.feature_level >= cluster_state::features::PREPARATIONS)
+                || (has_placed_nothing && is_held && self.feature_level >= crate::features::PREPARATIONS)
         })
     }
 }

@@ -1,7 +1,8 @@
 //! Tracks which allocations hold the slots of a job while a plan is applied, so that no slot is filled twice.
 
 use crate::Catalog;
-use cluster_state::{Plan, features};
+use crate::features;
+use cluster_state::Plan;
 use model::{AllocId, Allocation, DesiredStatus, JobKind, NodeId, TaskGroup, UpdateOrder};
 use std::collections::BTreeMap;
 

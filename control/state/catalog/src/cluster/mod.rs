@@ -10,13 +10,14 @@ mod user_events;
 
 pub use succession::SERVICE_CERTIFICATE_VALIDITY_MAX;
 
+use crate::features;
 use crate::refusals::check_cas;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
 use cluster_state::cluster::audit::AuditCheckpoint;
 use cluster_state::{
     Autopilot, BootstrapRecord, CaState, CatalogImage, CertificateAuthority, JoinToken, NodePool, Refusal,
-    SchedulerSettings, ServerRecord, SigningKey, Table, UserEvent, features,
+    SchedulerSettings, ServerRecord, SigningKey, Table, UserEvent,
 };
 use imbl::OrdMap;
 use ipnet::IpNet;

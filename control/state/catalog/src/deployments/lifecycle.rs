@@ -4,10 +4,11 @@ use super::deadlines::{
     extend_deadlines, reset_deadline_on_canary_loss, reset_deadlines, start_deadline_on_first_placement,
 };
 use super::membership::{counts_toward, deployment_membership, healthy_canaries, with_current_counts};
+use crate::features;
 use crate::jobs::versions::reregister;
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{Deployment, DeploymentUpdate, Evaluation, JobRecord, Refusal, Table, features};
+use cluster_state::{Deployment, DeploymentUpdate, Evaluation, JobRecord, Refusal, Table};
 use model::{AllocDeployment, AllocId, Allocation, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobId};
 use std::sync::Arc;
 

@@ -3,9 +3,10 @@
 mod plans;
 mod removal;
 
+use crate::features;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{CatalogImage, EvalStatus, Evaluation, Table, features};
+use cluster_state::{CatalogImage, EvalStatus, Evaluation, Table};
 use imbl::{OrdMap, OrdSet};
 use model::{AllocId, EvalId, JobId, Timestamp};
 use std::collections::BTreeSet;

@@ -4,10 +4,11 @@
 use super::multiregion;
 use super::validation::{check_eval, check_job, check_source};
 use super::versions::{first_registration, is_unchanged_and_stopped, mark_stopped, reregister, with_version};
+use crate::features;
 use crate::initial_level::LevelRules;
 use crate::services::vip_ports;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{EvalStatus, Evaluation, JobRecord, RecoveryHold, Refusal, StopTarget, Table, features};
+use cluster_state::{EvalStatus, Evaluation, JobRecord, RecoveryHold, Refusal, StopTarget, Table};
 use model::{AllocId, Allocation, CLOCK_SLACK, Job, JobId, Timestamp, VipPort};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

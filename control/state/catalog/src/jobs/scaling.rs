@@ -23,7 +23,7 @@ impl Jobs {
             let scaling = scaling.filter(|scaling| scaling.min <= scaling.max)?;
             let existing = existing?.group(&group.name)?;
             // Without the autoscaler, nothing would ever wake a group that is asleep.
-            let must_wake = feature_level >= cluster_state::features::UPDATES_AT_ZERO
+            let must_wake = feature_level >= crate::features::UPDATES_AT_ZERO
                 && existing.scales_to_zero()
                 && !group.scales_itself();
             Some(existing.count.max(must_wake.into()).clamp(scaling.min, scaling.max))

@@ -6,8 +6,9 @@ mod settings;
 
 pub(crate) use intentions::intention_key;
 
+use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{CatalogImage, Intention, MeshState, Rollout, features};
+use cluster_state::{CatalogImage, Intention, MeshState, Rollout};
 use imbl::OrdMap;
 use model::{Allocation, ConfigEntry, Index, Node};
 use std::mem::take;

@@ -1,9 +1,10 @@
 //! The commands that set and delete a namespace. It can be deleted only when no subject has anything left in it.
 
+use crate::features;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
 use cluster_state::acl::replication::ReplicatedKey;
-use cluster_state::{Namespace, NamespaceChange, Refusal, Table, features};
+use cluster_state::{Namespace, NamespaceChange, Refusal, Table};
 use model::namespace::{self, DEFAULT};
 use model::{Job, JobId};
 

@@ -22,7 +22,7 @@ impl Catalog {
         let mut node = Node { eligibility, ..Node::clone(&existing) };
         if let Some(drain) = &mut node.last_drain
             && existing.eligibility == Eligibility::Eligible
-            && self.feature_level >= cluster_state::features::SUPERSEDED_DRAINS
+            && self.feature_level >= crate::features::SUPERSEDED_DRAINS
         {
             drain.is_superseded = true;
         }
@@ -50,7 +50,7 @@ impl Catalog {
 
         // The leader's report of a completed drain may arrive just after a user has cancelled it.
         let keeps_eligibility = eligibility == Eligibility::Ineligible
-            && self.feature_level >= cluster_state::features::DRAIN_END_KEEPS_ELIGIBILITY;
+            && self.feature_level >= crate::features::DRAIN_END_KEEPS_ELIGIBILITY;
         let eligibility = match drain {
             Some(_) => Eligibility::Ineligible,
             None if keeps_eligibility => existing.eligibility,

@@ -2,8 +2,8 @@
 //! not be compared with every other node.
 
 use crate::cluster::BLOCK_PREFIX;
+use crate::features::NETWORKS_LEVEL;
 use cluster_state::Refusal;
-use cluster_state::features::NETWORKS_LEVEL;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
 use model::routing::limits::NODES_MAX;

@@ -1,9 +1,10 @@
 //! The life of a node, from its registration to its removal, and what each step changes in other subjects.
 
+use crate::features;
 use crate::refusals::check_name;
 use crate::routing::routed_node;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{Refusal, Table, features};
+use cluster_state::{Refusal, Table};
 use model::node::NO_LONGER_AWAITED;
 use model::{Allocation, ClientStatus, DesiredStatus, Epoch, Node, NodeEvent, NodeEventKind, NodeId, NodeStatus};
 use std::sync::Arc;

@@ -9,7 +9,8 @@ mod lifecycle;
 mod returning;
 
 use crate::ApplyContext;
-use cluster_state::{CatalogImage, Refusal, features};
+use crate::features;
+use cluster_state::{CatalogImage, Refusal};
 use imbl::OrdMap;
 use index::NodeIndex;
 use model::node::consul_node::DATACENTER_KEY;

@@ -1,11 +1,12 @@
 //! External nodes with their services and checks, which users register through the catalog API.
 
 use super::Registrations;
+use crate::features;
 use crate::refusals::invalid;
 use crate::secondary_index::remove_member;
 use crate::{ApplyContext, Catalog, Cluster};
 use cluster_state::store::key_problem;
-use cluster_state::{ExternalChange, ExternalCheck, ExternalId, ExternalRecord, Refusal, Table, features};
+use cluster_state::{ExternalChange, ExternalCheck, ExternalId, ExternalRecord, Refusal, Table};
 use imbl::OrdMap;
 use model::discovery::external::external_instance_id;
 use model::discovery::node_service::worst_health;

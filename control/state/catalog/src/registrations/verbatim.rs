@@ -1,9 +1,10 @@
 //! Rules for registrations that are stored as given: which of them are routed, and how writes to the catalog meet the
 //! registrations of an agent on the same node.
 
+use crate::features;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{ExternalCheck, ExternalId, ExternalRecord, Refusal, features};
+use cluster_state::{ExternalCheck, ExternalId, ExternalRecord, Refusal};
 use model::discovery::validation;
 use model::discovery::verbatim::VERBATIM_BYTES_MAX;
 use model::node::consul_node::{ID_KEY, LIVENESS_CHECK_ID};
@@ -15,7 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 impl Catalog {
-    pub fn keeps_verbatim_registrations(&self) -> bool {
+    pub(crate) fn keeps_verbatim_registrations(&self) -> bool {
         self.feature_level >= features::VERBATIM_REGISTRATIONS
     }
 

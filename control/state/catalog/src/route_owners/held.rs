@@ -5,8 +5,9 @@
 //! when an instance serves it again, or when the job no longer declares it.
 
 use super::lifecycle::job_holder;
+use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{HeldRoute, Table, features};
+use cluster_state::{HeldRoute, Table};
 use imbl::ordset::DiffItem;
 use model::interpolation::may_resolve_to;
 use model::{AllocId, DesiredStatus, HeldRoutes, Instance, Job, JobId, Service, TaskGroup, namespace};

@@ -59,7 +59,7 @@ impl Catalog {
 
         // A kernel port may have waited for one of the job's static ports.
         let versions = self.jobs.versions(id);
-        if self.feature_level >= cluster_state::features::PORT_OWNERS
+        if self.feature_level >= crate::features::PORT_OWNERS
             && (versions.is_empty() || versions.iter().any(|job| job.mapped_static_ports().next().is_some()))
         {
             self.review_refused(at);

@@ -10,7 +10,8 @@ mod ports;
 pub(crate) use ports::ports_of;
 
 use crate::Catalog;
-use cluster_state::{CatalogImage, HeldRoute, RouteHolder, features};
+use crate::features;
+use cluster_state::{CatalogImage, HeldRoute, RouteHolder};
 use imbl::{OrdMap, OrdSet};
 use model::{AllocId, ClientStatus, Instance, Job, JobId, Service, TaskGroup, namespace};
 use route_tags::claim::{Claim, REFUSED_PREFIX, refused_tag};

@@ -4,8 +4,8 @@
 //! then passes to the first other service that can serve.
 
 use super::is_dynamic;
+use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::features;
 use model::routing::scaling::ServiceScaling;
 use model::{AllocId, Instance, Job, JobId, TaskGroup, namespace};
 use route_tags::claim::{Claim, refused_tag};

@@ -4,11 +4,12 @@
 mod regions;
 mod scaling;
 
+use crate::features;
 use crate::mesh::intention_key;
 use crate::services::vip_ports;
 use crate::watch::changes::diff_rows;
 use crate::{ApplyContext, Catalog, Row};
-use cluster_state::{JobRecord, features};
+use cluster_state::JobRecord;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use model::discovery::builtin::RoutedServers;

@@ -1,8 +1,8 @@
 //! Tells nodes which services are scaled by their traffic, and which routes stay while they have no instance.
 
 use crate::Catalog;
+use crate::features;
 use crate::watch::changes::diff_rows;
-use cluster_state::features;
 use model::interpolation::has_references;
 use model::{
     Autoscaling, Balancing, DeploymentStatus, Instance, Job, JobId, Service, ServiceScaling, Standby, TaskGroup,

@@ -1,8 +1,8 @@
 //! Derives service instances from an allocation and its node, or from a registration.
 
+use crate::features;
 use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
-use cluster_state::features;
 use model::interpolation::{has_references, within_budget};
 use model::service::validation::SERVICE_BYTES_MAX;
 use model::{

@@ -3,7 +3,8 @@
 
 use super::declarations::service_keys;
 use crate::Catalog;
-use cluster_state::{Refusal, features};
+use crate::features;
+use cluster_state::Refusal;
 use model::routing::limits::{INSTANCES_MAX, SERVICES_MAX};
 use model::{Job, ValidationError};
 use std::collections::BTreeSet;

@@ -2,8 +2,9 @@
 
 use super::Services;
 use super::declarations::service_keys;
+use crate::features;
 use crate::{Catalog, Cluster};
-use cluster_state::{Refusal, features};
+use cluster_state::Refusal;
 use imbl::OrdMap;
 use ipnet::IpNet;
 use model::interpolation::has_references;

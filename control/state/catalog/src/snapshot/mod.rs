@@ -5,13 +5,14 @@ mod restore;
 pub(crate) mod restored_allocs;
 mod restored_work;
 
+use crate::features;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{
     Acl, Allocs, Catalog, Cluster, Deployments, Evals, Jobs, Mesh, Namespaces, Nodes, Regions, Registrations,
     RemovalIndexes, Services, Store, Volumes,
 };
 use chunked_restore::RestoreChunks;
-use cluster_state::{CaState, CatalogImage, Table, features};
+use cluster_state::{CaState, CatalogImage, Table};
 use model::{AllocId, Allocation, Index, Job, JobId};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -12,10 +12,11 @@
 //! running tasks rely on, too; see `cluster::succession`.
 
 use super::restored_work;
+use crate::features;
 use crate::store::rebase_session;
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, RemovalIndexes};
-use cluster_state::{BootstrapRecord, CatalogImage, Evaluation, JobIndices, Refusal, features};
+use cluster_state::{BootstrapRecord, CatalogImage, Evaluation, JobIndices, Refusal};
 use model::{ClientStatus, Index, Node, NodeId, NodeStatus};
 use std::collections::BTreeSet;
 use std::sync::Arc;

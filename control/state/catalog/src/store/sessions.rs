@@ -6,7 +6,7 @@ use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Catalog, Nodes, Registrations};
 use cluster_state::store::KEY_BYTES_MAX;
 use cluster_state::store::lock::{
-    LOCK_DELAY_MAX, LockChange, LockDelay, LockSession, SessionBehavior, TTL_MAX, ttl_floor,
+    LOCK_DELAY_MAX, LockChange, LockDelay, LockSession, SessionBehavior, TTL_FLOOR, TTL_MAX, TTL_MIN,
 };
 use cluster_state::{Refusal, Table};
 use model::{Index, LockSessionId, NodeId, NodeStatus};
@@ -45,9 +45,8 @@ impl Store {
         if session.name.len() > KEY_BYTES_MAX || session.name.chars().any(char::is_control) {
             return refuse("invalid session name: must not exceed 512 bytes or contain control characters");
         }
-        if session.ttl.is_some_and(|ttl| !(ttl_floor(at.feature_level)..=TTL_MAX).contains(&ttl))
-            || session.lock_delay > LOCK_DELAY_MAX
-        {
+        let shortest = if at.feature_level >= crate::features::SHORT_SESSION_TTLS { TTL_FLOOR } else { TTL_MIN };
+        if session.ttl.is_some_and(|ttl| !(shortest..=TTL_MAX).contains(&ttl)) || session.lock_delay > LOCK_DELAY_MAX {
             return refuse("invalid session: the TTL must be between 10s and 24h, and the lock delay at most 60s");
         }
         if self.lock_sessions.len() >= SESSIONS_MAX {

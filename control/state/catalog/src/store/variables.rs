@@ -1,13 +1,14 @@
 //! Nomad's variables. Their items arrive encrypted, and the catalog never reads them.
 
 use super::Store;
+use crate::features;
 use crate::refusals::{check_cas, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Namespaces};
 use cluster_state::store::lock::variable_key;
 use cluster_state::store::variable_history::VariableHistory;
 use cluster_state::store::{VARIABLE_BYTES_MAX, key_problem, path_problem};
-use cluster_state::{Refusal, Table, Variable, VariableChange, features};
+use cluster_state::{Refusal, Table, Variable, VariableChange};
 use model::attribution::Actor;
 use std::sync::Arc;
 

@@ -2,9 +2,10 @@
 
 use super::fixtures::*;
 use crate::Catalog;
+use crate::features;
 use cluster_state::acl::consul::{ConsulAclChange, ConsulPolicy, ConsulToken, Grants};
 use cluster_state::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
-use cluster_state::{Command, Refusal, ServerRecord, features};
+use cluster_state::{Command, Refusal, ServerRecord};
 use model::acl::{AclSettings, ConsulAclMode};
 use model::ids::PolicyId;
 use model::{AccessorId, Index, RoleId, ServerId, Timestamp};

@@ -3,9 +3,10 @@
 use super::fixtures::*;
 use super::plan_of;
 use crate::Catalog;
+use crate::features;
 use cluster_state::job::history::JobChange;
 use cluster_state::store::variable_history::{VERSIONS_BYTES_MAX, VERSIONS_MAX};
-use cluster_state::{Command, Deployment, DeploymentUpdate, Plan, VariableChange, features};
+use cluster_state::{Command, Deployment, DeploymentUpdate, Plan, VariableChange};
 use model::{Actor, DeploymentId, DeploymentStatus, Drain, Eligibility, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;

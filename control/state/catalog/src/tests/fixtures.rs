@@ -1,8 +1,9 @@
 //! Test commands and records, and a log that counts its own indices.
 
 use crate::Catalog;
+use crate::features;
 use cluster_state::{
-    Applied, CertificateAuthority, Command, Envelope, EvalTrigger, Evaluation, FEATURE_LEVEL, Refusal, features,
+    Applied, CertificateAuthority, Command, Envelope, EvalTrigger, Evaluation, FEATURE_LEVEL, Refusal,
 };
 use model::{
     AllocId, AllocUpdate, Allocation, Check, CheckKind, CheckState, ClientStatus, DriverStatus, Epoch, EvalId,
@@ -42,7 +43,7 @@ impl Log {
     }
 
     pub(super) fn raise_level(&mut self) {
-        self.must(Command::SetFeatureLevel { level: features::BASELINE });
+        self.must(Command::SetFeatureLevel { level: features::FIRST_RELEASE });
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {

@@ -235,7 +235,7 @@ fn allocations_of_an_earlier_release_get_claims_when_the_level_rises() {
     image.sticky_claims.clear();
     image.feature_level = 12;
     log.state = Catalog::from_image(image);
-    log.must(Command::SetFeatureLevel { level: cluster_state::features::VOLUME_DATA });
+    log.must(Command::SetFeatureLevel { level: crate::features::VOLUME_DATA });
     assert_eq!(log.claimed_nodes(), ["n1"]);
 }
 

@@ -5,7 +5,7 @@ use super::*;
 fn running_with(change: impl FnOnce(&mut Job)) -> Log {
     let mut web = job("web", 1);
     change(&mut web);
-    cluster_state::features::adapt_job(&mut web, cluster_state::FEATURE_LEVEL, model::ServiceProvider::Nomad);
+    cluster_state::features::adapt_job(&mut web, model::ServiceProvider::Nomad);
     Log::running_job(web)
 }
 
@@ -45,17 +45,16 @@ fn a_service_may_be_advertised_at_a_host_name() {
 
 #[test]
 fn references_in_meta_are_resolved_only_in_jobs_that_were_submitted_with_that_meaning() {
-    let tag = |level| {
+    let tag = |interpolates_fully| {
         let mut web = job("web", 1);
         web.meta.insert("host".to_owned(), "${node.unique.name}".to_owned());
         web.groups[0].services[0].tags = vec!["${NOMAD_META_host}".to_owned()];
-        cluster_state::features::adapt_job(&mut web, level, model::ServiceProvider::Nomad);
+        web.interpolates_fully = interpolates_fully;
         let log = Log::running_job(web);
         let instance = log.state.services().instances().next().expect("runs");
         instance.tags[0].clone()
     };
-    let level = cluster_state::features::NOMAD_JOB_FORMS;
-    assert_eq!([level - 1, level].map(tag), ["${node.unique.name}", "n1"]);
+    assert_eq!([false, true].map(tag), ["${node.unique.name}", "n1"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Nodes without a data path.
 
 use super::fixtures::*;
-use cluster_state::features::NODES_WITHOUT_DATA_PATH;
+use crate::features::NODES_WITHOUT_DATA_PATH;
 use cluster_state::{Command, Refusal};
 use model::node::{MODE_ATTRIBUTE, NodeMode};
 use model::{Epoch, InstanceNetwork, Node};

@@ -4,7 +4,8 @@ use super::fixtures::*;
 use super::placement;
 use super::store::{check, machine};
 use crate::Catalog;
-use cluster_state::{AllowDenyList, Command, ExternalChange, ExternalCheck, Namespace, NamespaceChange, features};
+use crate::features;
+use cluster_state::{AllowDenyList, Command, ExternalChange, ExternalCheck, Namespace, NamespaceChange};
 use model::{CatalogEntry, ClientStatus, ExternalService, Health, Index, Job};
 
 const SHOP: &str = "urlprefix-shop.test/";

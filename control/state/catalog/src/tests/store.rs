@@ -265,7 +265,7 @@ fn commands_are_refused_until_the_level_is_raised() {
     let envelope = Envelope { proposed_at: Timestamp(1), feature_level: autopilot.feature_level(), command: autopilot };
     let index = Index(log.state.index().0 + 1);
     let refused = log.state.apply(index, &envelope).unwrap_err();
-    assert_eq!(refused, Refusal::FeatureLevelTooLow { cluster: 1, needed: cluster_state::features::BASELINE });
+    assert_eq!(refused, Refusal::FeatureLevelTooLow { cluster: 1, needed: crate::features::BASELINE });
 }
 
 #[test]
@@ -378,7 +378,7 @@ fn a_transaction_returns_the_result_of_each_operation() {
 #[test]
 fn external_nodes_reach_the_agents_once_all_servers_route_them() {
     let mut log = Log::running();
-    log.state.feature_level = cluster_state::features::BASELINE;
+    log.state.feature_level = crate::features::FIRST_RELEASE;
     let mut routing = Routing::default();
     let mut advance = |state: &Catalog| {
         let delta = routing.update(state);
@@ -388,7 +388,7 @@ fn external_nodes_reach_the_agents_once_all_servers_route_them() {
     advance(&log.state);
     log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("a"))));
     assert_eq!(advance(&log.state), (false, String::new()));
-    log.must(Command::SetFeatureLevel { level: cluster_state::features::ROUTED_EXTERNAL_NODES });
+    log.must(Command::SetFeatureLevel { level: crate::features::ROUTED_EXTERNAL_NODES });
     assert_eq!(advance(&log.state), (true, "a".to_owned()));
     log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("b"))));
     assert_eq!(advance(&log.state), (true, "a b".to_owned()));

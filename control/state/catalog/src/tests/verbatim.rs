@@ -2,9 +2,10 @@
 
 use super::fixtures::*;
 use super::store::{check, lock_session, machine, node_service};
+use crate::features;
 use crate::{Catalog, Routing};
 use cluster_state::store::lock::{LockChange, LockSession, SessionBehavior, SessionDetails};
-use cluster_state::{Command, ExternalChange, ExternalCheck, Refusal, Retention, ServerRecord, features};
+use cluster_state::{Command, ExternalChange, ExternalCheck, Refusal, Retention, ServerRecord};
 use model::node::consul_node::ID_KEY;
 use model::{
     CatalogEntry, Epoch, ExternalNode, ExternalService, Health, Index, NodeService, NodeStatus, ServerId, Verbatim,
@@ -83,14 +84,7 @@ fn nothing_is_stored_as_given_until_all_servers_know_how() {
     log.must(set_node(machine("legacy")));
     log.refused(set_node(machine("n1")));
     let reported = NodeService { verbatim: at_address("localhost"), ..node_service("a", 80, Health::Passing) };
-    for command in [
-        set_node(ExternalNode { id: node_id(9).to_string(), ..machine("other") }),
-        register("legacy", "db", "192.0.2.1", 80, &[]),
-        report(vec![reported.clone()]),
-    ] {
-        assert_eq!(command.feature_level(), features::VERBATIM_REGISTRATIONS, "{command:?}");
-    }
-    assert_eq!(report(vec![log.state.admit_node_service(reported)]).feature_level(), features::BASELINE);
+    assert_eq!(log.state.admit_node_service(reported).verbatim, None);
 }
 
 #[test]

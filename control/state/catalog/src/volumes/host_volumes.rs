@@ -269,7 +269,7 @@ impl Catalog {
             HostVolumeChange::Remove { id } => {
                 let existing = self.unclaimed_host_volume(*id)?;
                 self.volumes.host.remove(&existing);
-                if at.feature_level >= cluster_state::features::VOLUME_RECOVERY {
+                if at.feature_level >= crate::features::VOLUME_RECOVERY {
                     self.volumes.record_deletion(*id);
                 }
                 self.indexes.touch(Table::Volumes, at);
@@ -319,7 +319,7 @@ impl Catalog {
     fn unclaimed_host_volume(&self, id: HostVolumeId) -> Result<DynamicVolume, Refusal> {
         let volume = self.volumes.existing_host_volume(id)?;
         // A node that is down does not confirm a stop, and with `lost_after` its allocations may stay live for days.
-        let is_down = self.feature_level() >= cluster_state::features::VOLUME_DATA
+        let is_down = self.feature_level() >= crate::features::VOLUME_DATA
             && self.nodes.get(volume.node_id).is_some_and(|node| node.status == model::NodeStatus::Down);
         let claimant = self
             .host_volume_claims(&volume)

@@ -1,11 +1,11 @@
 //! Records the steps of a volume's move. The leader proposes them as the two nodes make progress.
 
+use crate::features;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
 use cluster_state::volume::host::PER_NODE_MAX;
 use cluster_state::{
     DynamicVolume, HostVolumeState, MoveFailure, MoveMember, MoveStage, MoveStep, OldCopy, Refusal, VolumeMove,
-    features,
 };
 use model::node::dynamic_volume::MKDIR_PLUGIN;
 use model::{Allocation, DesiredStatus, HostVolumeId, NodeId, Timestamp, VOLUME_MOVING};

@@ -1,10 +1,11 @@
 //! Keeps the claims that tie instances to their sticky volumes.
 
 use super::Volumes;
+use crate::features;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
 use cluster_state::volume::sticky_claim::binding_claims;
-use cluster_state::{Refusal, StickyClaim, Table, features};
+use cluster_state::{Refusal, StickyClaim, Table};
 use imbl::OrdMap;
 use model::{Allocation, Job, JobId, TaskGroup};
 use std::collections::BTreeMap;

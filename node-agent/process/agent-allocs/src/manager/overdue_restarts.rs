@@ -48,8 +48,7 @@ fn overdue_reason(
         return None;
     }
     match contact {
-        ServerContact::WithGate => None,
-        ServerContact::WithoutGate => Some("the servers are too old to coordinate restarts"),
+        ServerContact::Connected => None,
         ServerContact::Lost => (waited >= WAIT_WITHOUT_SERVERS + TURN * turn_of(alloc)).then_some("no server answers"),
     }
 }
@@ -84,13 +83,8 @@ mod tests {
 
     #[test]
     fn with_servers_only_an_expiring_secret_ends_the_wait() {
-        assert!(!is_overdue(0, Timestamp::NEVER, ServerContact::WithGate, 10_000));
-        assert!(!is_overdue(0, Timestamp::from_secs(101), ServerContact::WithGate, 0));
-        assert!(is_overdue(0, Timestamp::from_secs(100), ServerContact::WithGate, 0));
-    }
-
-    #[test]
-    fn older_servers_are_not_waited_for() {
-        assert!(is_overdue(5, Timestamp::NEVER, ServerContact::WithoutGate, 0));
+        assert!(!is_overdue(0, Timestamp::NEVER, ServerContact::Connected, 10_000));
+        assert!(!is_overdue(0, Timestamp::from_secs(101), ServerContact::Connected, 0));
+        assert!(is_overdue(0, Timestamp::from_secs(100), ServerContact::Connected, 0));
     }
 }

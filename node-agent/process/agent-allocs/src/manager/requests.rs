@@ -33,7 +33,7 @@ impl Manager {
     }
 
     pub(super) fn on_alloc_request(&mut self, id: AllocId, request: AllocRequest) {
-        let has_gate = *self.inbox.contact.borrow() == ServerContact::WithGate;
+        let has_gate = *self.inbox.contact.borrow() == ServerContact::Connected;
         if !has_gate && let AllocRequest::QueueRestart { reply, .. } = request {
             // The requester may have gone away.
             let _ = reply.send(Ok(false));

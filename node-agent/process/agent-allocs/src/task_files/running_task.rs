@@ -6,7 +6,6 @@ use crate::EventMessage;
 use agent_core::cluster::ServerClient;
 use agent_core::util::clock::{self, human};
 use agent_core::util::task_exec::{self, ExecError, ExecResult};
-use cluster_state::features;
 use drivers::TaskHandle;
 use model::{OnNewToken, PendingRestart, RestartKind, Task, Timestamp};
 use parking_lot::Mutex;
@@ -16,7 +15,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use usertext::one_line;
 
-/// How long an agent that has just started waits to learn whether its servers coordinate reloads.
+/// How long an agent that has just started waits for the servers, which coordinate reloads.
 const FIRST_SESSION_WAIT: Duration = Duration::from_secs(60);
 
 /// What the watch of a task's files tells the allocation's runner.
@@ -140,11 +139,9 @@ impl RunningTask {
         let _ = self.events.send(WatchEvent::RestartWanted(PendingRestart { kind, reason, deadline }));
     }
 
-    /// Older servers would take the request for a restart, and count their permits differently.
     async fn do_servers_coordinate(&self) -> bool {
         let Some(cluster) = &self.cluster else { return false };
-        let level = timeout(self.first_session_wait, cluster.feature_level()).await;
-        level.is_ok_and(|level| level >= features::GATED_RELOADS)
+        timeout(self.first_session_wait, cluster.has_had_session()).await.unwrap_or(false)
     }
 
     async fn perform<T: Future<Output = ()>>(&self, reload: &Reload, emit: &impl Fn(EventMessage) -> T) {

@@ -343,7 +343,7 @@ fn stop_on_client_after_stops_a_disconnected_group() {
     let steady = harness.alloc(18, "exec sleep 600", 2);
     change(&mut careful, |job| job.groups[0].disconnect.stop_on_client_after = Some(Duration::from_secs(1)));
     let agent = harness.agent();
-    agent.allocs.set_contact(agent_allocs::ServerContact::WithGate);
+    agent.allocs.set_contact(agent_allocs::ServerContact::Connected);
     agent.push(1, &[careful.clone(), steady.clone()]);
     for alloc in [&careful, &steady] {
         agent.wait_one(alloc, "running", |update| update.client == ClientStatus::Running);

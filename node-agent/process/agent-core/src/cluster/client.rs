@@ -319,11 +319,9 @@ impl ServerClient {
         self.session.borrow().connected_to.is_some()
     }
 
-    /// The cluster's feature level, as of the last session. Waits for the first one.
-    pub async fn feature_level(&self) -> u32 {
-        let mut session = self.session.clone();
-        let known = session.wait_for(|status| status.feature_level > 0).await;
-        known.map_or(0, |status| status.feature_level)
+    /// Waits for the first session. `false` if the agent stops before that.
+    pub async fn has_had_session(&self) -> bool {
+        self.session.clone().wait_for(|status| status.feature_level > 0).await.is_ok()
     }
 
     /// Asks a server whether the caller with this token may use a route of this node's API.

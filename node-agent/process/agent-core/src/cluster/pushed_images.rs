@@ -7,7 +7,7 @@ use model::AllocId;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 use wire::pb;
 use wire::pb::agents_client::AgentsClient;
 
@@ -31,7 +31,6 @@ impl ServerClient {
             Ok((reply, _)) => {
                 Origin::Pushed { id: reply.id, blobs: Arc::new(ClusterBlobs { servers: self.clone(), alloc_id }) }
             }
-            Err(status) if status.code() == Code::Unimplemented => Origin::Registry,
             Err(status) => {
                 tracing::debug!(
                     image = name,

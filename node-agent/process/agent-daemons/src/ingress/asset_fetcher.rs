@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use wire::pb;
 use wire::pb::ingress_client::IngressClient;
 
@@ -24,8 +24,6 @@ const WAIT_MS: u64 = 300_000;
 /// Added to the time that a query may block.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The same for a server of an older release. Its upgrade ends the session, and so this pause.
-const UNSUPPORTED_DELAY: Duration = Duration::from_secs(60);
 /// How long challenges wait for an ingress that does not run as it should.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The servers' limit of certificates in one call.
@@ -79,9 +77,8 @@ impl AssetFetcher {
             };
             if let Err(status) = outcome {
                 tracing::debug!(error = status.message(), "failed to fetch the ingress's certificates; will retry");
-                let delay = if status.code() == Code::Unimplemented { UNSUPPORTED_DELAY } else { RETRY_DELAY };
                 tokio::select! {
-                    () = sleep(delay) => {}
+                    () = sleep(RETRY_DELAY) => {}
                     () = session_moved(&mut link, server) => {}
                 }
             }

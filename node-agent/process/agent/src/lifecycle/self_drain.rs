@@ -48,7 +48,7 @@ impl SelfDrain {
                 Ok(0) => return tracing::info!("this node is drained"),
                 Ok(_) => answered_at = Instant::now(),
                 Err(status) if is_final(&status) || answered_at.elapsed() > server_timeout => {
-                    return tracing::error!(error = describe(&status), "failed to drain this node");
+                    return tracing::error!(error = status.message(), "failed to drain this node");
                 }
                 Err(status) if status.message() == last_error => {}
                 Err(status) => {
@@ -71,7 +71,7 @@ impl SelfDrain {
             match with_timeout(self.servers.call_any(call)).await {
                 Ok(_) => break tracing::info!("ended the drain that this node had started"),
                 Err(status) if is_final(&status) => {
-                    break tracing::warn!(error = describe(&status), "failed to end this node's drain");
+                    break tracing::warn!(error = status.message(), "failed to end this node's drain");
                 }
                 Err(status) => tracing::warn!(error = status.message(), "failed to end this node's drain; will retry"),
             }
@@ -116,12 +116,5 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Resul
 }
 
 fn is_final(status: &Status) -> bool {
-    matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
-}
-
-fn describe(status: &Status) -> &str {
-    match status.code() {
-        Code::Unimplemented => "the servers do not support it yet; upgrade them",
-        _ => status.message(),
-    }
+    status.code() == Code::PermissionDenied
 }

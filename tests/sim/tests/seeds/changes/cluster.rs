@@ -168,7 +168,6 @@ impl Cluster {
                 catalog.allocs().iter().filter(|alloc| *alloc.job_id() == self.job_id).map(Arc::as_ref).collect();
             let deployment = catalog.deployments().latest(&self.job_id).map(Arc::as_ref);
             let view = ClusterView::new(&state, catalog.jobs().versions(&self.job_id), allocs, deployment);
-            let view = ClusterView { feature_level: catalog.feature_level(), ..view };
             let job = catalog.jobs().get(&self.job_id).map(Arc::as_ref);
             let plan = scheduler::plan(&view, &eval, job, self.now, self.rng.random());
 

@@ -18,8 +18,8 @@ impl Enforcement {
     pub(super) fn of(own: AclSettings, catalog: &Catalog) -> Self {
         let AclSettings { nomad, consul } = own.or(catalog.acl().published_settings());
         let as_nomad = if nomad == Some(false) { ConsulAclMode::Disabled } else { ConsulAclMode::Shared };
-        // Servers below this level publish nothing, so any of them may enforce.
-        let is_unknown = catalog.feature_level() < features::CONSUL_ACLS;
+        // No server has published its settings yet, so any of them may enforce.
+        let is_unknown = catalog.feature_level() < features::BASELINE;
         let has_nomad_tokens = nomad.is_none() && (is_unknown || catalog.acl().tokens().next().is_some());
         Self { nomad, consul: consul.unwrap_or(as_nomad), has_nomad_tokens }
     }

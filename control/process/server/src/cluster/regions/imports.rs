@@ -1,7 +1,7 @@
 //! The leader follows each linked region's stream of exports, and writes what it brings to the log.
 
 use super::{Lease, RegionError, Regions, when_removed};
-use cluster_state::{Command, Table, features};
+use cluster_state::{Command, Table};
 use consensus::Role;
 use exports::{Importer, Pace, Violation, limits};
 use futures::FutureExt;
@@ -82,10 +82,8 @@ impl Regions {
 
         loop {
             let catalog = self.replica.snapshot();
-            if catalog.feature_level() >= features::REGION_SERVICES {
-                for link in catalog.regions().links() {
-                    tasks.run(link.id, Arc::clone(&self).follow_until_removed(link.id));
-                }
+            for link in catalog.regions().links() {
+                tasks.run(link.id, Arc::clone(&self).follow_until_removed(link.id));
             }
             drop(catalog);
             changes.changed().await;

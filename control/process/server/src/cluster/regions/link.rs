@@ -4,7 +4,7 @@ use super::hello::RemoteRegion;
 use super::{ENDED, KEY_PURPOSE, RegionError, Regions, cause_of};
 use crate::cluster::join;
 use crate::config::is_valid_name;
-use cluster_state::{Command, LinkChange, RegionLink, features};
+use cluster_state::{Command, LinkChange, RegionLink};
 use futures::future::BoxFuture;
 use model::{Index, LinkId, REGION_DEFAULT, Role};
 use pki::{KeyAndRequest, SERVER_NAME, Token};
@@ -138,22 +138,14 @@ impl Regions {
             self.replica.read_barrier().await?;
 
             // Notify the other region first, because the call needs the link. The link ends even if that call fails.
-            let mut change = LinkChange::Revoke(region.to_owned());
             let mut notified = Ok(());
             match self.find(region) {
-                Ok(link) => {
-                    notified = self.notify_unlink(&link).await;
-                    // Below this feature level there are no revocations, and no introductions that they would have to
-                    // prevent.
-                    if self.replica.snapshot().feature_level() < features::REGION_INTRODUCTIONS {
-                        change = LinkChange::Remove(link.id);
-                    }
-                }
+                Ok(link) => notified = self.notify_unlink(&link).await,
                 Err(_) if self.known().iter().any(|route| route.region.name == region) => {}
                 Err(error) => return Err(error),
             }
 
-            self.replica.propose(Command::ChangeLink(change)).await?;
+            self.replica.propose(Command::ChangeLink(LinkChange::Revoke(region.to_owned()))).await?;
             tracing::info!(region, "region unlinked");
             Ok(notified.err().map(|error| error.to_string()))
         })

@@ -3,7 +3,7 @@
 use super::{RegionError, Regions, advertisement};
 use crate::config::{ServerConfig, is_valid_name};
 use catalog::Catalog;
-use cluster_state::{RegionLink, features};
+use cluster_state::RegionLink;
 use gossip::{Advertisement, Directory, Packet, Route, ServerName, Swim};
 use model::LinkId;
 use parking_lot::Mutex;
@@ -96,7 +96,7 @@ impl Regions {
             name: self.region.clone(),
             cluster_id: cluster_id.unwrap_or_default(),
             version: model::VERSION.to_owned(),
-            is_transitive: self.settings.transitive && catalog.feature_level() >= features::REGION_INTRODUCTIONS,
+            is_transitive: self.settings.transitive,
             datacenters: datacenters.take(gossip::DATACENTERS_MAX).map(str::to_owned).collect(),
             servers,
         });

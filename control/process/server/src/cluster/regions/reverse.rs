@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 use wire::pb::TunnelPart;
 use wire::pb::region_gossip_client::RegionGossipClient;
 
@@ -29,8 +29,6 @@ use wire::pb::region_gossip_client::RegionGossipClient;
 const SERVER_KEY: &str = "meshctl-server";
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(4);
-/// How often a server of an older release is asked again.
-const UNSUPPORTED_RETRY: Duration = Duration::from_secs(30);
 /// How long a connection outlives its link, so that the response to the call that removed the link arrives.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
@@ -63,7 +61,6 @@ impl Regions {
         loop {
             let began = Instant::now();
             delay = match self.offer_once(link, address).await {
-                Err(status) if status.code() == Code::Unimplemented => UNSUPPORTED_RETRY,
                 // A connection that ends at once counts as a failure, or a flapping link would keep both sides busy.
                 Ok(()) if began.elapsed() > RETRY_MAX => RETRY_MIN,
                 Ok(()) | Err(_) => (delay * 2).min(RETRY_MAX),

@@ -10,7 +10,7 @@ pub use modes::ModeSource;
 
 use catalog::Catalog;
 use cluster_state::mesh::rollout::{Hold, NodeProgress, next_step};
-use cluster_state::{Command, MeshChange, Rollout, Table, features};
+use cluster_state::{Command, MeshChange, Rollout, Table};
 use mesh_config::ConfigEntries;
 use model::{MeshScope, MtlsMode, MtlsStage, NodeId, Scoped};
 use server_core::raft::Replica;
@@ -124,9 +124,6 @@ fn next_change(
     default_mode: Option<MtlsMode>,
 ) -> Option<MeshChange> {
     let rollout = catalog.mesh().rollout();
-    if catalog.feature_level() < features::MESH_CONFIG {
-        return None;
-    }
 
     // The configured mode is stored before any step is taken. A new cluster gets its initial stage first, and the mode
     // in the next round.

@@ -213,8 +213,6 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
         feature_level: FEATURE_LEVEL,
         node,
         allocs,
-        accepts_routing_deltas: false,
-        accepts_compressed_routing: false,
         lacks_allocs: false,
         last_generation: model::Generation(0),
         records: None,

@@ -55,7 +55,6 @@ fn classify_status(server: SocketAddr, status: &tonic::Status) -> JoinFailure {
     let refused = |reason: &str| JoinFailure::Denied(EnrollError::Refused { server, reason: reason.to_owned() });
     match status.code() {
         Code::PermissionDenied | Code::InvalidArgument => refused(status.message()),
-        Code::Unimplemented => refused("its release does not support join keys; upgrade it, or join with a token"),
         _ => JoinFailure::Transient(format!("{server}: {}", grpc::describe(status))),
     }
 }

@@ -280,12 +280,15 @@ impl Session {
                 Err(_) => return lost(SessionError::Timeout("the connection")),
             };
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
-            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, feature_level }))) => {
+            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, feature_level }))) => {
+                if let Err(error) = features::check_peer("the cluster", feature_level) {
+                    return ConnectionEnd::Refused(error.to_string());
+                }
                 self.on_welcome(server, &servers, feature_level, dialer).await;
                 continuity.routing.on_session_opened();
                 // Send the current probe report at once.
                 probes.mark_changed();
-                let services = ServiceReporter::new(self.services.clone(), server_level);
+                let services = ServiceReporter::new(self.services.clone());
                 let outbound = Outbound { messages, reports, probes, services };
                 match self
                     .exchange(server, inbound, outbound, heartbeat_interval, &mut continuity.routing, dialer)
@@ -357,8 +360,6 @@ impl Session {
             feature_level: FEATURE_LEVEL,
             node,
             allocs,
-            accepts_routing_deltas: true,
-            accepts_compressed_routing: true,
             lacks_allocs: self.lacks_allocs().await?,
             last_generation: match continuity.routing.generation() {
                 Generation(0) => continuity.saved_generation,
@@ -429,7 +430,6 @@ impl Session {
         // Waiting for the allocation manager would stop the heartbeats, and hide the end of the session.
         let mut undelivered: Option<Assignment> = None;
         let assignments = self.assignments.clone();
-        let feature_level = self.status.borrow().feature_level;
         let mut trust_changes = self.credentials.trust_changes();
         let mut progress =
             ProgressReporter::new(self.mesh.clone(), self.applied_routing.clone(), self.routing.subscribe());
@@ -465,16 +465,11 @@ impl Session {
                         Ok(())
                     }
                 },
-                Some(incident) = self.incidents.recv(), if feature_level >= features::DAEMON_CRASHES => match incident {
-                    Incident::DaemonCrash(crash) => outbound.send(AgentMessage::DaemonCrash(crash)).await,
-                    Incident::Repair(repair) if feature_level >= features::NODE_REPAIRS => {
-                        outbound.send(AgentMessage::Repair(repair)).await
-                    }
-                    Incident::BackupProblem(problem) if feature_level >= features::VOLUME_DATA => {
-                        outbound.send(AgentMessage::BackupProblem(problem)).await
-                    }
-                    Incident::Repair(_) | Incident::BackupProblem(_) => Ok(()),
-                },
+                Some(incident) = self.incidents.recv() => outbound.send(match incident {
+                    Incident::DaemonCrash(crash) => AgentMessage::DaemonCrash(crash),
+                    Incident::Repair(repair) => AgentMessage::Repair(repair),
+                    Incident::BackupProblem(problem) => AgentMessage::BackupProblem(problem),
+                }).await,
                 report = probe_report(&mut outbound.probes) => outbound.send(probe_message(report)).await,
                 updates = outbound.reports.next_updates(may_report) => {
                     may_report = Instant::now() + REPORT_SPACING;
@@ -496,7 +491,7 @@ impl Session {
         }
     }
 
-    /// Servers join and leave during a session. The routing of an older release lists none.
+    /// Servers join and leave during a session.
     async fn follow_servers(&self, routing: &LatestRouting, dialer: &mut Dialer) {
         let Some(servers) = routing.servers().filter(|servers| !servers.is_empty()) else { return };
         if !dialer.has_advertised(&servers) {

@@ -1,7 +1,6 @@
 //! Builds the node's reports on the services that programs have registered: the whole list when a session begins and
 //! once a minute, and in between only what has changed.
 
-use cluster_state::features;
 use model::{RegistrationChanges, RegistrationSet, Registrations};
 use prost::Message;
 use std::time::Duration;
@@ -26,7 +25,6 @@ pub struct TooLarge;
 /// The reports of one session.
 pub struct ServiceReporter {
     registered: watch::Receiver<RegistrationSet>,
-    accepts_changes: bool,
     /// What the server has been sent; `None` if the next report has to be the whole list.
     sent: Option<RegistrationSet>,
     resends: Interval,
@@ -35,16 +33,8 @@ pub struct ServiceReporter {
 }
 
 impl ServiceReporter {
-    /// `server_level` is the feature level of the server itself, not the cluster's.
-    pub fn new(registered: watch::Receiver<RegistrationSet>, server_level: u32) -> Self {
-        let accepts_changes = server_level >= features::NODE_SERVICE_CHANGES;
-        Self {
-            registered,
-            accepts_changes,
-            sent: None,
-            resends: interval(RESEND_INTERVAL),
-            paced_until: Instant::now(),
-        }
+    pub fn new(registered: watch::Receiver<RegistrationSet>) -> Self {
+        Self { registered, sent: None, resends: interval(RESEND_INTERVAL), paced_until: Instant::now() }
     }
 
     /// Waits for the next report; the first one is due at once. Cancel safe: a cancelled call loses nothing.
@@ -61,7 +51,7 @@ impl ServiceReporter {
                 Ok(()) = self.registered.changed() => {}
             }
             let newest = self.registered.borrow_and_update().clone();
-            let changes = self.sent.take().filter(|_| self.accepts_changes).map(|sent| newest.changes_since(&sent));
+            let changes = self.sent.take().map(|sent| newest.changes_since(&sent));
             if changes.as_ref().is_some_and(RegistrationChanges::is_empty) {
                 self.sent = Some(newest);
                 continue;
@@ -125,7 +115,7 @@ mod tests {
         let began = Instant::now();
         let registered = watch::Sender::default();
         [1, 2].into_iter().for_each(|number| register(&registered, number));
-        let mut reporter = ServiceReporter::new(registered.subscribe(), cluster_state::FEATURE_LEVEL);
+        let mut reporter = ServiceReporter::new(registered.subscribe());
         assert_eq!(reporter.next().await, list(&[1, 2]));
         register(&registered, 3);
         registered.send_modify(|set| drop(set.services.remove("1")));
@@ -137,21 +127,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_older_server_gets_the_whole_list_at_every_change() {
-        let began = Instant::now();
-        let registered = watch::Sender::default();
-        register(&registered, 1);
-        let mut reporter = ServiceReporter::new(registered.subscribe(), features::NODE_SERVICE_CHANGES - 1);
-        assert_eq!(reporter.next().await, list(&[1]));
-        register(&registered, 2);
-        assert_eq!((reporter.next().await, began.elapsed()), (list(&[1, 2]), Duration::ZERO));
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn only_a_long_burst_of_changes_is_delayed() {
         let began = Instant::now();
         let registered = watch::Sender::default();
-        let mut reporter = ServiceReporter::new(registered.subscribe(), cluster_state::FEATURE_LEVEL);
+        let mut reporter = ServiceReporter::new(registered.subscribe());
         for number in 0..BURST + 3 {
             register(&registered, number as usize);
             assert!(reporter.next().await.is_ok());
