@@ -8,7 +8,6 @@
 use crate::bench::Benchmark;
 use crate::build::{self, root};
 use crate::dist::acceptance::Check;
-use crate::upgrade::releases;
 use anyhow::{Context, Result, ensure};
 use bench_report::Report;
 use clap::ValueEnum;
@@ -110,13 +109,9 @@ fn parts() -> Vec<Part> {
     for check in Check::value_variants().iter().filter_map(Check::to_possible_value) {
         parts.push(Part::new(&["acceptance", check.get_name()]));
     }
-    for (version, _) in releases::earlier() {
-        parts.push(Part::new(&["upgrade", version]));
-    }
-    if let Some((newest, _)) = releases::earlier().last() {
-        parts.push(Part { name: "upgrade-strict-mesh".to_owned(), ..Part::new(&["upgrade", newest, "--strict-mesh"]) });
-        parts.push(Part { name: "upgrade-bridge".to_owned(), ..Part::new(&["upgrade", newest, "--bridge"]) });
-    }
+    parts.push(Part::new(&["upgrade"]));
+    parts.push(Part { name: "upgrade-strict-mesh".to_owned(), ..Part::new(&["upgrade", "--strict-mesh"]) });
+    parts.push(Part { name: "upgrade-bridge".to_owned(), ..Part::new(&["upgrade", "--bridge"]) });
     parts.extend(
         [["kernels"], ["demo"], ["differential"], ["slow-tests"], ["chaos"]].map(|command| Part::new(&command)),
     );
@@ -248,15 +243,7 @@ mod tests {
 
     #[test]
     fn a_word_selects_one_part_or_all_of_a_command() {
-        let expected = [
-            "upgrade-0.1.0",
-            "upgrade-0.2.0",
-            "upgrade-0.3.0",
-            "upgrade-0.4.0",
-            "upgrade-strict-mesh",
-            "upgrade-bridge",
-            "bench-dns",
-        ];
+        let expected = ["upgrade", "upgrade-strict-mesh", "upgrade-bridge", "bench-dns"];
         assert_eq!(selected(&["bench-dns", "upgrade"]).unwrap(), expected);
         assert!(selected(&["upgrade-0.1"]).unwrap_err().to_string().contains("there are: dist, acceptance-files"));
     }

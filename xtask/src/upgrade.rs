@@ -38,15 +38,16 @@ pub enum First {
 
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// A version such as 0.2.0, a git revision, or the path of a binary.
+    /// The previous release, a later git revision, or the path of the binary of one.
+    #[arg(default_value = releases::PREVIOUS)]
     revision: String,
     /// What is upgraded first.
     #[arg(long, value_enum, default_value = "servers")]
     first: First,
-    /// Require mutual TLS in the whole cluster. Release 0.1.0 has no mesh.
+    /// Require mutual TLS in the whole cluster.
     #[arg(long)]
     strict_mesh: bool,
-    /// Make a bridge the entry node's uplink. Releases before 0.5.0 run generic XDP there, and later ones TC.
+    /// Make a bridge the entry node's uplink.
     #[arg(long)]
     bridge: bool,
 }
@@ -110,13 +111,10 @@ impl Upgrade {
         if arguments.bridge {
             self.cluster.use_bridge_as_uplink(0)?;
         }
-        let mut project = None;
+        let project = Project::prepare(&mut self.cluster)?;
         step("three servers and three nodes of the earlier revision", || {
             self.cluster.start_servers()?;
             self.await_level()?;
-            if self.feature_level()? >= project::FEATURE_LEVEL {
-                project = Some(Project::prepare(&mut self.cluster)?);
-            }
             self.cluster.start_agents()?;
             self.cluster.meshctl(&["server", "members"])
         })?;
@@ -124,9 +122,7 @@ impl Upgrade {
             workload::start(&self.cluster, arguments.strict_mesh)?;
             workload::store(&self.cluster)
         })?;
-        if let Some(project) = &project {
-            step("a pushed image, a Compose project and a backup", || project.deploy(&self.cluster, &self.earlier))?;
-        }
+        step("a pushed image, a Compose project and a backup", || project.deploy(&self.cluster, &self.earlier))?;
         if arguments.strict_mesh {
             self.mesh = Some(StrictMesh::enable(&self.cluster)?);
         }
@@ -147,9 +143,7 @@ impl Upgrade {
         self.check_mesh()?;
         step("all servers have the same state", || self.agree())?;
         step("the tasks of before have logs, run commands, restart and stop", || workload::handle(&self.cluster))?;
-        if let Some(project) = &project {
-            step("the project is replaced, and its backup verified and restored", || project.check(&self.cluster))?;
-        }
+        step("the project is replaced, and its backup verified and restored", || project.check(&self.cluster))?;
         step("a new cluster takes the snapshot of the earlier revision", || self.restore(&snapshot))?;
         self.roll_back(&rollback::Before { snapshot, feature_level, facts })
     }

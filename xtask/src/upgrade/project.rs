@@ -8,9 +8,6 @@ use std::fs;
 use std::path::PathBuf;
 use test_images::programs;
 
-/// The first feature level with Compose projects, pushed images and backups.
-pub(super) const FEATURE_LEVEL: u64 = 13;
-
 /// The service adds a line to a file of its volume at each start, and serves that file.
 const COMPOSE_FILE: &str = r#"name: site
 services:

@@ -2,11 +2,12 @@
 
 const VERSIONS: &str = include_str!("../../../docs/reference/versions.md");
 
-/// The versions before this one with their commits, oldest first.
+/// The oldest release that runs beside this one.
+pub const PREVIOUS: &str = "0.5.0";
+
+/// The released versions with their commits, oldest first.
 pub fn earlier() -> Vec<(&'static str, &'static str)> {
-    let mut releases: Vec<_> = VERSIONS.lines().filter_map(row).collect();
-    releases.retain(|(version, _)| *version != env!("CARGO_PKG_VERSION"));
-    releases
+    VERSIONS.lines().filter_map(row).collect()
 }
 
 /// The commit of an earlier version. Any other revision is returned as it is.
@@ -32,6 +33,12 @@ mod tests {
             ["0.1.0", "v0.2.0", "cf4e581e", "HEAD~"].map(resolve),
             ["161ecebe", "cf4e581e", "cf4e581e", "HEAD~"]
         );
+    }
+
+    #[test]
+    fn the_product_names_the_same_previous_release() {
+        let features = include_str!("../../../common/domain/cluster-state/src/features/mod.rs");
+        assert!(features.contains(&format!("PREVIOUS_RELEASE: &str = {PREVIOUS:?};")));
     }
 
     #[test]

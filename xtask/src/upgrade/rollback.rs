@@ -9,8 +9,6 @@ use netns::{instances, wait_for};
 use serde_json::Value;
 use std::fs;
 
-/// Agents of releases below this feature level cannot read the registrations that later ones store.
-const REGISTRATION_RECORDS: u64 = 11;
 const AGENT_API: &str = "http://127.0.0.1:8500/v1/agent";
 const LATE_KEY: &str = "written-after-the-snapshot";
 
@@ -27,14 +25,11 @@ impl Upgrade {
             step("a server of the earlier revision refuses the new log, and harms nothing", || self.return_server())?;
         }
         let clients = self.clients()?;
-        step("the nodes return to the earlier revision", || self.return_nodes(before, &clients))?;
+        step("the nodes return to the earlier revision", || self.return_nodes(&clients))?;
         self.check_mesh()?;
         let Clients { packets, ingress, names, writes } = clients;
         drop(writes);
         step("the servers return, with the snapshot of before the upgrade", || self.return_servers(before))?;
-        if let Some(mesh) = &self.mesh {
-            step("the mesh works again, now that all nodes have joined", || mesh.await_recovery())?;
-        }
         self.check_mesh()?;
         step("no client of the services noticed", || {
             Ok([super::check_loads(&packets, &ingress)?, names.check()?].join("\n"))
@@ -62,7 +57,7 @@ impl Upgrade {
         Ok(complaint.to_owned())
     }
 
-    fn return_nodes(&mut self, before: &Before, clients: &Clients) -> Result<String> {
+    fn return_nodes(&mut self, clients: &Clients) -> Result<String> {
         let token = self.cluster.servers[0].management_token()?;
         let header = format!("X-Consul-Token: {token}");
         let machine = self.cluster.nodes[0].machine.clone();
@@ -73,10 +68,9 @@ impl Upgrade {
             self.replace_agent(node, Some(self.earlier.clone()), clients)?;
         }
 
-        let is_kept = curl(&[&format!("{AGENT_API}/services")])?.contains("legacy");
-        let output = format!("a service that was registered at a node is {}", if is_kept { "kept" } else { "lost" });
-        ensure!(is_kept == (before.feature_level >= REGISTRATION_RECORDS), "{output}");
-        Ok(output)
+        let services = curl(&[&format!("{AGENT_API}/services")])?;
+        ensure!(services.contains("legacy"), "a service that was registered at a node is lost");
+        Ok(String::new())
     }
 
     /// Replaces the servers with a new cluster of the earlier revision, which takes over the nodes.

@@ -1,17 +1,13 @@
 //! With `--strict-mesh`: an allocation calls a service through the mesh during the whole upgrade and rollback, and the
 //! service stays closed to clients outside the mesh.
 
-use super::{TIMEOUT, describe, workload};
+use super::{describe, workload};
 use anyhow::{Context, Result, ensure};
 use netns::traffic::http_load::Load;
-use netns::{Cluster, app, mesh, wait_for};
-use std::thread::sleep;
-use std::time::Duration;
+use netns::{Cluster, app, mesh};
 
 /// Requests per second.
 const RATE: u32 = 50;
-/// Long enough for requests to reach every instance many times.
-const OBSERVATION: Duration = Duration::from_secs(3);
 
 pub(super) struct StrictMesh {
     load: Load,
@@ -32,18 +28,6 @@ impl StrictMesh {
         let vip = app::vip(cluster, "web")?;
         mesh::wait_for_status(&caller.network, vip, "/", 200)?;
         Ok(Self { load: Load::start(&caller.network, vip, RATE)?, host_port })
-    }
-
-    /// A restored cluster of 0.3.0 or earlier has a new certificate authority, and does not trust the old one. So calls fail
-    /// between nodes that have joined it and nodes that have not. Afterwards, [`Self::check`] must find no failure.
-    pub fn await_recovery(&self) -> Result<String> {
-        let meanwhile = describe(&self.load.take());
-        wait_for("calls through the mesh to succeed", TIMEOUT, || {
-            sleep(OBSERVATION);
-            Ok((self.load.take().failures == 0).then_some(()))
-        })?;
-        sleep(OBSERVATION);
-        Ok(format!("while the nodes moved over: {meanwhile}"))
     }
 
     /// Checks the requests since the last call.
