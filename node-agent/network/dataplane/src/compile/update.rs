@@ -4,7 +4,7 @@
 //! and inserted; the difference is what has to be written. So the cost depends on the size of the
 //! change, not on what else the node serves.
 
-use super::ports::{name_of, port_mappings};
+use super::ports::{HostPorts, name_of, port_mappings};
 use super::{Compilation, Compiler};
 use crate::image::{MapDelta, MapImage};
 use crate::indices::Table;
@@ -291,8 +291,8 @@ fn uses_shared_tables(entries: &MapImage) -> bool {
     !entries.sources.is_empty() || !entries.external_ipv6.is_empty() || !entries.endpoints.is_empty()
 }
 
-/// Allocations to compile again: changed ones, and those whose host ports are, or were, shadowed or restricted by the
-/// changed services.
+/// Allocations to compile again: changed ones, those that gain or lose a host port by them, and those whose host ports
+/// are, or were, shadowed or restricted by the changed services.
 fn endpoints(
     snapshot: &Snapshot,
     current: &Compilation,
@@ -301,6 +301,17 @@ fn endpoints(
     compiler: &Compiler<'_>,
 ) -> BTreeSet<IpAddr> {
     let mut affected = changes.endpoints.clone();
+    let numbers_at = |address: &IpAddr| {
+        let compiled = current.host_ports.get(address).into_iter().flat_map(HostPorts::numbers);
+        let wanted = snapshot.endpoints.get(address).into_iter().flat_map(|endpoint| &endpoint.ports);
+        compiled.chain(wanted.map(|port| port.host_port))
+    };
+    let handed_over: BTreeSet<u16> = changes.endpoints.iter().flat_map(numbers_at).collect();
+    if !handed_over.is_empty() {
+        let has_one = |address: &&IpAddr| numbers_at(address).any(|number| handed_over.contains(&number));
+        affected.extend(snapshot.endpoints.keys().filter(has_one));
+    }
+
     let restricted = current.allowlists.addresses_of(services).chain(compiler.allowlists.addresses_of(services));
     affected.extend(restricted.filter(|address| snapshot.endpoints.contains_key(address)));
 

@@ -1469,6 +1469,24 @@ fn local_allocation_changes_are_compiled_incrementally() {
 }
 
 #[test]
+fn a_static_port_follows_its_successor_and_returns_without_it() {
+    let old = ip("10.64.1.9");
+    let new = ip("10.64.1.2");
+    let mut snapshot = snapshot(Vec::new());
+    snapshot.endpoints.insert(old, endpoint(1, 9, &[(7000, 8080)]));
+    let mut current = fresh(&snapshot);
+    let changes = Changes { endpoints: [new].into(), ..Changes::default() };
+
+    snapshot.endpoints = [(old, endpoint(1, 9, &[])), (new, endpoint(1, 2, &[(7000, 8080)]))].into();
+    update(&snapshot, &mut current, &changes).expect("the update is incremental");
+    assert_eq!(behind(current.image(), key("10.77.0.11", 7000)), addresses(["10.64.1.2"]));
+
+    snapshot.endpoints = [(old, endpoint(1, 9, &[(7000, 8080)]))].into();
+    update(&snapshot, &mut current, &changes).expect("the update is incremental");
+    assert_eq!(behind(current.image(), key("10.77.0.11", 7000)), addresses(["10.64.1.9"]));
+}
+
+#[test]
 fn ids_are_freed_after_the_grace_period() {
     let mut snapshot = snapshot(web());
     let mut current = fresh(&snapshot);

@@ -89,13 +89,16 @@ impl LocalAlloc {
 #[derive(Debug, Default)]
 pub struct LocalAllocs {
     by_id: BTreeMap<String, LocalAlloc>,
+    /// The keys of `by_id`, oldest first.
+    arrivals: Vec<String>,
     /// The address that was assigned last.
     last_address: Option<IpAddr>,
 }
 
 impl LocalAllocs {
     pub fn adopt(found: &BTreeMap<String, ExistingNetwork>, image: &MapImage) -> Self {
-        Self { by_id: adopt(found, image), last_address: None }
+        let by_id = adopt(found, image);
+        Self { arrivals: by_id.keys().cloned().collect(), by_id, last_address: None }
     }
 
     pub fn count(&self) -> usize {
@@ -126,10 +129,14 @@ impl LocalAllocs {
     /// Adds or replaces an allocation. Returns whether that changes anything.
     pub fn set(&mut self, id: AllocId, alloc: LocalAlloc) -> bool {
         let before = self.by_id.insert(id.short(), alloc);
+        if before.is_none() {
+            self.arrivals.push(id.short());
+        }
         before.as_ref() != self.by_id.get(&id.short())
     }
 
     pub fn remove(&mut self, short_id: &str) -> Option<LocalAlloc> {
+        self.arrivals.retain(|known| known != short_id);
         self.by_id.remove(short_id)
     }
 
@@ -167,17 +174,25 @@ impl LocalAllocs {
         all
     }
 
-    /// The allocations in the form that the compiler needs.
+    /// The allocations in the form that the compiler needs. A network may outlast the start of its successor, so a static
+    /// port belongs to the newest allocation that has it.
     pub fn endpoints(&self, routing: &RoutingSnapshot) -> BTreeMap<IpAddr, LocalEndpoint> {
-        let endpoint = |alloc: &LocalAlloc| LocalEndpoint {
-            alloc_id: alloc.owner().unwrap_or(AllocId::from_random(0)),
-            ifindex: alloc.ifindex,
-            mac: alloc.mac,
-            host_mac: alloc.host_mac,
-            ports: alloc.ports.clone(),
-            allow: alloc.allow(routing),
-        };
-        self.all().map(|alloc| (alloc.address, endpoint(alloc))).collect_map()
+        let mut endpoints = BTreeMap::new();
+        let mut taken = BTreeSet::new();
+        for alloc in self.arrivals.iter().rev().filter_map(|short_id| self.by_id.get(short_id)) {
+            let ports = alloc.ports.iter().filter(|port| !taken.contains(&port.as_host_port())).cloned().collect();
+            taken.extend(alloc.ports.iter().map(AllocatedPort::as_host_port));
+            let endpoint = LocalEndpoint {
+                alloc_id: alloc.owner().unwrap_or(AllocId::from_random(0)),
+                ifindex: alloc.ifindex,
+                mac: alloc.mac,
+                host_mac: alloc.host_mac,
+                ports,
+                allow: alloc.allow(routing),
+            };
+            endpoints.insert(alloc.address, endpoint);
+        }
+        endpoints
     }
 }
 
@@ -226,6 +241,24 @@ mod tests {
     fn image(address: [u8; 4], ifindex: u32) -> MapImage {
         let endpoint = Endpoint { ifindex, mac: [2; 6], host_mac: [4; 6] };
         MapImage { endpoints: BTreeMap::from([(Ipv4Addr::from(address).into(), endpoint)]), ..MapImage::default() }
+    }
+
+    #[test]
+    fn a_static_port_belongs_to_the_newest_allocation_whatever_its_address() {
+        let mut allocs = LocalAllocs::default();
+        let ids = [1, 2].map(|number| AllocId::from_random(number << 100));
+        for (id, address) in ids.into_iter().zip([[10, 64, 0, 9], [10, 64, 0, 2]]) {
+            let found = BTreeMap::from([(id.short(), existing_network(address, 9))]);
+            let mut alloc = adopt(&found, &image(address, 9)).remove(&id.short()).unwrap();
+            alloc.ports = vec![AllocatedPort { label: "http".to_owned(), host_port: 80, to: 8080, address: None }];
+            allocs.set(id, alloc);
+        }
+        let ports_by_address = |allocs: &LocalAllocs| -> Vec<usize> {
+            allocs.endpoints(&RoutingSnapshot::default()).values().map(|endpoint| endpoint.ports.len()).collect()
+        };
+        assert_eq!(ports_by_address(&allocs), [1, 0]);
+        allocs.remove(&ids[1].short());
+        assert_eq!(ports_by_address(&allocs), [1]);
     }
 
     #[test]
