@@ -570,6 +570,7 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     fleet.other_nodes_reach_only_published_udp_ports()?;
     fleet.commands_show_the_runtime_and_its_tasks()?;
     ensure!(!fleet.cluster.logs().contains("another program has changed"), "the agent reports its own changes");
+    ensure!(!fleet.cluster.logs().contains("Repaired"), "the agent repairs what it has set up itself");
     fleet.containers_outlive_the_agent_and_its_firewall_rules()?;
     fleet.a_kill_in_mid_pull_leaves_no_image()?;
     fleet.the_old_container_serves_while_the_registry_stalls()?;

@@ -214,7 +214,8 @@ impl Network {
         set_neighbour(&self.handle, ifindex, attachment.address, mac).await?;
         match attachment.ipv6 {
             Some(ipv6) => ipv6::set_up_host_side(&self.handle, (name, ifindex), ipv6.address, mac).await,
-            None => Ok(()),
+            // The setting has no effect without IPv6, but the check for drift expects it at every veth.
+            None => ipv6::forward_ipv6_from(name),
         }
     }
 
