@@ -78,7 +78,7 @@ async fn serve_connection(
 async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Response<Full<Bytes>> {
     let path = uri.path();
     if let Some(service) = service_in(path) {
-        let checked = async { coordinator.service_health(&service)?.run().await };
+        let checked = async { coordinator.service_health(&service, peer.ip())?.run().await };
         return health(checked.await);
     }
     let is_local = peer.ip().to_canonical().is_loopback();

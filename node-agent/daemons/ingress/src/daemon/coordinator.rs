@@ -216,13 +216,15 @@ impl Coordinator {
     }
 
     /// How to check a service's instances, unless the node itself is unable to serve it.
-    pub fn service_health(&self, service: &str) -> Result<HealthCheck, Unhealthy> {
+    pub fn service_health(&self, service: &str, peer: std::net::IpAddr) -> Result<HealthCheck, Unhealthy> {
         let mut state = self.state();
         state.check()?;
         if self.options.is_health_only && state.services.contains_key(service) {
             return Err(Unhealthy::HttpNotServed);
         }
-        state.health.get(service).ok_or(Unhealthy::UnknownService)?.check(state.freshness())
+        let health = state.health.get(service).ok_or(Unhealthy::UnknownService)?;
+        health.check_family(peer)?;
+        health.check(state.freshness())
     }
 
     /// Reports unhealthy from now on, but continues to serve. Returns whether a load balancer may have to notice that.

@@ -2,7 +2,7 @@
 
 use crate::probe_port;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -39,6 +39,15 @@ pub struct ServiceHealth {
     /// None of its routes is open on this node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_closed: bool,
+    /// It has only kernel ports, and those refuse the clients of this family.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused_family: Option<Family>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Family {
+    Ipv4,
+    Ipv6,
 }
 
 /// Whether the routes still follow the instances and their checks. They do not without an agent or a server.
@@ -85,6 +94,8 @@ pub enum Unhealthy {
     PortClosed(u16),
     #[error("this node serves none of the service's tags; see `meshctl route` on this node")]
     RoutesClosed,
+    #[error("no instance listens in the address family of this check, so the kernel port refuses its clients")]
+    WrongFamily,
     #[error("no route leads to an instance that this node can reach; see `meshctl route` on this node")]
     NoRouteWorks,
     #[error(
@@ -96,6 +107,13 @@ pub enum Unhealthy {
 }
 
 impl ServiceHealth {
+    /// A load balancer checks in the family in which it connects. A check from the node itself stands for no family.
+    pub fn check_family(&self, peer: IpAddr) -> Result<(), Unhealthy> {
+        let peer = peer.to_canonical();
+        let family = if peer.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 };
+        if self.refused_family == Some(family) && !peer.is_loopback() { Err(Unhealthy::WrongFamily) } else { Ok(()) }
+    }
+
     pub fn check(&self, freshness: Freshness) -> Result<HealthCheck, Unhealthy> {
         if let Some(port) = self.closed_port {
             return Err(Unhealthy::PortClosed(port));
@@ -227,6 +245,13 @@ mod tests {
         let of_node = |services: &[&ServiceHealth]| HealthCheck::of_node(services.iter().copied(), Freshness::Current);
         assert!(matches!(of_node(&[&closed]), Err(Unhealthy::NoRouteWorks)));
         assert!(of_node(&[&closed, &open]).is_ok());
+    }
+
+    #[test]
+    fn a_check_fails_in_the_family_that_the_kernel_port_refuses() {
+        let health = ServiceHealth { refused_family: Some(Family::Ipv6), ..ServiceHealth::default() };
+        let passes = |peer: &str| health.check_family(peer.parse().unwrap()).is_ok();
+        assert_eq!(["2001:db8::1", "192.0.2.1", "::ffff:192.0.2.1", "::1"].map(passes), [false, true, true, true]);
     }
 
     #[tokio::test]

@@ -3,10 +3,10 @@
 use agent_core::cluster::client::Entries;
 use agent_core::datapath::{OpenPorts, TUNNEL_PORT};
 use dataplane::Failing;
-use ingress::{AllocationRanges, NodeState, OverrideList, ServiceHealth, Update};
+use ingress::{AllocationRanges, Family, NodeState, OverrideList, ServiceHealth, Update};
 use ipnet::IpNet;
 use model::node::topology::is_remote_endpoint;
-use model::{Instance, InstanceNetwork, NodeChange, NodeId, RoutedNode, RoutingSnapshot};
+use model::{Families, Instance, InstanceNetwork, NodeChange, NodeId, RoutedNode, RoutingSnapshot};
 use ordered::CollectMap;
 use route_tags::{Overrides, ServiceTags};
 use std::collections::{BTreeMap, BTreeSet};
@@ -187,7 +187,20 @@ impl IngressState {
             bypasses_proxy,
             closed_port,
             is_closed,
+            refused_family: self.refused_family(name, &healthy),
         })
+    }
+
+    /// The ingress serves its routes in both families, whatever the instances listen on. Kernel ports do not.
+    fn refused_family(&self, service: &str, healthy: &[&Instance]) -> Option<Family> {
+        let mut tags = healthy.iter().flat_map(|instance| &instance.tags);
+        let uses_ingress = tags.any(|tag| route_tags::tag::Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()));
+        let with_ports = healthy.iter().filter(|instance| !uses_ingress && self.has_kernel_port(service, instance));
+        match with_ports.map(|instance| instance.balancing.families).reduce(Families::merge)? {
+            Families::Both => None,
+            Families::Ipv4 => Some(Family::Ipv6),
+            Families::Ipv6 => Some(Family::Ipv4),
+        }
     }
 
     /// Closed ports at the far ends of the tunnels, if all instances are cut off. A kernel port needs the tunnel also for an
