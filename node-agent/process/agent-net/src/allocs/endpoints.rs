@@ -174,14 +174,23 @@ impl LocalAllocs {
         all
     }
 
-    /// The allocations in the form that the compiler needs. A network may outlast the start of its successor, so a static
-    /// port belongs to the newest allocation that has it.
-    pub fn endpoints(&self, routing: &RoutingSnapshot) -> BTreeMap<IpAddr, LocalEndpoint> {
-        let mut endpoints = BTreeMap::new();
+    /// Each allocation with the host ports that lead to it. A network outlasts the start of its successor, so a static port
+    /// belongs to the newest allocation that has it.
+    pub fn with_host_ports(&self) -> Vec<(&LocalAlloc, Vec<AllocatedPort>)> {
+        let mut all = Vec::new();
         let mut taken = BTreeSet::new();
         for alloc in self.arrivals.iter().rev().filter_map(|short_id| self.by_id.get(short_id)) {
             let ports = alloc.ports.iter().filter(|port| !taken.contains(&port.as_host_port())).cloned().collect();
             taken.extend(alloc.ports.iter().map(AllocatedPort::as_host_port));
+            all.push((alloc, ports));
+        }
+        all
+    }
+
+    /// The allocations in the form that the compiler needs.
+    pub fn endpoints(&self, routing: &RoutingSnapshot) -> BTreeMap<IpAddr, LocalEndpoint> {
+        let mut endpoints = BTreeMap::new();
+        for (alloc, ports) in self.with_host_ports() {
             let endpoint = LocalEndpoint {
                 alloc_id: alloc.owner().unwrap_or(AllocId::from_random(0)),
                 ifindex: alloc.ifindex,

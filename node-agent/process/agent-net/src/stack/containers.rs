@@ -61,8 +61,12 @@ impl Stack {
         if let Some(routing) = &self.routing {
             self.published.follow(routing, self.config.node_id);
         }
-        let ports: BTreeSet<PublishedPort> =
-            self.allocs.all().flat_map(|alloc| self.published.ports_of(alloc)).collect();
+        let ports: BTreeSet<PublishedPort> = self
+            .allocs
+            .with_host_ports()
+            .iter()
+            .flat_map(|(alloc, ports)| self.published.ports_of(alloc, ports))
+            .collect();
         // The rules of an earlier agent stay while its containers are being adopted.
         let is_adopting = self.repair.at_start.is_some() && self.published.written.is_none();
         if self.published.written.as_ref() == Some(&ports) || (is_adopting && ports.is_empty()) {
@@ -110,10 +114,10 @@ impl PublishedPorts {
 
     /// The programs deliver to an instance at the node's address as to a process of the node. A container that registers
     /// itself with `NOMAD_ADDR_*` is such an instance.
-    fn ports_of(&self, alloc: &LocalAlloc) -> Vec<PublishedPort> {
+    fn ports_of(&self, alloc: &LocalAlloc, ports: &[AllocatedPort]) -> Vec<PublishedPort> {
         let mut published = Vec::new();
         let Some(network) = alloc.id.filter(|_| alloc.container().is_some()) else { return published };
-        for port in &alloc.ports {
+        for port in ports {
             let on_loopback = is_on_loopback(port).then(|| port.socket_addr(alloc.address));
             let registered = self
                 .registered
