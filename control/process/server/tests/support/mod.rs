@@ -213,8 +213,11 @@ pub struct FakeAgent {
 impl FakeAgent {
     /// Opens a session whose messages have the full allocations and routing data, and never deltas.
     pub async fn open(server: SocketAddr, credentials: &Credentials, node: Node) -> Result<Self, Status> {
-        let agent = Self::open_at_level(features::BASELINE, server, credentials, node).await?;
-        Ok(Self { allocs: Some(BTreeMap::new()), ..agent })
+        Ok(Self::open_at_level(features::BASELINE, server, credentials, node).await?.without_deltas())
+    }
+
+    pub fn without_deltas(self) -> Self {
+        Self { allocs: Some(BTreeMap::new()), ..self }
     }
 
     pub async fn open_at_level(

@@ -126,7 +126,9 @@ impl Cluster {
         let moving = self.moving.clone();
         let allowance = self.catalog.namespaces().quota_budget(eval.job_id.namespace());
         let retries_failed = self.retries_failed;
+        let job = self.catalog.jobs().get(&eval.job_id);
         ClusterView {
+            sticky_claims: job.map(|job| self.catalog.volumes().sticky_claims_for(job).collect()).unwrap_or_default(),
             settings,
             unmet_dependencies: unmet,
             rebalance_allocs: moving,

@@ -134,7 +134,9 @@ impl Cluster {
     }
 
     pub fn apply(&mut self, command: Command) -> Result<(), Refusal> {
-        let envelope = Envelope { proposed_at: self.now, feature_level: command.feature_level(), command };
+        // An old release marks its commands with its own level at most.
+        let feature_level = command.feature_level().min(self.catalog.feature_level());
+        let envelope = Envelope { proposed_at: self.now, feature_level, command };
         self.catalog.apply(self.catalog.index().next(), &envelope).map(drop)
     }
 

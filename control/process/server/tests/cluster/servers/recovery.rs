@@ -176,11 +176,19 @@ async fn newest_snapshot(server: &Server) -> Vec<u8> {
 }
 
 async fn joined(server: &Server, number: u8, epoch: u64) -> FakeAgent {
+    joined_with(server, number, epoch, None).await
+}
+
+/// `allocs` are the node's records, for servers that replace lost ones.
+async fn joined_with(server: &Server, number: u8, epoch: u64, allocs: Option<Vec<model::Allocation>>) -> FakeAgent {
     let id = NodeId::from_random(number.into());
     let name = format!("n{number}");
     let credentials = enrol(server.rpc_address(), &token(server, Role::Agent).await, &name, Some(id)).await.unwrap();
     let node = model::Node { address: [127, 0, 0, number].into(), ..node(id, &name, epoch) };
-    FakeAgent::open(server.rpc_address(), &credentials, node).await.unwrap()
+    let records = allocs.map(|allocs| model::NodeRecords { allocs, routing: None });
+    let hello = wire::session::Hello { records, ..crate::support::hello(node) };
+    let every = std::time::Duration::from_millis(100);
+    FakeAgent::open_with(hello, every, server.rpc_address(), &credentials).await.unwrap().without_deltas()
 }
 
 #[tokio::test]
@@ -191,7 +199,8 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
     register(&old).await;
     let of_two = |message| allocations(message).filter(|(_, allocs)| allocs.len() == 2);
     let ids = |allocs: Vec<model::Allocation>| allocs.iter().map(|alloc| alloc.id).collect::<BTreeSet<_>>();
-    let before = ids(first.expect(of_two).await.1);
+    let running = first.expect(of_two).await.1;
+    let before = ids(running.clone());
     let _second = joined(&old, 2, 1).await;
     let file = newest_snapshot(&old).await;
     old.shutdown().await;
@@ -201,7 +210,7 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
             Server::start(config(dir.path(), &format!("heir-{comes}"), Mode::init()), http_api::new).await.unwrap();
         newest_snapshot(&successor).await;
         assert_eq!(raw(&successor, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
-        let mut second = joined(&successor, 2, 2).await;
+        let mut second = joined_with(&successor, 2, 2, Some(Vec::new())).await;
         eventually("all jobs are evaluated", || async {
             let evals = get(&successor, "/v1/evaluations").await.json();
             let is_done = |eval: &Value| eval["Status"] == "complete";
@@ -211,7 +220,7 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
         let of_job = get(&successor, "/v1/job/web/allocations").await.json();
         assert_eq!(of_job.as_array().unwrap().len(), 2, "nothing is replaced: {of_job}");
         if comes {
-            let mut first = joined(&successor, 1, 2).await;
+            let mut first = joined_with(&successor, 1, 2, Some(running.clone())).await;
             assert_eq!(ids(first.expect(of_two).await.1), before);
         } else {
             let given_up = put(&successor, "/v1/mesh/nodes/give-up", &json!({})).await.json();
