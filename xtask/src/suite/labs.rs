@@ -60,6 +60,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     ("networks", "agent-net netlink dataplane bpf-loader abi packet"),
     ("pushed_images", "images agent-http api-mesh cli-workloads"),
     ("refused_programs", "bpf-loader connect agent-daemons agent-net agent-http"),
+    ("releases", "consensus agent-registry agent-allocs agent-volumes volume-backup images drivers compose pki"),
     ("repairs", "agent-net agent-addresses netlink bpf-loader daemon agent-daemons"),
     (
         "servers",

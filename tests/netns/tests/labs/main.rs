@@ -34,6 +34,7 @@ mod names;
 mod networks;
 mod pushed_images;
 mod refused_programs;
+mod releases;
 mod repairs;
 mod servers;
 mod stress;

@@ -38,7 +38,7 @@ const MACHINES: [(&str, &str, &str); 5] = [
 const COPIED: [(&str, &str); 2] = [("SECRET", "meshctl server secret"), ("TOKEN", "meshctl token create")];
 
 /// A machine on which meshctl is installed, with its units.
-fn installed<'a>(lab: &'a Lab, name: &str, role: &str) -> Result<Host<'a>> {
+pub fn installed<'a>(lab: &'a Lab, name: &str, role: &str) -> Result<Host<'a>> {
     let files = lab.dir().join(format!("{name}-files"));
     let host = Host::new(lab, name, Some(role), &files)?;
     let units = files.join("local/lib/systemd/system");
@@ -169,7 +169,7 @@ impl<'a> Guided<'a> {
     }
 }
 
-fn connect(machine: &Machine, address: &str, switch: &Machine) -> Result<()> {
+pub fn connect(machine: &Machine, address: &str, switch: &Machine) -> Result<()> {
     wire(machine, "eth0", switch, machine.name())?;
     switch.sh(&format!("ip link set {} master br0", machine.name()))?;
     machine.sh(&format!("ip address add {address}/24 dev eth0")).map(drop)
