@@ -51,8 +51,7 @@ const QUICK_CRATES: &[&str] = &[
 ];
 
 /// How the names of the quick labs begin. The second one needs no root.
-const QUICK_LABS: [&str; 3] =
-    ["essentials::", "dev::reduced::any_user_runs_the_example", "manual::the_quick_start_works_as_written"];
+const QUICK_LABS: [&str; 2] = ["essentials::", "dev::reduced::any_user_runs_the_example"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum Tier {
