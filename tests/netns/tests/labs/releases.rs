@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use test_images::registry::Storage;
 use test_images::{Image, Layer};
 
-/// The levels of releases 0.2.0 to 0.5.0.
-const RELEASES: &[u64] = &[11, 12, 13, 14];
+/// The levels of releases 0.1.0 to 0.5.0.
+const RELEASES: &[u64] = &[8, 11, 12, 13, 14];
 const WITH_DYNAMIC_VOLUMES: u64 = 11;
 const WITH_IMAGE_STORE: u64 = 12;
 const WITH_COMPOSE_AND_BACKUPS: u64 = 13;

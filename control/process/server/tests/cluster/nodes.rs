@@ -146,6 +146,21 @@ async fn a_node_that_fails_probes_is_disconnected_and_then_down() {
 }
 
 #[tokio::test]
+async fn an_agent_before_the_previous_release_is_told_which_release_to_go_through() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = init(dir.path()).await;
+    let (credentials, id) = agent(&server, "n1").await;
+    let at = server.rpc_address();
+
+    let opened = FakeAgent::open_at_level(features::BASELINE - 1, at, &credentials, node(id, "n1", 1)).await;
+
+    let Some(ServerMessage::Refused { reason }) = opened.unwrap().next().await else { panic!("it is not refused") };
+    assert!(reason.contains("upgrade everything to 0.5.0 first"), "{reason}");
+    assert_eq!(get(&server, "/v1/nodes").await.json(), json!([]));
+    server.shutdown().await;
+}
+
+#[tokio::test]
 async fn agents_get_what_changed_for_them_but_not_their_own_reports() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
