@@ -222,16 +222,30 @@ fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
 #[test]
 #[ignore = "needs lab, docker, iperf3, java, nft, nginx, ping"]
 fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
-    run_scenarios("native")
+    run_scenarios("native", Extent::All)
 }
 
 #[test]
 #[ignore = "needs lab, docker, iperf3, java, nft, nginx, ping"]
-fn tc_mode_does_the_same_with_every_offload_on() -> Result<()> {
-    run_scenarios("tc")
+fn tc_mode_forwards_the_same_with_every_offload_on() -> Result<()> {
+    run_scenarios("tc", Extent::Packets)
 }
 
-fn run_scenarios(mode: &str) -> Result<()> {
+#[test]
+#[ignore = "slow: repeats what hardly depends on the mode; needs lab, docker, iperf3, java, nft, nginx, ping"]
+fn tc_mode_passes_every_scenario() -> Result<()> {
+    run_scenarios("tc", Extent::All)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Extent {
+    /// The scenarios that follow packets through the uplink's programs.
+    Packets,
+    /// Also those about reports, the API and tasks.
+    All,
+}
+
+fn run_scenarios(mode: &str, extent: Extent) -> Result<()> {
     // A process has one Docker engine, and some scenarios look for their tasks among all processes of the machine.
     static ONE_AT_A_TIME: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock();
@@ -255,9 +269,11 @@ fn run_scenarios(mode: &str) -> Result<()> {
     scenarios.run("an instance outside the mesh, by IPv6", || an_ipv6_instance_without_an_agent(&lab));
     scenarios.run("IPv6", || allocations_by_ipv6(&lab));
     scenarios.run("another IPv6 address of a node", || another_ipv6_address(&lab));
-    scenarios.run("what operators see", || reports::all(&lab));
+    if extent == Extent::All {
+        scenarios.run("what operators see", || reports::all(&lab));
+        scenarios.run("the API through a node", || forwarding::every_route_is_served_or_forwarded(lab.node(1)));
+    }
     scenarios.run("what people use", || clients::all(&lab));
-    scenarios.run("the API through a node", || forwarding::every_route_is_served_or_forwarded(lab.node(1)));
     scenarios.run("HTTP routes", || ingress::all(&mut lab));
     scenarios.run("route trace", || trace_predicts_forwarding(&lab));
     scenarios.run("route drops", || drops_are_reported(&lab));
@@ -267,8 +283,10 @@ fn run_scenarios(mode: &str) -> Result<()> {
     if let Err(error) = purge_jobs(&lab) {
         scenarios.add_failure("failed to purge the jobs", &error);
     }
-    scenarios.run("further kinds of tasks", || tasks::all(&lab));
-    scenarios.run("the example", || example::all(&lab));
+    if extent == Extent::All {
+        scenarios.run("further kinds of tasks", || tasks::all(&lab));
+        scenarios.run("the example", || example::all(&lab));
+    }
     scenarios.run("after the agents", || nothing_is_left(&mut lab));
     if mode == "native" {
         scenarios.run("an uplink with another program", || foreign_program_is_left_alone(&mut lab));
