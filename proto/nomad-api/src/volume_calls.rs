@@ -70,8 +70,6 @@ api_struct! {
 api_struct! {
     RestoreStarted {
         operation: VolumeOperation,
-        /// The allocations that the caller has to stop now. Only agents of 0.4.0 name them here.
-        users: Vec<String>,
         created: Option<NodeVolume>,
     }
 }

@@ -86,8 +86,6 @@ fn invite(endpoint: &Endpoint, ttl: Duration, json: bool) -> Result<()> {
     ensure!(!peers.is_empty(), "no server addresses are known yet because the cluster is starting; try again");
     let request = json!({ "Role": "region", "TTL": u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX) });
     let JoinTokenResponse { token, expires_at, servers, .. } = endpoint.put("/v1/mesh/tokens", &request)?;
-    // Servers of older releases do not name their addresses.
-    let servers = if servers.is_empty() { peers } else { servers };
     if json {
         print_json(&json!({ "Token": token, "Servers": servers, "ExpiresAt": expires_at }));
         return Ok(());

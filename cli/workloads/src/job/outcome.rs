@@ -68,7 +68,7 @@ pub fn await_health(endpoint: &Endpoint, id: &str, timeout: Duration) -> Result<
     if has_waited { confirm_routes(endpoint, id) } else { Ok(ExitCode::SUCCESS) }
 }
 
-/// Waits until the nodes have the job's ports and routes. Servers of earlier releases report nothing.
+/// Waits until the nodes have the job's ports and routes.
 pub fn routes(endpoint: &Endpoint, id: &str) -> Result<JobRoutes> {
     let reply = endpoint.get_optional(&format!("/v1/mesh/job/{}/routes", encode(id)));
     Ok(reply.context("failed to check the job's ports and routes")?.unwrap_or_default())

@@ -23,7 +23,7 @@ const NO_ROUTE_KEY: &str = "fabio/noroute.html";
 const NO_ROUTE_BYTES_MAX: usize = 64 << 10;
 /// The index of the challenges has their number above these bits, and the index of the newest one in them.
 const INDEX_BITS: u32 = 44;
-/// How long validation waits for nodes. Agents of older releases never confirm a challenge.
+/// How long validation waits for nodes.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 const CONFIRMATION_POLL: Duration = Duration::from_millis(50);
 

@@ -18,7 +18,7 @@ pub struct RoutingLag {
     pub duration: Duration,
 }
 
-/// What one session's heartbeats have said. Agents of earlier releases say nothing, and so never lag.
+/// What one session's heartbeats have said.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RoutingProgress {
     /// The generation that the node has to reach, and since when.

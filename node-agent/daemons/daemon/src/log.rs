@@ -44,7 +44,7 @@ pub(crate) fn last_message(directory: &Path, after: u64) -> Option<String> {
 pub(crate) fn last_lines(directory: &Path, after: u64) -> Vec<String> {
     let length = fs::metadata(path(directory)).map_or(0, |file| file.len());
     let start = length.saturating_sub(TAIL_BYTES).max(if after <= length { after } else { 0 });
-    let text = String::from_utf8_lossy(&read_from(directory, start).unwrap_or_default()).replace('\0', "");
+    let text = String::from_utf8_lossy(&read_from(directory, start).unwrap_or_default()).into_owned();
     let lines: Vec<&str> = text.lines().filter(|line| !line.is_empty() && !line.contains("RUST_BACKTRACE")).collect();
     let last = lines[lines.len().saturating_sub(TAIL_LINES)..].iter();
     last.map(|line| usertext::shorten(line, TAIL_LINE_CHARS_MAX).into_owned()).collect()
@@ -111,8 +111,7 @@ impl LogFollower {
             None if text.len() as u64 == READ_BYTES_MAX => text.len(),
             None => 0,
         };
-        // A daemon of an earlier release does not append, and so leaves zeroes in a log that was emptied.
-        for line in String::from_utf8_lossy(&text[..whole]).replace('\0', "").lines().filter(|line| !line.is_empty()) {
+        for line in String::from_utf8_lossy(&text[..whole]).lines().filter(|line| !line.is_empty()) {
             visit(Line::parse(line));
         }
         self.position += whole as u64;

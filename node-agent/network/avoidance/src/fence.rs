@@ -21,7 +21,7 @@ const SETTLE_TICKS: u32 = 900;
 /// Ticks after which a node that has returned has the routing, even if it is of a release that does not say so.
 const RETURN_TICKS: u32 = 100;
 const QUERY_INTERVAL: u32 = 5;
-/// The ticks of a roll call in which a node that has not answered is fenced. Earlier releases never answer.
+/// The ticks of a roll call in which a node that has not answered is fenced.
 const OVERDUE: std::ops::Range<u32> = 3..120;
 /// A port of this range is chosen at random, so another service hardly gets it at once.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 20_000..=32_000;

@@ -5,8 +5,7 @@
 //! claim: address (16) | fitness (1) | cause, or 0 if not held (1) | earlier holder (4) | time, or view if not held (8)
 //! ```
 //!
-//! 0.3.0 drops a frame whose claims have a fitness that it does not know. So those have `Leaving` in its place, and the exact
-//! values follow at the end.
+//! Only 0.5.0 sends exact fitnesses. Its claims have `Leaving` in place of `Stranded` and `Outdated`.
 
 use crate::neighbour::{BROADCAST, ethernet};
 use crate::{Cause, Claim, Fitness, Mac, Move, NodeAddress};
@@ -53,9 +52,6 @@ pub fn encode(sender: &Sender, claims: &[Claim]) -> Vec<Vec<u8>> {
         frame.extend(name);
         frame.push(claims.len() as u8);
         claims.iter().for_each(|claim| put_claim(&mut frame, claim));
-        if claims.iter().any(|claim| coarse(claim.fitness) != claim.fitness) {
-            frame.extend(claims.iter().map(|claim| code(&FITNESSES, claim.fitness)));
-        }
         frame
     };
     claims.chunks(CLAIMS_PER_FRAME).map(frame).collect()
@@ -66,7 +62,7 @@ fn put_claim(frame: &mut Vec<u8>, claim: &Claim) {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
         IpAddr::V6(address) => address.octets(),
     });
-    frame.push(code(&FITNESSES, coarse(claim.fitness)));
+    frame.push(code(&FITNESSES, claim.fitness));
     frame.push(code(&CAUSES, claim.held.map(|held| held.cause)));
     frame.extend(claim.held.and_then(|held| held.from).unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
     frame.extend(claim.held.map_or(claim.view, |held| held.at).to_be_bytes());

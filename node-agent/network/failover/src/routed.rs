@@ -108,7 +108,7 @@ impl Substitutes {
         let best = self.answers.get(&address);
         match own {
             Fitness::Ready => false,
-            // A drain does not depend on answers, which 0.3.0 does not send. Only worse nodes make it keep the route.
+            // A drain does not depend on answers. Only worse nodes make it keep the route.
             Fitness::Leaving => best.is_none_or(|best| best.yield_at.is_some()),
             _ => best.is_some_and(|best| best.yield_at.is_some_and(|at| at <= best.last_at)),
         }

@@ -208,7 +208,7 @@ impl VolumeData {
             let notice = "The volume has no room beside it on its file system, so its users stop for the download, and the replaced data is not kept";
             operation.update(|state| state.notice = notice.to_owned());
         }
-        let started = RestoreStarted { operation: operation.state(), users: Vec::new(), created: None };
+        let started = RestoreStarted { operation: operation.state(), created: None };
         let data = Arc::clone(self);
         let run = async move {
             let filled = operation.unless_canceled(data.fill(&volume, &backup, target, &operation)).await;

@@ -153,7 +153,8 @@ impl Worker {
     }
 }
 
-/// Agents of 0.4.0 back up a copy that the volume has moved away from. The backups of each store are in the order of time.
+/// Stores that 0.4.0 has written may have backups of a copy that the volume had moved away from. The backups of each store
+/// are in the order of time.
 fn mark_stale(listed: &mut [ListedBackup]) {
     let mut generations = BTreeMap::new();
     for ListedBackup { backup, volume } in listed {

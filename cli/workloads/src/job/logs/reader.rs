@@ -78,7 +78,6 @@ impl Reader {
         let start = match self.start {
             Start::Beginning => "origin=start".to_owned(),
             Start::Lines(lines) => format!("origin=end&lines={lines}&offset={}", lines.saturating_mul(LINE_BYTES)),
-            // An older node continues at the end.
             Start::At { file, offset } => format!("origin=end&lines=0&resume={file}.{offset}"),
         };
         let follow = if until == Until::AllocEnds { "&follow=true&until_end=true" } else { "" };

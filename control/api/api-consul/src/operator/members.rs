@@ -213,7 +213,7 @@ async fn wan_member(state: &ServerState, server: &ServerRecord, datacenter: &str
 fn remote_member(state: &ServerState, route: &gossip::Route, server: &gossip::Server) -> AgentMember {
     let region = &route.region;
     let address = server.address;
-    // A region of an older release does not tell where its servers are.
+    // The datacenter is unknown until the region's advertisement has been read.
     let datacenter = if server.datacenter.is_empty() { &region.name } else { &server.datacenter };
     let mut tags = AgentMember::tags(datacenter, format!("{}.{}", server.name, region.name), address.port(), true);
     tags.insert("build".to_owned(), consul_version(state, &region.version).to_owned());

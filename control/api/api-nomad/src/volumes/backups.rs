@@ -152,10 +152,9 @@ async fn restore_existing(
     }
 
     let request = VolumeCall::Restore { volume: volume.to_ref(), backup: chosen.backup.clone(), overwrite };
-    let RestoreStarted { operation, users, .. } = call(state, volume.node_id(), &request, START_TIMEOUT).await?;
+    let RestoreStarted { operation, .. } = call(state, volume.node_id(), &request, START_TIMEOUT).await?;
 
     if overwrite {
-        stop_allocs(state, volume.node_id(), &users).await?;
         tokio::spawn(stop_users_when_asked(Arc::clone(state), volume.node_id(), operation.id.clone()));
     }
     Ok(operation)

@@ -1,7 +1,7 @@
 //! The job of `compose run`: one container like those of a service, without its names and ports.
 
 use super::draft::{Draft, Input};
-use super::hcl::{Block, quote};
+use super::hcl::quote;
 use super::keys::Findings;
 use super::volumes::Volumes;
 use super::{Settings, translate_service};
@@ -46,8 +46,6 @@ pub fn translate_one_off(
     let mut draft = Draft::new(input, &mut findings, &run.service, &service, Kind::OneShot, run.job_id.clone());
     let mut meta = vec![("meshctl_run_once", quote("true"))];
     if run.is_held {
-        // An older node would start the command with nobody attached.
-        draft.constraints.push(Block::constraint("attr.meshctl.version", "version", ">= 0.5.0"));
         meta.push(("meshctl_hold", quote("true")));
     }
     draft.task.map("meta", &meta);

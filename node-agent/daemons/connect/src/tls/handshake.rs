@@ -26,7 +26,7 @@ const UNRECOGNIZED_NAME: [u8; 7] = [record::ALERT, 3, 3, 0, 2, 2, 112];
 pub enum Protocol {
     /// Frames, which carry one connection after another.
     Tunnel,
-    /// One connection, after a status byte from the server. Older releases know only this.
+    /// One connection, after a status byte from the server. For sidecars that limit their connections.
     Single,
     /// One connection and nothing else, as Connect-native programs speak it.
     Native,

@@ -30,7 +30,7 @@ pub const CONTROL_BYTES_MAX: usize = 2 * (1 + 16 + 2) + 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     Open(Open),
-    /// A [`crate::gateway::Forward`]. An older node closes the tunnel, and so never takes the gateway for the caller.
+    /// A [`crate::gateway::Forward`].
     Forward(Vec<u8>),
     Signal(Signal),
     Answer(Answer),

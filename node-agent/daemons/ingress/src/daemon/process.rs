@@ -214,7 +214,7 @@ async fn pass_on_traffic(coordinator: &Coordinator, directory: &Path) {
     let Some(mut successor) = DaemonClient::new(crate::DAEMON, dir).attach() else { return };
     let entries = coordinator.ledger().take(Instant::now().into_std());
     if !entries.is_empty() {
-        // A successor of an older release does not want them.
+        // A successor that hangs must not keep this process alive.
         drop(timeout(PASS_ON_TIMEOUT, successor.call(&AddTraffic(entries))).await);
     }
 }

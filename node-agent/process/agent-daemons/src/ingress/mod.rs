@@ -224,7 +224,7 @@ impl Ingress {
         [ingress::metric_families(&report.counts), report.tls.metric_families(), spans].concat()
     }
 
-    /// The traffic since the previous call. Empty if the ingress is disabled, down or of an older release.
+    /// The traffic since the previous call. Empty if the ingress is disabled or down.
     pub async fn take_traffic(&self) -> Vec<TrafficEntry> {
         let Some(daemon) = &self.daemon else { return Vec::new() };
         daemon.client().query(&TakeTraffic).await.unwrap_or_default()

@@ -147,7 +147,7 @@ impl ServiceMesh {
         link.daemon.query(&connect::ListWaiting).await.unwrap_or_default()
     }
 
-    /// The outbound traffic since the last call. Empty if the process is not running, or is of an older release.
+    /// The outbound traffic since the last call. Empty if the process is not running.
     pub async fn take_traffic(&self) -> Vec<TrafficEntry> {
         let Some(link) = &self.link else { return Vec::new() };
         link.daemon.query(&TakeTraffic).await.unwrap_or_default()

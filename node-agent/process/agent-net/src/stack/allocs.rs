@@ -76,12 +76,7 @@ impl Stack {
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
         self.datapath.attach_veth(attached.ifindex)?;
-        if self.datapath.is_migrating() {
-            // The programs of an older release may need complete checksums.
-            bpf_loader::set_tx_checksum_offload(&attached.netns, ALLOC_LINK, false)?;
-        } else {
-            bpf_loader::enable_tx_offloads(&attached.netns, ALLOC_LINK)?;
-        }
+        bpf_loader::enable_tx_offloads(&attached.netns, ALLOC_LINK)?;
         let cookie = bpf_loader::netns_cookie(&attached.netns)?;
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
         // services.
