@@ -78,8 +78,10 @@ api_struct! {
         /// The access modes. The node only reports them back.
         access: Vec<String>,
         backup: Option<VolumeBackupPolicy>,
-        /// The node only records it in backups.
         moves: Option<VolumeMovePolicy>,
+        /// The node only records this field and the next in backups.
+        node_pool: String,
+        constraints: Vec<Constraint>,
         /// This field and the following ones are filled in by the node.
         path: String,
         capacity: u64,
@@ -228,6 +230,8 @@ impl From<&DynamicVolume> for NodeVolume {
             backup: spec.backup.as_ref().map(Into::into),
             moves: VolumeMovePolicy::of(spec.moves),
             generation: relocation.generation,
+            node_pool: spec.node_pool.clone(),
+            constraints: spec.constraints.iter().map(Into::into).collect(),
         }
     }
 }
@@ -249,6 +253,8 @@ impl NodeVolume {
             parameters: self.parameters.clone(),
             backup: self.backup.as_ref().map(VolumeBackupPolicy::to_model),
             moves: self.moves.as_ref().map(VolumeMovePolicy::to_model).unwrap_or_default(),
+            node_pool: self.node_pool.clone(),
+            constraints: Reader::default().constraints(Some(self.constraints.clone()), "Constraints"),
             ..HostVolumeSpec::default()
         }
     }

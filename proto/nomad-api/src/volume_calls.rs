@@ -43,6 +43,12 @@ pub enum VolumeCall {
         volume: Box<NodeVolume>,
         backup: VolumeBackup,
     },
+    /// Takes the directory as it is for the volume's data.
+    Accept(VolumeRef),
+    /// Answered with a [`crate::StoreStatus`] for each store.
+    Stores(crate::StoresRequest),
+    /// Names the directories of images' volumes that are claimed. Others may go.
+    KeepImageVolumes(Vec<String>),
     /// Answered with a [`MoveReport`]. `generation` is that of the copy which the call is about.
     Move {
         id: String,

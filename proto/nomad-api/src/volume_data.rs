@@ -18,6 +18,9 @@ api_struct! {
         keep_weekly: u32,
         keep_monthly: u32,
         pause: bool,
+        /// Without either field, a backup pauses the writers unless it has `before`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        never_pause: bool,
         pause_timeout: u64,
         before: Vec<String>,
         after: Vec<String>,
@@ -191,6 +194,8 @@ api_struct! {
         #[serde(rename = "VolumeID")]
         volume_id: String,
         volume_name: String,
+        /// When the volume is backed up. Empty if it has no schedule.
+        backup_schedule: String,
         #[serde(rename = "NodeID")]
         node_id: String,
         node_name: String,
@@ -297,7 +302,7 @@ impl VolumeBackupPolicy {
                 weekly: self.keep_weekly,
                 monthly: self.keep_monthly,
             },
-            pause: self.pause,
+            pause: (self.pause || self.never_pause).then_some(self.pause),
             pause_timeout: duration(self.pause_timeout, default.pause_timeout),
             before: self.before.clone(),
             after: self.after.clone(),
@@ -324,7 +329,8 @@ impl From<&BackupPolicy> for VolumeBackupPolicy {
             keep_daily: policy.keep.daily,
             keep_weekly: policy.keep.weekly,
             keep_monthly: policy.keep.monthly,
-            pause: policy.pause,
+            pause: policy.pause == Some(true),
+            never_pause: policy.pause == Some(false),
             pause_timeout: nanos(policy.pause_timeout),
             before: policy.before.clone(),
             after: policy.after.clone(),
@@ -363,6 +369,7 @@ impl From<&StickyClaim> for VolumeClaim {
             alloc_id: claim.alloc_id.to_string(),
             volume_id: claim.volume_id.map(|id| id.to_string()).unwrap_or_default(),
             volume_name: claim.volume.clone(),
+            backup_schedule: String::new(),
             node_id: claim.node_id.to_string(),
             node_name: claim.node_name.clone(),
             create_index: claim.created_at_index.0,

@@ -105,6 +105,8 @@ pub enum ServerMessage {
         feature_level: u32,
         heartbeat_interval: Duration,
         servers: Vec<SocketAddr>,
+        /// Names the owner of backup stores. Empty from servers of 0.5.0.
+        cluster_id: String,
     },
     NotLeader {
         leader: Option<SocketAddr>,
@@ -328,8 +330,9 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
 
 fn to_server_message(message: &ServerMessage) -> PbServer {
     match message {
-        ServerMessage::Welcome { feature_level, heartbeat_interval, servers } => {
+        ServerMessage::Welcome { feature_level, heartbeat_interval, servers, cluster_id } => {
             PbServer::Welcome(pb::Welcome {
+                cluster_id: cluster_id.clone(),
                 feature_level: *feature_level,
                 heartbeat_interval: Some(to_span(*heartbeat_interval)),
                 servers: all(servers),
@@ -373,6 +376,7 @@ fn from_welcome(welcome: pb::Welcome) -> Result<ServerMessage> {
         feature_level: welcome.feature_level,
         heartbeat_interval: span(welcome.heartbeat_interval, "heartbeat_interval")?,
         servers: list(welcome.servers, "servers")?,
+        cluster_id: welcome.cluster_id,
     })
 }
 

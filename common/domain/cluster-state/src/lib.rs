@@ -34,7 +34,7 @@ pub mod store;
 pub mod volume;
 
 pub use adoption::{Adoption, RecoveryHold};
-pub use chunked_restore::{PendingRestore, RestoreStep};
+pub use chunked_restore::{PendingRestore, RestoreScope, RestoreStep};
 pub use cluster::ca::{CaChange, CaRotation, CaState, CertificateAuthority, Predecessor, RotationStage};
 pub use cluster::left_node::LeftNode;
 pub use cluster::membership::{Autopilot, JoinToken, ServerRecord};
@@ -67,4 +67,4 @@ pub use volume::host::{DynamicVolume, HostVolumeChange, HostVolumeRequest, HostV
 pub use volume::relocation::{
     BackupRef, MoveFailure, MoveMember, MovePolicy, MoveStage, MoveStep, OldCopy, Relocation, VolumeMove,
 };
-pub use volume::sticky_claim::{ClaimedNode, StickyClaim};
+pub use volume::sticky_claim::StickyClaim;

@@ -32,6 +32,8 @@ pub fn tasks(group: &TaskGroup) -> Rule {
         return invalid(reason);
     }
 
+    meta_keys(group)?;
+    crate::data::caches(group)?;
     socket_lb(group)?;
     enforced_intentions(group)?;
     vip_ports(group)?;
@@ -52,6 +54,14 @@ pub fn tasks(group: &TaskGroup) -> Rule {
         return invalid("only one task of a group can be its leader");
     }
     volume_mounts(group)
+}
+
+fn meta_keys(group: &TaskGroup) -> Rule {
+    let known = [balancing::SOCKETS_KEY, model::job::data::CACHE_KEY];
+    match group.meta.keys().find(|key| key.starts_with("mesh.") && !known.contains(&key.as_str())) {
+        Some(key) => invalid(format!("unknown group key {key}: expected {}", known.join(" or "))),
+        None => Ok(()),
+    }
 }
 
 fn socket_lb(group: &TaskGroup) -> Rule {
@@ -324,6 +334,16 @@ mod tests {
     use model::service::validation::requested_vip_port;
     use model::service::validation::service_meta;
     use std::collections::BTreeMap;
+
+    #[test]
+    fn a_group_takes_only_its_own_keys_and_the_names_of_its_volumes() {
+        let is_valid = |key: &str, value: &str| {
+            let meta = BTreeMap::from([(key.to_owned(), value.to_owned())]);
+            tasks(&TaskGroup { meta, ..TaskGroup::named("g") }).is_ok()
+        };
+        assert!(is_valid("mesh.cache", "VOLUME, ephemeral_disk") && is_valid("team", "shop"));
+        assert!(!is_valid("mesh.cache", "typo") && !is_valid("mesh.mode", "direct"));
+    }
 
     #[test]
     fn disabling_socket_lb_requires_bridge_mode() {

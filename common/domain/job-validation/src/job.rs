@@ -23,6 +23,9 @@ pub fn job(job: &Job) -> Rule {
         multiregion::multiregion(job, multiregion)?;
     }
     crate::autoscaling::job(job)?;
+    if job.meta.contains_key(model::job::data::CACHE_KEY) {
+        return crate::data::misplaced_caches();
+    }
     let service_like = !job.kind.is_batch();
     let checks = [
         (job.periodic.is_none() || !service_like, "only batch and sysbatch jobs can be periodic"),

@@ -6,8 +6,8 @@
 mod analysis;
 mod autoscaling;
 mod connect;
+mod data;
 mod egress;
-mod endless_updates;
 mod group;
 mod job;
 pub mod legacy;
@@ -22,7 +22,7 @@ mod waking;
 
 pub use analysis::{analysis, percent};
 pub use autoscaling::scaling_schedule;
-pub use endless_updates::endless_update_warnings;
+pub use data::overlap_warnings;
 pub use group::{identity, plugin, private_namespace, tasks};
 pub use job::{
     affinity_weight, alloc_total, constraint, job, max_run_duration, migrate, reschedule, restart, scaling, spread,

@@ -2,7 +2,8 @@
 
 use crate::cause::{Cause, CauseKind, Severity};
 use catalog::Catalog;
-use cluster_state::{ClaimedNode, MoveStage, StickyClaim};
+use cluster_state::{MoveStage, StickyClaim};
+use model::job::data::{CACHE_KEY, is_host_volume};
 use model::{DesiredStatus, Job, Node, NodeStatus, TaskGroup};
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ const SLOTS_MAX: usize = 8;
 pub(crate) fn awaited_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<Cause> {
     let mut causes = Vec::new();
     let Some(group) = job.group(group) else { return causes };
-    if group.host_volumes().next().is_none() {
+    if group.host_volumes().next().is_none() && catalog.volumes().sticky_claims_for(job).next().is_none() {
         return causes;
     }
     for slot in first_empty_slots(catalog, job, group) {
@@ -87,25 +88,50 @@ fn moving(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option<
 }
 
 fn claimed(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option<Cause> {
-    let claims = catalog.volumes().binding_claims(job, group, slot);
-    if ClaimedNode::of(claims.iter().copied()) == ClaimedNode::None {
-        let places: Vec<_> =
-            claims.iter().map(|claim| format!("`{}` on `{}`", claim.volume, claim.node_name)).collect();
-        let message = format!("its sticky volumes are on different nodes: {}", places.join(", "));
+    let claims = catalog.binding_claims(job, group, slot);
+    // Whatever keeps the instance from the other nodes of a share is not its claim.
+    let is_shared = |claim: &&StickyClaim| {
+        let mut others = catalog.nodes().iter().filter(|node| node.id != claim.node_id && node.is_schedulable());
+        others.any(|node| catalog.has_claimed_data(claim, node))
+    };
+    let tied: Vec<&StickyClaim> = claims.into_iter().filter(|claim| !is_shared(claim)).collect();
+    if tied.iter().any(|claim| claim.node_id != tied[0].node_id) {
+        let places: Vec<_> = tied.iter().map(|claim| format!("`{}` on `{}`", claim.volume, claim.node_name)).collect();
+        let message = format!("its volumes are on different nodes: {}", places.join(", "));
         return Some(root_cause(&message, "bring them together with `meshctl volume move`"));
     }
-    claims.into_iter().find_map(|claim| unusable_claim(catalog, claim))
+    tied.into_iter().find_map(|claim| unusable_claim(catalog, job, group, claim))
 }
 
-fn unusable_claim(catalog: &Catalog, claim: &StickyClaim) -> Option<Cause> {
+fn unusable_claim(catalog: &Catalog, job: &Job, group: &TaskGroup, claim: &StickyClaim) -> Option<Cause> {
     let StickyClaim { volume, node_name, id, .. } = claim;
-    let message = format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim)?);
-    let is_reachable = catalog.nodes().get(claim.node_id).is_some_and(|node| node.status.is_reachable());
-    let can_move = is_reachable && claim.volume_id.is_some_and(|id| catalog.volumes().host_volume(id).is_some());
-    let command = if can_move { "move" } else { "restore" };
+    let node = catalog.nodes().get(claim.node_id);
+    if node.is_some_and(|node| node.is_schedulable() && node.has_wrong_directory(volume)) {
+        let message = format!("volume `{volume}` on node `{node_name}` is not the directory that had the data");
+        let hint = format!(
+            "mount its disk or restore a backup; to use it as it is, run `meshctl volume accept -node {node_name} {volume}`"
+        );
+        return Some(root_cause(&message, &hint));
+    }
+    let excluded = || {
+        let is_excluded = node.is_some_and(|node| !scheduler::may_run(job, group, node));
+        is_excluded.then(|| "on which the job may not run".to_owned())
+    };
+    let message =
+        format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim).or_else(excluded)?);
+    let is_reachable = node.is_some_and(|node| node.status.is_reachable());
+    let remedy = match claim.volume_id.and_then(|id| catalog.volumes().host_volume(id)) {
+        Some(_) if is_reachable => ", and `meshctl volume move`",
+        _ if is_host_volume(volume) => ", and `meshctl volume restore`",
+        _ => "",
+    };
+    let namespace = match claim.job_id.namespace() {
+        model::namespace::DEFAULT => String::new(),
+        other => format!("-namespace {other} "),
+    };
     let hint = format!(
-        "see `meshctl node status {node_name}`, and `meshctl volume {command}`; to start on another volume of this \
-         name, run `meshctl volume claim delete {:.8}`",
+        "see `meshctl node status {node_name}`{remedy}; to start without that data, run `meshctl volume claim delete \
+         {namespace}{:.8}`, or call the volume a cache with `{CACHE_KEY}`",
         id.to_string()
     );
     Some(root_cause(&message, &hint))
@@ -123,5 +149,6 @@ fn obstacle(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {
     if scheduler::is_volume_replaced(claim, node) {
         return Some("but is not the one that had this instance's data".to_owned());
     }
-    node.inventory.volume_path(&claim.volume).is_none().then(|| "which no longer has it".to_owned())
+    let is_missing = is_host_volume(&claim.volume) && node.inventory.volume_path(&claim.volume).is_none();
+    is_missing.then(|| "which no longer has it".to_owned())
 }

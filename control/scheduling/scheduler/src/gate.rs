@@ -215,7 +215,8 @@ impl<'a> Gate<'a> {
         }
 
         // Some surplus allocations have to wait for another one to serve in their place, whatever the limits allow.
-        if surplus.is_some() && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst) {
+        let starts_first = group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
+        if surplus.is_some() && starts_first && !group.has_one_writer() {
             return Err(self.closed(Some(&group.name), Limit::StartFirst));
         }
         let is_scaled_down = surplus.is_some() && group.name == alloc.group && !self.job.kind.is_system();

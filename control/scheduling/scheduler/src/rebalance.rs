@@ -77,6 +77,7 @@ fn of_job(
         let mut ranking = Ranking::complete(&request, &proposed);
         let mut of_group: Vec<&&Allocation> =
             allocs.iter().filter(|alloc| alloc.group == group.name && alloc.is_healthy()).collect();
+        of_group.retain(|alloc| !alloc.has_written_image_volumes());
         of_group.sort_by_key(|alloc| (alloc.slot, alloc.id));
         for alloc in of_group {
             if moves.len() >= allowed {
@@ -107,7 +108,7 @@ fn of_job(
 }
 
 fn is_sticky(group: &TaskGroup) -> bool {
-    group.disk_sticky || group.volumes.iter().any(|volume| volume.sticky)
+    group.disk_sticky || !group.claimed_volumes(0).is_empty()
 }
 
 fn disruptions_allowed(state: &ClusterState, job: &Job) -> usize {

@@ -22,7 +22,8 @@
 //!                 update.resize=yes update.explicit=yes
 //!                 reschedule=never|FUNCTION:DELAY[:MAX] attempts=N/INTERVAL lost_after= replace=no reconcile=
 //!                 migrate= migrate.time= scaling=MIN-MAX to_zero=yes cores=N device=NAME:N[:LEFT|OP|RIGHT[|WEIGHT]]
-//!                 volume=SOURCE[:ro][:single][:per_alloc][:sticky] csi=SOURCE:MODE[:ro][:per_alloc] vault=yes identity=NAME intentions=enforce]…
+//!                 volume=SOURCE[:ro][:single][:per_alloc][:sticky][:mounted] cache=NAME
+//!                 csi=SOURCE:MODE[:ro][:per_alloc] vault=yes identity=NAME intentions=enforce]…
 //! stop JOB [purge]       restart JOB
 //! report ALLOC|* pending|running|unhealthy|failed|complete|cut-off      cut-off: stopped by its node, which reached no server
 //! wants ALLOC|* reload|restart|reschedule     its node asks for a permit        restarted ALLOC running|unhealthy
@@ -583,7 +584,8 @@ fn set_group(group: &mut TaskGroup, key: &str, value: &str) {
             group.tasks[0].resources.cpu_mhz = 0;
         }
         "device" => group.tasks[0].devices.push(device(value)),
-        "volume" => group.volumes.push(volume(value)),
+        "volume" => add_volume(group, value),
+        "cache" => drop(group.meta.insert("mesh.cache".to_owned(), value.to_owned())),
         "csi" => group.volumes.push(csi_volume(value)),
         "vault" => group.tasks[0].vault = Some(VaultAccess::default()),
         "intentions" => {
@@ -651,6 +653,17 @@ fn volume(text: &str) -> VolumeRequest {
         sticky: marks.contains(&"sticky"),
         ..fixtures::volume_request()
     }
+}
+
+fn add_volume(group: &mut TaskGroup, text: &str) {
+    let request = volume(text);
+    if text.ends_with(":mounted") {
+        let propagation = model::Propagation::Private;
+        let volume = request.name.clone();
+        let destination = "/data".to_owned();
+        group.tasks[0].volume_mounts.push(model::VolumeMount { volume, destination, read_only: false, propagation });
+    }
+    group.volumes.push(request);
 }
 
 fn csi_volume(text: &str) -> VolumeRequest {

@@ -62,6 +62,8 @@ pub(crate) struct LevelRules {
     pub marks_starting_instances: bool,
     /// See [`features::ATTACHED_CONTAINERS`].
     pub attaches_containers: bool,
+    /// From [`features::DATA_IDENTITY`] on, findings include the `VOLUME`s of images.
+    pub stores_image_volumes: bool,
 }
 
 impl LevelRules {
@@ -91,6 +93,7 @@ impl LevelRules {
             has_independent_sidecars: feature_level >= features::INDEPENDENT_SIDECARS,
             marks_starting_instances: feature_level >= features::STARTING_INSTANCES,
             attaches_containers: feature_level >= features::ATTACHED_CONTAINERS,
+            stores_image_volumes: feature_level >= features::DATA_IDENTITY,
         }
     }
 }

@@ -284,6 +284,8 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     stalled_port: failed.then_some(80),
                     full_volume: if failed { "data" } else { "" }.to_owned(),
                     killed_processes: restarts,
+                    has_image_volumes: restarts == 7,
+                    has_written_image_volumes: restarts == 7,
                 })
             }),
             reload: failed.then(|| {
@@ -865,7 +867,12 @@ fn command() -> impl Strategy<Value = Command> {
         (any::<u64>(), any::<u32>(), vec(any::<u8>(), 0..9)).prop_map(|(restore_id, number, chunk)| {
             Command::ChunkedRestore(match number % 3 {
                 0 => RestoreStep::AddChunk { restore_id, number, chunk },
-                1 => RestoreStep::Commit { restore_id, chunks: number, first_eval: EvalId(id(u128::from(restore_id))) },
+                1 => RestoreStep::Commit {
+                    restore_id,
+                    chunks: number,
+                    first_eval: EvalId(id(u128::from(restore_id))),
+                    scope: cluster_state::RestoreScope::Everything,
+                },
                 _ => RestoreStep::Abort { restore_id },
             })
         }),
@@ -1782,7 +1789,7 @@ fn service_delta(service: &RoutedService) -> ServiceDelta {
 pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
     prop_oneof![
         (any::<u32>(), span(), vec(address(), 0..3)).prop_map(|(feature_level, heartbeat_interval, servers)| {
-            ServerMessage::Welcome { feature_level, heartbeat_interval, servers }
+            ServerMessage::Welcome { feature_level, heartbeat_interval, servers, cluster_id: String::new() }
         }),
         option::of(address()).prop_map(|leader| ServerMessage::NotLeader { leader }),
         (text(), any::<Option<u64>>()).prop_map(|(reason, known)| match known {
@@ -2038,7 +2045,12 @@ fn fixed_device() -> DeviceName {
 
 fn fixed_grants() -> Grants {
     let gpu = GrantedDevice { task: "httpd".to_owned(), device: fixed_device(), units: ["GPU-2".to_owned()].into() };
-    Grants { cpu_mhz: 4000, cores: BTreeMap::from([("httpd".to_owned(), [0, 7].into())]), devices: vec![gpu] }
+    Grants {
+        cpu_mhz: 4000,
+        cores: BTreeMap::from([("httpd".to_owned(), [0, 7].into())]),
+        devices: vec![gpu],
+        image_volumes: None,
+    }
 }
 
 pub(super) fn fixed_node() -> Node {
@@ -2535,7 +2547,7 @@ fn backup_policy() -> model::BackupPolicy {
         schedule: "@daily".to_owned(),
         time_zone: "Europe/Paris".to_owned(),
         keep: model::BackupRetention { last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5 },
-        pause: true,
+        pause: Some(true),
         pause_timeout: Duration::from_secs(6),
         before: vec!["lock".to_owned()],
         after: vec!["unlock".to_owned(), "now".to_owned()],
@@ -2583,6 +2595,7 @@ fn sticky_claim(number: u128) -> cluster_state::StickyClaim {
         node_name: "n1".to_owned(),
         alloc_id: AllocId::from_random(3),
         created_at_index: Index(4),
+        share: String::new(),
     }
 }
 

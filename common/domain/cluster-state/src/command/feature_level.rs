@@ -1,7 +1,7 @@
 //! The feature level that each command needs.
 
 use crate::command::Command;
-use crate::features;
+use crate::{HostVolumeChange, RestoreScope, RestoreStep, features};
 
 impl Command {
     /// The lowest feature level that a cluster must have for this command, so that every server understands it.
@@ -18,6 +18,8 @@ impl Command {
             Command::CheckAndSet { change, .. } | Command::Attributed { change, .. } => {
                 change.feature_level().max(features::BASELINE)
             }
+            Command::ChunkedRestore(RestoreStep::Commit { scope: RestoreScope::Consul, .. }) => features::DATA_IDENTITY,
+            Command::ChangeHostVolume(change) if never_pauses(change) => features::DATA_IDENTITY,
             // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
             // level of each new one.
             Command::CreateToken(_)
@@ -88,4 +90,13 @@ impl Command {
             | Command::FireEvent(_) => features::BASELINE,
         }
     }
+}
+
+fn never_pauses(change: &HostVolumeChange) -> bool {
+    let spec = match change {
+        HostVolumeChange::Add(volume) => &volume.spec,
+        HostVolumeChange::Update { spec, .. } => spec,
+        HostVolumeChange::BeginDelete { .. } | HostVolumeChange::Remove { .. } => return false,
+    };
+    spec.backup.as_ref().is_some_and(|policy| policy.pause == Some(false))
 }

@@ -8,8 +8,13 @@ use std::net::IpAddr;
 
 /// The feature level that a cluster must have so that every server stores all of the job, and derives the same from it.
 pub fn job_level(job: &Job) -> u32 {
-    let needs_attached_containers = job.groups.iter().any(TaskGroup::needs_attached_containers);
-    if needs_attached_containers { features::ATTACHED_CONTAINERS } else { features::BASELINE }
+    if job.groups.iter().any(TaskGroup::needs_attached_containers) {
+        features::ATTACHED_CONTAINERS
+    } else if job.groups.iter().any(|group| group.caches().next().is_some()) {
+        features::DATA_IDENTITY
+    } else {
+        features::BASELINE
+    }
 }
 
 /// Sets the fields that record how a submitted job was written. A job that does not need them stays equal to what older

@@ -28,6 +28,9 @@ pub const INITIAL: u32 = 1;
 pub const ATTACHED_CONTAINERS: u32 = 15;
 /// A job keeps the routes, ports and names that it has served while it has no instance for them.
 pub const HELD_ROUTES: u32 = 15;
+/// An instance claims every volume that it writes data to, and the claim outlasts its job. A restore may cover only Consul's
+/// data, and a backup's pause may be switched off.
+pub const DATA_IDENTITY: u32 = 15;
 
 /// A server, an agent or a whole cluster is older than [`PREVIOUS_RELEASE`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -89,6 +89,13 @@ pub enum HostVolumeChange {
 }
 
 impl HostVolumeSpec {
+    /// Whether the node may be chosen without being named. A spot instance has to be asked for with a constraint.
+    pub fn may_be_placed_on(&self, node: &model::Node) -> bool {
+        let is_asked_for =
+            |constraint: &Constraint| constraint.attribute.contains(model::node::volume_identity::LIFE_CYCLE);
+        !node.is_spot() || self.constraints.iter().any(is_asked_for)
+    }
+
     pub fn validate(&self) -> Result<(), ValidationError> {
         if let Err(reason) = validation::storage_name(&self.name) {
             return invalid(format!("name: {reason}"));

@@ -1,17 +1,18 @@
-//! The tie between an instance of a job and the host volume that has its data.
+//! The tie between an instance of a job and the volume that has its data.
 
-use model::{AllocId, HostVolumeId, Index, Job, JobId, NodeId, TaskGroup};
+use model::job::data::{IMAGE_CACHE, IMAGE_VOLUMES};
+use model::{AllocId, HostVolumeId, Index, Job, JobId, Node, NodeId, TaskGroup};
 use uuid::Uuid;
 
-/// Made when an instance first gets a volume with `sticky = true`. It outlasts the instance's allocations, its node and a
-/// stopped job. Only a purge of the job, or an operator, removes it.
+/// Made when an instance first gets a volume for its data; see [`model::job::data`]. It outlasts the instance's allocations,
+/// its node and its job, and ends with the volume, or when an operator removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StickyClaim {
     pub id: Uuid,
     pub job_id: JobId,
     pub group: String,
     pub slot: u32,
-    /// The volume's name on its node.
+    /// The volume's name on its node. That of a container's volume has a prefix.
     pub volume: String,
     /// `None` for a volume of the node's configuration.
     pub volume_id: Option<HostVolumeId>,
@@ -21,27 +22,16 @@ pub struct StickyClaim {
     /// The allocation for which the claim was made.
     pub alloc_id: AllocId,
     pub created_at_index: Index,
+    /// What [`Node::share_of`] was at the last placement; empty if nothing.
+    pub share: String,
 }
 
-/// Where the claims of a job require one of its instances to run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClaimedNode {
-    Any,
-    Only(NodeId),
-    /// Its volumes are on different nodes.
-    None,
-}
-
-impl ClaimedNode {
-    pub fn of<'a>(claims: impl IntoIterator<Item = &'a StickyClaim>) -> Self {
-        claims.into_iter().fold(Self::Any, |so_far, claim| match so_far.admits(claim.node_id) {
-            true => Self::Only(claim.node_id),
-            false => Self::None,
-        })
-    }
-
-    pub fn admits(self, node: NodeId) -> bool {
-        self == Self::Any || self == Self::Only(node)
+impl StickyClaim {
+    /// Whether `other` has the claimed data too. `holder` is the claim's own node, if the cluster still has it.
+    pub fn is_shared_with(&self, holder: Option<&Node>, other: &Node) -> bool {
+        let now = holder.and_then(|holder| holder.share_of(&self.volume));
+        other.id != self.node_id
+            && other.share_of(&self.volume).is_some_and(|share| share == self.share || Some(share) == now)
     }
 }
 
@@ -56,8 +46,11 @@ pub fn binding_claims<'a>(
     slot: u32,
 ) -> Vec<&'a StickyClaim> {
     let mut binding = Vec::new();
-    for request in group.host_volumes().filter(|request| request.sticky) {
-        let volume = request.source_of(slot);
+    if of_slot.is_empty() {
+        return binding;
+    }
+    let of_images = (!group.is_cache(IMAGE_CACHE)).then(|| IMAGE_VOLUMES.to_owned());
+    for volume in group.claimed_volumes(slot).into_iter().chain(of_images) {
         let mut candidates = of_slot.iter().copied().filter(|claim| claim.slot == slot && claim.volume == volume);
         if let Some(own) = candidates.clone().find(|claim| claim.group == group.name) {
             binding.push(own);

@@ -24,6 +24,9 @@ pub struct Findings {
     pub killed_processes: u32,
     /// The name of a host volume that the task writes to, and whose disk is full; empty if there is none.
     pub full_volume: String,
+    /// The container's image declares a `VOLUME` at which the task mounts nothing, and which its successor can inherit.
+    pub has_image_volumes: bool,
+    pub has_written_image_volumes: bool,
 }
 
 impl Findings {

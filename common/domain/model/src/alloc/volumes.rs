@@ -1,27 +1,47 @@
-//! Which host volumes an allocation and its tasks use, by their names on the node.
+//! Which volumes an allocation and its tasks use, by their names on the node.
 
-use crate::{Allocation, Node, Task, TaskGroup};
+use crate::job::data::IMAGE_CACHE;
+use crate::{AllocId, Allocation, Findings, JobKind, Node, Task, TaskGroup};
 
 impl Allocation {
     pub fn host_volume_names(&self) -> impl Iterator<Item = String> {
         self.task_group().into_iter().flat_map(TaskGroup::host_volumes).map(|request| request.source_of(self.slot))
     }
 
-    /// Whether it writes to a dynamic host volume of its node. Another node's volume of that name has other data. Static
-    /// volumes do not count, because they are often logs, sockets or shared mounts.
-    pub fn has_data_on(&self, node: &Node) -> bool {
-        let mut requests = self.task_group().into_iter().flat_map(TaskGroup::host_volumes);
-        requests.any(|request| {
-            request.writes() && node.inventory.dynamic_volumes.contains_key(&request.source_of(self.slot))
-        })
+    /// See [`TaskGroup::written_data`]. The allocations of a system job belong to their nodes, and have none.
+    pub fn written_data(&self) -> Vec<String> {
+        let group = self.task_group().filter(|_| !self.job.kind.is_system());
+        group.map(|group| group.written_data(self.slot)).unwrap_or_default()
     }
 
-    /// The host volumes that one of its tasks mounts for writing.
+    /// Whether it writes data to a dynamic host volume of its node.
+    pub fn has_data_on(&self, node: &Node) -> bool {
+        self.written_data().iter().any(|name| node.inventory.dynamic_volumes.contains_key(name))
+    }
+
+    /// The host volumes that one of its tasks can write to.
     pub fn host_volumes_written_by<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = String> + 'a {
         let requests = self.task_group().into_iter().flat_map(TaskGroup::host_volumes);
-        let written = requests.filter(|request| {
-            request.writes() && task.volume_mounts.iter().any(|mount| mount.volume == request.name && !mount.read_only)
-        });
-        written.map(|request| request.source_of(self.slot))
+        requests.filter(|request| task.can_write_to(request)).map(|request| request.source_of(self.slot))
+    }
+
+    /// Names the directory with its images' `VOLUME`s, after the first allocation that has had it. `None` if they end with the
+    /// allocation.
+    pub fn image_volumes(&self) -> Option<AllocId> {
+        let is_kept = self.job.kind == JobKind::Service && !self.task_group()?.is_cache(IMAGE_CACHE);
+        is_kept.then(|| self.grants.as_ref().and_then(|grants| grants.image_volumes).unwrap_or(self.id))
+    }
+
+    /// Whether its node has reported that an image declares a `VOLUME`.
+    pub fn has_image_volumes(&self) -> bool {
+        self.findings().any(|findings| findings.has_image_volumes)
+    }
+
+    pub fn has_written_image_volumes(&self) -> bool {
+        self.findings().any(|findings| findings.has_written_image_volumes)
+    }
+
+    fn findings(&self) -> impl Iterator<Item = &Findings> {
+        self.task_states.values().filter_map(|state| state.findings.as_deref())
     }
 }

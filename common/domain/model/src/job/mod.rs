@@ -3,6 +3,7 @@
 pub mod analysis;
 pub mod autoscaling;
 pub mod csi;
+pub mod data;
 pub mod deployment;
 pub mod driver;
 pub mod files;

@@ -21,6 +21,11 @@ pub struct OfferedVolume {
     pub generation: u64,
 }
 
+/// Where the data of a deleted volume of the plugin `mkdir` stays for a while.
+pub fn path_after_deletion(path: &str) -> String {
+    format!("{path}.deleted")
+}
+
 /// The node attribute that has the version of a host volume plugin.
 pub fn plugin_attribute(plugin: &str) -> String {
     format!("plugins.host_volume.{plugin}.version")

@@ -127,7 +127,7 @@ pub enum Unmountable {
     AccessMode,
 }
 
-/// Cores and devices that an allocation has for itself. Its volumes follow from its group.
+/// What an allocation has for itself. The volumes that its job names follow from its group.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Grants {
     /// The capacity of its cores.
@@ -135,6 +135,8 @@ pub struct Grants {
     /// Core numbers by task.
     pub cores: BTreeMap<String, BTreeSet<u16>>,
     pub devices: Vec<GrantedDevice>,
+    /// Inherited from a predecessor; see [`crate::Allocation::image_volumes`].
+    pub image_volumes: Option<crate::AllocId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -211,7 +213,7 @@ impl Inventory {
 
 impl Grants {
     pub fn is_empty(&self) -> bool {
-        self.cores.is_empty() && self.devices.is_empty()
+        self.cores.is_empty() && self.devices.is_empty() && self.image_volumes.is_none()
     }
 
     pub fn all_cores(&self) -> impl Iterator<Item = u16> {

@@ -9,6 +9,7 @@ mod mode;
 pub mod pressure;
 pub mod topology;
 pub mod volume_backup;
+pub mod volume_identity;
 
 pub use mode::{MODE_ATTRIBUTE, NodeMode};
 

@@ -7,9 +7,11 @@ use std::time::Duration;
 pub const DEFAULT_STORE: &str = "default";
 /// Agents that can back up, restore and move volumes have this attribute.
 pub const VOLUME_DATA_ATTRIBUTE: &str = "volumes.data_version";
-/// Its value. Version 2 verifies, cancels and deletes backups, recovers volumes, and moves them together.
-pub const VOLUME_DATA_VERSION: u32 = 2;
+/// Its value. Servers of 0.5.0 look for 2 or more. Version 3 knows the owners of stores.
+pub const VOLUME_DATA_VERSION: u32 = 3;
 
+/// Twenty backups read the whole store once.
+const VERIFY_PERCENT: u32 = 5;
 const TEXT_BYTES_MAX: usize = 16 << 10;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -22,8 +24,8 @@ pub struct BackupPolicy {
     pub schedule: String,
     pub time_zone: String,
     pub keep: BackupRetention,
-    /// Freezes the tasks that write to the volume for a last pass.
-    pub pause: bool,
+    /// Whether to freeze the tasks that write to the volume for a last pass; see [`Self::pauses`].
+    pub pause: Option<bool>,
     pub pause_timeout: Duration,
     /// Programs with their arguments, which run in each allocation that writes to the volume. Empty for none.
     pub before: Vec<String>,
@@ -31,7 +33,7 @@ pub struct BackupPolicy {
     /// The task in which they run. If it is empty, that is the first one that writes to the volume.
     pub task: String,
     pub command_timeout: Duration,
-    /// The share of the stored data that is read back after each backup.
+    /// The share of the stored data that is read back after each backup; 0 for the default.
     pub verify_percent: u32,
 }
 
@@ -52,7 +54,7 @@ impl Default for BackupPolicy {
             schedule: String::new(),
             time_zone: "UTC".to_owned(),
             keep: BackupRetention::default(),
-            pause: false,
+            pause: None,
             pause_timeout: Duration::from_secs(30),
             before: Vec::new(),
             after: Vec::new(),
@@ -64,6 +66,15 @@ impl Default for BackupPolicy {
 }
 
 impl BackupPolicy {
+    /// By default a backup is of one moment, unless `before` sees to its consistency.
+    pub fn pauses(&self) -> bool {
+        self.pause.unwrap_or(self.before.is_empty())
+    }
+
+    pub fn verified_percent(&self) -> u32 {
+        if self.verify_percent == 0 { VERIFY_PERCENT } else { self.verify_percent }
+    }
+
     pub fn has_commands(&self) -> bool {
         !self.before.is_empty() || !self.after.is_empty()
     }
@@ -99,8 +110,13 @@ pub fn store_attribute(store: &str) -> String {
     format!("volumes.backup_store.{store}")
 }
 
+/// The node attribute that has the backup schedule of a static volume.
+pub fn schedule_attribute(volume: &str) -> String {
+    format!("unique.volumes.schedule.{volume}")
+}
+
 impl crate::Node {
-    pub fn can_recover_volumes(&self) -> bool {
-        self.attributes.get(VOLUME_DATA_ATTRIBUTE).and_then(|version| version.parse().ok()) >= Some(2_u32)
+    pub fn knows_store_owners(&self) -> bool {
+        self.attributes.get(VOLUME_DATA_ATTRIBUTE).and_then(|version| version.parse().ok()) >= Some(VOLUME_DATA_VERSION)
     }
 }

@@ -99,6 +99,8 @@ const MODE: &str = "mode";
 const AFFINITY: &str = "affinity";
 const ALLOW: &str = "allow";
 const SOCKETS: &str = "sockets";
+/// In the `meta` of a group.
+pub const SOCKETS_KEY: &str = "mesh.sockets";
 const INTENTIONS: &str = "intentions";
 const EGRESS: &str = "egress";
 const FAILOVER: &str = "failover";
@@ -241,17 +243,11 @@ pub fn allowed_clients(meta: &BTreeMap<String, String>) -> Vec<IpNet> {
 /// Whether a group's meta disables socket redirection for its tasks, so that their packets to services are
 /// balanced one by one.
 pub fn socket_lb_disabled(meta: &BTreeMap<String, String>) -> Result<bool, ValidationError> {
-    for (key, value) in meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim()))) {
-        match (key, value) {
-            (SOCKETS, "on") => {}
-            (SOCKETS, "off") => return Ok(true),
-            (SOCKETS, _) => {
-                return validation::invalid(format!("invalid {PREFIX}{key} `{value}`: expected \"on\" or \"off\""));
-            }
-            _ => return validation::invalid(format!("unknown group key {PREFIX}{key}: expected {PREFIX}{SOCKETS}")),
-        }
+    match meta.get(SOCKETS_KEY).map(|value| value.trim()) {
+        None | Some("on") => Ok(false),
+        Some("off") => Ok(true),
+        Some(value) => validation::invalid(format!("invalid {SOCKETS_KEY} `{value}`: expected \"on\" or \"off\"")),
     }
-    Ok(false)
 }
 
 /// Parses a Go duration that is a whole number with one unit. Servers derive replicated state from these settings, so
@@ -363,13 +359,13 @@ mod tests {
     }
 
     #[test]
-    fn group_meta_accepts_only_the_sockets_key() {
+    fn group_meta_switches_socket_balancing() {
         let of = |key: &str, value: &str| socket_lb_disabled(&BTreeMap::from([(key.to_owned(), value.to_owned())]));
         assert_eq!(
             (of("mesh.sockets", "off"), of("mesh.sockets", "on"), of("team", "off")),
             (Ok(true), Ok(false), Ok(false))
         );
-        assert!(of("mesh.sockets", "none").is_err() && of("mesh.mode", "direct").is_err());
+        assert!(of("mesh.sockets", "none").is_err());
         assert_eq!(parse(&[("mesh.sockets", "off")]).map(|balancing| balancing.per_packet), Ok(true));
     }
 

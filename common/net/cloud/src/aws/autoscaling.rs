@@ -19,6 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// process was restarted and the hook was completed long ago.
 const LAUNCH_TRIES: usize = 6;
 const COMPLETE: (&str, &str) = ("CompleteLifecycleAction", "autoscaling:CompleteLifecycleAction");
+const PROTECT: (&str, &str) = ("SetInstanceProtection", "autoscaling:SetInstanceProtection");
 const HEARTBEAT: (&str, &str) = ("RecordLifecycleActionHeartbeat", "autoscaling:RecordLifecycleActionHeartbeat");
 
 #[derive(Clone)]
@@ -103,6 +104,12 @@ impl Instance {
         tracing::info!(hook, "completed the launch hook");
     }
 
+    /// Whether scale-in and instance refresh have to leave this instance alone.
+    pub async fn set_protection(&self, is_protected: bool) -> Result<(), CloudError> {
+        let value = is_protected.to_string();
+        self.request(PROTECT, "InstanceIds.member.1", vec![("ProtectedFromScaleIn", &value)]).await
+    }
+
     /// Keeps the termination hook from timing out.
     pub async fn delay_termination(&self) -> Infallible {
         let Some(hook) = &self.termination_hook else { return std::future::pending().await };
@@ -137,17 +144,28 @@ impl Instance {
         Ok(notices)
     }
 
-    async fn call(&self, (action, permission): (&str, &'static str), hook: &str) -> Result<(), CloudError> {
+    async fn call(&self, action: (&str, &'static str), hook: &str) -> Result<(), CloudError> {
+        let mut fields = vec![("LifecycleHookName", hook)];
+        fields.extend((action == COMPLETE).then_some(("LifecycleActionResult", "CONTINUE")));
+        self.request(action, "InstanceId", fields).await
+    }
+
+    /// `id_field` is the one for the instance's ID.
+    async fn request(
+        &self,
+        (action, permission): (&str, &'static str),
+        id_field: &str,
+        more: Vec<(&str, &str)>,
+    ) -> Result<(), CloudError> {
         let id = Metadata::open(&self.client.variables).await?.get("instance-id").await?;
         let id = id.ok_or_else(|| CloudError::Config("the metadata service has no instance-id".to_owned()))?;
         let mut fields = BTreeMap::from([
             ("Action", action),
             ("AutoScalingGroupName", self.group.as_str()),
-            ("InstanceId", id.as_str()),
-            ("LifecycleHookName", hook),
+            (id_field, id.as_str()),
             ("Version", "2011-01-01"),
         ]);
-        fields.extend((action == COMPLETE.0).then_some(("LifecycleActionResult", "CONTINUE")));
+        fields.extend(more);
         let credentials = self.client.credentials(permission).await?;
         let endpoint = Service::AUTO_SCALING.endpoint(&self.client.variables, &credentials.region);
         let request = ApiRequest::get(format!("{endpoint}/?{}", query(fields.into_iter())));

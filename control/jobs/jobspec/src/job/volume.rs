@@ -203,7 +203,7 @@ impl Reader<'_, '_, '_> {
             store: self.text(section.get("store")).unwrap_or(default.store),
             schedule: self.text(section.get("schedule")).unwrap_or_default(),
             time_zone: self.text(section.get("time_zone")).unwrap_or(default.time_zone),
-            pause: self.flag(section.get("pause"), false),
+            pause: section.get("pause").map(|value| self.flag(Some(value), true)),
             pause_timeout: self.duration(section.get("pause_timeout"), default.pause_timeout),
             before: self.texts(section.get("before")),
             after: self.texts(section.get("after")),

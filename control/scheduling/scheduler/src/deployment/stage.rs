@@ -63,6 +63,8 @@ pub(crate) struct Scope {
     pub(crate) total: usize,
     /// Number of allocations that have to be replaced.
     pub(crate) outdated: usize,
+    /// Nothing may run beside the allocation that it is to replace.
+    pub(crate) has_one_writer: bool,
 }
 
 /// The deployment of the job's newest version, or a new one if the job uses deployments.
@@ -108,10 +110,10 @@ fn new_deployment(
 ) -> Deployment {
     let watched = job.groups.iter().filter_map(|group| {
         let policy = group.update.filter(|policy| policy.deploys())?;
-        let Scope { total, outdated } = scope(&group.name);
+        let Scope { total, outdated, has_one_writer } = scope(&group.name);
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         // For system jobs, `canary` is a percentage of the nodes.
-        let canaries = if is_revert {
+        let canaries = if is_revert || has_one_writer {
             // The stable version needs no trial, and waiting for a promotion would keep the failed one running.
             0
         } else if job.kind.is_system() {

@@ -23,11 +23,13 @@ use crate::reconcile::slots::EmptySlot;
 use cluster_state::scheduling::capacity::{self, Exhausted};
 use cluster_state::{Algorithm, PlacementFailure};
 use model::alloc::resources;
+use model::job::data::is_host_volume;
+use model::node::volume_identity::LIFE_CYCLE;
 use model::{
     AllocatedPort, Allocation, Eligibility, Grants, Job, Node, NodeCounts, NodeId, NodeResources, NodeStatus,
     PlacementMetrics, TaskGroup,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A group to place, with everything that is the same for all of its slots.
 pub(crate) struct PlacementRequest<'a> {
@@ -43,6 +45,10 @@ pub(crate) struct PlacementRequest<'a> {
     ports: PortDemand<'a>,
     distinct_in_job: bool,
     distinct_in_group: bool,
+    /// The nodes that have the data of the slot being placed, if it has any.
+    with_data: Option<BTreeSet<NodeId>>,
+    /// The group would create a volume wherever it starts, and has not asked for machines that may be taken away.
+    avoids_spot: bool,
     pub(crate) ranking: Option<Ranking<'a>>,
     /// Requests for older versions of the job, for allocations that are restored as they were.
     pub(crate) older: BTreeMap<u64, PlacementRequest<'a>>,
@@ -88,6 +94,9 @@ impl<'a> PlacementRequest<'a> {
             ports: PortDemand::of(group),
             distinct_in_job: distinct_hosts(job.constraints.iter()),
             distinct_in_group: distinct_hosts(group_constraints(group)),
+            with_data: None,
+            avoids_spot: creates_volumes(job, group)
+                && !constraints(job, group).any(|constraint| constraint.attribute.contains(LIFE_CYCLE)),
             ranking: None,
             older: BTreeMap::new(),
             failure: None,
@@ -145,6 +154,23 @@ impl<'a> PlacementRequest<'a> {
         if self.feasibility.inventory.select_slot(slot) {
             self.ranking = None;
             self.failure = None;
+        }
+    }
+
+    /// Rules out the nodes that lack the slot's data.
+    pub(crate) fn restrict_to(&mut self, with_data: Option<BTreeSet<NodeId>>) {
+        if self.with_data != with_data {
+            self.with_data = with_data;
+            self.ranking = None;
+            self.failure = None;
+        }
+    }
+
+    /// Why the slot's data cannot be on this node.
+    fn data_obstacle(&self, node: &Node) -> Option<&'static str> {
+        match &self.with_data {
+            Some(nodes) => (!nodes.contains(&node.id)).then_some("the instance's data"),
+            None => (self.avoids_spot && node.is_spot()).then_some("a lasting disk: it is a spot instance"),
         }
     }
 
@@ -246,6 +272,7 @@ impl<'a> PlacementRequest<'a> {
     pub(crate) fn fits(&self, candidate: &ProposedNode<'_>) -> bool {
         let inventory = &self.feasibility.inventory;
         candidate.node().is_schedulable()
+            && self.data_obstacle(candidate.node()).is_none()
             && !self.violates_distinct_hosts(candidate)
             && self.used_after(candidate).fits_in(candidate.node().resources)
             && !self.ports.statics(candidate).any(|port| candidate.is_taken(port))
@@ -309,7 +336,8 @@ impl<'a> PlacementRequest<'a> {
         let distinct = self.violates_distinct_hosts(candidate).then(|| "distinct_hosts".to_owned());
         let limits = properties.map(|properties| properties.filter_reasons(candidate.node())).unwrap_or_default();
         let volumes = self.feasibility.inventory.unmountable(candidate);
-        let filtered: Vec<String> = fixed.chain(volumes).chain(distinct).chain(limits).collect();
+        let data = self.data_obstacle(candidate.node()).map(str::to_owned);
+        let filtered: Vec<String> = fixed.chain(volumes).chain(data).chain(distinct).chain(limits).collect();
         if !filtered.is_empty() {
             return Some(Rejection::Filtered(filtered));
         }
@@ -384,13 +412,21 @@ impl<'a> PlacementRequest<'a> {
         self.feasibility.depends_only_on_class()
             && self.affinities.is_empty()
             && inventory.is_empty()
+            && !self.depends_on_data()
             && !self.has_property_rules()
     }
 
     /// Whether a node of a feasible class can be rejected only for lack of capacity.
     pub(crate) fn needs_only_capacity(&self) -> bool {
         let distinct = self.distinct_in_job || self.distinct_in_group;
-        self.feasibility.depends_only_on_class() && !distinct && self.feasibility.inventory.is_empty()
+        self.feasibility.depends_only_on_class()
+            && !distinct
+            && self.feasibility.inventory.is_empty()
+            && !self.depends_on_data()
+    }
+
+    fn depends_on_data(&self) -> bool {
+        self.with_data.is_some() || self.avoids_spot
     }
 
     fn has_property_rules(&self) -> bool {
@@ -402,6 +438,11 @@ impl<'a> PlacementRequest<'a> {
     pub(crate) fn allows_class(&self, cache: &mut ClassCache, candidate: &ProposedNode<'_>) -> bool {
         self.feasibility.allows_class(cache, candidate.state.class, candidate.node())
     }
+}
+
+/// Whether the group has named volumes of containers for its data. An operator has chosen the place of every host volume.
+fn creates_volumes(job: &Job, group: &TaskGroup) -> bool {
+    !job.kind.is_system() && group.written_data(0).iter().any(|name| !is_host_volume(name))
 }
 
 /// Counts a rejected node with its reasons.

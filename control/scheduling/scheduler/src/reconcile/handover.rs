@@ -24,7 +24,9 @@ pub(super) enum Successor {
 
 impl<'a> Reconciler<'_, 'a> {
     pub(super) fn moves_start_first(&self, group: &TaskGroup) -> bool {
-        self.job.kind == JobKind::Service && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst)
+        self.job.kind == JobKind::Service
+            && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst)
+            && !self.has_one_writer(group)
     }
 
     /// Whether the allocation moves in that order. The version that its successor will run has to agree.

@@ -195,8 +195,9 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     fn would_leave_its_data(&self, alloc: &Allocation) -> bool {
-        let is_sticky = alloc.task_group().is_some_and(|group| group.volumes.iter().any(|volume| volume.sticky));
-        !is_sticky && self.proposed.node(alloc.node_id).is_some_and(|node| alloc.has_data_on(node))
+        let has_claim =
+            alloc.task_group().is_some_and(|group| !self.claims_of(&alloc.job, group, alloc.slot).is_empty());
+        !has_claim && self.proposed.node(alloc.node_id).is_some_and(|node| alloc.has_data_on(node))
     }
 
     pub(super) fn drain_of(&self, alloc: &Allocation) -> Option<Drain> {

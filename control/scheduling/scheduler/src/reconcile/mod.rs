@@ -33,13 +33,11 @@ use crate::placement::{Placement, PlacementRequest, PlacementResult};
 use crate::random::Random;
 use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
 use crate::{ClockJump, ClusterView, RegionalView};
-use cluster_state::{
-    ClaimedNode, Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, StickyClaim,
-};
+use cluster_state::{Deployment, PlacementFailure, Plan, PlannedStop, RecoveryHold, SchedulerSettings, StickyClaim};
 use disconnect::{Connectivity, connectivity, forbids_successor};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, DeploymentId, DeploymentStatus, DesiredStatus, Job, JobKind,
-    NodeCounts, NodeId, TaskGroup, Timestamp,
+    NodeCounts, NodeId, TaskGroup, Timestamp, UpdateOrder,
 };
 use outdated::Update;
 use preempt::AfterStops;
@@ -227,7 +225,11 @@ impl<'a> Reconciler<'_, 'a> {
             let outdated = slots_of.slots.iter().filter(|slot| slot.outdated.is_some()).count();
             // The stable version that a sleeping group starts first has to be replaced, too.
             let woken = usize::from(self.version_to_wake(group, slots_of).is_some());
-            Scope { total: slots_of.slots.len(), outdated: outdated + woken }
+            Scope {
+                total: slots_of.slots.len(),
+                outdated: outdated + woken,
+                has_one_writer: self.has_one_writer(group),
+            }
         };
         let deployment = self.deployment(job, scope, view);
 
@@ -268,7 +270,10 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     fn group_update(&self, group: &TaskGroup, deployment: Option<&Deployment>) -> GroupUpdate {
-        let update = GroupUpdate::of(group, deployment);
+        let mut update = GroupUpdate::of(group, deployment);
+        if self.has_one_writer(group) {
+            update.order = UpdateOrder::StopFirst;
+        }
         if self.regional.is_held { GroupUpdate { stage: Stage::Paused, ..update } } else { update }
     }
 
@@ -564,6 +569,7 @@ impl<'a> Reconciler<'_, 'a> {
         leaving: Option<&Allocation>,
     ) -> Option<NodeId> {
         let leaving = leaving.filter(|leaving| leaving.is_live())?;
+        request.restrict_to(None);
         request.sticky_node_after(&mut self.proposed, leaving)
     }
 
@@ -608,17 +614,19 @@ impl<'a> Reconciler<'_, 'a> {
         let id = random.alloc_id(self.plan_bits);
 
         // An instance that wakes returns to the node with its data, even if that node is ineligible. Otherwise the
-        // slot's sticky volumes decide which nodes may be chosen.
-        let claimed = self.node_with_data(job, &group.name, empty);
-        let last = empty.last.filter(|last| claimed.admits(last.node_id));
+        // slot's claims decide which nodes may be chosen.
+        let with_data = self.nodes_with_data(job, &group.name, empty);
+        let only = with_data.as_ref().filter(|nodes| nodes.len() == 1).and_then(BTreeSet::first).copied();
         request.select_slot(empty.slot);
+        request.restrict_to(with_data);
         let empty = &self.follow_preparation(request, empty, job);
-        let returning = last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
-        let found = match (returning, claimed) {
+        let returning = empty.last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
+        let preferred = self.leaves_image_volumes(group, empty).filter(|last| empty.avoid != Some(last.node_id));
+        let preferred = preferred.map(|last| last.node_id).filter(|node| request.accepts(&self.proposed, *node));
+        let found = match (returning, only.or(empty.pinned_node).or(preferred)) {
             (Some(placement), _) => Ok(placement),
-            (None, ClaimedNode::Any) => request.find(&self.proposed, empty, &mut random),
-            (None, ClaimedNode::Only(node)) => request.find_on(&self.proposed, node, &mut random),
-            (None, ClaimedNode::None) => Err(Box::default()),
+            (None, Some(node)) if empty.pinned_node != Some(node) => request.find_on(&self.proposed, node, &mut random),
+            (None, _) => request.find(&self.proposed, empty, &mut random),
         };
 
         self.commit_placement(group, empty, job, membership, id, found)
@@ -665,7 +673,10 @@ impl<'a> Reconciler<'_, 'a> {
 
         // An allocation that is restored in an older version is not part of the deployment.
         let membership = membership.filter(|_| job.version == self.job.version);
-        let alloc = Allocation { deployment: membership, ..self.allocation(id, group, empty, job, placement) };
+        let mut alloc = Allocation { deployment: membership, ..self.allocation(id, group, empty, job, placement) };
+        if let Some(inherited) = self.inherited_image_volumes(group, empty, &alloc) {
+            alloc.grants.get_or_insert_default().image_volumes = Some(inherited);
+        }
 
         // The node has room, but the namespace's quota may still refuse the allocation.
         if let Err(over_quota) = self.proposed.admit(&alloc) {

@@ -6,7 +6,7 @@ use crate::cluster::proposed::ProposedState;
 use crate::placement::PlacementRequest;
 use crate::placement::preemption;
 use crate::reconcile::slots::EmptySlot;
-use cluster_state::ClaimedNode;
+
 use model::{AllocId, DesiredStatus, Job, NodeId, TaskGroup};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,12 +34,9 @@ impl<'a> Reconciler<'_, 'a> {
             return;
         }
 
-        // Room is of use only on a node that has the slot's sticky volumes.
-        let only = match self.node_with_data(job, &group.name, empty) {
-            ClaimedNode::Any => only,
-            ClaimedNode::Only(node) => Some(node),
-            ClaimedNode::None => return,
-        };
+        // Room is of use only on a node that has the slot's data.
+        let with_data = self.nodes_with_data(job, &group.name, empty);
+        let only = with_data.as_ref().filter(|nodes| nodes.len() == 1).and_then(BTreeSet::first).copied().or(only);
 
         // Look for room in the cluster as it will be. That state is kept from one slot of the group to the next, so
         // that two slots do not count on the same room.
@@ -50,6 +47,7 @@ impl<'a> Reconciler<'_, 'a> {
         let AfterStops { proposed, request } = &mut expected;
         let request = self.request_of(request, job);
         request.select_slot(empty.slot);
+        request.restrict_to(with_data);
         let mut random = self.random(group, u64::from(empty.slot));
         let found = match only {
             Some(node) => request.find_on(proposed, node, &mut random),

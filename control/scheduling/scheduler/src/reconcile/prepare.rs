@@ -121,7 +121,8 @@ impl<'a> Reconciler<'_, 'a> {
     pub(super) fn is_reschedule_prepared(&mut self, old: &'a Allocation) -> bool {
         let Some(group) = old.task_group().filter(|_| self.prepares) else { return true };
         let mut node = old.node_id;
-        if !old.job.kind.is_system() && group.volumes.is_empty() {
+        if !old.job.kind.is_system() && group.volumes.is_empty() && self.claims_of(&old.job, group, old.slot).is_empty()
+        {
             self.proposed.release_slot(old);
             let mut request = self.request(&old.job, group);
             let empty = EmptySlot { slot: old.slot, last: Some(old), reschedules: 0, avoid: None, pinned_node: None };

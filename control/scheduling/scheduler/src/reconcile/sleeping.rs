@@ -14,7 +14,7 @@ impl Reconciler<'_, '_> {
     pub(super) fn version_to_wake(&self, group: &TaskGroup, slots_of: &GroupSlots<'_>) -> Option<Arc<Job>> {
         let keeps_old_serving = group.update.is_some_and(|policy| policy.canary > 0) || self.moves_start_first(group);
         let is_asleep = !slots_of.slots.is_empty() && slots_of.slots.iter().all(|slot| slot.is_empty());
-        if !keeps_old_serving || !is_asleep {
+        if !keeps_old_serving || !is_asleep || self.has_one_writer(group) {
             return None;
         }
 

@@ -1,39 +1,80 @@
-//! Keeps an instance on the node that has its sticky volumes, and paces the moves of a group's volumes.
+//! Keeps an instance on the nodes that have its data, and paces the moves of a group's volumes.
 
 use super::Reconciler;
 use crate::deployment::watcher::healthy_since;
 use crate::feasibility::may_run;
 use crate::reconcile::slots::EmptySlot;
+use cluster_state::StickyClaim;
 use cluster_state::volume::sticky_claim::binding_claims;
-use cluster_state::{ClaimedNode, StickyClaim};
-use model::{Allocation, DesiredStatus, Job, Node, NodeId, TaskGroup, Timestamp, VOLUME_MOVING};
+use model::job::data::{DISK_CACHE, IMAGE_VOLUMES};
+use model::{AllocId, Allocation, DesiredStatus, Job, Node, NodeId, TaskGroup, Timestamp, VOLUME_MOVING};
 use std::collections::BTreeSet;
 
-impl Reconciler<'_, '_> {
-    /// Where the slot has to be placed for its data, when it is to run `job`.
-    pub(super) fn node_with_data(&self, job: &Job, group: &str, empty: &EmptySlot<'_>) -> ClaimedNode {
-        let Some(group) = job.group(group).filter(|group| has_sticky_volume(group) && !job.kind.is_system()) else {
-            return ClaimedNode::Any;
-        };
+impl<'a> Reconciler<'_, 'a> {
+    /// The nodes that have the slot's data, when it is to run `job`. `None` if it has none yet.
+    pub(super) fn nodes_with_data(&self, job: &Job, group: &str, empty: &EmptySlot<'_>) -> Option<BTreeSet<NodeId>> {
+        let group = job.group(group).filter(|_| !job.kind.is_system())?;
+        let of_claims = self.claims_of(job, group, empty.slot).into_iter().map(|claim| self.nodes_of(claim));
+        of_claims.reduce(|so_far, next| &so_far & &next).or_else(|| {
+            let last = empty.last?;
+            let node = self.proposed.node(last.node_id)?;
+            // Neither a volume that has only now become sticky, nor the disk of an instance that sleeps, has a claim.
+            let has_disk = last.is_asleep_with_data() && is_tied_to_disk(group) && node.is_in_service();
+            (has_disk || used_without_claim(last, group)).then(|| BTreeSet::from([node.id]))
+        })
+    }
 
+    pub(super) fn claims_of(&self, job: &Job, group: &TaskGroup, slot: u32) -> Vec<&'a StickyClaim> {
         // The claims are ordered by slot.
         let claims = self.sticky_claims;
-        let of_slot = &claims[claims.partition_point(|claim| claim.slot < empty.slot)..];
-        let of_slot = &of_slot[..of_slot.partition_point(|claim| claim.slot == empty.slot)];
-        let binding = binding_claims(of_slot, job, group, empty.slot);
+        let of_slot = &claims[claims.partition_point(|claim| claim.slot < slot)..];
+        binding_claims(&of_slot[..of_slot.partition_point(|claim| claim.slot == slot)], job, group, slot)
+    }
 
-        // Another volume under the claimed name does not have the slot's data, so no node will do.
-        let is_replaced =
-            |claim: &StickyClaim| self.proposed.node(claim.node_id).is_some_and(|node| is_volume_replaced(claim, node));
-        if binding.iter().copied().any(is_replaced) {
-            return ClaimedNode::None;
+    fn nodes_of(&self, claim: &StickyClaim) -> BTreeSet<NodeId> {
+        let holder = self.proposed.node(claim.node_id);
+        let mut nodes = BTreeSet::new();
+        if !claim.share.is_empty() || holder.is_some_and(|holder| holder.share_of(&claim.volume).is_some()) {
+            let sharing = self.proposed.state.nodes().filter(|node| claim.is_shared_with(holder, node));
+            nodes.extend(sharing.map(|node| node.id));
         }
+        if !holder.is_some_and(|holder| is_volume_replaced(claim, holder) || holder.has_wrong_directory(&claim.volume))
+        {
+            nodes.insert(claim.node_id);
+        }
+        nodes
+    }
 
-        match ClaimedNode::of(binding) {
-            // A volume that has only now become sticky has no claim yet, but it has the data of the last allocation.
-            ClaimedNode::Any => self.node_of_last(empty.last.filter(|last| used_without_claim(last, group))),
-            claimed => claimed,
-        }
+    /// Whether the group's instances have to end before their successors start.
+    pub(super) fn has_one_writer(&self, group: &TaskGroup) -> bool {
+        let of_images = self.sticky_claims.iter().filter(|claim| claim.volume == IMAGE_VOLUMES);
+        let has_image_data =
+            || of_images.clone().any(|claim| self.claims_of(self.spec, group, claim.slot).contains(claim));
+        !self.job.kind.is_system() && (group.has_one_writer() || has_image_data())
+    }
+
+    /// The predecessor whose images have `VOLUME`s that it may yet write to as it stops, as Redis does. Its successor inherits
+    /// them if that starts on the same node, and only afterwards.
+    pub(super) fn leaves_image_volumes<'e>(&self, group: &TaskGroup, empty: &EmptySlot<'e>) -> Option<&'e Allocation> {
+        let stops_first = !self.moves_start_first(group) && group.update.is_none_or(|policy| policy.canary == 0);
+        let last = empty.last.filter(|last| last.has_image_volumes() && last.image_volumes().is_some());
+        last.filter(|last| stops_first || last.desired == DesiredStatus::Stop || !last.is_live())
+    }
+
+    /// See [`Allocation::image_volumes`].
+    pub(super) fn inherited_image_volumes(
+        &self,
+        group: &TaskGroup,
+        empty: &EmptySlot<'_>,
+        new: &Allocation,
+    ) -> Option<AllocId> {
+        new.image_volumes().filter(|_| !new.is_canary())?;
+        let mut claims = self.claims_of(&new.job, group, empty.slot).into_iter();
+        let claimed = claims.find(|claim| claim.volume == IMAGE_VOLUMES).map(|claim| claim.alloc_id);
+        // What was written to, and has no claim, has been given up.
+        let last = self.leaves_image_volumes(group, empty);
+        let unwritten = last.filter(|last| last.node_id == new.node_id && !last.has_written_image_volumes());
+        claimed.or(unwritten.and_then(Allocation::image_volumes))
     }
 
     /// The node on which an update has to stay even without a claim, because the allocation has written to a dynamic volume
@@ -44,12 +85,6 @@ impl Reconciler<'_, '_> {
             && self.updated(old).has_data_on(node)
             && may_run(&self.job, self.job.group(&old.group)?, node);
         (keeps_data && !self.is_past_drain_deadline(old)).then_some(old.node_id)
-    }
-
-    /// The node of the slot's last allocation, or any node if that one is not known any more.
-    fn node_of_last(&self, last: Option<&Allocation>) -> ClaimedNode {
-        let node = last.and_then(|last| self.proposed.node(last.node_id));
-        node.map_or(ClaimedNode::Any, |node| ClaimedNode::Only(node.id))
     }
 }
 
@@ -77,8 +112,8 @@ pub fn may_stop_for_move(group: &TaskGroup, alloc: &Allocation, allocs: &[&Alloc
     !alloc.is_healthy() || moving.len() < group.migrate.max_parallel.max(1) as usize
 }
 
-fn has_sticky_volume(group: &TaskGroup) -> bool {
-    group.volumes.iter().any(|volume| volume.sticky)
+fn is_tied_to_disk(group: &TaskGroup) -> bool {
+    group.disk_sticky && !group.disk_migrate && !group.is_cache(DISK_CACHE)
 }
 
 fn used_without_claim(last: &Allocation, group: &TaskGroup) -> bool {

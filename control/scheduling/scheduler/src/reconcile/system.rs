@@ -357,7 +357,7 @@ fn may_stay(feasibility: &Feasibility<'_>, alloc: &Allocation, node: &Node) -> b
 impl SystemAllocs<'_> {
     fn scope(&self) -> Scope {
         let total = self.free.len() + self.current.len() + self.outdated.len();
-        Scope { total, outdated: self.outdated.len() }
+        Scope { total, outdated: self.outdated.len(), has_one_writer: false }
     }
 
     fn canaries_missing(&self, stage: Stage) -> usize {

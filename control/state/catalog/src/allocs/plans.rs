@@ -7,7 +7,7 @@ use crate::deployments::deployment_membership;
 use crate::{ApplyContext, Catalog};
 use cluster_state::scheduling::capacity;
 use cluster_state::scheduling::claims::{self, VolumeClaimant};
-use cluster_state::{ClaimedNode, Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
+use cluster_state::{Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
 use model::alloc::preparation::PreparationState;
 use model::alloc::resources;
 use model::alloc::restart::restart_count;
@@ -298,7 +298,7 @@ impl Catalog {
         // Since the plan was made, others may have taken the slot or the capacity, or tied the slot to another node.
         if self.allocs.by_id.contains_key(&planned.id)
             || !holders.admits(group, planned)
-            || !ClaimedNode::of(self.volumes.binding_claims(job, group, planned.slot)).admits(node.id)
+            || !self.binding_claims(job, group, planned.slot).iter().all(|claim| self.has_claimed_data(claim, node))
             || !self.fits(node, group, planned)
         {
             return None;

@@ -35,6 +35,9 @@ impl Catalog {
                 ended_jobs.insert(alloc.job_id().clone());
             }
             self.put_alloc_if_changed(at, &alloc, merged);
+            if let Some(stored) = self.allocs.get(alloc.id).cloned() {
+                self.review_claims_of(at, &stored);
+            }
         }
         self.on_allocs_terminated(at, ended_jobs);
         Ok(dropped)
@@ -126,6 +129,10 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
         findings.listeners.truncate(Findings::LISTENERS_MAX);
         findings.missing_keys = truncated(&findings.missing_keys);
         findings.full_volume = if rules.stores_full_volumes { truncated(&findings.full_volume) } else { String::new() };
+        if !rules.stores_image_volumes {
+            findings.has_image_volumes = false;
+            findings.has_written_image_volumes = false;
+        }
         if !rules.stores_stalls {
             findings.stalled_port = None;
             findings.killed_processes = 0;

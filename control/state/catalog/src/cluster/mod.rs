@@ -159,7 +159,6 @@ impl Catalog {
         let routed_external_nodes = self.routes_external_nodes();
         let routed_servers = self.feature_level >= features::ROUTED_SERVERS;
         let had_route_owners = self.feature_level >= features::ROUTE_OWNERS;
-        let had_sticky_claims = self.feature_level >= features::VOLUME_DATA;
         let before = std::mem::replace(&mut self.feature_level, level);
         // The rest of this command already follows the rules of the new level.
         let at = ApplyContext { feature_level: level, ..at };
@@ -180,9 +179,7 @@ impl Catalog {
             self.adopt_route_owners(at);
         }
         self.refresh_instances_for_level(at, before);
-        if !had_sticky_claims {
-            self.adopt_sticky_claims(at);
-        }
+        self.adopt_sticky_claims(at, before);
 
         // Nodes without free addresses get a further block now. Otherwise only a placement would
         // trigger that, and nothing more is placed on them.

@@ -231,7 +231,7 @@ impl Catalog {
         self.put_job(at, stored);
         self.cancel_deployments(at, id, None, "the job was stopped");
         if purge {
-            self.release_claims_of_job(at, id);
+            self.release_claims_at_purge(at, id);
         }
         self.upsert_eval(at, eval);
 

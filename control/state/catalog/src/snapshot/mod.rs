@@ -1,6 +1,7 @@
 //! Conversion of the catalog to an image of plain values, and back.
 
 pub(crate) mod chunked_restore;
+mod consul_data;
 mod restore;
 pub(crate) mod restored_allocs;
 mod restored_work;

@@ -116,9 +116,7 @@ impl Catalog {
         restored.services.keep_vips(&self.services);
         restored.keep_imports(self);
         restored.keep_host_volumes(at, self);
-        if image.feature_level < features::VOLUME_DATA {
-            restored.adopt_sticky_claims(at);
-        }
+        restored.adopt_sticky_claims(at, image.feature_level);
         restored.keep_sticky_claims(at, self);
         restored.keep_node_services(at, self);
         restored.invalidate_restored_sessions(at);

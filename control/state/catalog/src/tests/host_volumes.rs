@@ -179,6 +179,15 @@ impl Log {
         log
     }
 
+    fn end_after_start(&mut self, id: model::AllocId) {
+        let mut update = self.update_of(id, ClientStatus::Complete);
+        let task = self.state.allocs().get(id).unwrap().task_group().unwrap().tasks[0].name.clone();
+        let state = model::TaskState { started_at: model::Timestamp(1), ..Default::default() };
+        update.task_states = [(task, state)].into_iter().collect();
+        let epoch = self.state.nodes().get(node_id(1)).unwrap().epoch;
+        self.must(Command::UpdateAllocs { node_id: node_id(1), epoch, updates: vec![update], evals: Vec::new() });
+    }
+
     fn claimed_nodes(&self) -> Vec<String> {
         self.state.volumes().sticky_claims().map(|claim| claim.node_name.clone()).collect()
     }
@@ -195,19 +204,44 @@ fn step(step: MoveStep) -> Command {
 }
 
 #[test]
-fn a_claim_outlasts_its_allocation_and_a_stop_but_not_a_purge() {
+fn a_claim_outlasts_its_allocation_and_its_job_but_not_its_volume() {
     let mut log = Log::with_sticky_job();
     log.deregister("db", false);
-    log.end(alloc_id(1), ClientStatus::Complete);
+    log.end_after_start(alloc_id(1));
     assert_eq!(log.claimed_nodes(), ["n1"]);
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
     log.deregister("db", true);
+    assert_eq!(log.claimed_nodes(), ["n1"]);
+    log.must(Command::ChangeHostVolume(HostVolumeChange::Remove { id: id(1) }));
     assert!(log.claimed_nodes().is_empty());
 }
 
 #[test]
-fn the_runs_of_a_periodic_job_share_a_claim_but_dispatches_do_not() {
-    for (kind, may_leave) in [("periodic", false), ("dispatch", true)] {
+fn an_allocation_that_never_starts_leaves_no_claim() {
+    let mut log = Log::with_sticky_job();
+    log.end(alloc_id(1), ClientStatus::Failed);
+    assert!(log.claimed_nodes().is_empty());
+}
+
+#[test]
+fn a_writer_of_the_previous_release_gets_its_claim_when_the_level_rises() {
+    let mut log = Log::with_host_volume("default", &[VolumeAccess::Writer]);
+    let image = cluster_state::CatalogImage { feature_level: crate::features::BASELINE, ..log.state.image() };
+    log.state = Catalog::from_image(image);
+    let mut job = job_with("db", VolumeAccess::Writer, false);
+    job.groups[0].volumes[0].kind = VolumeKind::Host;
+    job.groups[0].tasks[0].driver = model::TaskDriver::RawExec(model::ExecConfig::default());
+    log.register(job);
+    assert!(log.place_on("db", 0, alloc_id(1), 1));
+    assert!(log.claimed_nodes().is_empty(), "servers of that release would make none");
+
+    log.must(Command::SetFeatureLevel { level: crate::features::DATA_IDENTITY });
+    assert_eq!(log.claimed_nodes(), ["n1"]);
+}
+
+#[test]
+fn the_launches_of_a_job_share_a_claim() {
+    for kind in ["periodic", "dispatch"] {
         let mut log = Log::with_host_volume("default", &[VolumeAccess::Writer]);
         log.offer_on(2, &[], 0);
         let other = DynamicVolume::new(id(2), "default".to_owned(), node_id(2), spec("db", &[VolumeAccess::Writer]));
@@ -224,7 +258,7 @@ fn the_runs_of_a_periodic_job_share_a_claim_but_dispatches_do_not() {
         assert!(log.place_on(&runs[0], 0, alloc_id(1), 1));
         log.end(alloc_id(1), ClientStatus::Complete);
         log.deregister(&runs[0], true);
-        assert_eq!(log.place_on(&runs[1], 0, alloc_id(2), 2), may_leave, "{kind}");
+        assert!(!log.place_on(&runs[1], 0, alloc_id(2), 2), "{kind}");
     }
 }
 
@@ -245,7 +279,7 @@ fn no_node_mounts_a_volume_between_the_stop_of_its_users_and_the_handover() {
     let generation = log.begin_move();
     log.must(step(MoveStep::StopUsers { generation }));
     assert_eq!(log.state.allocs().get(alloc_id(1)).unwrap().desired, model::DesiredStatus::Stop);
-    log.end(alloc_id(1), ClientStatus::Complete);
+    log.end_after_start(alloc_id(1));
     assert!(!log.place_on("db", 0, alloc_id(2), 1));
 
     log.must(step(MoveStep::Switch { generation, to: node_id(2) }));

@@ -16,6 +16,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 #[test]
+fn consuls_restore_takes_back_keys_and_leaves_newer_jobs() {
+    let mut log = Log::ready();
+    let set = |value: &str| {
+        Command::ChangeKv(KvChange::Set { key: "word".to_owned(), value: value.into(), flags: 0, cas: None })
+    };
+    log.must(set("old"));
+    let snapshot = log.state.image();
+    log.must(set("new"));
+    log.register(job("web", 1));
+
+    let image = Box::new(log.state.image_with_consul_data_of(snapshot));
+    log.must(Command::RestoreCatalog { image, evals: Vec::new() });
+    assert_eq!(log.state.store().kv("word").unwrap().value, b"old");
+    assert!(log.state.jobs().get(&job_id("web")).is_some_and(|job| !job.stopped));
+}
+
+#[test]
 fn keys_are_set_compared_listed_and_deleted() {
     let mut log = Log::ready();
     let set = |key: &str, value: &str, cas: Option<u64>| {

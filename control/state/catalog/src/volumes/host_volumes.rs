@@ -272,6 +272,7 @@ impl Catalog {
                 if at.feature_level >= crate::features::VOLUME_RECOVERY {
                     self.volumes.record_deletion(*id);
                 }
+                self.release_claims_on_deleted(at, *id);
                 self.indexes.touch(Table::Volumes, at);
                 existing.node_id
             }

@@ -1,4 +1,4 @@
-//! Keeps the claims that tie instances to their sticky volumes.
+//! Keeps the claims that tie instances to the volumes with their data.
 
 use super::Volumes;
 use crate::features;
@@ -7,7 +7,8 @@ use crate::{ApplyContext, Catalog};
 use cluster_state::volume::sticky_claim::binding_claims;
 use cluster_state::{Refusal, StickyClaim, Table};
 use imbl::OrdMap;
-use model::{Allocation, Job, JobId, TaskGroup};
+use model::job::data::{IMAGE_VOLUMES, is_host_volume};
+use model::{Allocation, ClientStatus, DesiredStatus, HostVolumeId, Job, JobId, Node, TaskGroup, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -27,17 +28,12 @@ impl Volumes {
 
     /// The claims that the job's instances follow, ordered by slot.
     pub fn sticky_claims_for<'a>(&'a self, job: &Job) -> impl Iterator<Item = &'a StickyClaim> + use<'a> {
-        self.sticky_claims_of(claim_holder(job))
+        self.sticky_claims_of(self.followed_job(job))
     }
 
-    /// The claims that decide where this instance runs.
-    pub fn binding_claims(&self, job: &Job, group: &TaskGroup, slot: u32) -> Vec<&StickyClaim> {
-        if !group.volumes.iter().any(|request| request.sticky) {
-            return Vec::new();
-        }
-        let claims = self.sticky_claims_from(claim_holder(job), slot);
-        let of_slot: Vec<_> = claims.take_while(|claim| claim.slot == slot).collect();
-        binding_claims(&of_slot, job, group, slot)
+    /// A launch follows its parent. Below [`features::DATA_IDENTITY`], a dispatch has got claims of its own.
+    fn followed_job<'j>(&self, job: &'j Job) -> &'j JobId {
+        job.parent.as_ref().filter(|_| self.sticky_claims_of(&job.id).next().is_none()).unwrap_or(&job.id)
     }
 
     fn sticky_claims_from<'a>(&'a self, job: &JobId, slot: u32) -> impl Iterator<Item = &'a StickyClaim> + use<'a> {
@@ -64,53 +60,179 @@ impl Volumes {
 }
 
 impl Catalog {
-    /// Ties the allocation's instance to the sticky volumes on its node, in place of any other tie.
+    /// The claims that decide where this instance runs.
+    pub fn binding_claims(&self, job: &Job, group: &TaskGroup, slot: u32) -> Vec<&StickyClaim> {
+        let claims = self.volumes.sticky_claims_from(self.claim_holder(job), slot);
+        let of_slot: Vec<_> = claims.take_while(|claim| claim.slot == slot).collect();
+        let mut binding = binding_claims(&of_slot, job, group, slot);
+        if !self.claims_all_data() {
+            binding.retain(|claim| sticky_volumes(group, slot).contains(&claim.volume));
+        }
+        binding
+    }
+
+    /// Whether the node has the claimed data, as far as the catalog knows.
+    pub fn has_claimed_data(&self, claim: &StickyClaim, node: &Node) -> bool {
+        let holder = self.nodes.get(claim.node_id).map(AsRef::as_ref);
+        claim.node_id == node.id || (self.claims_all_data() && claim.is_shared_with(holder, node))
+    }
+
+    fn claims_all_data(&self) -> bool {
+        self.feature_level >= features::DATA_IDENTITY
+    }
+
+    fn claim_holder<'j>(&self, job: &'j Job) -> &'j JobId {
+        if self.claims_all_data() {
+            return self.volumes.followed_job(job);
+        }
+        let is_periodic_run = job.id.name().rsplit('/').next().is_some_and(|last| last.starts_with("periodic-"));
+        job.parent.as_ref().filter(|_| is_periodic_run).unwrap_or(&job.id)
+    }
+
+    /// Ties the allocation's instance to the volumes on its node, in place of any other tie.
     pub(crate) fn claim_sticky_volumes(&mut self, at: ApplyContext, alloc: &Allocation) {
         // The allocations of a system job belong to their nodes anyway.
         let is_claiming = at.feature_level >= features::VOLUME_DATA && !alloc.job.kind.is_system();
         let Some(group) = alloc.task_group().filter(|_| is_claiming) else { return };
+        let volumes =
+            if self.claims_all_data() { group.claimed_volumes(alloc.slot) } else { sticky_volumes(group, alloc.slot) };
+        if volumes.is_empty() {
+            return;
+        }
         let before: Vec<StickyClaim> =
-            self.volumes.binding_claims(&alloc.job, group, alloc.slot).into_iter().cloned().collect();
+            self.binding_claims(&alloc.job, group, alloc.slot).into_iter().cloned().collect();
 
-        for (number, request) in (0..).zip(group.host_volumes().filter(|request| request.sticky)) {
-            let volume = request.source_of(alloc.slot);
-            let volume_id = self.volumes.host_volume_named(alloc.node_id, &volume).map(|found| found.id);
+        for (number, volume) in (1..).zip(volumes) {
+            let claim = self.new_claim(at, alloc, number, volume);
 
-            // A claim that is right already stays as it is. Any other for this volume name is replaced.
-            if let Some(before) = before.iter().find(|claim| claim.volume == volume) {
+            // A claim that is right already stays. Any other for this volume name is replaced.
+            if let Some(before) = before.iter().find(|before| before.volume == claim.volume) {
                 let is_same_volume =
-                    before.node_id == alloc.node_id && volume_id.is_none_or(|id| before.volume_id == Some(id));
+                    before.node_id == alloc.node_id && claim.volume_id.is_none_or(|id| before.volume_id == Some(id));
                 if is_same_volume && before.group == group.name {
+                    if !claim.share.is_empty() && claim.share != before.share {
+                        self.put_claim(at, StickyClaim { share: claim.share, ..before.clone() });
+                    }
                     continue;
                 }
                 self.volumes.sticky.remove(&key_of(before));
+                // The data is still that of the first allocation, so the claim stays even if this one never starts.
+                if self.claims_all_data() {
+                    self.put_claim(at, StickyClaim { alloc_id: before.alloc_id, ..claim });
+                    continue;
+                }
             }
-
-            self.volumes.insert_sticky_claim(StickyClaim {
-                // Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
-                id: Uuid::from_u128(alloc.id.0.as_u128() ^ ((number + 1) << 112)),
-                job_id: claim_holder(&alloc.job).clone(),
-                group: group.name.clone(),
-                slot: alloc.slot,
-                volume_id,
-                volume,
-                node_id: alloc.node_id,
-                node_name: alloc.node_name.clone(),
-                alloc_id: alloc.id,
-                created_at_index: at.index,
-            });
-            self.indexes.touch(Table::Volumes, at);
+            self.put_claim(at, claim);
         }
     }
 
-    /// Makes claims for the allocations of a release that had none. That release followed each slot's newest allocation.
-    pub(crate) fn adopt_sticky_claims(&mut self, at: ApplyContext) {
+    /// Follows what a node has reported of an allocation, which is stored already.
+    pub(crate) fn review_claims_of(&mut self, at: ApplyContext, alloc: &Allocation) {
+        if !self.claims_all_data() {
+            return;
+        }
+        if alloc.has_written_image_volumes() {
+            self.claim_image_volumes(at, alloc);
+        }
+
+        // An allocation that has ended before any task started has left no data. A lost one may have started.
+        let has_ended = matches!(alloc.client, ClientStatus::Complete | ClientStatus::Failed);
+        let has_started =
+            alloc.task_states.values().any(|task| task.started_at != Timestamp::NEVER || task.restarts > 0);
+        if !has_ended || has_started {
+            return;
+        }
+        let own = self.volumes.sticky_claims_from(self.claim_holder(&alloc.job), alloc.slot);
+        let own = own.take_while(|claim| claim.slot == alloc.slot).filter(|claim| claim.alloc_id == alloc.id);
+        let own: Vec<StickyClaim> = own.cloned().collect();
+        // Later allocations, also of other launches, rely on the claims without making their own.
+        let is_follower = |other: &Arc<Allocation>| {
+            other.id != alloc.id
+                && other.slot == alloc.slot
+                && other.created_at_index >= alloc.created_at_index
+                && self.claim_holder(&other.job) == self.claim_holder(&alloc.job)
+        };
+        if !own.is_empty() && alloc.job.parent.is_none() && !self.allocs.of_job(alloc.job_id()).any(is_follower) {
+            self.remove_sticky_claims(at, own);
+        }
+    }
+
+    fn claim_image_volumes(&mut self, at: ApplyContext, alloc: &Allocation) {
+        let Some((group, directory)) = alloc.task_group().zip(alloc.image_volumes()) else { return };
+        let claims = self.binding_claims(&alloc.job, group, alloc.slot);
+        if claims.iter().any(|claim| claim.volume == IMAGE_VOLUMES) || self.jobs.is_being_purged(alloc.job_id()) {
+            return;
+        }
+        // The instance may have gone on with other directories before this one was first written to.
+        let has_moved_on = self.allocs.of_job(alloc.job_id()).any(|other| {
+            let is_rival =
+                other.is_live() && other.desired == DesiredStatus::Run && other.image_volumes() != Some(directory);
+            is_rival && (&other.group, other.slot) == (&alloc.group, alloc.slot)
+        });
+        if !has_moved_on {
+            let claim = self.new_claim(at, alloc, 0xffff, IMAGE_VOLUMES.to_owned());
+            self.put_claim(at, StickyClaim { alloc_id: directory, ..claim });
+        }
+    }
+
+    /// `number` is another for each claim of the allocation.
+    fn new_claim(&self, at: ApplyContext, alloc: &Allocation, number: u128, volume: String) -> StickyClaim {
+        let node = self.nodes.get(alloc.node_id).filter(|_| self.claims_all_data());
+        StickyClaim {
+            // Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
+            id: Uuid::from_u128(alloc.id.0.as_u128() ^ (number << 112)),
+            job_id: self.claim_holder(&alloc.job).clone(),
+            group: alloc.group.clone(),
+            slot: alloc.slot,
+            volume_id: self.volumes.host_volume_named(alloc.node_id, &volume).map(|found| found.id),
+            share: node.and_then(|node| node.share_of(&volume)).unwrap_or_default().to_owned(),
+            volume,
+            node_id: alloc.node_id,
+            node_name: alloc.node_name.clone(),
+            alloc_id: alloc.id,
+            created_at_index: at.index,
+        }
+    }
+
+    fn put_claim(&mut self, at: ApplyContext, claim: StickyClaim) {
+        self.volumes.insert_sticky_claim(claim);
+        self.indexes.touch(Table::Volumes, at);
+    }
+
+    /// Makes the claims that the catalog has not kept at the level `before`, from each slot's newest allocation.
+    pub(crate) fn adopt_sticky_claims(&mut self, at: ApplyContext, before: u32) {
+        if before < features::VOLUME_DATA && !self.claims_all_data() {
+            for alloc in self.newest_allocs(|group| group.volumes.iter().any(|volume| volume.sticky)) {
+                self.claim_sticky_volumes(at, &alloc);
+            }
+        }
+        if before >= features::DATA_IDENTITY || !self.claims_all_data() {
+            return;
+        }
+        for alloc in self.newest_allocs(|group| !group.claimed_volumes(0).is_empty()) {
+            let Some(group) = alloc.task_group().filter(|_| !alloc.job.kind.is_system()) else { continue };
+            for (number, volume) in (0x100..).zip(group.claimed_volumes(alloc.slot)) {
+                // An operator may have removed the claim on a sticky volume, and a volume may have moved or gone since.
+                let was_kept = before >= features::VOLUME_DATA && sticky_volumes(group, alloc.slot).contains(&volume);
+                let is_there = self.nodes.get(alloc.node_id).is_some_and(|node| {
+                    !is_host_volume(&volume) || alloc.is_live() || self.volumes.has_host_volume_named(node, &volume)
+                });
+                if is_there && !was_kept {
+                    self.put_claim(at, self.new_claim(at, &alloc, number, volume));
+                }
+            }
+        }
+    }
+
+    /// The newest allocation of each slot of these groups, the oldest first.
+    fn newest_allocs(&self, is_wanted: impl Fn(&TaskGroup) -> bool) -> Vec<Arc<Allocation>> {
         // A live allocation takes precedence over a newer one that has ended.
         let mut newest: BTreeMap<(&JobId, &str, u32), &Arc<Allocation>> = BTreeMap::new();
         for alloc in self.allocs.iter() {
-            let is_purged = self.jobs.record(claim_holder(&alloc.job)).is_none_or(|stored| stored.purge);
-            if !is_purged && alloc.task_group().is_some_and(|group| group.volumes.iter().any(|volume| volume.sticky)) {
-                let known = newest.entry((claim_holder(&alloc.job), &alloc.group, alloc.slot)).or_insert(alloc);
+            let holder = self.claim_holder(&alloc.job);
+            let is_purged = self.jobs.record(holder).is_none_or(|stored| stored.purge);
+            if !is_purged && alloc.task_group().is_some_and(&is_wanted) {
+                let known = newest.entry((holder, &alloc.group, alloc.slot)).or_insert(alloc);
                 if (alloc.is_live(), alloc.created_at_index) > (known.is_live(), known.created_at_index) {
                     *known = alloc;
                 }
@@ -119,9 +241,7 @@ impl Catalog {
 
         let mut allocs: Vec<Arc<Allocation>> = newest.into_values().cloned().collect();
         allocs.sort_by_key(|alloc| (alloc.created_at_index, alloc.id));
-        for alloc in allocs {
-            self.claim_sticky_volumes(at, &alloc);
-        }
+        allocs
     }
 
     /// Carries the claims over a restore, which does not change where data is. Those of the snapshot stay if the cluster has
@@ -162,6 +282,28 @@ impl Catalog {
         self.remove_sticky_claims(at, self.volumes.sticky_claims_of(job).cloned().collect());
     }
 
+    /// A purge does not remove the data in a job's volumes, so the job returns to it when it is submitted again. Only the
+    /// `VOLUME`s of its images go with it.
+    pub(crate) fn release_claims_at_purge(&mut self, at: ApplyContext, job: &JobId) {
+        let ends = |claim: &&StickyClaim| {
+            let is_deleted = claim.volume_id.is_some_and(|id| self.volumes.host_volume(id).is_none());
+            !self.claims_all_data() || claim.volume == IMAGE_VOLUMES || is_deleted
+        };
+        self.remove_sticky_claims(at, self.volumes.sticky_claims_of(job).filter(ends).cloned().collect());
+    }
+
+    /// Whoever deletes a volume gives up its data. Only `sticky = true` keeps an instance from another volume even then.
+    pub(super) fn release_claims_on_deleted(&mut self, at: ApplyContext, id: HostVolumeId) {
+        let is_sticky = |claim: &StickyClaim| {
+            let job = self.jobs.get(&claim.job_id).filter(|_| !self.jobs.is_being_purged(&claim.job_id));
+            let group = job.and_then(|job| job.group(&claim.group));
+            group.is_some_and(|group| sticky_volumes(group, claim.slot).contains(&claim.volume))
+        };
+        let claims = self.volumes.sticky_claims().filter(|claim| self.claims_all_data() && claim.volume_id == Some(id));
+        let ended = claims.filter(|claim| !is_sticky(claim)).map(|claim| StickyClaim::clone(claim)).collect();
+        self.remove_sticky_claims(at, ended);
+    }
+
     pub(crate) fn release_claims_of_namespace(&mut self, at: ApplyContext, namespace: &str) {
         let claims = self.volumes.sticky_claims().filter(|claim| claim.job_id.namespace() == namespace);
         self.remove_sticky_claims(at, claims.map(|claim| StickyClaim::clone(claim)).collect());
@@ -175,11 +317,8 @@ impl Catalog {
     }
 }
 
-/// The runs of a periodic job continue each other's work, so they share its claims. Dispatched jobs are independent, and
-/// run side by side.
-fn claim_holder(job: &Job) -> &JobId {
-    let is_periodic_run = job.id.name().rsplit('/').next().is_some_and(|last| last.starts_with("periodic-"));
-    job.parent.as_ref().filter(|_| is_periodic_run).unwrap_or(&job.id)
+fn sticky_volumes(group: &TaskGroup, slot: u32) -> Vec<String> {
+    group.host_volumes().filter(|request| request.sticky).map(|request| request.source_of(slot)).collect()
 }
 
 fn key_of(claim: &StickyClaim) -> (JobId, u32, String, String) {

@@ -35,8 +35,7 @@ impl Catalog {
             for slot in (0..group.count.max(1))
                 .filter(|slot| group.host_volumes().any(|request| request.source_of(*slot) == *name))
             {
-                let claim =
-                    self.volumes.binding_claims(job, group, slot).into_iter().find(|claim| claim.volume == *name);
+                let claim = self.binding_claims(job, group, slot).into_iter().find(|claim| claim.volume == *name);
                 let claimed = claim.and_then(|claim| self.volumes.host_volume(claim.volume_id?));
                 if claimed.map_or_else(|| !*has_namesake, |claimed| claimed.id == volume.id) {
                     slots.push((group, slot));

@@ -3,6 +3,7 @@
 use crate::convert::{Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
 use crate::pb::restore_step::Change;
+use cluster_state::RestoreScope;
 use cluster_state::RestoreStep;
 
 impl ToPb<pb::RestoreStep> for RestoreStep {
@@ -11,8 +12,16 @@ impl ToPb<pb::RestoreStep> for RestoreStep {
             RestoreStep::AddChunk { restore_id, number, chunk } => {
                 (restore_id, Change::Add(pb::RestoreChunk { number: *number, chunk: chunk.clone() }))
             }
-            RestoreStep::Commit { restore_id, chunks, first_eval } => {
-                (restore_id, Change::Restore(pb::CommitRestore { chunks: *chunks, first_eval: to_uuid(first_eval.0) }))
+            RestoreStep::Commit { restore_id, chunks, first_eval, scope } => {
+                let only_consul = *scope == RestoreScope::Consul;
+                (
+                    restore_id,
+                    Change::Restore(pb::CommitRestore {
+                        chunks: *chunks,
+                        first_eval: to_uuid(first_eval.0),
+                        only_consul,
+                    }),
+                )
             }
             RestoreStep::Abort { restore_id } => (restore_id, Change::Drop(pb::Empty {})),
         };
@@ -29,6 +38,7 @@ impl ToModel<RestoreStep> for pb::RestoreStep {
                 restore_id,
                 chunks: restore.chunks,
                 first_eval: uuid(&restore.first_eval, "restore.first_eval")?,
+                scope: if restore.only_consul { RestoreScope::Consul } else { RestoreScope::Everything },
             },
             Change::Drop(_) => RestoreStep::Abort { restore_id },
         })

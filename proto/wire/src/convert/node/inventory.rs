@@ -1,8 +1,7 @@
 //! Conversions of cores, devices and host volumes, of nodes and of allocations.
 
 use crate::convert::{
-    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, all_by_name, list, map, message, number,
-    optional,
+    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all_by_name, map, message, number, optional,
 };
 use crate::pb;
 use model::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
@@ -69,25 +68,13 @@ impl ToModel<RangeInclusive<u16>> for pb::PortRange {
 
 message! { HostVolume = pb::HostVolume { path, read_only } }
 
-impl ToPb<pb::Grants> for Grants {
-    fn to_pb(&self) -> pb::Grants {
-        let of_task = |(task, cores): (&String, &BTreeSet<u16>)| (task.clone(), pb::Cores { cores: to_cores(cores) });
-        pb::Grants {
-            cpu_mhz: self.cpu_mhz,
-            cores: self.cores.iter().map(of_task).collect_map(),
-            devices: all(&self.devices),
-        }
+message! {
+    Grants = pb::Grants { cpu_mhz, devices, image_volumes }
+    to_pb(grants) {
+        cores: grants.cores.iter().map(|(task, own)| (task.clone(), pb::Cores { cores: to_cores(own) })).collect_map()
     }
-}
-
-impl ToModel<Grants> for pb::Grants {
-    fn to_model(self) -> Result<Grants> {
-        let of_task = |(task, of_task): (String, pb::Cores)| Ok((task, cores(of_task.cores)?));
-        Ok(Grants {
-            cpu_mhz: self.cpu_mhz,
-            cores: self.cores.into_iter().map(of_task).try_collect_map()?,
-            devices: list(self.devices, "devices")?,
-        })
+    to_model(stored) {
+        cores: stored.cores.into_iter().map(|(task, own)| cores(own.cores).map(|own| (task, own))).try_collect_map()?
     }
 }
 

@@ -20,7 +20,8 @@ impl ToPb<pb::BackupPolicy> for BackupPolicy {
             keep_daily: self.keep.daily,
             keep_weekly: self.keep.weekly,
             keep_monthly: self.keep.monthly,
-            pause: self.pause,
+            pause: self.pause == Some(true),
+            never_pause: self.pause == Some(false),
             verify_percent: self.verify_percent,
             pause_timeout: Some(to_span(self.pause_timeout)),
             before: self.before.clone(),
@@ -44,7 +45,7 @@ impl ToModel<BackupPolicy> for pb::BackupPolicy {
                 weekly: self.keep_weekly,
                 monthly: self.keep_monthly,
             },
-            pause: self.pause,
+            pause: (self.pause || self.never_pause).then_some(self.pause),
             verify_percent: self.verify_percent,
             pause_timeout: span(self.pause_timeout, "pause_timeout")?,
             before: self.before,
@@ -130,6 +131,6 @@ impl ToModel<MoveStep> for pb::MoveVolume {
 
 message! {
     StickyClaim = pb::StickyClaim {
-        id, job_id, group, slot, volume, volume_id, node_id, node_name, alloc_id, created_at_index,
+        id, job_id, group, slot, volume, volume_id, node_id, node_name, alloc_id, created_at_index, share,
     }
 }

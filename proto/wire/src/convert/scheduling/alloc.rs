@@ -241,7 +241,10 @@ message! {
 }
 
 message! {
-    Findings = pb::Findings { listeners, is_throttled, denied_egress, missing_keys, killed_processes, full_volume }
+    Findings = pb::Findings {
+        listeners, is_throttled, denied_egress, missing_keys, killed_processes, full_volume, has_image_volumes,
+        has_written_image_volumes,
+    }
     to_pb(findings) { stalled_port: findings.stalled_port.unwrap_or(0).into() }
     to_model(stored) { stalled_port: u16::try_from(stored.stalled_port).ok().filter(|port| *port != 0) }
 }

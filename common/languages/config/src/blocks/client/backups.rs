@@ -69,7 +69,7 @@ pub(super) fn backup_policy(volume: &mut Section, reader: &mut Reader<'_>) -> Op
         store: reader.text(&mut section, "store").unwrap_or(default.store),
         schedule: reader.text(&mut section, "schedule").unwrap_or_default(),
         time_zone: reader.text(&mut section, "time_zone").unwrap_or(default.time_zone),
-        pause: reader.flag(&mut section, "pause").unwrap_or(false),
+        pause: reader.flag(&mut section, "pause"),
         pause_timeout: reader.duration(&mut section, "pause_timeout").unwrap_or(default.pause_timeout),
         before: reader.strings(&mut section, "before").unwrap_or_default(),
         after: reader.strings(&mut section, "after").unwrap_or_default(),
