@@ -6,7 +6,9 @@ use clap::Args;
 use cli_base::client::{Endpoint, encode, with_query};
 use cli_base::lookup::Access;
 use cli_base::output::{Reply, columns, human_bytes, key_values, or_empty, print_json, row, short_id};
+use cli_base::prompt;
 use cluster_state::HostVolumeRequest;
+use model::node::dynamic_volume::{MKDIR_PLUGIN, path_after_deletion};
 use nomad_api::{HostVolume, HostVolumeMessage, HostVolumeStub, VolumeStatus};
 use serde::de::IgnoredAny;
 use std::time::{Duration, Instant};
@@ -71,8 +73,27 @@ pub fn put(endpoint: &Endpoint, verb: &str, mut request: HostVolumeRequest, opti
 
 pub fn delete(endpoint: &Endpoint, id: &str, force: bool) -> Result<()> {
     let HostVolumeStub { id, namespace, .. } = find(endpoint, id, Access::Change)?;
-    endpoint.with_namespace(&namespace).delete::<IgnoredAny>(&format!("{}?force={force}", path_of(&id)))?;
+    let endpoint = endpoint.with_namespace(&namespace);
+    let volume: HostVolume = endpoint.get(&path_of(&id))?;
+    let plugin = volume.plugin_id.unwrap_or_default();
+    let kept_for = volume.moves.unwrap_or_default().to_model().keep_old_copy;
+    let is_kept = plugin == MKDIR_PLUGIN && !kept_for.is_zero();
+    if !is_kept && !plugin.is_empty() {
+        confirm_loss(&volume.name.unwrap_or_default())?;
+    }
+    endpoint.delete::<IgnoredAny>(&format!("{}?force={force}", path_of(&id)))?;
     println!("Successfully deleted volume \"{id}\"!");
+    if let Some(path) = volume.host_path.filter(|_| is_kept && volume.state.as_deref() == Some("ready")) {
+        let hours = kept_for.as_secs_f64() / 3600.0;
+        eprintln!("Its data, if any, stays on its node for {hours:.1} hours, in {}", path_after_deletion(&path));
+    }
+    Ok(())
+}
+
+/// Asks in a terminal, before a plugin destroys a volume's data at once.
+pub fn confirm_loss(volume: &str) -> Result<()> {
+    let question = format!("Delete all data in volume {volume:?}? This cannot be undone.");
+    anyhow::ensure!(!prompt::is_interactive() || prompt::confirm(&question)?, "nothing was changed");
     Ok(())
 }
 

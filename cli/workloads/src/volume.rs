@@ -56,7 +56,7 @@ pub enum Command {
         /// The volume ID
         id: String,
     },
-    /// Delete a volume through its plugin, with all its data; those of a registered directory stay
+    /// Delete a volume through its plugin; the built-in one keeps the data for a day, and a registered directory stays
     Delete {
         /// The type of volume
         #[arg(long = "type", value_enum, default_value = "csi")]
@@ -88,7 +88,9 @@ pub enum Command {
     Recover(crate::volume_recovery::Options),
     /// Move a dynamic host volume to another node, with the allocations that use it and their other volumes
     Move(MoveOptions),
-    /// List and release the ties between instances and their sticky host volumes
+    /// Use a host volume's directory as it is, although it is not the one that had the data
+    Accept(volume_data::AcceptOptions),
+    /// List and release the ties between instances and the volumes with their data
     #[command(subcommand)]
     Claim(ClaimCommand),
 }
@@ -169,6 +171,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Delete { kind: VolumeType::Host, force, id } => host_volume::delete(endpoint, &id, force)?,
         Command::Delete { kind: VolumeType::Csi, force, id } => {
             ensure!(!force, "-force is for host volumes; `meshctl volume deregister -force` removes a CSI volume");
+            host_volume::confirm_loss(&id)?;
             endpoint.delete::<IgnoredAny>(&format!("{}/delete", path_of(&id)))?;
             println!("Successfully deleted volume \"{id}\"!");
         }
@@ -183,6 +186,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Restore(options) => volume_data::restore(endpoint, options)?,
         Command::Recover(options) => crate::volume_recovery::run(endpoint, options)?,
         Command::Move(options) => volume_data::move_volume(endpoint, options)?,
+        Command::Accept(options) => volume_data::accept(endpoint, options)?,
         Command::Claim(command) => volume_data::claim(endpoint, command)?,
         Command::Status(options) => match &options.id {
             Some(id) => show(endpoint, id, &options)?,

@@ -1,4 +1,4 @@
-//! `meshctl volume backup`, `backups`, `verify`, `restore`, `move` and `claim`.
+//! `meshctl volume backup`, `backups`, `verify`, `restore`, `move`, `accept` and `claim`.
 
 use crate::volume_status::{self, PATH, claim_table, consistency, describe_backup, describe_move, poll};
 use anyhow::{Context, Result, bail};
@@ -117,9 +117,18 @@ pub struct MoveOptions {
     volume: String,
 }
 
+#[derive(Args)]
+pub struct AcceptOptions {
+    /// The volume's node, if several have a volume of this name
+    #[arg(long)]
+    node: Option<String>,
+    /// The host volume's name or ID
+    volume: String,
+}
+
 #[derive(Subcommand)]
 pub enum ClaimCommand {
-    /// List the claims that tie instances to their sticky volumes
+    /// List the claims that tie instances to the volumes with their data
     List {
         /// Only the claims of this job
         #[arg(long)]
@@ -316,6 +325,17 @@ pub(crate) fn follow_move(endpoint: &Endpoint, id: &str) -> Result<nomad_api::Vo
     })
 }
 
+pub fn accept(endpoint: &Endpoint, options: AcceptOptions) -> Result<()> {
+    let question = "Jobs then start on what the directory has now, and its backups expire the older ones. Accept it?";
+    if prompt::is_interactive() && !prompt::confirm(question)? {
+        bail!("nothing was changed");
+    }
+    let request = VolumeBackupRequest { volume: options.volume, node: options.node.unwrap_or_default() };
+    let accepted: VolumeOperationStarted = endpoint.put("/v1/volumes/accept", &request)?;
+    println!("Accepted the directory of volume {} on node {}", accepted.name, accepted.node_name);
+    Ok(())
+}
+
 pub fn claim(endpoint: &Endpoint, command: ClaimCommand) -> Result<()> {
     match command {
         ClaimCommand::List { job, group, volume_name, json } => {
@@ -389,8 +409,8 @@ fn wait_for_end(endpoint: &Endpoint, started: &VolumeOperationStarted) -> Result
 pub(crate) fn warn_if_inconsistent(backup: &VolumeBackup) {
     if backup.consistency == Consistency::None {
         eprintln!(
-            "Warning: tasks were writing while this backup was made, so a database may not open it. Set `pause = true`, or \
-             `before` and `after`, in the volume's `backup` block."
+            "Warning: tasks were writing while this backup was made, so a database may not open it. Remove `pause = false` \
+             from the volume's `backup` block, if it has that."
         );
     }
 }

@@ -96,7 +96,9 @@ fn confirm(plan: &VolumeRecovery, lost_node: &str) -> Result<()> {
         );
         println!("    {}", describe_backup(backup));
         if *skipped > 0 {
-            eprintln!("Warning: broken backups that may be newer are passed over: {skipped}");
+            eprintln!(
+                "Warning: backups that may be newer are passed over, as broken, torn or of another moment than the other volumes': {skipped}"
+            );
         }
         warn_if_inconsistent(backup);
     }

@@ -169,10 +169,11 @@ pub fn claim_table(claims: &[VolumeClaim]) -> String {
             claim.task_group_name,
             claim.slot,
             claim.volume_name,
-            claim.node_name
+            claim.node_name,
+            if claim.backup_schedule.is_empty() { "NO BACKUP" } else { &claim.backup_schedule }
         ]
     });
-    table(["ID", "Namespace", "Job ID", "Task Group", "Index", "Volume Name", "Node"], rows)
+    table(["ID", "Namespace", "Job ID", "Task Group", "Index", "Volume Name", "Node", "Backup Schedule"], rows)
 }
 
 fn backup_fields(state: &VolumeBackupState) -> Vec<(&'static str, String)> {

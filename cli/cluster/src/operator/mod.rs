@@ -8,6 +8,7 @@ pub mod keyring;
 pub mod raft;
 pub mod recovered_jobs;
 pub mod scheduler;
+pub mod stores;
 
 use anyhow::Result;
 use clap::ValueEnum;

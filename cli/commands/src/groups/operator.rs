@@ -65,6 +65,8 @@ pub enum Command {
         #[arg(long, conflicts_with = "accept")]
         json: bool,
     },
+    /// Show which cluster owns the stores for backups and snapshots, or take them over after a loss
+    Stores(operator::stores::Options),
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
@@ -82,6 +84,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
         Command::Scheduler(command) => scheduler::run(endpoint, command),
         Command::RecoveredJobs { accept: true, .. } => operator::recovered_jobs::accept(endpoint),
         Command::RecoveredJobs { json, .. } => operator::recovered_jobs::list(endpoint, json),
+        Command::Stores(options) => operator::stores::run(endpoint, options),
         Command::Nodes { give_up: true, .. } => operator::give_up_on_nodes(endpoint),
         Command::Nodes { json, .. } => operator::print_unhealthy_nodes(endpoint, json),
     }

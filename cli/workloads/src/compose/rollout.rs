@@ -17,9 +17,8 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Parts of the task events that `up` repeats. Only the node knows an image's `VOLUME` entries, a volume's content, and
-/// its own limits.
-const NODE_WARNINGS: [&str; 3] = ["mount a volume", "Not updated in the volume", "max_kill_timeout"];
+/// Parts of the task events that `up` repeats. Only the node knows a volume's content, and its own limits.
+const NODE_WARNINGS: [&str; 2] = ["Not updated in the volume", "max_kill_timeout"];
 /// Part of the output of a check that passes only because the container runs.
 const WRONG_PORT: &str = "nothing listens at port";
 

@@ -176,7 +176,7 @@ fn warn(warnings: &[String]) {
 
 /// What will keep clients from reaching the job's services, or its updates from finishing.
 pub fn runtime_warnings(job: &model::Job) -> Vec<String> {
-    let of_job = [job_validation::waking_warnings(job), job_validation::endless_update_warnings(job)];
+    let of_job = [job_validation::waking_warnings(job), job_validation::overlap_warnings(job)];
     [invalid_route_tags(job), kernel_port_warnings(job), of_job.concat()].concat()
 }
 

@@ -9,6 +9,7 @@ use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{self, Reply, columns, key_values, or_empty, or_placeholder, print_json, row, table, time};
 use cli_base::wording;
+use nomad_api::VolumeClaim;
 use nomad_api::replies::{JobHealth, JobHealthStub, JobSubmissionResponse};
 use nomad_api::{AllocationListStub, Evaluation, Job, JobChildrenSummary, JobListStub, JobSummary};
 use ordered::CollectMap;
@@ -144,6 +145,7 @@ fn show(endpoint: &Endpoint, id: &str, options: &Options) -> Result<()> {
     if job.multiregion.is_some() {
         println!("Regions\n{}\n", regions::table(&regions::read(endpoint, id)?));
     }
+    print_volumes(endpoint, id);
     if job.periodic.is_some() || job.parameterized_job.is_some() {
         let parent = job.id.unwrap_or_default();
         let jobs: Vec<JobListStub> = endpoint.get(&format!("/v1/jobs?prefix={}", encode(&format!("{parent}/"))))?;
@@ -175,6 +177,18 @@ fn show(endpoint: &Endpoint, id: &str, options: &Options) -> Result<()> {
     }
     println!("Allocations");
     allocs(endpoint, id, false)
+}
+
+/// Where the job's data is, and whether it is backed up. Scripts read Nomad's output, and a token may not see volumes.
+fn print_volumes(endpoint: &Endpoint, id: &str) {
+    if wording::pick(false, true) {
+        return;
+    }
+    let claims: Vec<VolumeClaim> =
+        endpoint.get(&format!("/v1/volumes/claims?job_id={}", encode(id))).unwrap_or_default();
+    if !claims.is_empty() {
+        println!("Volumes\n{}\n", crate::volume_status::claim_table(&claims));
+    }
 }
 
 fn describe(job: &Job, summary: &JobSummary, health: Option<&JobHealth>) -> String {

@@ -120,8 +120,9 @@ impl ServerState {
         let join_gate =
             Arc::new(JoinGate::new(replica.clone(), pki.clone(), membership.clone(), JoinTrust::new(&config)));
         let tunnels = Arc::new(Tunnels::new(replica.clone(), sessions.clone(), config.timing.session_grace));
-        let saver =
-            |schedule| Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, duty_stats.clone()));
+        let saver = |schedule| {
+            Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, &config.data_dir, duty_stats.clone()))
+        };
         let workload_keys = Arc::new(WorkloadKeys::new(replica.clone(), seal.clone(), config.identities.clone()));
         let certificates = CertificateManager::new(
             replica.clone(),
@@ -341,8 +342,8 @@ impl ServerState {
         &self.sessions
     }
 
-    pub(crate) fn snapshot_saver(&self) -> Option<&SnapshotSaver> {
-        self.snapshots.as_deref()
+    pub fn snapshot_saver(&self) -> Option<&Arc<SnapshotSaver>> {
+        self.snapshots.as_ref()
     }
 }
 

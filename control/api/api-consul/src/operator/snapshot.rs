@@ -1,4 +1,4 @@
-//! Snapshots under Consul's routes. They hold the whole state, including what belongs to Nomad's API.
+//! Snapshots under Consul's routes. They hold the whole state, but a restore takes only Consul's data from them.
 
 use super::{OperatorRequest, require_trusted_nodes};
 use api_core::operator::snapshot::{self, Format};
@@ -7,6 +7,7 @@ use api_core::response::{ApiResult, run_detached};
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::IntoResponse;
+use cluster_state::RestoreScope;
 
 pub(crate) async fn save(State(state): AppState, request: OperatorRequest) -> ApiResult {
     require_trusted_nodes(&state)?;
@@ -15,6 +16,8 @@ pub(crate) async fn save(State(state): AppState, request: OperatorRequest) -> Ap
 
 pub(crate) async fn restore(State(state): AppState, request: OperatorRequest, body: Body) -> ApiResult {
     require_trusted_nodes(&state)?;
-    run_detached(async move { snapshot::restore(&state, &request.options, body).await.map(|_| ().into_response()) })
-        .await
+    run_detached(async move {
+        snapshot::restore(&state, &request.options, body, RestoreScope::Consul).await.map(|_| ().into_response())
+    })
+    .await
 }

@@ -47,6 +47,6 @@ pub static SECTIONS: &[Section] = sections! {
         DELETE "/v1/operator/keyring" => reject_change, Unsupported, "Removes a gossip key.";
         GET "/v1/operator/usage" => usage::read, All(Kind::Operator, Read), "Counts nodes, services and instances.";
         GET "/v1/snapshot" => snapshot::save, ClusterManagement, "Downloads a snapshot of the whole state.";
-        PUT "/v1/snapshot" => snapshot::restore, ClusterManagement, "Replaces the whole state with a snapshot.";
+        PUT "/v1/snapshot" => snapshot::restore, ClusterManagement, "Restores Consul's data from a snapshot. Jobs and variables stay.";
     }
 };

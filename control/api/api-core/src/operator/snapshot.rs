@@ -9,7 +9,7 @@ use axum::http::header;
 use axum::response::Response;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use cluster_state::{Applied, Command, RestoreStep};
+use cluster_state::{Applied, Command, RestoreScope, RestoreStep};
 use futures::StreamExt;
 use model::EvalId;
 use server::raft::ProposeError;
@@ -82,9 +82,12 @@ pub async fn restore(
     state: &ServerState,
     options: &QueryOptions,
     body: Body,
+    scope: RestoreScope,
 ) -> Result<(Applied, SnapshotMeta), HttpError> {
     let restore_id = clock::random_seed();
-    let restored = restore_chunks(state, restore_id, body, options.is_true("force")).await;
+    // None of Consul's data is sealed.
+    let without_secrets = options.is_true("force") || scope == RestoreScope::Consul;
+    let restored = restore_chunks(state, restore_id, body, scope, without_secrets).await;
     if restored.is_err() {
         let aborted = state.propose(Command::ChunkedRestore(RestoreStep::Abort { restore_id })).await;
         tracing::info!(aborted = aborted.is_ok(), "failed to restore snapshot");
@@ -96,6 +99,7 @@ async fn restore_chunks(
     state: &ServerState,
     restore_id: u64,
     body: Body,
+    scope: RestoreScope,
     without_secrets: bool,
 ) -> Result<(Applied, SnapshotMeta), HttpError> {
     // Three steps run concurrently, joined by bounded queues: receive the body, parse it on a blocking thread, and
@@ -125,7 +129,7 @@ async fn restore_chunks(
     tracing::warn!(taken_at = meta.taken_at, index = meta.index, "restoring a snapshot");
     let first_eval = EvalId::from_random(clock::random_bits());
     let applied =
-        state.propose(Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval })).await?;
+        state.propose(Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval, scope })).await?;
     Ok((applied, meta))
 }
 

@@ -19,7 +19,8 @@ pub(crate) async fn save(State(state): AppState, options: QueryOptions, headers:
 
 pub(crate) async fn restore(State(state): AppState, options: QueryOptions, body: Body) -> ApiResult {
     run_detached(async move {
-        let (applied, meta) = snapshot::restore(&state, &options, body).await?;
+        let (applied, meta) =
+            snapshot::restore(&state, &options, body, cluster_state::RestoreScope::Everything).await?;
         let reply = replies::SnapshotRestoreResponse { index: applied.index.0, restored: json!(meta) };
         Ok(json_response(&state, &options, applied.index, &reply))
     })

@@ -198,6 +198,11 @@ pub static SECTIONS: &[Section] = sections! {
              Takes `?store`.";
         WRITE "/v1/volumes/cancel" => volumes::backup_upkeep::cancel, Namespace(BackUpHostVolume),
             "Cancels the backup, restore or verification of `Volume`.";
+        WRITE "/v1/volumes/accept" => volumes::backup_upkeep::accept, Namespace(BackUpHostVolume),
+            "Takes the directory of `Volume` on `Node` as it is, although another had the data. Also needs `host-volume-delete`.";
+        WRITE "/v1/volumes/stores" => volumes::stores::review, ClusterManagement,
+            "Lists the stores for backups and snapshots, or only `Name`, with the `State` that each machine finds: `own`, `new`, \
+             `foreign` or `missing`. `TakeOver` takes the foreign ones, and `StartAnew` the missing ones.";
         WRITE "/v1/volumes/restore" => volumes::backups::restore, Namespace(BackUpHostVolume),
             "Begins to [restore a backup](volumes.md#restores) of `Volume`.";
         GET "/v1/volume/csi/{id}" => volumes::read, Namespace(ReadVolume), "Reads a volume.";

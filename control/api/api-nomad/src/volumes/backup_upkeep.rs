@@ -1,16 +1,14 @@
 //! Verifies, cancels and deletes backups of host volumes.
 
 use super::backups::{START_TIMEOUT, current, find_one, listing, source_id, started};
-use super::status::{call, check_node};
+use super::status::{call, check_agent, check_node};
 use acl::{Capability, Permission};
 use api_core::request::AppState;
 use api_core::request::body::RequestBody;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, json_response};
 use axum::extract::{Path, State};
-use catalog::Catalog;
 use http_util::read_body;
-use model::NodeId;
 use nomad_api::volume_calls::VolumeCall;
 use nomad_api::{VolumeBackupRequest, VolumeOperation, VolumeVerifyRequest};
 use serde::de::IgnoredAny;
@@ -23,7 +21,6 @@ pub(crate) async fn verify(State(state): AppState, options: QueryOptions, body: 
     let request: VolumeVerifyRequest = read_body(&body)?;
     let catalog = current(&state, &options).await?;
     let volume = find_one(&catalog, &options, &request.volume, &request.node)?;
-    check_agent(&catalog, volume.node_id())?;
     let node = super::status::node_name(&catalog, volume.node_id());
     let store = options.get("store").unwrap_or_default();
     let mut listing = listing(&state, &catalog, &options, &request.volume, &node, store).await?;
@@ -41,7 +38,6 @@ pub(crate) async fn cancel(State(state): AppState, options: QueryOptions, body: 
     let request: VolumeBackupRequest = read_body(&body)?;
     let catalog = current(&state, &options).await?;
     let volume = find_one(&catalog, &options, &request.volume, &request.node)?;
-    check_agent(&catalog, volume.node_id())?;
     let operation = call(&state, volume.node_id(), &VolumeCall::Cancel(volume.to_ref()), START_TIMEOUT).await?;
     Ok(started(&state, &options, volume.name(), volume.node_id(), operation))
 }
@@ -63,16 +59,19 @@ pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, optio
         backup.source_id.parse().ok().and_then(|id| catalog.volumes().host_volume(id)).map(|volume| volume.node_id);
     let own_node = of_dynamic.or_else(|| Some(catalog.nodes().get(backup.source_id.parse().ok()?)?.id));
     let node = own_node.filter(|node| check_node(&catalog, *node).is_ok()).unwrap_or(listing.reader);
-    check_agent(&catalog, node)?;
     let delete = VolumeCall::DeleteBackup { backup: backup.clone(), is_volume_gone: own_node.is_none() };
     call::<IgnoredAny>(&state, node, &delete, START_TIMEOUT).await?;
     Ok(json_response(&state, &options, catalog.index(), backup))
 }
 
-fn check_agent(catalog: &Catalog, id: NodeId) -> Result<(), HttpError> {
-    let node = check_node(catalog, id)?;
-    if node.can_recover_volumes() {
-        return Ok(());
-    }
-    Err(HttpError::bad_request(format!("the agent of node {:?} is too old for this; upgrade it", node.name)))
+/// Takes a volume's directory as it is, after another has had the data.
+pub(crate) async fn accept(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
+    let request: VolumeBackupRequest = read_body(&body)?;
+    let catalog = current(&state, &options).await?;
+    options
+        .require(Permission::Namespace { namespace: options.namespace(), capability: Capability::DeleteHostVolume })?;
+    let volume = find_one(&catalog, &options, &request.volume, &request.node)?;
+    check_agent(check_node(&catalog, volume.node_id())?)?;
+    call::<IgnoredAny>(&state, volume.node_id(), &VolumeCall::Accept(volume.to_ref()), START_TIMEOUT).await?;
+    Ok(started(&state, &options, volume.name(), volume.node_id(), VolumeOperation::default()))
 }

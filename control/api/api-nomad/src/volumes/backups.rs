@@ -15,11 +15,11 @@ use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, HostVolumeChange, HostVolumeSpec};
 use http_util::read_body;
 use model::node::volume_backup::{DEFAULT_STORE, store_attribute};
-use model::{AllocId, NodeId, validation};
-use nomad_api::volume_calls::{ListedBackup, RestoreStarted, VolumeCall};
+use model::{AllocId, DesiredStatus, NodeId, validation};
+use nomad_api::volume_calls::{ListedBackup, RestoreStarted, VolumeCall, VolumeRef};
 use nomad_api::{
-    NodeVolume, VolumeBackup, VolumeBackupRequest, VolumeCondition, VolumeOperation, VolumeOperationStarted,
-    VolumeRestoreRequest,
+    Consistency, NodeVolume, VolumeBackup, VolumeBackupRequest, VolumeCondition, VolumeOperation,
+    VolumeOperationStarted, VolumeRestoreRequest,
 };
 use server::ServerState;
 use server::state::evals;
@@ -95,6 +95,21 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
         )));
     }
 
+    let is_torn = |listed: &ListedBackup| listed.backup.consistency == Consistency::None;
+    let is_whole = |listed: &&ListedBackup| {
+        listed.backup.source_id == chosen.backup.source_id && listed.backup.problem.is_empty() && !is_torn(listed)
+    };
+    if request.backup.is_empty()
+        && is_torn(chosen)
+        && chosen.volume.as_ref().and_then(|volume| volume.backup.as_ref()).is_none_or(|policy| !policy.never_pause)
+        && let Some(whole) = listing.backups.iter().rfind(is_whole)
+    {
+        return Err(HttpError::bad_request(format!(
+            "the newest backup, {:.8}, is not of one moment, unlike the older {:.8}; choose one with -backup",
+            chosen.backup.id, whole.backup.id
+        )));
+    }
+
     let mut notice = String::new();
     if request.backup.is_empty()
         && let Some(unreadable) = listing.backups.iter().find(|listed| listed.backup.time == 0)
@@ -151,17 +166,35 @@ async fn restore_existing(
         )));
     }
 
+    if overwrite {
+        check_successors(&state.snapshot(), volume.node_id(), volume.name())?;
+    }
+
     let request = VolumeCall::Restore { volume: volume.to_ref(), backup: chosen.backup.clone(), overwrite };
     let RestoreStarted { operation, .. } = call(state, volume.node_id(), &request, START_TIMEOUT).await?;
 
     if overwrite {
-        tokio::spawn(stop_users_when_asked(Arc::clone(state), volume.node_id(), operation.id.clone()));
+        tokio::spawn(stop_users_when_asked(Arc::clone(state), volume.node_id(), volume.to_ref(), operation.id.clone()));
     }
     Ok(operation)
 }
 
+/// A restore stops the volume's users, so the node must take their successors.
+fn check_successors(catalog: &Catalog, node: NodeId, volume: &str) -> Result<(), HttpError> {
+    let Some(node) = catalog.nodes().get(node).filter(|node| !node.is_in_service()) else { return Ok(()) };
+    let mut running =
+        catalog.allocs().of_node(node.id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
+    let Some(user) = running.find(|alloc| alloc.host_volume_names().any(|name| name == volume)) else { return Ok(()) };
+    Err(HttpError::bad_request(format!(
+        "cannot restore into volume {volume:?}: job {:?} could not start again, because node {:?} takes no allocations; run \
+         `meshctl node eligibility -enable` or end its drain, or stop the job first",
+        user.job_id().name(),
+        node.name
+    )))
+}
+
 /// The node names the volume's users once it has the backup. If this server ends first, the restore fails and changes nothing.
-async fn stop_users_when_asked(state: Arc<ServerState>, node: NodeId, operation: String) {
+async fn stop_users_when_asked(state: Arc<ServerState>, node: NodeId, volume: VolumeRef, operation: String) {
     let mut answered_at = Instant::now();
     while answered_at.elapsed() < START_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -172,7 +205,13 @@ async fn stop_users_when_asked(state: Arc<ServerState>, node: NodeId, operation:
         answered_at = Instant::now();
         let mut operations = conditions.into_iter().flat_map(|condition| condition.operations);
         let Some(running) = operations.find(|one| one.id == operation && !one.is_done) else { return };
-        if let Err(error) = stop_allocs(&state, node, &running.awaited_allocs).await {
+        // The node may have become ineligible during the download.
+        if let Err(error) = check_successors(&state.snapshot(), node, &volume.name) {
+            tracing::warn!(error = error.text(), "canceling the restore of a volume");
+            if call::<VolumeOperation>(&state, node, &VolumeCall::Cancel(volume.clone()), START_TIMEOUT).await.is_ok() {
+                return;
+            }
+        } else if let Err(error) = stop_allocs(&state, node, &running.awaited_allocs).await {
             tracing::info!(error = error.text(), "failed to stop the users of a volume for its restore; will retry");
         }
     }
@@ -183,8 +222,7 @@ async fn stop_users_when_asked(state: Arc<ServerState>, node: NodeId, operation:
 async fn stop_allocs(state: &ServerState, node: NodeId, ids: &[String]) -> Result<(), HttpError> {
     let catalog = state.snapshot();
     let users = ids.iter().filter_map(|id| catalog.allocs().get(id.parse::<AllocId>().ok()?));
-    let users: Vec<_> =
-        users.filter(|alloc| alloc.node_id == node && alloc.desired == model::DesiredStatus::Run).collect();
+    let users: Vec<_> = users.filter(|alloc| alloc.node_id == node && alloc.desired == DesiredStatus::Run).collect();
     if !users.is_empty() {
         let jobs: BTreeSet<_> = users.iter().map(|alloc| alloc.job_id()).collect();
         let jobs = jobs.into_iter().filter_map(|id| catalog.jobs().get(id));
@@ -205,7 +243,7 @@ async fn restore_new(
     let namespace = options.namespace();
     options.require(Permission::Namespace { namespace, capability: Capability::CreateHostVolume })?;
 
-    // The new volume is like the one that was backed up. Only a record of that has its node pool and constraints.
+    // The new volume is like the one that was backed up.
     let original = chosen.backup.source_id.parse().ok().and_then(|id| catalog.volumes().host_volume(id));
     let original = original.filter(|volume| volume.namespace == namespace).map(|volume| volume.spec.clone());
     let mut spec = original.unwrap_or_else(|| chosen.volume.clone().unwrap_or_default().to_spec());

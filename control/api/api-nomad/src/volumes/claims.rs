@@ -1,4 +1,4 @@
-//! The claims that tie instances to their sticky host volumes.
+//! The claims that tie instances to the volumes with their data.
 
 use acl::{Capability, Permission};
 use api_core::request::AppState;
@@ -6,7 +6,9 @@ use api_core::request::id_prefix::find;
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
 use api_core::response::{ApiResult, blocking_query, json_response};
 use axum::extract::{Path, State};
+use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, StickyClaim, Table};
+use model::node::volume_backup::schedule_attribute;
 use nomad_api::VolumeClaim;
 use serde_json::json;
 use server::state::evals;
@@ -25,7 +27,10 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
                 && has("task_group", &claim.task_group_name)
                 && has("volume_name", &claim.volume_name)
         };
-        let claims = catalog.volumes().sticky_claims().map(|claim| VolumeClaim::from(&**claim));
+        let claims = catalog.volumes().sticky_claims().map(|claim| VolumeClaim {
+            backup_schedule: backup_schedule(catalog, claim).unwrap_or_default(),
+            ..VolumeClaim::from(&**claim)
+        });
         Ok(claims.filter(is_listed).collect::<Vec<_>>())
     })
     .await
@@ -44,9 +49,16 @@ pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, optio
     let claim: &Arc<StickyClaim> =
         find(&id, "claim", |id| claims().find(|claim| claim.id == id), claims(), |claim| claim.id)?;
 
-    // A periodic job holds the claim for its runs, so those may be waiting for it.
+    // A periodic or parameterized job holds the claim for its launches, so those may be waiting for it.
     let waiting = catalog.jobs().get(&claim.job_id).into_iter().chain(catalog.jobs().children(&claim.job_id));
     let evals = waiting.filter(|job| !job.is_template()).map(|job| evals::for_job(job, EvalTrigger::NodeUpdate));
     let index = state.propose(Command::ReleaseStickyClaim { id: claim.id, evals: evals.collect() }).await?.index;
     Ok(json_response(&state, &options, index, &json!({ "Index": index.0 })))
+}
+
+fn backup_schedule(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {
+    match claim.volume_id {
+        Some(id) => Some(catalog.volumes().host_volume(id)?.spec.backup.as_ref()?.schedule.clone()),
+        None => catalog.nodes().get(claim.node_id)?.attributes.get(&schedule_attribute(&claim.volume)).cloned(),
+    }
 }

@@ -220,7 +220,9 @@ pub(super) fn volume_for_restore(
     let mut nodes: Vec<_> = catalog
         .nodes()
         .iter()
-        .filter(|node| node.is_schedulable() && unsuitable(catalog, node, &spec).is_none())
+        .filter(|node| {
+            node.is_schedulable() && spec.may_be_placed_on(node) && unsuitable(catalog, node, &spec).is_none()
+        })
         .collect();
     nodes.sort_by_key(|node| node.inventory.dynamic_volumes.len());
     let suits_jobs = |node: &NodeId| {
@@ -299,6 +301,9 @@ fn updated_volume(
     Ok(DynamicVolume { spec, ..DynamicVolume::clone(existing) })
 }
 
+const SPOT: &str = "a spot instance loses its disks; to accept that, set `node_id`, or a constraint on \
+                    ${attr.platform.aws.instance-life-cycle}";
+
 /// Of the suitable nodes, the one with the fewest volumes.
 fn choose_node<'a>(catalog: &'a Catalog, spec: &HostVolumeSpec) -> Result<&'a Arc<Node>, HttpError> {
     // Count the reasons for excluding nodes, for the error if none is left.
@@ -308,6 +313,7 @@ fn choose_node<'a>(catalog: &'a Catalog, spec: &HostVolumeSpec) -> Result<&'a Ar
         match unsuitable(catalog, node, spec) {
             Some(reason) => *excluded.entry(reason).or_default() += 1,
             None if !node.is_schedulable() => *excluded.entry("not eligible".to_owned()).or_default() += 1,
+            None if !spec.may_be_placed_on(node) => *excluded.entry(SPOT.to_owned()).or_default() += 1,
             None => suitable.push(node),
         }
     }
@@ -341,9 +347,6 @@ fn unsuitable(catalog: &Catalog, node: &Node, spec: &HostVolumeSpec) -> Option<S
 }
 
 fn missing_store(node: &Node, spec: &HostVolumeSpec) -> Option<String> {
-    if spec.backup.as_ref()?.verify_percent > 0 && !node.can_recover_volumes() {
-        return Some("the agent is too old for `verify_percent`; upgrade it".to_owned());
-    }
     let store = &spec.backup.as_ref()?.store;
     let is_missing = !node.attributes.contains_key(&store_attribute(store));
     is_missing.then(|| format!("backup store {store:?} is missing; add `backup_store` to the node's configuration"))

@@ -8,6 +8,7 @@ pub(crate) mod moves;
 pub(crate) mod plugins;
 pub(crate) mod recovery;
 pub(crate) mod status;
+pub(crate) mod stores;
 
 use crate::errors::{invalid, prefixed, rejected};
 use crate::volumes::plugins::Plugin;

@@ -11,7 +11,7 @@ use axum::extract::{Path, State};
 use cluster_state::{BackupRef, Command, MoveMember, MoveStep, OldCopy};
 use http_util::read_body;
 use nomad_api::volume_calls::{ListedBackup, VolumeCall};
-use nomad_api::{RecoveredVolume, VolumeBackup, VolumeRecoverRequest, VolumeRecovery};
+use nomad_api::{Consistency, RecoveredVolume, VolumeBackup, VolumeRecoverRequest, VolumeRecovery};
 use serde::de::IgnoredAny;
 use server::volume_moves::{check_target, choose_target};
 use std::collections::BTreeSet;
@@ -92,6 +92,7 @@ pub(crate) async fn begin(
     }
 
     let mut members = Vec::new();
+    let mut listings = Vec::new();
     for member in together {
         let name = &member.spec.name;
         if empty.contains(&name.as_str()) {
@@ -112,7 +113,13 @@ pub(crate) async fn begin(
         if request.backups.is_empty() && !listing.backups.is_empty() {
             listing.newest(None)?;
         }
-        let chosen = choose(name, &listing.backups, &request.backups).ok_or_else(|| {
+        listings.push((member, listing.backups));
+    }
+
+    let moment = common_moment(listings.iter().map(|(_, listed)| listed.as_slice()), &request.backups);
+    for (member, listed) in &listings {
+        let name = &member.spec.name;
+        let chosen = choose(name, listed, &request.backups, moment).ok_or_else(|| {
             let other = if member.id == volume.id { "take another volume's with -from, " } else { "" };
             refuse(format!(
                 "{name:?} has no good backup; see `meshctl volume backups {name}`, {other}or give up its data with `-empty {name}`"
@@ -138,11 +145,59 @@ pub(crate) async fn begin(
     Ok(json_response(&state, &options, index, &plan))
 }
 
-/// The good backup that is named, or else the newest good one.
-fn choose(name: &str, listed: &[ListedBackup], named: &[String]) -> Option<RecoveredVolume> {
-    let (good, broken): (Vec<_>, Vec<_>) =
-        listed.iter().map(|one| &one.backup).partition(|backup| backup.problem.is_empty());
-    let backup = *good.iter().rfind(|backup| named.iter().any(|id| backup.id.starts_with(id))).or(good.last())?;
-    let skipped = broken.iter().filter(|other| other.time == 0 || other.time > backup.time).count() as u64;
-    Some(RecoveredVolume { name: name.to_owned(), backup: backup.clone(), skipped })
+/// The good backup that is named, or else that of `moment`, or else the newest consistent one. A torn one comes last, unless
+/// its volume has asked for such.
+fn choose(name: &str, listed: &[ListedBackup], named: &[String], moment: Option<u64>) -> Option<RecoveredVolume> {
+    let good = || listed.iter().rev().filter(|one| one.backup.problem.is_empty());
+    let is_wanted = |one: &&ListedBackup| {
+        let policy = one.volume.as_ref().and_then(|volume| volume.backup.as_ref());
+        one.backup.consistency != Consistency::None || policy.is_some_and(|policy| policy.never_pause)
+    };
+    let chosen = good()
+        .find(|one| named.iter().any(|id| one.backup.id.starts_with(id)))
+        .or_else(|| good().find(|one| Some(one.backup.time) == moment))
+        .or_else(|| good().find(is_wanted))
+        .or_else(|| good().next())?;
+    let backup = chosen.backup.clone();
+    let skipped =
+        listed.iter().filter(|other| other.backup.time == 0 || other.backup.time > backup.time).count() as u64;
+    Some(RecoveredVolume { name: name.to_owned(), backup, skipped })
+}
+
+/// The time of the oldest of the volumes' preferred backups, if all of them were backed up in that pause.
+fn common_moment<'a>(listings: impl Iterator<Item = &'a [ListedBackup]> + Clone, named: &[String]) -> Option<u64> {
+    let preferred: Vec<VolumeBackup> =
+        listings.clone().map(|listed| Some(choose("", listed, named, None)?.backup)).collect::<Option<_>>()?;
+    let is_everywhere = |time: u64| {
+        listings.clone().all(|listed| listed.iter().any(|one| one.backup.time == time && one.backup.problem.is_empty()))
+    };
+    let of_named = preferred.iter().find(|backup| named.iter().any(|id| backup.id.starts_with(id)));
+    let oldest = of_named.or(preferred.iter().min_by_key(|backup| backup.time))?;
+    Some(oldest.time).filter(|time| oldest.consistency == Consistency::Paused && is_everywhere(*time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listed(backups: &[(u64, Consistency, &str)]) -> Vec<ListedBackup> {
+        let one = |&(time, consistency, problem): &(u64, Consistency, &str)| ListedBackup {
+            backup: VolumeBackup { time, consistency, problem: problem.to_owned(), ..VolumeBackup::default() },
+            volume: None,
+        };
+        backups.iter().map(one).collect()
+    }
+
+    #[test]
+    fn a_recovery_prefers_one_moment_to_the_newest_backups() {
+        use Consistency::{None as Torn, Paused};
+        let time = |listed: &[ListedBackup], moment| choose("db", listed, &[], moment).map(|one| one.backup.time);
+        assert_eq!(time(&listed(&[(1, Paused, ""), (2, Torn, "")]), None), Some(1));
+        assert_eq!(time(&listed(&[(1, Torn, ""), (2, Torn, "")]), None), Some(2));
+
+        let data = listed(&[(1, Paused, ""), (2, Paused, "")]);
+        let log = listed(&[(1, Paused, ""), (2, Paused, "damaged")]);
+        let moment = common_moment([data.as_slice(), log.as_slice()].into_iter(), &[]);
+        assert_eq!([time(&data, moment), time(&log, moment)], [Some(1), Some(1)]);
+    }
 }

@@ -151,10 +151,18 @@ pub(super) fn check_node(catalog: &Catalog, id: NodeId) -> Result<&Arc<Node>, Ht
             refuse(format!("node {:?} is {}", node.name, node.status.as_str()))
         }
         Some(node) if !node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE) => {
-            refuse(format!("the agent of node {:?} is too old for this; upgrade it", node.name))
+            refuse(format!("node {:?} runs no tasks, and so has no volumes", node.name))
         }
         Some(node) => Ok(node),
     }
+}
+
+/// For the calls that an agent of 0.5.0 does not know.
+pub(super) fn check_agent(node: &Node) -> Result<(), HttpError> {
+    if node.knows_store_owners() {
+        return Ok(());
+    }
+    Err(HttpError::bad_request(format!("the agent of node {:?} is too old for this; upgrade it", node.name)))
 }
 
 pub(super) async fn call<T: DeserializeOwned>(

@@ -3,7 +3,9 @@
 
 use crate::state::evals;
 use catalog::Catalog;
-use cluster_state::{CatalogImage, Command, Envelope, EvalTrigger, Evaluation, PendingRestore, RestoreStep};
+use cluster_state::{
+    CatalogImage, Command, Envelope, EvalTrigger, Evaluation, PendingRestore, RestoreScope, RestoreStep,
+};
 use model::{EvalId, Timestamp};
 use std::io;
 use std::io::Read;
@@ -12,13 +14,18 @@ use std::sync::Arc;
 /// Returns the command to apply. If the requested restore is missing or incomplete, the command stays unchanged and the
 /// catalog refuses it.
 pub(crate) fn assemble(catalog: &Catalog, envelope: Envelope) -> Envelope {
-    let Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval }) = envelope.command else {
+    let Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval, scope }) = envelope.command
+    else {
         return envelope;
     };
     let is_complete = |known: &PendingRestore| known.id == restore_id && known.chunks.len() == chunks as usize;
     let image = catalog.pending_restore().filter(is_complete).and_then(|pending| read(&pending).ok());
     match image {
         Some(image) => {
+            let image = match scope {
+                RestoreScope::Everything => image,
+                RestoreScope::Consul => catalog.image_with_consul_data_of(image),
+            };
             let evals = evals_of(&image, first_eval, envelope.proposed_at);
             Envelope { command: Command::RestoreCatalog { image: Box::new(image), evals }, ..envelope }
         }

@@ -2,10 +2,14 @@
 
 pub mod archive;
 pub mod file;
+mod local;
 mod name;
+mod ownership;
 mod schedule;
 mod store;
 
+pub use local::keep_local_snapshots;
+pub use ownership::cluster_id;
 pub use schedule::SnapshotSaver;
 pub use schedule::SnapshotSchedule;
 pub use store::SnapshotStore;

@@ -1,10 +1,11 @@
 //! Scheduled snapshots, which the leader saves to a [`SnapshotStore`].
 //!
 //! The schedule follows from the names of the files, so a new leader continues it. Names contain the seal key's
-//! fingerprint: a cluster never counts or deletes the snapshots of another one.
+//! fingerprint, so a cluster does not see the snapshots of an unrelated one. For restored ones, see [`super::ownership`].
 
 use super::file::SnapshotFile;
 use super::name::SnapshotName;
+use super::ownership::Ownership;
 use super::store::{SnapshotStore, StoreError};
 use crate::clock;
 use crate::raft::Replica;
@@ -12,15 +13,17 @@ use crate::stats::duties::DutyStats;
 use cloud::AwsClient;
 use futures::future::BoxFuture;
 use model::Timestamp;
+use nomad_api::{StoreState, StoresRequest};
 use pki::SealKey;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
 
 const RETRY_FIRST: Duration = Duration::from_secs(2);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+const RETRY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct SnapshotSchedule {
@@ -42,12 +45,47 @@ pub struct SnapshotSaver {
     replica: Arc<Replica>,
     seal: SealKey,
     schedule: SnapshotSchedule,
+    ownership: Ownership,
     stats: Arc<DutyStats>,
 }
 
 impl SnapshotSaver {
-    pub fn new(replica: Arc<Replica>, seal: SealKey, schedule: SnapshotSchedule, stats: Arc<DutyStats>) -> Self {
-        Self { replica, seal, schedule, stats }
+    pub fn new(
+        replica: Arc<Replica>,
+        seal: SealKey,
+        schedule: SnapshotSchedule,
+        data_dir: &Path,
+        stats: Arc<DutyStats>,
+    ) -> Self {
+        let ownership = Ownership {
+            store: schedule.store.clone(),
+            seal: seal.fingerprint(),
+            record: data_dir.join("snapshot-store"),
+        };
+        Self { replica, seal, schedule, ownership, stats }
+    }
+
+    pub fn destination(&self) -> String {
+        self.schedule.store.to_string()
+    }
+
+    /// Finds out who owns the store, and takes it if the request says so.
+    pub async fn review_store(&self, request: &StoresRequest) -> Result<StoreState, StoreError> {
+        let catalog = self.replica.snapshot();
+        let state = self.ownership.state(&catalog).await?;
+        if !request.takes(state) {
+            return Ok(state);
+        }
+        self.ownership.take(&catalog).await.map(|()| StoreState::Own)
+    }
+
+    async fn require_ownership(&self) -> Result<(), StoreError> {
+        let state = self.review_store(&StoresRequest::default()).await?;
+        match state.problem() {
+            Some(problem) => Err(self.schedule.store.failed("write", format_args!("the store {problem}"))),
+            None if state == StoreState::New => self.ownership.take(&self.replica.snapshot()).await,
+            None => Ok(()),
+        }
     }
 
     /// Saves snapshots when they are due. Runs while this server leads.
@@ -72,6 +110,8 @@ impl SnapshotSaver {
     async fn save_next(&self) -> Result<(), StoreError> {
         let store = &self.schedule.store;
         let seal = self.seal.fingerprint();
+        // Another cluster's snapshots must not count as this one's successes.
+        self.require_ownership().await?;
         let now = clock::now();
         if let Some(newest) = store.list(&seal).await?.iter().rfind(|name| name.saved_at <= now) {
             self.record_saved(newest);
@@ -88,15 +128,10 @@ impl SnapshotSaver {
     /// Saves the state as this server has it.
     pub fn save(&self) -> BoxFuture<'_, Result<SnapshotName, StoreError>> {
         Box::pin(async move {
-            let catalog = self.replica.snapshot();
-            let seal = self.seal.clone();
-            let now = clock::now();
+            self.require_ownership().await?;
             let store = &self.schedule.store;
-            let term = self.replica.status().borrow().term;
-            let name = SnapshotName::new(&seal.fingerprint(), now, catalog.index().0);
-            let taken_at = nomad_api::rfc3339(now).unwrap_or_default();
-            let file = tokio::task::spawn_blocking(move || SnapshotFile::of(&catalog, term, &seal, taken_at)).await;
-            let file = file.map_err(io::Error::other).flatten().map_err(|error| store.failed("write", error))?;
+            let taken = take_snapshot(&self.replica, &self.seal).await;
+            let (name, file) = taken.map_err(|error| store.failed("write", error))?;
             let bytes = file.bytes();
             store.put(&name, file).await?;
             self.record_saved(&name);
@@ -109,4 +144,15 @@ impl SnapshotSaver {
         let seconds = name.saved_at.since(Timestamp(0)).as_secs();
         self.stats.snapshot_saved_at.fetch_max(seconds, Ordering::Relaxed);
     }
+}
+
+pub(super) async fn take_snapshot(replica: &Replica, seal: &SealKey) -> io::Result<(SnapshotName, SnapshotFile)> {
+    let catalog = replica.snapshot();
+    let seal = seal.clone();
+    let now = clock::now();
+    let term = replica.status().borrow().term;
+    let name = SnapshotName::new(&seal.fingerprint(), now, catalog.index().0);
+    let taken_at = nomad_api::rfc3339(now).unwrap_or_default();
+    let file = tokio::task::spawn_blocking(move || SnapshotFile::of(&catalog, term, &seal, taken_at)).await??;
+    Ok((name, file))
 }

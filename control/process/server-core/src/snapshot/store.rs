@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cloud::{AwsClient, Bucket, Upload};
 use config::SnapshotDestination;
 use std::fmt;
-use std::fs::{self, DirBuilder};
-use std::io::{self, BufWriter};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
@@ -35,14 +35,39 @@ impl SnapshotStore {
         }
     }
 
+    /// The ID of the cluster that owns the snapshots of this seal key.
+    pub(super) async fn owner(&self, seal: &str) -> Result<Option<String>, StoreError> {
+        if !self.files(seal).await?.contains(&owner_file(seal)) {
+            return Ok(None);
+        }
+        Ok(Some(String::from_utf8_lossy(&self.get(&owner_file(seal)).await?).trim().to_owned()))
+    }
+
+    pub(super) async fn set_owner(&self, seal: &str, cluster: String) -> Result<(), StoreError> {
+        let name = owner_file(seal);
+        match self {
+            Self::Directory(path) => {
+                let work = move |path: &Path| write(path, &name, |mut file| file.write_all(cluster.as_bytes()));
+                self.on_disk("write", path, work).await
+            }
+            Self::S3(bucket) => {
+                bucket.put(&name, Upload::of(&[cluster.into()])).await.map_err(|error| self.failed("write", error))
+            }
+        }
+    }
+
+    async fn files(&self, seal: &str) -> Result<Vec<String>, StoreError> {
+        match self {
+            Self::Directory(path) => self.on_disk("list", path, list).await,
+            Self::S3(bucket) => {
+                bucket.list(&SnapshotName::prefix(seal)).await.map_err(|error| self.failed("list", error))
+            }
+        }
+    }
+
     /// The snapshots of a seal key, oldest first.
     pub async fn list(&self, seal: &str) -> Result<Vec<SnapshotName>, StoreError> {
-        let files = match self {
-            Self::Directory(path) => self.on_disk("list", path, list).await?,
-            Self::S3(bucket) => {
-                bucket.list(&SnapshotName::prefix(seal)).await.map_err(|error| self.failed("list", error))?
-            }
-        };
+        let files = self.files(seal).await?;
         let mut names: Vec<_> = files.iter().filter_map(|file| SnapshotName::parse(seal, file)).collect();
         names.sort();
         Ok(names)
@@ -51,7 +76,10 @@ impl SnapshotStore {
     pub async fn put(&self, name: &SnapshotName, snapshot: SnapshotFile) -> Result<(), StoreError> {
         let name = name.to_string();
         match self {
-            Self::Directory(path) => self.on_disk("write", path, move |path| write(path, &name, &snapshot)).await,
+            Self::Directory(path) => {
+                self.on_disk("write", path, move |path| write(path, &name, |file| snapshot.write(BufWriter::new(file))))
+                    .await
+            }
             Self::S3(bucket) => {
                 let (writer, chunks) = ChunkWriter::buffered();
                 let upload = Upload { bytes: snapshot.bytes(), sha256: snapshot.digest, chunks };
@@ -104,6 +132,10 @@ impl fmt::Display for SnapshotStore {
     }
 }
 
+fn owner_file(seal: &str) -> String {
+    format!("{}owner", SnapshotName::prefix(seal))
+}
+
 fn list(directory: &Path) -> io::Result<Vec<String>> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -112,9 +144,9 @@ fn list(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Writes the file under another name first, so that a crash leaves no snapshot that is cut off.
-fn write(directory: &Path, name: &str, snapshot: &SnapshotFile) -> io::Result<()> {
+fn write(directory: &Path, name: &str, fill: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let new = AtomicFile::create(&directory.join(name), PRIVATE)?;
-    snapshot.write(BufWriter::new(new.file()))?;
+    fill(new.file())?;
     new.commit(Durability::Durable)
 }

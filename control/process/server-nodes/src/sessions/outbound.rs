@@ -102,6 +102,7 @@ impl Outgoing {
             feature_level: catalog.feature_level(),
             heartbeat_interval: self.context.heartbeat_interval,
             servers,
+            cluster_id: server_core::snapshot::cluster_id(&catalog),
         }
     }
 

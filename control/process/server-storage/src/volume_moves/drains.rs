@@ -4,15 +4,20 @@ use super::targets::{choose_target, has_batch_users, is_tied};
 use catalog::Catalog;
 use cluster_state::{DynamicVolume, HostVolumeState, MoveFailure};
 use model::node::dynamic_volume::MKDIR_PLUGIN;
-use model::{Allocation, DesiredStatus, Node, Timestamp};
+use model::{DesiredStatus, Node, Timestamp};
 use std::time::Duration;
 
+/// In the metadata of a drain after which the machine and its disks are gone. Every volume that can move does so.
+pub const TERMINATION_KEY: &str = "termination";
 /// The pause after a failed move.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Whether the node still has volumes that its drain is to move.
 pub fn has_volumes_to_move(catalog: &Catalog, node: &Node) -> bool {
-    catalog.volumes().host_volumes_on(node.id).any(|volume| leaves_on_drain(volume) || volume.incoming_node().is_some())
+    catalog
+        .volumes()
+        .host_volumes_on(node.id)
+        .any(|volume| leaves_on_drain(volume, node) || volume.incoming_node().is_some())
 }
 
 /// Whether to look for a new node for the volume now. A node's volumes move one at a time.
@@ -20,7 +25,7 @@ pub(super) fn is_due(catalog: &Catalog, volume: &DynamicVolume, now: Timestamp) 
     let Some(node) = catalog.nodes().get(volume.node_id).filter(|node| node.is_drained()) else { return false };
     let has_just_failed =
         failure_in_drain(volume, node).is_some_and(|failure| now.since(failure.at.unless_future(now)) < RETRY_DELAY);
-    leaves_on_drain(volume)
+    leaves_on_drain(volume, node)
         && !has_just_failed
         && catalog.volumes().host_volumes_on(volume.node_id).all(|other| other.incoming_node().is_none())
         && !has_batch_users(catalog, volume)
@@ -39,7 +44,7 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
             let to = catalog.nodes().get(to).map_or_else(|| to.short(), |node| node.name.clone());
             return Some(format!("Volume {name:?} is moving to node {to}"));
         }
-        if leaves_on_drain(volume) {
+        if leaves_on_drain(volume, node) {
             return Some(match (choose_target(catalog, volume), failure_in_drain(volume, node)) {
                 (Err(reason), _) => format!("Volume {name:?} cannot move: {reason}"),
                 (Ok(_), Some(failure)) => {
@@ -57,20 +62,8 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
     let drain = node.drain?;
     let alloc = catalog.allocs().of_node(node.id).find(|alloc| {
         let is_running = alloc.is_live() && alloc.desired == DesiredStatus::Run;
-        is_running && drain.moves(alloc) && !alloc.job.kind.is_system() && uses_volume(catalog, alloc, name)
+        is_running && drain.moves(alloc) && !alloc.job.kind.is_system() && is_tied(catalog, alloc, name)
     })?;
-    if !is_tied(catalog, alloc, name) {
-        let id = alloc.id.short();
-        let when = if alloc.has_data_on(node) {
-            format!("at the deadline, or after `meshctl alloc stop {id}`")
-        } else {
-            "now".to_owned()
-        };
-        return Some(format!(
-            "Volume {name:?} stays here, and allocation {id} starts on another node's volume of that name {when}; \
-             `sticky = true` in its `volume` block would keep it with its data"
-        ));
-    }
     let remedy = match volume {
         Some(volume) if volume.spec.plugin == MKDIR_PLUGIN => {
             format!("to move both, run `meshctl volume move {}`", volume.id.short())
@@ -84,20 +77,13 @@ pub fn why_drain_waits(catalog: &Catalog, node: &Node, name: &str) -> Option<Str
     ))
 }
 
-/// Whether the allocation is tied to the volume, or writes to it.
-fn uses_volume(catalog: &Catalog, alloc: &Allocation, name: &str) -> bool {
-    if is_tied(catalog, alloc, name) {
-        return true;
-    }
-    let Some(group) = alloc.task_group() else { return false };
-    group.host_volumes().any(|request| request.writes() && request.source_of(alloc.slot) == name)
-}
-
 /// A failure from before the drain began does not count.
 fn failure_in_drain<'a>(volume: &'a DynamicVolume, node: &Node) -> Option<&'a MoveFailure> {
     volume.relocation.failure.as_ref().filter(|failure| node.drain.is_none_or(|drain| failure.at >= drain.started_at))
 }
 
-fn leaves_on_drain(volume: &DynamicVolume) -> bool {
-    volume.spec.moves.on_drain && volume.state == HostVolumeState::Ready
+fn leaves_on_drain(volume: &DynamicVolume, node: &Node) -> bool {
+    let is_terminated = node.last_drain.as_ref().is_some_and(|drain| drain.meta.contains_key(TERMINATION_KEY));
+    (volume.spec.moves.on_drain || (is_terminated && volume.spec.plugin == MKDIR_PLUGIN))
+        && volume.state == HostVolumeState::Ready
 }

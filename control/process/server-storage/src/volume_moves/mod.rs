@@ -5,7 +5,7 @@ mod drains;
 mod mover;
 mod targets;
 
-pub use drains::{has_volumes_to_move, why_drain_waits};
+pub use drains::{TERMINATION_KEY, has_volumes_to_move, why_drain_waits};
 pub use targets::{check_target, choose_target, first_step, suits_dependents};
 
 use catalog::Catalog;
@@ -174,7 +174,7 @@ impl VolumeMoves {
 fn stale_copies(catalog: &Catalog) -> Vec<(HostVolumeId, Work)> {
     let mut due = Vec::new();
     for node in catalog.nodes().iter().filter(|node| node.status == NodeStatus::Ready) {
-        for offer in node.inventory.dynamic_volumes.values().filter(|_| node.can_recover_volumes()) {
+        for offer in node.inventory.dynamic_volumes.values() {
             let (to, generation) = match catalog.volumes().host_volume(offer.id) {
                 Some(volume) if volume.node_id != node.id && offer.generation < volume.relocation.generation => {
                     (volume.node_id, volume.relocation.generation)

@@ -3,7 +3,7 @@
 use catalog::Catalog;
 use cluster_state::{DynamicVolume, EvalTrigger, Evaluation, MoveMember, MoveStep};
 use model::alloc::preparation::Replacement;
-use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, store_attribute};
+use model::node::volume_backup::store_attribute;
 use model::{
     Allocation, DeploymentStatus, DesiredStatus, Job, JobId, Node, NodeId, OfferedVolume, TaskGroup, Timestamp,
     VOLUME_MOVING,
@@ -56,7 +56,11 @@ pub fn choose_target(catalog: &Catalog, volume: &DynamicVolume) -> Result<NodeId
             continue;
         }
         let mut constraints = together.iter().flat_map(|one| &one.spec.constraints);
-        if constraints.all(|constraint| scheduler::satisfies(node, constraint)) {
+        // A volume that is on a spot instance has been asked for there.
+        let is_on_spot = catalog.nodes().get(volume.node_id).is_some_and(|own| own.is_spot());
+        if constraints.all(|constraint| scheduler::satisfies(node, constraint))
+            && (is_on_spot || together.iter().all(|one| one.spec.may_be_placed_on(node)))
+        {
             candidates.push(node);
         }
     }
@@ -83,14 +87,6 @@ pub(super) fn check_nodes(
 ) -> Result<(), String> {
     let target = existing_node(catalog, to)?;
     let is_lost = catalog.is_volume_lost(volume);
-    let source = if is_lost { target } else { existing_node(catalog, volume.node_id)? };
-    for node in [source, target] {
-        if !node.attributes.contains_key(VOLUME_DATA_ATTRIBUTE)
-            || ((is_lost || together.len() > 1) && !node.can_recover_volumes())
-        {
-            return Err(format!("the agent of node {:?} cannot move volumes; upgrade it", node.name));
-        }
-    }
     if !target.is_schedulable() {
         return Err(format!("node {:?} takes no allocations; see `meshctl node status {}`", target.name, target.name));
     }
@@ -122,7 +118,8 @@ pub(super) fn check_nodes(
         if !alloc.job.kind.is_system() && !is_tied(catalog, alloc, &volume.spec.name) {
             let job = alloc.job_id().name();
             return Err(format!(
-                "job {job:?} would start on another node's volume of the same name; set `sticky = true` in its `volume` block"
+                "job {job:?} would start on another node's volume of the same name, because it has no claim on this one; set \
+                 `sticky = true` in its `volume` block"
             ));
         }
         let next = next_version(catalog, alloc);
@@ -138,7 +135,7 @@ pub(super) fn check_nodes(
             && let Some(job) = catalog.jobs().get(&claim.job_id)
             && !job.stopped
             && let Some(group) = job.group(&claim.group)
-            && catalog.volumes().binding_claims(job, group, claim.slot).contains(&claim.as_ref())
+            && catalog.binding_claims(job, group, claim.slot).contains(&claim.as_ref())
         {
             check_user(catalog, &state, together, (job, group, claim.slot), target)?;
         }
@@ -185,11 +182,10 @@ fn check_user(
     target: &Node,
 ) -> Result<(), String> {
     let job = version.id.name();
-    let claims = catalog.volumes().binding_claims(version, group, slot);
-    if let Some(other) = claims
-        .iter()
-        .find(|claim| together.iter().all(|one| one.spec.name != claim.volume) && claim.node_id != target.id)
-    {
+    let claims = catalog.binding_claims(version, group, slot);
+    if let Some(other) = claims.iter().find(|claim| {
+        together.iter().all(|one| one.spec.name != claim.volume) && !catalog.has_claimed_data(claim, target)
+    }) {
         return Err(format!(
             "job {job:?} also has its data in volume {:?}, which cannot move with this one",
             other.volume
@@ -215,7 +211,11 @@ pub fn is_tied(catalog: &Catalog, alloc: &Allocation, name: &str) -> bool {
     let has_another = |node: &Arc<Node>| {
         node.id != alloc.node_id && node.inventory.check_mount(name, alloc.job_id().namespace(), request).is_ok()
     };
-    request.sticky || !catalog.nodes().iter().any(has_another)
+    let group = alloc.task_group().into_iter();
+    let mut claims = group.flat_map(|group| catalog.binding_claims(&alloc.job, group, alloc.slot));
+    let claim = claims.find(|claim| claim.volume == name);
+    let may_serve = |node: &&Arc<Node>| claim.is_none_or(|claim| catalog.has_claimed_data(claim, node));
+    !catalog.nodes().iter().filter(may_serve).any(has_another)
 }
 
 /// Whether the limits of the users' jobs allow stopping them now. At a drain's deadline, the scheduler stops them in any

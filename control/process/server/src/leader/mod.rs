@@ -132,6 +132,9 @@ impl Duties {
         duties.spawn("autoscaling", |leader| leader.autoscaling.clone().run(leader.callers.clone()));
         duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
         duties.spawn("preparations", |leader| preparations::run(leader.replica.clone(), leader.tunnels.clone()));
+        duties.spawn("volumes of images", |leader| {
+            server_storage::image_volumes::run(leader.replica.clone(), leader.tunnels.clone())
+        });
         duties.spawn("volume moves", |leader| VolumeMoves::new(leader.replica.clone(), leader.tunnels.clone()).run());
         duties.spawn("pushed images", |leader| leader.pushed_images.clone().maintain());
         // These proposals must not reach the next leader, to which the agents may have told something newer.

@@ -1,12 +1,14 @@
 //! Drains that a node starts itself before its machine goes away. A node can only shorten an operator's drain, and
 //! becomes eligible again only if its own drain made it ineligible.
 
-use cluster_state::{Command, EvalTrigger};
+use cluster_state::{Command, DynamicVolume, EvalTrigger};
 use model::{Drain, Eligibility, Node, NodeId, Timestamp};
 use server_core::clock;
 use server_core::raft::Replica;
 use server_core::state::evals;
-use std::collections::BTreeMap;
+use server_storage::volume_moves::TERMINATION_KEY;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 use wire::pb;
@@ -14,6 +16,7 @@ use wire::pb;
 /// The key in a drain's metadata under which it has the agent's id for it.
 const ID: &str = "self_drain_id";
 const MESSAGE_CHARS_MAX: usize = 200;
+const NAMES_MAX: usize = 10;
 /// Agents repeat their request with the time that is left, so the deadline varies by the delays of the network.
 const DEADLINE_SLACK: Duration = Duration::from_secs(2);
 
@@ -30,16 +33,31 @@ pub(crate) async fn drain(
     let deadline = request.deadline_ms.map_or(Timestamp::NEVER, |ms| now.plus(Duration::from_millis(ms)));
     let wanted = Drain { started_at: now, deadline, ignore_system: request.ignore_system_jobs };
     let remaining = |catalog: &catalog::Catalog| {
-        catalog.allocs().of_node(node_id).filter(|alloc| alloc.is_live() && wanted.moves(alloc)).count() as u64
+        // Until the deadline, other nodes may still be fetching the disks of allocations that have ended.
+        let is_in_time = deadline == Timestamp::NEVER || now < deadline;
+        let allocs = catalog.allocs().of_node(node_id);
+        allocs
+            .filter(|alloc| {
+                (alloc.is_live() && wanted.moves(alloc)) || (is_in_time && catalog.has_disk_to_migrate(alloc))
+            })
+            .count() as u64
     };
 
     // Agents repeat their request, so a command is proposed only if it changes the drain.
-    if let Some(drain) = next_drain(node, wanted, remaining(&catalog)) {
+    let is_marked = node.last_drain.as_ref().is_some_and(|drain| drain.meta.contains_key(TERMINATION_KEY));
+    let has_volumes = catalog.volumes().host_volumes_on(node_id).next().is_some();
+    let to_mark = (request.is_termination && has_volumes && !is_marked).then(|| node.drain.unwrap_or(wanted));
+    if let Some(drain) = next_drain(node, wanted, remaining(&catalog)).or(to_mark) {
         tracing::info!(node = node.name, "node started a self-drain");
         let evals = evals::for_node(&catalog, node_id, EvalTrigger::NodeDrain);
         let drain = Some(drain);
         let eligibility = Eligibility::Ineligible;
-        let meta = meta(node, &request);
+        let mut meta = meta(node, &request);
+        if request.is_termination && (node.drain.is_none() || to_mark.is_some()) {
+            let of_active = node.last_drain.iter().filter(|_| node.drain.is_some());
+            meta.extend(of_active.flat_map(|drain| drain.meta.clone()));
+            meta.insert(TERMINATION_KEY.to_owned(), "true".to_owned());
+        }
         replica
             .propose(Command::SetNodeDrain { node_id, drain, eligibility, meta, evals })
             .await
@@ -48,6 +66,27 @@ pub(crate) async fn drain(
 
     // Counted again, because the node got allocations until it was ineligible.
     Ok(pb::SelfDrainReply { remaining_allocs: remaining(&replica.snapshot()) })
+}
+
+/// The volumes that would be lost with the node's machine.
+pub(crate) async fn only_copies(replica: &Replica, node_id: NodeId) -> Result<pb::OnlyCopiesReply, Status> {
+    replica.read_barrier().await?;
+    let catalog = replica.snapshot();
+    let is_shared = |name: &str| {
+        let share = catalog.nodes().get(node_id).and_then(|own| own.share_of(name));
+        share.is_some() && catalog.nodes().iter().any(|other| other.id != node_id && other.share_of(name) == share)
+    };
+    // A volume that has just moved is safe only once its new node has taken it into service.
+    let is_leaving = |volume: &&Arc<DynamicVolume>| {
+        volume.relocation.current.is_some() && volume.relocation.old_copies.iter().any(|copy| copy.node_id == node_id)
+    };
+    let dynamic = catalog.volumes().host_volumes().filter(|volume| volume.node_id == node_id || is_leaving(volume));
+    let claims =
+        catalog.volumes().sticky_claims().filter(|claim| claim.node_id == node_id && claim.volume_id.is_none());
+    let names: BTreeSet<&String> =
+        dynamic.map(|volume| &volume.spec.name).chain(claims.map(|claim| &claim.volume)).collect();
+    let volumes = names.into_iter().filter(|name| !is_shared(name)).take(NAMES_MAX).cloned().collect();
+    Ok(pb::OnlyCopiesReply { volumes })
 }
 
 pub(crate) async fn end(replica: &Replica, node_id: NodeId, id: u64) -> Result<(), Status> {

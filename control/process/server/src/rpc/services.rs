@@ -224,6 +224,13 @@ impl SelfDrain for Service {
         Ok(Response::new(self_drain::drain(self.state.replica(), node_id, request.into_inner()).await?))
     }
 
+    async fn only_copies(
+        &self,
+        request: Request<pb::OnlyCopiesRequest>,
+    ) -> Result<Response<pb::OnlyCopiesReply>, Status> {
+        Ok(Response::new(self_drain::only_copies(self.state.replica(), self.require_node(&request)?).await?))
+    }
+
     async fn end_drain(&self, request: Request<pb::EndSelfDrainRequest>) -> Result<Response<pb::Done>, Status> {
         let node_id = self.require_node(&request)?;
         self_drain::end(self.state.replica(), node_id, request.into_inner().id).await?;

@@ -352,6 +352,13 @@ impl Server {
             state.multiregion_jobs().clone().run().boxed(),
             state.traffic().clone().run(),
             state.audit_log().clone().run(state.replica().clone()),
+            server_core::snapshot::keep_local_snapshots(
+                state.replica().clone(),
+                state.seal().clone(),
+                state.config().data_dir.join("snapshots"),
+                state.snapshot_saver().cloned(),
+            )
+            .boxed(),
             old_peers::watch(state.replica().clone(), state.membership().clone(), set_removed.clone()).boxed(),
             membership::watch_for_removal(state.membership().clone(), set_removed).boxed(),
         ];

@@ -7,7 +7,7 @@ use super::{Server, StartError};
 use crate::cluster::aws::bootstrap::{SealKeyError, stored_seal_key};
 use crate::{AwsConfig, ServerConfig};
 use bytes::Bytes;
-use cluster_state::{Command, FEATURE_LEVEL, RestoreStep};
+use cluster_state::{Command, FEATURE_LEVEL, RestoreScope, RestoreStep};
 use futures::future::BoxFuture;
 use model::EvalId;
 use pki::{JoinSecrets, SealKey};
@@ -135,6 +135,7 @@ async fn replace_state(replica: &Replica, chunks: Vec<Vec<u8>>) -> Result<(), Re
         replica.propose(Command::ChunkedRestore(RestoreStep::AddChunk { restore_id, number, chunk })).await?;
     }
     let first_eval = EvalId::from_random(clock::random_bits());
-    replica.propose(Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks: count, first_eval })).await?;
+    let commit = RestoreStep::Commit { restore_id, chunks: count, first_eval, scope: RestoreScope::Everything };
+    replica.propose(Command::ChunkedRestore(commit)).await?;
     Ok(())
 }

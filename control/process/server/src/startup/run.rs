@@ -88,7 +88,7 @@ async fn run_once(
 
     // Serve until there is a reason to stop. The last branch only reports readiness, and never completes.
     let membership = server.state().membership();
-    let snapshots = server.state().snapshot_saver();
+    let snapshots = server.state().snapshot_saver().map(AsRef::as_ref);
     let end = tokio::select! {
         () = &mut stop => End::Stopped,
         () = server.merge_requested() => End::Merging,
