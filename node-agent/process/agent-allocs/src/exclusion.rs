@@ -5,6 +5,7 @@
 
 use cluster_state::scheduling::claims::{Claims, claims_of};
 use cluster_state::scheduling::inventory::InventoryUsage;
+use model::job::data::IMAGE_VOLUMES;
 use model::{Allocation, DesiredStatus, TaskGroup};
 use std::fmt;
 
@@ -19,7 +20,10 @@ pub enum Conflict {
 
 /// Whether the allocation can conflict with any other.
 pub fn is_exclusive(alloc: &Allocation) -> bool {
-    alloc.job.kind.is_batch() || alloc.task_group().is_some_and(|group| !group.volumes.is_empty())
+    alloc.job.kind.is_batch()
+        || alloc.task_group().is_some_and(|group| !group.volumes.is_empty())
+        || !alloc.written_data().is_empty()
+        || alloc.image_volumes().is_some_and(|directory| directory != alloc.id)
 }
 
 /// Why `new` must not start before `running` has ended.
@@ -27,6 +31,17 @@ pub fn conflict(running: &Allocation, new: &Allocation) -> Option<Conflict> {
     let is_same_instance = running.slot == new.slot && running.group == new.group && running.job.id == new.job.id;
     if is_same_instance && new.job.kind.is_batch() {
         return Some(Conflict::BatchInstance);
+    }
+    if running.image_volumes().is_some() && running.image_volumes() == new.image_volumes() && running.id != new.id {
+        return Some(Conflict::Volume(IMAGE_VOLUMES.to_owned()));
+    }
+    // A renamed group takes over the data of the old one.
+    let is_heir = running.slot == new.slot && running.job.id == new.job.id && new.job.group(&running.group).is_none();
+    if (is_same_instance || is_heir) && running.id != new.id {
+        let held = running.written_data();
+        if let Some(volume) = new.written_data().into_iter().find(|volume| held.contains(volume)) {
+            return Some(Conflict::Volume(volume));
+        }
     }
     if is_same_instance
         && running.desired == DesiredStatus::Stop
@@ -112,6 +127,16 @@ mod tests {
         let stopping = Allocation { desired: DesiredStatus::Stop, ..new.clone() };
         assert_eq!(conflict(&stopping, &new), Some(Conflict::Volume("data".to_owned())));
         assert_eq!(conflict(&Allocation { slot: 1, ..stopping }, &new), None);
+    }
+
+    #[test]
+    fn a_successor_waits_for_the_writer_of_its_data_even_if_that_is_not_stopping() {
+        let mut running = with_volume(VolumeKind::Host, "data", VolumeAccess::MultiWriter);
+        let group = &mut Arc::make_mut(&mut running.job).groups[0];
+        group.tasks[0].driver = model::TaskDriver::RawExec(model::ExecConfig::default());
+        let canary = Allocation { id: allocation(2).id, ..running.clone() };
+        assert_eq!(conflict(&running, &canary), Some(Conflict::Volume("data".to_owned())));
+        assert_eq!(conflict(&running, &Allocation { slot: 1, ..canary }), None);
     }
 
     #[test]

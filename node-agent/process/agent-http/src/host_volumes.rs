@@ -39,14 +39,15 @@ async fn detached<T: Send + 'static, E: Into<VolumeError> + Send + 'static>(
 }
 
 fn status_of(error: &VolumeError) -> StatusCode {
-    use HostVolumeError::{Busy, Copy, Forbidden, Io, Parameter, Plugin};
+    use HostVolumeError::{Busy, Copy, File, Forbidden, Io, Parameter, Plugin};
     match error {
         VolumeError::Busy(_) | VolumeError::Volume(Busy(_)) => StatusCode::CONFLICT,
         VolumeError::Refused(_) | VolumeError::Volume(Parameter { .. } | Forbidden { .. } | Copy { .. }) => {
             StatusCode::BAD_REQUEST
         }
-        VolumeError::Failed(_) | VolumeError::File(_) | VolumeError::Volume(Plugin { .. } | Io { .. }) => {
-            StatusCode::INTERNAL_SERVER_ERROR
-        }
+        VolumeError::Failed(_)
+        | VolumeError::File(_)
+        | VolumeError::Identity(_)
+        | VolumeError::Volume(Plugin { .. } | Io { .. } | File(_)) => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }

@@ -35,6 +35,8 @@ pub struct Image {
     pub is_tagged: bool,
     /// Default user of its containers; empty for root.
     pub user: String,
+    /// The paths that it declares with `VOLUME`.
+    pub volumes: Vec<String>,
     /// Why the image may be outdated, as a warning for the task history.
     pub warning: Option<String>,
 }
@@ -307,9 +309,11 @@ fn is_id(name: &str) -> bool {
 }
 
 fn image(found: ImageInspect) -> Image {
-    let user = found.config.and_then(|config| config.user).unwrap_or_default();
+    let config = found.config.unwrap_or_default();
+    let user = config.user.unwrap_or_default();
+    let volumes = config.volumes.unwrap_or_default();
     let is_tagged = found.repo_tags.is_some_and(|tags| !tags.is_empty());
-    Image { id: found.id.unwrap_or_default(), is_tagged, user, warning: None }
+    Image { id: found.id.unwrap_or_default(), is_tagged, user, volumes, warning: None }
 }
 
 fn credentials(auth: &Auth) -> DockerCredentials {

@@ -44,6 +44,7 @@ pub use task::cluster_dns::{ATTACHED_FILE, ClusterDns, query_source};
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
 pub use task::image::{ContainerNetwork, ImageRoot, NetworkKind, SCRATCH_DIR};
+pub use task::image_volumes::{ImageData, ImageVolumes};
 pub use task::network_view::NetworkView;
 pub use task::session::{Process, Session};
 pub use task::spec::{
@@ -51,6 +52,7 @@ pub use task::spec::{
     VolumeBind, parse_signal,
 };
 pub use task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, State, now_ns};
+pub use task::writer_lock::WriterLock;
 pub use users::{Identity, UserError, resolve as resolve_user, switch_to as switch_to_user};
 
 use std::ffi::OsString;

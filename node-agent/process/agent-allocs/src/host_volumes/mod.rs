@@ -8,10 +8,13 @@
 //! ```
 
 mod copies;
+mod deleted;
 mod holds;
+pub mod identity;
 mod mkdir;
 mod pauses;
 mod plugin;
+mod records;
 mod registration;
 mod stored;
 #[cfg(test)]
@@ -20,6 +23,7 @@ mod tests;
 pub use copies::Successor;
 pub use holds::VolumeHolds;
 pub use pauses::{Paused, Pauses};
+pub use records::{Record, Records};
 pub use stored::{StoredVolume, stored_volumes};
 
 use agent_core::config::AgentConfig;
@@ -45,8 +49,10 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 use usertext::one_line;
 
-const STATE_DIR: &str = "host_volume_state";
+pub(crate) const STATE_DIR: &str = "host_volume_state";
 const VOLUMES_DIR: &str = "host_volumes";
+/// In the data directory. It has one for each [`model::Allocation::image_volumes`], and that one for each task.
+pub const IMAGE_VOLUMES_DIR: &str = "image_volumes";
 
 /// How long the agent's start waits for volumes, which tasks need after a reboot.
 const RESTORE_WAIT: Duration = Duration::from_secs(5);
@@ -69,6 +75,8 @@ pub enum HostVolumeError {
     Copy { name: String, reason: &'static str },
     #[error("failed to {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    File(#[from] volume_files::FileError),
 }
 
 type Result<T> = std::result::Result<T, HostVolumeError>;
@@ -157,6 +165,10 @@ impl HostVolumes {
         loop {
             sleep(RETRY_INTERVAL).await;
             failures = self.refresh(&failures).await;
+            let expire = |state_dir: &Path| deleted::remove_expired(&Records::new(state_dir));
+            if let Err(error) = blocking(self.0.state_dir.clone(), expire).await {
+                tracing::warn!(error = one_line(&error), "failed to remove a deleted volume's data; will retry");
+            }
         }
     }
 
@@ -249,11 +261,19 @@ impl HostVolumes {
         stored.map(|()| volume)
     }
 
-    /// Deletes a volume with its data; those of a registered directory stay. Succeeds if it is gone already.
+    /// Deletes a volume. The data of a registered directory stays, and that of the built-in plugin for `keep_old_copy`.
+    /// Succeeds if it is gone already.
     pub async fn delete(&self, id: HostVolumeId, name: &str) -> Result<()> {
         let _lock = self.lock(name)?;
         let Some(volume) = self.0.state.lock().records.get(&id).cloned() else { return Ok(()) };
-        self.destroy(id, &volume).await?;
+        let records = Records::new(&self.0.state_dir);
+        if volume.plugin == MKDIR_PLUGIN {
+            let time = volume.moves.unwrap_or_default().to_model().keep_old_copy;
+            let set_aside = move |dir: &Path| deleted::set_aside(&records, &id.to_string(), dir, time);
+            blocking(self.mkdir_path(id)?, set_aside).await?;
+        } else {
+            self.destroy(id, &volume).await?;
+        }
         self.forget(id)
     }
 
@@ -265,7 +285,12 @@ impl HostVolumes {
                 let options = mkdir::Options::parse(&volume.parameters)?;
                 // A database may have taken the directory over. New backup settings must not lock it out.
                 let is_unchanged = self.record(id).is_some_and(|known| known.parameters == volume.parameters);
+                let records = Records::new(&self.0.state_dir);
                 let create = move |dir: &Path| {
+                    // Whoever creates a missing volume again wants an empty one.
+                    if !dir.is_dir() {
+                        identity::forget(&records, &id.to_string())?;
+                    }
                     if is_unchanged && dir.is_dir() { Ok(dir.to_owned()) } else { mkdir::create(dir, options) }
                 };
                 blocking(self.mkdir_path(id)?, create).await?
@@ -337,7 +362,7 @@ impl HostVolumes {
         let file = self.record_file(id);
         ignore_missing(fs::remove_file(&file)).map_err(io_error("remove", &file))?;
         self.withdraw(id);
-        Ok(())
+        Ok(identity::forget(&Records::new(&self.0.state_dir), &id.to_string())?)
     }
 
     fn withdraw(&self, id: HostVolumeId) {

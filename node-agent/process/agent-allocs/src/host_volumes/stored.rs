@@ -33,6 +33,11 @@ pub fn stored_volumes(data_dir: &Path) -> Vec<StoredVolume> {
     for path in children(&data_dir.join(drivers::NAMED_VOLUMES_DIR)).iter().flat_map(|driver| children(driver)) {
         add(format!("container volume {:?}", path.file_name().unwrap_or_default()), path);
     }
+    for path in children(&data_dir.join(super::IMAGE_VOLUMES_DIR)).iter().flat_map(|instance| children(instance)) {
+        if !drivers::ImageVolumes(path.clone()).examine().is_ok_and(|found| found < drivers::ImageData::Written) {
+            add(format!("a `VOLUME` of task {:?}", path.file_name().unwrap_or_default()), path);
+        }
+    }
     found
 }
 

@@ -6,6 +6,7 @@
 //! ```
 
 use super::background::{Outbox, catch_panic};
+use super::volumes;
 use super::{container_network, task_of};
 use crate::AllocContext;
 use crate::state_machine::{Event, Severity};
@@ -81,6 +82,7 @@ struct ReadyToStart {
     fetched: Fetched,
     container_network: Option<ContainerNetwork>,
     api_socket: TaskSocket,
+    locks: volumes::HeldLocks,
     permit: OwnedSemaphorePermit,
 }
 
@@ -105,6 +107,8 @@ impl TaskLaunch {
             let reason = "the node changed its container runtime while the task was starting".to_owned();
             return Err(LaunchFailure::NotStarted { reason, severity: Severity::Recoverable });
         }
+        spec.writer_locks.clone_from(&ready.locks.locks);
+        spec.image_volumes = volumes::image_volumes(&self.context, &self.alloc, self.job_task()?).map(|kept| kept.0);
         ready.fetched.apply_to(&mut spec).map_err(StartError::Spec)?;
         let started = self.start_supervisor(&spec).await;
         drop(ready.permit);
@@ -142,6 +146,12 @@ impl TaskLaunch {
                 format!("It has {allowed}s to stop instead of {asked}s; raise this node's `client.max_kill_timeout`");
             self.record_driver_event(cut).await;
         }
+        let locks = volumes::enter(&self.context, &self.alloc, task, &self.outbox).await;
+        let locks = locks.map_err(LaunchFailure::recoverable)?;
+        if let Some(kept) = volumes::image_volumes(&self.context, &self.alloc, task) {
+            let removed = spawn_blocking(move || kept.remove_unwritten()).await.map_err(LaunchFailure::recoverable)?;
+            removed.map_err(LaunchFailure::recoverable)?;
+        }
         let attaching =
             container_network::attach(&self.context, &self.alloc, &spec, self.container_address, &self.outbox);
         let container_network = attaching.await.map_err(LaunchFailure::recoverable)?;
@@ -152,7 +162,7 @@ impl TaskLaunch {
 
         // The permit comes last, so that a slow download holds up no other task.
         let permit = self.context.launches.acquire(task.driver.name()).await.map_err(|_| LaunchFailure::Canceled)?;
-        Ok(ReadyToStart { files, fetched, container_network, api_socket, permit })
+        Ok(ReadyToStart { files, fetched, container_network, api_socket, locks, permit })
     }
 
     /// Lets the driver fetch what it needs, which for a container is its image.

@@ -31,6 +31,7 @@ mod start;
 mod stats;
 mod stop;
 mod teardown;
+mod volumes;
 mod watch;
 
 pub use background::catch_panic;

@@ -5,11 +5,12 @@
 //! Most of that shows soon after a start, so the pause between two looks begins short and doubles.
 
 use super::network::published_ports;
+use super::volumes::report_image_data;
 use super::{NetworkState, Runner, task_of, tasks_of};
 use crate::state_machine::{Event, Observation};
 use crate::usage::Usage;
 use agent_core::datapath::{DataPath, NetError};
-use drivers::TaskHandle;
+use drivers::{ImageData, TaskHandle};
 use model::{Allocation, Findings, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -68,6 +69,7 @@ impl Runner {
         let mut service_ports = self.service_ports.subscribe();
         let data_path = Arc::clone(&self.context.data_path);
         let volumes = self.written_volumes(task);
+        let image_volumes = self.inheritable_image_volumes(task);
         let name = task.to_owned();
         let outbox = self.outbox.clone();
         let work = self.spawn(async move {
@@ -75,11 +77,15 @@ impl Runner {
             let mut meter = ThrottlingMeter::default();
             let mut stalls = StallMeter::default();
             let mut state = None;
+            let mut image_data = ImageData::NoVolume;
             let mut reported: Option<Observation> = None;
             loop {
                 tokio::select! {
                     () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
                     Ok(()) = service_ports.changed() => pause = PAUSE_MIN,
+                }
+                if let Some(volumes) = image_volumes.as_ref().filter(|_| image_data < ImageData::Written) {
+                    image_data = report_image_data(volumes, &name, image_data, &outbox).await;
                 }
                 let ports = service_ports.borrow_and_update().get(&container).filter(|_| looks_at_network).cloned();
                 let ports = ports.unwrap_or_default();

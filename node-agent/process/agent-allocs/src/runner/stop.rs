@@ -90,6 +90,8 @@ impl Runner {
             work.abort();
         }
 
+        self.observe_image_volumes_at_end(&task).await;
+
         // An exit code rarely explains a failure that the node has caused, so add a hint to the task's history.
         let has_failed = !end.success && self.machine.alloc().desired == DesiredStatus::Run;
         if has_failed {

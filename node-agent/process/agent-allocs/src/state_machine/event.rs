@@ -63,6 +63,8 @@ pub enum Event {
     EgressDenied { task: String, to: SocketAddr },
     /// The task has failed while the disk of this volume is full.
     VolumeFull { task: String, volume: String },
+    /// What the volumes of a container's image have.
+    ImageData { task: String, found: drivers::ImageData },
 }
 
 /// The part of [`model::Findings`] that the runner measures.
@@ -107,6 +109,7 @@ impl Event {
             Self::Observed { .. } => "observed",
             Self::EgressDenied { .. } => "egress denied",
             Self::VolumeFull { .. } => "volume full",
+            Self::ImageData { .. } => "image data",
         }
     }
 

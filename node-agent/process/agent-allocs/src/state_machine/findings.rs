@@ -41,6 +41,14 @@ impl AllocStateMachine {
         }
     }
 
+    pub(super) fn on_image_data(&mut self, task: &str, found: drivers::ImageData) {
+        let Some(run) = self.tasks.get_mut(task) else { return };
+        run.state.change_findings(|findings| {
+            findings.has_image_volumes = true;
+            findings.has_written_image_volumes |= found == drivers::ImageData::Written;
+        });
+    }
+
     /// Templates say this at each rendering, with an empty message if they miss nothing. Only news is an event.
     pub(super) fn on_missing_keys(&mut self, now: Timestamp, task: &str, message: String) {
         let Some(run) = self.tasks.get_mut(task) else { return };

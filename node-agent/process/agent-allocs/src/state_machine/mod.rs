@@ -237,6 +237,7 @@ impl AllocStateMachine {
             Event::Observed { task, observation } => self.on_observed(now, &task, observation),
             Event::EgressDenied { task, to } => self.on_egress_denied(&task, to),
             Event::VolumeFull { task, volume } => self.on_volume_full(&task, volume),
+            Event::ImageData { task, found } => self.on_image_data(&task, found),
             Event::Notice { task, kind: model::TaskEvent::MISSING_KEYS, message } => {
                 self.on_missing_keys(now, &task, message);
             }

@@ -13,7 +13,7 @@ use model::job::DEFAULT_DISK_MB;
 use model::node::CNI_ATTRIBUTE_PREFIX;
 use model::node::dynamic_volume::plugin_attribute;
 use model::node::topology::TOPOLOGY_KEYS;
-use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, VOLUME_DATA_VERSION, store_attribute};
+use model::node::volume_backup::{VOLUME_DATA_ATTRIBUTE, VOLUME_DATA_VERSION, schedule_attribute, store_attribute};
 use model::{CsiPlugin, Inventory, Node, NodeId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -182,6 +182,14 @@ impl NodeDescription {
         self.publish(|node| node.inventory.dynamic_volumes = volumes);
     }
 
+    /// Replaces the attributes that begin with `prefix`. The keys of `attributes` are what follows that.
+    pub fn set_attributes(&self, prefix: &str, attributes: BTreeMap<String, String>) {
+        self.publish(|node| {
+            node.attributes.retain(|key, _| !key.starts_with(prefix));
+            node.attributes.extend(attributes.into_iter().map(|(key, value)| (format!("{prefix}{key}"), value)));
+        });
+    }
+
     /// Sets the host volume plugins that work, with their versions.
     pub fn set_host_volume_plugins(&self, versions: BTreeMap<String, String>) {
         let attribute = |(plugin, version): (String, String)| (plugin_attribute(&plugin), version);
@@ -290,11 +298,14 @@ impl NodeDescription {
 
 /// Tells the servers that the node can back up and move volumes, and which stores it has.
 fn set_volume_attributes(node: &mut Node, config: &AgentConfig) {
-    node.attributes.retain(|key, _| !key.starts_with(&store_attribute("")));
+    node.attributes
+        .retain(|key, _| !key.starts_with(&store_attribute("")) && !key.starts_with(&schedule_attribute("")));
     if config.mode.runs_tasks() {
         node.attributes.insert(VOLUME_DATA_ATTRIBUTE.to_owned(), VOLUME_DATA_VERSION.to_string());
         let stores = config.node.backup_stores.iter();
         node.attributes.extend(stores.map(|(name, store)| (store_attribute(name), store.destination.to_string())));
+        let scheduled = config.node.volume_backups.iter().filter(|(_, policy)| !policy.schedule.is_empty());
+        node.attributes.extend(scheduled.map(|(name, policy)| (schedule_attribute(name), policy.schedule.clone())));
     }
 }
 

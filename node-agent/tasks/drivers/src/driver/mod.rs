@@ -433,6 +433,8 @@ pub(crate) fn task_spec(
         logs: log_limits(task),
         kill_signal: task.kill_signal.clone().unwrap_or_else(|| kill_signal.to_owned()),
         kill_timeout_ms: u64::try_from(task.kill_timeout.as_millis()).unwrap_or(u64::MAX),
+        writer_locks: Vec::new(),
+        image_volumes: None,
     }
 }
 

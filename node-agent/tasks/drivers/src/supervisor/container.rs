@@ -9,6 +9,7 @@
 //! lost. Signals reach the container even without the engine.
 
 use super::dns_stub::EngineFile;
+use crate::ImageVolumes;
 use crate::supervisor::logs::Rotator;
 use crate::supervisor::pinned_mounts::PinnedMounts;
 use crate::supervisor::shared_state::{SharedState, SignalError, Target};
@@ -20,7 +21,7 @@ use crate::users::{self, Identity};
 use cgroups::{Cgroup, Hierarchies, PODMAN_PREFIX};
 use daemon::complain;
 use docker_client::{
-    ContainerSpec, Engine, EngineError, Frames, ListedVolume, Mount, MountKind, Network, Output, Status,
+    ContainerSpec, Engine, EngineError, Frames, ListedVolume, Mount, MountKind, Network, Output, Status, VolumeOptions,
 };
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -28,6 +29,7 @@ use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::future::Future;
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -251,8 +253,34 @@ async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Resu
         ..task.container.clone()
     };
     container.mounts.extend(files);
+    if let Some(kept) = spec.image_volumes.clone().map(ImageVolumes) {
+        step("create the image's volumes", keep_image_volumes(&mut container, &image.volumes, &kept))?;
+    }
     request_selinux_labels(&mut container, &spec.dirs);
     Ok(container)
+}
+
+/// Backs the `declared` volumes at which nothing is mounted by directories of the node. Unlike a bind mount, such a volume is
+/// filled from the image. Removing it with the container leaves the directory.
+fn keep_image_volumes(container: &mut ContainerSpec, declared: &[String], kept: &ImageVolumes) -> std::io::Result<()> {
+    for target in declared {
+        let listed = container.volumes.iter().map(|volume| &volume.target);
+        let mut mounted = container.mounts.iter().map(|mount| &mount.target).chain(listed);
+        let is_mounted = mounted.any(|other| Path::new(other) == Path::new(target));
+        let Some(path) = kept.path_for(Path::new(target)).filter(|_| !is_mounted) else { continue };
+        // Other users of the node must not reach the set-user-id programs that a container may write.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
+        fs::create_dir_all(&path)?;
+        let bind = [("type", "none".to_owned()), ("o", "bind".to_owned()), ("device", path.display().to_string())];
+        let options = VolumeOptions {
+            driver: Some("local".to_owned()),
+            driver_options: bind.map(|(key, value)| (key.to_owned(), value)).into(),
+            ..VolumeOptions::default()
+        };
+        let kind = MountKind::Volume { name: String::new(), options };
+        container.mounts.push(Mount { kind, target: target.clone(), read_only: false });
+    }
+    Ok(())
 }
 
 /// Has the engine label the allocation's files, without which SELinux denies them to a container. Only the notation of

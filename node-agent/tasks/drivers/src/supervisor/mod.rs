@@ -119,9 +119,11 @@ fn run(control: &Path) -> Result<(), SuperviseError> {
     let shared = Arc::new(act("write the state", SharedState::open(control))?);
     act("listen on the control socket", serve(&shared))?;
     let dns_stubs = dns_stub::before_start(&mut spec);
-    let status = match &spec.isolation {
-        Isolation::Container(task) => container::run(&spec, task, &shared),
-        Isolation::Exec(_) | Isolation::Raw => run_task(&spec, &shared),
+    let writer_locks: io::Result<Vec<_>> = spec.writer_locks.iter().map(crate::WriterLock::hold).collect();
+    let status = match (step("lock a volume", writer_locks), &spec.isolation) {
+        (Err(error), _) => exit_status(Err(error), false, &shared),
+        (Ok(_held), Isolation::Container(task)) => container::run(&spec, task, &shared),
+        (Ok(_held), Isolation::Exec(_) | Isolation::Raw) => run_task(&spec, &shared),
     };
     drop(dns_stubs);
     let interrupted = shared.is_kill_requested() || has_sigterm();

@@ -57,6 +57,12 @@ pub struct TaskSpec {
     /// Files that the program needs, as the task sees them. If one cannot be read, the task is not started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
+    /// The supervisor holds these while the task runs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub writer_locks: Vec<crate::WriterLock>,
+    /// See [`crate::ImageVolumes`]. Without it, an image's volumes end with the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_volumes: Option<PathBuf>,
     pub dirs: Directories,
     pub logs: LogLimits,
     pub kill_signal: String,
@@ -460,6 +466,8 @@ mod tests {
             logs: LogLimits { files_max: 2, file_bytes_max: 1 << 20 },
             kill_signal: "SIGINT".into(),
             kill_timeout_ms: 5_000,
+            writer_locks: Vec::new(),
+            image_volumes: None,
         }
     }
 

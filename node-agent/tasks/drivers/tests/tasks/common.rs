@@ -83,6 +83,8 @@ pub struct Bench {
     pub secrets: BTreeMap<String, String>,
     /// What the built-in runtime gets as [`IMAGE`]; `None` for busybox.
     pub image: Option<test_images::Image>,
+    /// Where the image's volumes are kept.
+    pub image_volumes: Option<PathBuf>,
     container_network: OnceLock<ContainerNetwork>,
 }
 
@@ -106,6 +108,7 @@ impl Bench {
             env: BTreeMap::new(),
             secrets: BTreeMap::new(),
             image: None,
+            image_volumes: None,
             container_network: OnceLock::new(),
         }
     }
@@ -176,7 +179,7 @@ impl Bench {
             binds: &[],
             allow_caps: self.allow_caps.as_ref(),
         };
-        let spec = driver.prepare(&launch)?;
+        let spec = TaskSpec { image_volumes: self.image_volumes.clone(), ..driver.prepare(&launch)? };
         if spec.image().is_none() {
             return Ok(spec);
         }
@@ -184,7 +187,8 @@ impl Bench {
         // Do what the agent does for a container of the built-in runtime.
         if spec.container_ports.is_some() {
             let container_network = Some(self.container_network.get_or_init(crate::builtin::unconnected_network));
-            return crate::builtin::fetch(self, driver, driver.prepare(&Launch { container_network, ..launch })?);
+            let connected = driver.prepare(&Launch { container_network, ..launch })?;
+            return crate::builtin::fetch(self, driver, TaskSpec { image_volumes: spec.image_volumes, ..connected });
         }
         crate::builtin::fetch(self, driver, spec)
     }

@@ -3,7 +3,7 @@
 use crate::common::{Bench, plugin, task};
 use crate::containers::{Pairs, map, text, texts};
 use crate::engines::{self, IMAGE};
-use drivers::{Docker, DockerOptions, Driver};
+use drivers::{Docker, DockerOptions, Driver, ImageData, ImageVolumes};
 use model::{ConfigValue, Plugin, Task};
 use serde_json::json;
 use std::fs;
@@ -286,4 +286,41 @@ async fn a_process_sees_the_same_as_under_docker() {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+#[tokio::test]
+#[ignore = "needs root, busybox, docker"]
+async fn both_runtimes_fill_and_keep_an_images_volume() {
+    const NAME: &str = "localhost/kept:1";
+    let seed = Layer::default().owner(33, 34).dir("volume", 0o750).file("volume/seed", 0o600, "seed\n");
+    let image = programs::busybox(json!({ "Entrypoint": ["sh", "-c"], "Volumes": { "/volume": {} } })).layer(seed);
+    load_into_docker(&image, NAME);
+    let options = engines::options(Plugin::Docker, &engines::docker_socket());
+
+    for name in [IMAGE, NAME] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let kept = ImageVolumes(directory.path().join("task"));
+        for (script, expected, data) in [
+            ("stat -c '%a %u' /volume; cat /volume/*", "750 33\nseed\n", ImageData::Unwritten),
+            ("echo row >/volume/table; cat /volume/*", "seed\nrow\n", ImageData::Written),
+            ("cat /volume/*", "seed\nrow\n", ImageData::Written),
+        ] {
+            let mut bench = Bench::new();
+            bench.image = (name == IMAGE).then(|| image.clone());
+            bench.image_volumes = Some(kept.0.clone());
+            let driver: Box<dyn Driver> = match name {
+                IMAGE => Box::new(crate::builtin::permissive_driver(&bench, options.clone())),
+                _ => Box::new(Docker::new(Plugin::Docker, options.clone())),
+            };
+            let pairs = [("image", text(name)), ("command", text(script)), ("network_mode", text("none"))];
+            let spec = bench.prepare(&*driver, task(plugin(Plugin::Docker, &pairs))).expect("prepares");
+            kept.remove_unwritten().expect("removes");
+
+            let handle = bench.start(&spec).await;
+            assert!(handle.wait().await.expect("waits").success(), "{name}: {}", bench.log("stderr", 0));
+            handle.forget().await.expect("forgets");
+            assert_eq!(bench.log("stdout", 0), expected, "{name}");
+            assert_eq!(kept.examine().expect("examines"), data, "{name}: {script}");
+        }
+    }
 }

@@ -165,7 +165,7 @@ async fn devices_and_cores_are_the_tasks_own() {
         let device = DeviceName::parse("test/log/kernel").expect("a name");
         let granted = GrantedDevice { task: "t".to_owned(), device, units: BTreeSet::from(["/dev/kmsg".to_owned()]) };
         let cores = BTreeMap::from([("t".to_owned(), BTreeSet::from([1]))]);
-        bench.grants = Some(Box::new(Grants { cpu_mhz: 2_000, cores, devices: vec![granted] }));
+        bench.grants = Some(Box::new(Grants { cpu_mhz: 2_000, cores, devices: vec![granted], ..Grants::default() }));
         let script = "test -c /dev/kmsg && echo device; nproc; echo $NOMAD_CPU_CORES $NOMAD_CPU_LIMIT";
         assert_eq!(output(&bench, driver, Vec::new(), script).await, "device\n1\n1 2000\n", "{}", driver.name());
     }

@@ -280,10 +280,11 @@ impl Session {
                 Err(_) => return lost(SessionError::Timeout("the connection")),
             };
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
-            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, feature_level }))) => {
+            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, feature_level, cluster_id }))) => {
                 if let Err(error) = features::check_peer("the cluster", feature_level) {
                     return ConnectionEnd::Refused(error.to_string());
                 }
+                self.store_servers(&servers, cluster_id).await;
                 self.on_welcome(server, &servers, feature_level, dialer).await;
                 continuity.routing.on_session_opened();
                 // Send the current probe report at once.
@@ -327,7 +328,6 @@ impl Session {
     }
 
     async fn on_welcome(&self, server: SocketAddr, servers: &[SocketAddr], feature_level: u32, dialer: &mut Dialer) {
-        self.store_servers(servers).await;
         dialer.on_welcome(server, servers);
         tracing::info!(%server, "session opened");
         let servers = dialer.servers.clone();
@@ -384,11 +384,12 @@ impl Session {
         Ok((Inbound { stream: reply.into_inner(), chunks: Reassembler::default(), patience }, messages))
     }
 
-    /// Stores the servers for the agent's next start.
-    async fn store_servers(&self, servers: &[SocketAddr]) {
+    /// Stores the servers for the agent's next start, and their cluster's ID unless that is empty.
+    async fn store_servers(&self, servers: &[SocketAddr], cluster_id: String) {
         let store = self.store.clone();
         let servers = servers.to_vec();
-        match timeout(HELLO_TIMEOUT, tokio::task::spawn_blocking(move || store.save_servers(&servers))).await {
+        let save = move || store.save_servers(&servers).and(store.save_cluster_id(&cluster_id));
+        match timeout(HELLO_TIMEOUT, tokio::task::spawn_blocking(save)).await {
             Ok(Ok(Err(error))) => tracing::warn!(error = one_line(&error), "failed to store the server list"),
             Err(_) => tracing::warn!("the disk is slow to store the server list; not waiting for it"),
             Ok(_) => {}
@@ -497,7 +498,7 @@ impl Session {
         if !dialer.has_advertised(&servers) {
             dialer.on_advertised(&servers);
             self.status.send_modify(|status| status.servers.clone_from(&dialer.servers));
-            self.store_servers(&servers).await;
+            self.store_servers(&servers, String::new()).await;
         }
     }
 

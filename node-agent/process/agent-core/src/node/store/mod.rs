@@ -252,6 +252,18 @@ impl Store {
         self.set_meta("servers", &text)
     }
 
+    /// The ID of the cluster that has last welcomed this node. Servers of 0.5.0 name none.
+    pub fn cluster_id(&self) -> Result<Option<String>, StoreError> {
+        Ok(self.meta("cluster_id")?.map(|id| String::from_utf8_lossy(&id).into_owned()))
+    }
+
+    pub fn save_cluster_id(&self, id: &str) -> Result<(), StoreError> {
+        if id.is_empty() || self.cluster_id()?.as_deref() == Some(id) {
+            return Ok(());
+        }
+        self.set_meta("cluster_id", id.as_bytes())
+    }
+
     /// Whether the machine has rebooted since the last [`Store::save_boot_id`]. `boot_id` identifies the current boot.
     pub fn is_new_boot(&self, boot_id: &str) -> Result<bool, StoreError> {
         Ok(self.meta("boot_id")?.is_some_and(|before| before != boot_id.as_bytes()))

@@ -1,7 +1,8 @@
 //! Fills in what a task leaves to its image, by Docker's rules.
 
 use super::translate::{clean_path, mount_point};
-use crate::task::image::{FetchedImage, ImageMount, ImageRoot, MountSource};
+use crate::ImageVolumes;
+use crate::task::image::{FetchedImage, ImageMount, MountSource};
 use crate::task::spec::{Isolation, SpecError, TaskSpec, is_real_time, named_signal};
 use images::{Lease, RunConfig};
 use std::collections::BTreeSet;
@@ -37,8 +38,9 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     for volume in &config.volumes {
         let target = mount_point(volume).ok_or_else(|| invalid(format!("invalid volume `{volume}`")))?;
         if targets.insert(target.clone()) {
+            let path = spec.image_volumes.clone().and_then(|kept| ImageVolumes(kept).path_for(&target));
             image.mounts.push(ImageMount {
-                source: MountSource::Volume { path: None, copies_image: true },
+                source: MountSource::Volume { path, copies_image: true },
                 target,
                 read_only: false,
             });
@@ -83,17 +85,6 @@ fn read_in_etc(lease: &Lease, name: &str) -> Option<String> {
         }
     }
     None
-}
-
-/// A warning if the image expects to keep data at paths where the task mounts nothing.
-pub(super) fn unbacked_volumes(image: &ImageRoot, config: &RunConfig) -> Option<String> {
-    let is_mounted = |volume: &&String| {
-        mount_point(volume).is_some_and(|target| image.mounts.iter().any(|mount| mount.target == target))
-    };
-    let unbacked: Vec<&str> = config.volumes.iter().filter(|volume| !is_mounted(volume)).map(String::as_str).collect();
-    (!unbacked.is_empty()).then(|| {
-        format!("Data in {} is lost when the task restarts; mount a volume there to keep it", unbacked.join(", "))
-    })
 }
 
 /// An entry point of the task also discards the image's command. `[""]` removes the image's entry point.

@@ -124,9 +124,8 @@ impl BuiltIn {
         let images::Fetched { lease, warning } = self.options.store.fetch(request, progress).await?;
         let digest = lease.image.digest.get(.."sha256:".len() + 12).unwrap_or_default();
         let runtime = format!("Runtime: {}, with image {} ({digest})", builtin::NAME, image.name);
-        let unbacked = image_config::unbacked_volumes(image, &lease.image.config);
         let conflicts = volume_conflicts(spec, &image.seeded_volumes).await;
-        let events = [runtime].into_iter().chain(warning).chain(unbacked).chain(conflicts).collect();
+        let events = [runtime].into_iter().chain(warning).chain(conflicts).collect();
         Ok(Fetched { events, image: Some(lease) })
     }
 }
