@@ -7,21 +7,23 @@
 //! <data_dir>/host_volume_state/backups/KEY.json     the schedule's progress and the latest result
 //!                              writers/KEY.json     tasks that a backup has paused or prepared
 //!                              restores/KEY.json    how far a restore has got
-//!                              roots/KEY.json       the directory that had data at the last backup
+//!                              roots/KEY.json       the directory that had the data when it was last used
+//!                              stores/NAME.json     the place at which a backup store has had an owner
 //!                              replaced/DIR.json    until when the data that it has replaced is kept
 //! ```
 //!
 //! KEY is the ID of a dynamic volume, or `static-` and the name of another.
 
 mod backup;
+mod identities;
+mod image_volumes;
 mod local;
 mod metric_families;
 mod moves;
 mod operations;
-mod records;
+mod ownership;
 mod replaced;
 mod restore;
-mod root;
 mod schedule;
 mod stores;
 mod upkeep;
@@ -32,7 +34,8 @@ pub use metric_families::{VolumeMetrics, metric_families};
 pub use moves::PORT;
 
 use agent_allocs::Allocs;
-use agent_allocs::host_volumes::{HostVolumeError, HostVolumes, VolumeHolds};
+use agent_allocs::host_volumes::identity::IdentityError;
+use agent_allocs::host_volumes::{HostVolumeError, HostVolumes, Records, VolumeHolds};
 use agent_core::config::AgentConfig;
 use agent_core::node::description::NodeDescription;
 use agent_core::node::repairs::Repairs;
@@ -42,7 +45,6 @@ use model::HostVolumeId;
 use nomad_api::VolumeCondition;
 use nomad_api::volume_calls::VolumeCall;
 use parking_lot::Mutex;
-use records::Records;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -65,6 +67,8 @@ pub enum VolumeError {
     Volume(#[from] HostVolumeError),
     #[error(transparent)]
     File(#[from] FileError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
 }
 
 type Result<T> = std::result::Result<T, VolumeError>;
@@ -125,6 +129,8 @@ impl VolumeData {
         });
         if config.mode.runs_tasks() {
             work.spawn(Arc::clone(&data).measure_usage().in_current_span());
+            work.spawn(Arc::clone(&data).follow_identities().in_current_span());
+            work.spawn(Arc::clone(&data).report_idle_image_volumes().in_current_span());
             work.spawn(Arc::clone(&data).run_schedule().in_current_span());
             work.spawn(Arc::clone(&data).tend_restores().in_current_span());
         }
@@ -155,6 +161,9 @@ impl VolumeData {
                 VolumeCall::RestoreNew { id, volume, backup } => {
                     json!(self.restore_new(parse_id(&id)?, *volume, backup).await?)
                 }
+                VolumeCall::Accept(volume) => json!(self.accept(self.find(&volume)?).await?),
+                VolumeCall::Stores(request) => json!(self.review_stores(&request).await),
+                VolumeCall::KeepImageVolumes(claimed) => json!(self.expire_image_volumes(claimed).await?),
                 VolumeCall::Move { id, generation, call } => {
                     let id = parse_id(&id)?;
                     json!(blocking(move || self.on_move_call(id, generation, call)).await?)

@@ -1,6 +1,7 @@
 //! The host volumes that the node has now, dynamic and static, in one form.
 
 use crate::{Result, VolumeData, VolumeError};
+use agent_allocs::host_volumes::identity::VolumeRoot;
 use model::{BackupPolicy, HostVolumeId};
 use nomad_api::volume_calls::VolumeRef;
 use nomad_api::{NodeVolume, VolumeBackupPolicy};
@@ -13,6 +14,7 @@ pub(crate) struct LocalVolume {
     pub id: Option<HostVolumeId>,
     pub namespace: String,
     pub path: PathBuf,
+    pub root: VolumeRoot,
     pub is_read_only: bool,
     pub policy: Option<BackupPolicy>,
     pub record: Option<NodeVolume>,
@@ -21,7 +23,7 @@ pub(crate) struct LocalVolume {
 impl LocalVolume {
     /// Names the volume's records.
     pub fn key(&self) -> String {
-        self.id.map_or_else(|| format!("static-{}", self.name.replace('/', "-")), |id| id.to_string())
+        self.root.key.clone()
     }
 }
 
@@ -29,20 +31,24 @@ impl VolumeData {
     pub(crate) fn local_volumes(&self) -> Vec<LocalVolume> {
         let node = self.description.node();
         let config = self.description.node_config();
-        let configured = node.inventory.volumes.iter().map(|(name, volume)| LocalVolume {
-            name: name.clone(),
-            id: None,
-            namespace: String::new(),
-            path: PathBuf::from(&volume.path),
-            is_read_only: volume.read_only,
-            policy: config.volume_backups.get(name).cloned(),
-            record: None,
+        let configured = node.inventory.volumes.iter().filter_map(|(name, volume)| {
+            Some(LocalVolume {
+                name: name.clone(),
+                root: VolumeRoot::of(&node, name)?,
+                id: None,
+                namespace: String::new(),
+                path: PathBuf::from(&volume.path),
+                is_read_only: volume.read_only,
+                policy: config.volume_backups.get(name).cloned(),
+                record: None,
+            })
         });
         let dynamic = node.inventory.dynamic_volumes.iter().filter_map(|(name, offer)| {
             let record = self.host_volumes.record(offer.id)?;
             Some(LocalVolume {
                 name: name.clone(),
                 id: Some(offer.id),
+                root: VolumeRoot::of_dynamic(offer),
                 namespace: offer.namespace.clone(),
                 path: PathBuf::from(&offer.path),
                 is_read_only: false,

@@ -6,13 +6,15 @@
 
 use crate::local::LocalVolume;
 use crate::operations::Operation;
-use crate::records::{Record, Records};
 use crate::replaced::Replaced;
 use crate::{Result, VolumeData, VolumeError, blocking};
 use agent_allocs::csi::mounted_below;
+use agent_allocs::host_volumes::identity::has_data;
 use agent_allocs::host_volumes::{NameLock, VolumeHolds};
+use agent_allocs::host_volumes::{Record, Records};
 use agent_core::node::repairs::Incident;
 use agent_core::util::clock::{every, now};
+use drivers::WriterLock;
 use model::{AllocId, HostVolumeId};
 use nomad_api::volume_calls::{RestoreStarted, VolumeRef};
 use nomad_api::{NodeVolume, VolumeBackup};
@@ -34,8 +36,6 @@ const TICK: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The servers stop the users. If they never do, the volume must not stay held.
 const USERS_TIMEOUT: Duration = Duration::from_secs(600);
-/// A new file system has this folder, and no data.
-const LOST_AND_FOUND: &str = "lost+found";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Progress {
@@ -61,8 +61,10 @@ enum Step {
 enum Target {
     New,
     Empty,
-    /// With the directory beside it, if it can have one.
-    InUse(Option<Replaced>),
+    /// With the directory beside it.
+    InUse(Replaced),
+    /// It can have no directory beside it. Its data is copied to this one, unless none is to be kept.
+    InUseAlone(Option<Replaced>),
 }
 
 impl Record for Progress {
@@ -126,11 +128,13 @@ impl VolumeData {
             Err(error) => Err(error),
         };
         // Allocations may start while the backup is downloaded. The record tells the next agent of the restore.
-        if matches!(checked, Ok(Target::InUse(_))) {
+        if matches!(checked, Ok(Target::InUse(_) | Target::InUseAlone(_))) {
             self.holds.release(&volume.name);
         }
-        let recorded = checked
-            .and_then(|target| self.records.save(&volume.key(), &Progress::new(&volume.name, is_new)).map(|()| target));
+        let recorded = checked.and_then(|target| {
+            self.records.save(&volume.key(), &Progress::new(&volume.name, is_new))?;
+            Ok(target)
+        });
         let target = recorded.inspect_err(|_| self.end_hold(&volume))?;
         Ok(self.spawn_restore(lock, volume, backup, target))
     }
@@ -149,7 +153,10 @@ impl VolumeData {
                     disk.free_bytes >> 20
                 )));
             }
-            Ok(Target::InUse(data.make_room_beside(&volume)))
+            match data.make_room_beside(&volume) {
+                Some(beside) => Ok(Target::InUse(beside)),
+                None => data.make_room_elsewhere(&volume).map(Target::InUseAlone),
+            }
         })
         .await
     }
@@ -174,7 +181,7 @@ impl VolumeData {
                 let volume = self.local_volumes().into_iter().find(|volume| volume.name == progress.name);
                 let is_deleted = key.parse().is_ok_and(|id| self.host_volumes.record(id).is_none());
                 let result = match &volume {
-                    _ if is_deleted => self.records.remove::<Progress>(&key),
+                    _ if is_deleted => self.records.remove::<Progress>(&key).map_err(VolumeError::from),
                     Some(volume) if volume.key() == key => self.settle(volume).await.map(drop),
                     _ => continue,
                 };
@@ -204,8 +211,8 @@ impl VolumeData {
         target: Target,
     ) -> RestoreStarted {
         let operation = self.operations.begin(&volume.key(), "restore", Some(backup.clone()));
-        if matches!(target, Target::InUse(None)) {
-            let notice = "The volume has no room beside it on its file system, so its users stop for the download, and the replaced data is not kept";
+        if matches!(target, Target::InUseAlone(_)) {
+            let notice = "The volume has no room beside it on its file system, so its users stop for the download";
             operation.update(|state| state.notice = notice.to_owned());
         }
         let started = RestoreStarted { operation: operation.state(), created: None };
@@ -213,7 +220,10 @@ impl VolumeData {
         let run = async move {
             let filled = operation.unless_canceled(data.fill(&volume, &backup, target, &operation)).await;
             let settled = data.settle(&volume).await;
-            let result = filled.and(settled.map(drop));
+            let mut result = filled.and(settled.map(drop));
+            if result.is_ok() {
+                result = data.accept(volume.clone()).await;
+            }
             match &result {
                 Ok(()) => tracing::info!(volume = volume.name, backup = backup.id, "restored a host volume"),
                 Err(error) => data.report_failure(&volume.name, &one_line(error)),
@@ -238,14 +248,20 @@ impl VolumeData {
         let mut worker = self.open_store(&backup.store, Some(operation.clone())).await?;
         let mut progress = Progress::new(&volume.name, matches!(target, Target::New));
         match &target {
-            Target::InUse(Some(beside)) => {
+            Target::InUse(beside) => {
                 progress.folder = beside.directory.join("new");
                 progress.old_data = Some(beside.old_data());
             }
             // Tasks could tamper with a folder inside the volume, so the backup is only tried before they stop.
-            Target::InUse(None) => {
+            Target::InUseAlone(elsewhere) => {
                 worker.request(&Request::Try { repository: backup.repository.clone(), id: backup.id.clone() }).await?;
                 self.take_from_users(volume, operation).await?;
+                if let Some(elsewhere) = elsewhere.clone() {
+                    let from = volume.path.clone();
+                    let to = elsewhere.old_data();
+                    blocking(move || crate::replaced::copy(&from, &to)).await?;
+                    self.keep_replaced(volume, elsewhere)?;
+                }
             }
             Target::New | Target::Empty => self.take_from_users(volume, operation).await?,
         }
@@ -266,11 +282,11 @@ impl VolumeData {
 
         let root = blocking(move || Ok(Walk::new(&into)?.next().transpose()?)).await?;
         progress.step = root.map_or(Step::Filling, |root| Step::RemovingOld(root.attributes));
-        if let Target::InUse(Some(beside)) = target {
+        if let Target::InUse(beside) = target {
             self.take_from_users(volume, operation).await?;
             self.keep_replaced(volume, beside)?;
         }
-        self.records.save(&volume.key(), &progress)
+        Ok(self.records.save(&volume.key(), &progress)?)
     }
 
     /// The server that has begun the restore stops the allocations that the operation names.
@@ -288,7 +304,7 @@ impl VolumeData {
         loop {
             let users = self.holds.users(&self.allocs, &volume.name).await;
             operation.update(|state| state.awaited_allocs = users.iter().map(AllocId::to_string).collect());
-            let Some(user) = users.first() else { return Ok(()) };
+            let Some(user) = users.first() else { return check_other_nodes(volume).await };
             if began.elapsed() > USERS_TIMEOUT {
                 return Err(VolumeError::Failed(format!(
                     "allocation {} still uses the volume; stop its job",
@@ -328,6 +344,24 @@ impl Progress {
             old_data: None,
             step: Step::Filling,
         }
+    }
+}
+
+/// Only this node's allocations are stopped for a restore.
+async fn check_other_nodes(volume: &LocalVolume) -> Result<()> {
+    let began = Instant::now();
+    loop {
+        let root = volume.root.clone();
+        let lock_path = blocking(move || Ok(root.share().ok().flatten().and_then(|share| share.lock_path))).await?;
+        if !blocking(move || Ok(lock_path.is_some_and(|path| WriterLock::is_any_held(&path).unwrap_or(false)))).await? {
+            return Ok(());
+        }
+        // The agent releases its own locks a moment after their tasks have ended.
+        if began.elapsed() > TICK {
+            let reason = "a task on another node writes to the volume; restore on that node, or stop its job";
+            return Err(VolumeError::Failed(reason.to_owned()));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -374,12 +408,6 @@ fn settle(records: &Records, key: &str, volume: &Path) -> Result<bool> {
             }
         }
     }
-}
-
-pub(crate) fn has_data(volume: &Path) -> std::result::Result<bool, FileError> {
-    let is_empty_dir = |entry: &DirEntry| fs::read_dir(entry.path()).is_ok_and(|mut entries| entries.next().is_none());
-    let mut entries = fs::read_dir(volume).map_err(failed_to("list", volume))?;
-    Ok(entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == LOST_AND_FOUND && is_empty_dir(&entry))))
 }
 
 /// The old files there could be removed, but the new ones could not be moved in.

@@ -1,11 +1,10 @@
-//! Starts backups when they are due, one at a time, and reports those that fail or are overdue. It needs no server.
+//! Starts backups when they are due, one at a time for each store, and reports those that fail or are overdue. It needs no server.
 
 use crate::local::LocalVolume;
-use crate::records::{Record, Records};
-use crate::root::Root;
 use crate::writers::Undo;
 use crate::{VolumeData, VolumeError};
-use agent_allocs::host_volumes::HostVolumeError;
+use agent_allocs::host_volumes::Records;
+use agent_allocs::host_volumes::{HostVolumeError, identity};
 use agent_core::node::repairs::Incident;
 use agent_core::util::clock::{every, now};
 use cron_schedule::CronSchedule;
@@ -26,13 +25,13 @@ const OVERDUE_AFTER: (Duration, Duration) = (Duration::from_secs(60), Duration::
 /// By the volumes' keys.
 pub(crate) struct Schedule(Mutex<BTreeMap<String, VolumeBackupState>>);
 
-impl Record for VolumeBackupState {
-    const FOLDER: &str = "backups";
-}
-
 impl Schedule {
     pub fn load(records: &Records) -> Self {
         Self(Mutex::new(records.all()))
+    }
+
+    pub fn has_written_to(&self, store: &str) -> bool {
+        self.0.lock().values().any(|state| state.last.as_ref().is_some_and(|last| last.store == store))
     }
 
     pub fn state_of(&self, volume: &LocalVolume) -> VolumeBackupState {
@@ -52,7 +51,8 @@ impl VolumeData {
             }
         }
 
-        let mut running: Option<JoinHandle<()>> = None;
+        // By store, so that one which hangs holds up no other.
+        let mut running: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         let mut ticks = every(TICK);
         loop {
             ticks.tick().await;
@@ -62,9 +62,13 @@ impl VolumeData {
             for volume in volumes {
                 due.extend(self.review(&volume).filter(|at| *at <= now()).map(|at| (at, volume)));
             }
-            if running.as_ref().is_none_or(JoinHandle::is_finished) {
-                due.sort_by_key(|(at, _)| *at);
-                running = due.into_iter().find_map(|(_, volume)| self.start_scheduled(volume));
+            running.retain(|_, backup| !backup.is_finished());
+            due.sort_by_key(|(at, _)| *at);
+            for (_, volume) in due {
+                let store = volume.policy.as_ref().map(|policy| policy.store.clone()).unwrap_or_default();
+                if !running.contains_key(&store) {
+                    running.extend(self.start_scheduled(volume).map(|backup| (store, backup)));
+                }
             }
         }
     }
@@ -106,6 +110,15 @@ impl VolumeData {
             *last = crate::stores::backup_of(found.clone(), &last.store);
         }
         self.set_backup_state(&volume.key(), state);
+    }
+
+    pub(crate) fn forget_backups_in(&self, store: &str) {
+        let states = self.schedule.0.lock().clone();
+        for (key, state) in states {
+            if state.last.as_ref().is_some_and(|last| last.store == store) {
+                self.set_backup_state(&key, VolumeBackupState { last: None, broken: 0, ..state });
+            }
+        }
     }
 
     pub(crate) fn set_backup_state(&self, key: &str, state: VolumeBackupState) {
@@ -153,7 +166,8 @@ impl VolumeData {
         for key in keys.iter().filter(is_removed) {
             self.schedule.0.lock().remove(key);
             self.operations.forget(key);
-            if let Err(error) = self.records.remove::<VolumeBackupState>(key).and(self.records.remove::<Root>(key)) {
+            if let Err(error) = self.records.remove::<VolumeBackupState>(key).and(identity::forget(&self.records, key))
+            {
                 tracing::warn!(
                     volume = key,
                     error = one_line(&error),

@@ -100,9 +100,8 @@ impl VolumeData {
         Ok(format!("{}/{source}", folder_of(&volume.namespace, &volume.name)?))
     }
 
-    /// Fails if a directory lacks a repository that it has had. A backup into the empty mount point of a network share would
-    /// be lost with the node.
-    pub(crate) async fn check_is_mounted(&self, store: &str, repository: &str) -> Result<()> {
+    /// Fails if a directory lacks a repository that it has had, as when a share is mounted below it.
+    pub(crate) async fn check_has_repository(&self, store: &str, repository: &str) -> Result<()> {
         let Location::Directory(directory) = location_of(&self.store(store)?) else { return Ok(()) };
         let path = directory.join(repository);
         if tokio::fs::try_exists(&path).await.map_err(volume_files::failed_to("find", &path))? {

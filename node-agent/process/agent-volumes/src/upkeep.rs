@@ -45,7 +45,7 @@ impl VolumeData {
     ) -> Result<()> {
         let selection = backup.clone().map_or(Selection::Percent(100), Selection::Backup);
         let request = Request::Verify { repository: self.repository_of(volume)?, selection };
-        let all = self.open_store(store, Some(operation.clone())).await?.snapshots(&request).await?;
+        let all = self.open_own_store(store, Some(volume), Some(operation.clone())).await?.snapshots(&request).await?;
         self.record_health(volume, &all);
 
         let selected = all.iter().filter(|one| backup.as_ref().is_none_or(|id| one.id == *id));
@@ -67,7 +67,7 @@ impl VolumeData {
             .into_iter()
             .find(|volume| self.repository_of(volume).is_ok_and(|own| own == repository));
         let _lock = own.as_ref().map(|volume| self.host_volumes.lock(&volume.name)).transpose()?;
-        let mut worker = self.open_store(&store, None).await?;
+        let mut worker = self.open_own_store(&store, own.as_ref(), None).await?;
         worker.request(&Request::Delete { repository: repository.clone(), id: id.clone() }).await?;
         tracing::info!(repository, backup = id, "deleted a backup");
 

@@ -1,15 +1,16 @@
 //! The tasks that write to a volume: who they are, whether any has started since, and commands inside them.
 
 use crate::local::LocalVolume;
-use crate::records::Record;
 use crate::{Result, VolumeData, VolumeError};
 use agent_allocs::AllocSnapshot;
+use agent_allocs::host_volumes::Record;
 use agent_core::util::task_exec::{self, ExecResult};
 use cgroups::Cgroup;
 use drivers::TaskHandle;
 use model::{AllocId, Allocation, BackupPolicy, Task, TaskDriver, TaskPhase, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use usertext::one_line;
 
@@ -67,15 +68,17 @@ impl Writers {
 }
 
 impl VolumeData {
-    pub(crate) async fn writers(&self, volume: &str) -> Writers {
+    /// Those that write to any of the volumes.
+    pub(crate) async fn writers(&self, volumes: &[LocalVolume]) -> Writers {
         let mut writers = Vec::new();
         let mut allocs = self.allocs.list().await;
         let has_ended =
             |one: &AllocSnapshot| one.report.task_states.values().all(|task| task.phase != TaskPhase::Running);
-        allocs.extend(self.holds.last_removed_writer(volume).filter(has_ended));
+        allocs
+            .extend(volumes.iter().filter_map(|volume| self.holds.last_removed_writer(&volume.name)).filter(has_ended));
         for AllocSnapshot { alloc, report } in allocs {
             let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
-            for task in tasks.filter(|task| writes_to(&alloc, task, volume)) {
+            for task in tasks.filter(|task| volumes.iter().any(|volume| writes_to(&alloc, task, volume))) {
                 let Some(state) =
                     report.task_states.get(&task.name).filter(|state| state.started_at != Timestamp::NEVER)
                 else {
@@ -93,23 +96,19 @@ impl VolumeData {
         Writers(writers)
     }
 
-    pub(crate) async fn has_writer_started_since(&self, volume: &str, earlier: &Writers) -> bool {
+    pub(crate) async fn has_writer_started_since(&self, volumes: &[LocalVolume], earlier: &Writers) -> bool {
         tokio::time::sleep(REPORT_DELAY).await;
-        self.writers(volume).await.has_start_since(earlier)
+        self.writers(volumes).await.has_start_since(earlier)
     }
 
+    /// Leaves out the tasks that run without a cgroup, and so cannot be frozen.
     pub(crate) async fn cgroups_of(&self, writers: &Writers) -> Result<Vec<Cgroup>> {
         let mut cgroups = Vec::new();
         for Writer { alloc, task, .. } in writers.running() {
-            let failed = |reason: String| {
-                VolumeError::Failed(format!("failed to pause task {task:?} of {}: {reason}", alloc.short()))
-            };
-            let handle = self.handle(*alloc, task).await?;
-            let cgroup = handle.status().await.map_err(|error| failed(one_line(&error)))?.cgroup;
-            if cgroup.is_empty() {
-                return Err(failed("it runs without a cgroup; use `before` and `after` instead of `pause`".to_owned()));
-            }
-            cgroups.push(cgroup);
+            let status = self.handle(*alloc, task).await?.status().await.map_err(|error| {
+                VolumeError::Failed(format!("failed to pause task {task:?} of {}: {}", alloc.short(), one_line(&error)))
+            })?;
+            cgroups.extend(Some(status.cgroup).filter(|cgroup| !cgroup.is_empty()));
         }
         Ok(cgroups)
     }
@@ -179,7 +178,7 @@ impl VolumeData {
         for task in &undo.prepared {
             result = result.and(self.run_command("after", &undo.after, task, undo.timeout).await);
         }
-        result.and(self.records.remove::<Undo>(key))
+        result.and(self.records.remove::<Undo>(key).map_err(VolumeError::from))
     }
 
     /// Runs `after` in the tasks that take the place of those `earlier` writers that have ended.
@@ -192,7 +191,7 @@ impl VolumeData {
         let began = Instant::now();
         while began.elapsed() < SUCCESSOR_TIMEOUT {
             tokio::time::sleep(REPORT_DELAY).await;
-            let now = self.writers(&volume.name).await;
+            let now = self.writers(std::slice::from_ref(volume)).await;
             if earlier.running().all(|writer| now.0.contains(writer)) {
                 return Ok(());
             }
@@ -216,11 +215,9 @@ impl VolumeData {
     }
 }
 
-/// A task without isolation needs no mount to reach the volume.
-fn writes_to(alloc: &Allocation, task: &Task, volume: &str) -> bool {
-    let mut requests = alloc.task_group().into_iter().flat_map(|group| group.host_volumes());
-    match task.driver {
-        TaskDriver::RawExec(_) => requests.any(|request| request.writes() && request.source_of(alloc.slot) == volume),
-        _ => alloc.host_volumes_written_by(task).any(|name| name == volume),
-    }
+/// A container may also reach the volume by its path on the node.
+fn writes_to(alloc: &Allocation, task: &Task, volume: &LocalVolume) -> bool {
+    let overlaps = |path: &str| Path::new(path).starts_with(&volume.path) || volume.path.starts_with(path);
+    alloc.host_volumes_written_by(task).any(|name| name == volume.name)
+        || task.written_host_paths().into_iter().any(overlaps)
 }

@@ -16,15 +16,31 @@ use rustic_core::jiff::Timestamp;
 use rustic_core::jiff::tz::TimeZone;
 use rustic_core::repofile::SnapshotFile;
 use rustic_core::{BackupOptions, FileType, Id, ParentOptions};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use volume_files::{ChangeCutoff, Entry, Kind, Walk};
+use volume_files::{ChangeCutoff, Entry, Kind, TreeState, Walk};
 
 /// How often a pass is made if its result is incomplete.
 const ATTEMPTS_MAX: usize = 3;
+
+/// The tasks to freeze.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Writers {
+    pub cgroups: Vec<Cgroup>,
+    /// Nothing else can write to the volumes.
+    pub are_all: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Paused {
+    pub lasted: Duration,
+    /// Nothing has written during the pause.
+    pub is_unchanged: bool,
+}
 
 pub struct Backup {
     open: OpenRepository,
@@ -37,6 +53,10 @@ pub struct Backup {
     needed_packs: Option<BTreeMap<Id, u32>>,
     capture: Option<Capture>,
     captured_at: Option<Timestamp>,
+    /// The time of the latest pause. The backups of volumes that were paused together have the same.
+    paused_at: Option<Timestamp>,
+    /// The files as the latest pass or pause has seen them.
+    seen: Arc<Mutex<TreeState>>,
     /// What all passes have added to the store.
     stored_bytes: u64,
     /// The bytes of the files that the current pass has reached.
@@ -65,6 +85,8 @@ impl Backup {
             needed_packs: None,
             capture: None,
             captured_at: None,
+            paused_at: None,
+            seen: Arc::default(),
             stored_bytes: 0,
             progress,
             pause: Pause::default(),
@@ -108,21 +130,37 @@ impl Backup {
         Ok(None)
     }
 
-    /// Reads the volume while the cgroups are frozen, for at most `limit`. Returns for how long they were.
-    pub fn pause(&mut self, writers: &[Cgroup], limit: Duration) -> Result<Duration> {
-        let Some(capture) = &mut self.capture else {
-            let stored = self.store(|backup| backup.pause.begin(writers, limit).and_then(|()| backup.walk(|_| true)));
-            self.pause.end();
-            return stored.and(self.pause.check());
-        };
-        self.captured_at = None;
-        self.pause.begin(writers, limit)?;
+    /// Whether the files are still as the latest pass or pause has seen them, so that it shows one moment.
+    fn is_unchanged(&self) -> Result<bool> {
+        Ok(TreeState::of(&self.root)? == *self.seen.lock())
+    }
+
+    /// Reads the volumes while the cgroups are frozen, for at most `limit`.
+    pub fn pause(all: &mut [Self], writers: &Writers, limit: Duration) -> Result<Paused> {
+        let pause = all.first().map(|backup| backup.pause.clone()).unwrap_or_default();
+        pause.begin(&writers.cgroups, limit)?;
         let time = Timestamp::now();
-        let taken = capture.take(&self.root, self.cutoff, &self.pause);
-        self.pause.end();
-        let lasted = taken.and(self.pause.check())?;
-        self.captured_at = Some(time);
-        Ok(lasted)
+        let read = all.iter_mut().try_for_each(|backup| backup.read_paused(time));
+        // Looking for other writers lengthens the pause by a walk.
+        let is_unchanged = read.and_then(|()| if writers.are_all { Ok(true) } else { Self::are_unchanged(all) });
+        pause.end();
+        let paused = is_unchanged.and_then(|is_unchanged| Ok(Paused { lasted: pause.check()?, is_unchanged }))?;
+        for backup in all.iter_mut().filter(|backup| backup.capture.is_some()) {
+            backup.captured_at = Some(time);
+        }
+        Ok(paused)
+    }
+
+    pub fn are_unchanged(all: &[Self]) -> Result<bool> {
+        all.iter().try_fold(true, |so_far, backup| Ok(so_far && backup.is_unchanged()?))
+    }
+
+    fn read_paused(&mut self, time: Timestamp) -> Result<()> {
+        self.captured_at = None;
+        self.paused_at = Some(time);
+        let Some(capture) = &mut self.capture else { return self.pass() };
+        *self.seen.lock() = capture.take(&self.root, self.cutoff, &self.pause)?;
+        Ok(())
     }
 
     /// Makes the result of the latest pass or pause a backup.
@@ -170,7 +208,13 @@ impl Backup {
 
     fn walk(&self, is_wanted: impl Fn(&Entry) -> bool + Send + 'static) -> Result<Items> {
         let cutoff = self.cutoff;
-        let entries = Walk::new(&self.root)?.filter(move |entry| entry.as_ref().map_or(true, &is_wanted));
+        let seen = Arc::clone(&self.seen);
+        *seen.lock() = TreeState::default();
+        let entries = Walk::new(&self.root)?.filter(move |entry| {
+            let Ok(entry) = entry else { return true };
+            seen.lock().add(entry);
+            is_wanted(entry)
+        });
         Ok(Box::new(entries.map(move |entry| Item::of(entry?, cutoff))))
     }
 
@@ -215,7 +259,7 @@ impl Backup {
             progress: Arc::clone(&self.progress),
         };
         let source = Source(Mutex::new(Some((list(self)?, Arc::new(reading)))));
-        let time = self.captured_at.unwrap_or_else(Timestamp::now);
+        let time = self.paused_at.unwrap_or_else(Timestamp::now);
         let draft = SnapshotFile { time: time.to_zoned(TimeZone::UTC), ..SnapshotFile::default() };
         let archived = repository.archive(&options, &source, draft, &[Path::new("/").join(ROOT_NAME)]);
         drop(source);

@@ -12,7 +12,7 @@ use std::hash::BuildHasher;
 use std::io::{BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
-use volume_files::{ChangeCutoff, Entry, Kind, Spool, Walk, failed_to, unnamed_file};
+use volume_files::{ChangeCutoff, Entry, Kind, Spool, TreeState, Walk, failed_to, unnamed_file};
 
 /// The path, the node, the space on the disk, and whether the content is in the spool.
 type Line = (OsString, Node, u64, bool);
@@ -67,13 +67,15 @@ impl Capture {
         Ok(Self { stored, spool: Arc::new(Mutex::new(spool)), listing: unnamed_file(directory)? })
     }
 
-    pub fn take(&mut self, root: &Path, cutoff: ChangeCutoff, pause: &Pause) -> Result<()> {
+    pub fn take(&mut self, root: &Path, cutoff: ChangeCutoff, pause: &Pause) -> Result<TreeState> {
+        let mut state = TreeState::default();
         let mut spool = self.spool.lock();
         self.listing = unnamed_file(spool.directory())?;
         let mut listing = BufWriter::new(&self.listing);
         for entry in Walk::new(root)? {
             pause.check()?;
             let entry = entry?;
+            state.add(&entry);
             let is_spooled = self.stored.lack(&entry);
             if is_spooled {
                 spool.save(&entry)?;
@@ -83,7 +85,8 @@ impl Capture {
             serde_json::to_writer(&mut listing, &line).map_err(failed_to("write to", spool.directory()))?;
             writeln!(listing).map_err(failed_to("write to", spool.directory()))?;
         }
-        Ok(listing.flush().map_err(failed_to("write to", spool.directory()))?)
+        listing.flush().map_err(failed_to("write to", spool.directory()))?;
+        Ok(state)
     }
 
     pub fn items(&self) -> Result<Items> {

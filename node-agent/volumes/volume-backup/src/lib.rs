@@ -13,11 +13,13 @@ mod capture;
 mod index;
 mod node;
 mod notes;
+mod owner;
 mod pause;
 mod prune;
 mod repository;
 mod restore;
 mod source;
+mod stall;
 mod store;
 mod survey;
 #[cfg(test)]
@@ -25,7 +27,8 @@ mod tests;
 mod verify;
 pub mod worker;
 
-pub use backup::Backup;
+pub use backup::{Backup, Paused, Writers};
+pub use owner::Ownership;
 pub use prune::Retention;
 pub use repository::{Repositories, Snapshot};
 pub use store::Location;

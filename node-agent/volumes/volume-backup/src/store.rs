@@ -1,5 +1,6 @@
 //! Where repositories are kept: objects in an S3 bucket, or files below a directory.
 
+use crate::stall::watched;
 use crate::{BackupError, Result};
 use atomic_file::{AtomicFile, Durability, PRIVATE};
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use tokio::runtime::Runtime;
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// A store that has never answered is probably misconfigured. After that, hours of work may be at stake.
 const FIRST_PATIENCE: Duration = Duration::from_secs(15);
-const PATIENCE: Duration = Duration::from_secs(300);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Location {
@@ -47,7 +48,7 @@ impl Store {
     pub fn open(location: &Location) -> Result<Self> {
         match location {
             // It is never created: if its file server is not mounted, the backups would land on the node's own disk.
-            Location::Directory(path) => match fs::read_dir(path) {
+            Location::Directory(path) => match watched(|| fs::read_dir(path)) {
                 Ok(_) => Ok(Self::Directory(path.clone())),
                 Err(error) => Err(failure("open", path.display(), format!("{error}; create or mount the directory"))),
             },
@@ -76,7 +77,7 @@ impl Store {
     /// A range may reach beyond the object's end.
     pub fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         let read = match self {
-            Self::Directory(root) => read_file(&root.join(name), range).map_err(|error| error.to_string()),
+            Self::Directory(root) => watched(|| read_file(&root.join(name), range)).map_err(|error| error.to_string()),
             Self::S3 { bucket, requests } => retry(requests, || bucket.get_range(name, range.clone())),
         };
         read.map_err(|reason| failure("read", self.describe(name), reason))
@@ -87,7 +88,7 @@ impl Store {
         #[cfg(test)]
         crate::tests::generated::count_change(&self.describe(name))?;
         let written = match self {
-            Self::Directory(root) => write_file(root, name, parts).map_err(|error| error.to_string()),
+            Self::Directory(root) => watched(|| write_file(root, name, parts)).map_err(|error| error.to_string()),
             Self::S3 { bucket, requests } => retry(requests, || bucket.put(name, Upload::of(parts))),
         };
         written.map_err(|reason| failure("write", self.describe(name), reason))
@@ -97,7 +98,7 @@ impl Store {
         #[cfg(test)]
         crate::tests::generated::count_change(&self.describe(name))?;
         let removed = match self {
-            Self::Directory(root) => fs::remove_file(root.join(name)).map_err(|error| error.to_string()),
+            Self::Directory(root) => watched(|| fs::remove_file(root.join(name))).map_err(|error| error.to_string()),
             Self::S3 { bucket, requests } => retry(requests, || bucket.delete(name)),
         };
         removed.map_err(|reason| failure("remove", self.describe(name), reason))
@@ -106,7 +107,7 @@ impl Store {
     /// The last part of the name, and the size, of `name` itself or of all objects below it.
     pub fn list(&self, name: &str) -> Result<Vec<(String, u64)>> {
         let listed = match self {
-            Self::Directory(root) => list_files(&root.join(name)).map_err(|error| error.to_string()),
+            Self::Directory(root) => watched(|| list_files(&root.join(name))).map_err(|error| error.to_string()),
             Self::S3 { bucket, requests } => retry(requests, || bucket.list_with_sizes(name)).map(|objects| {
                 let last_part = |name: &str| name.rsplit('/').next().unwrap_or_default().to_owned();
                 objects.into_iter().map(|(name, size)| (last_part(&name), size)).collect()
@@ -119,7 +120,7 @@ impl Store {
     pub fn folders(&self, name: &str) -> Result<Vec<String>> {
         let start = format!("{name}/");
         let listed = match self {
-            Self::Directory(root) => list_folders(&root.join(name)).map_err(|error| error.to_string()),
+            Self::Directory(root) => watched(|| list_folders(&root.join(name))).map_err(|error| error.to_string()),
             Self::S3 { bucket, requests } => retry(requests, || bucket.list_folders(&start)),
         };
         listed.map_err(|reason| failure("list", self.describe(name), reason))

@@ -56,7 +56,7 @@ fn pass_and_commit(backup: &mut Backup, tag: &str) -> Snapshot {
 }
 
 fn pause_and_commit(backup: &mut Backup) -> Snapshot {
-    backup.pause(&[], Duration::from_secs(600)).unwrap();
+    Backup::pause(std::slice::from_mut(backup), &crate::Writers::default(), Duration::from_secs(600)).unwrap();
     backup.commit("n1", "paused", "").unwrap()
 }
 

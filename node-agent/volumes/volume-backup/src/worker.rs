@@ -4,8 +4,10 @@
 //! The agent starts it from its own binary, so both are always of the same release.
 
 use crate::pause::Pause;
-use crate::{Backup, BackupError, Location, Repositories, Result, Retention, Selection, Snapshot};
-use cgroups::Cgroup;
+use crate::store::PATIENCE;
+use crate::{
+    Backup, BackupError, Location, Ownership, Paused, Repositories, Result, Retention, Selection, Snapshot, Writers,
+};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -62,29 +64,43 @@ pub enum Request {
         repository: String,
         generation: u64,
     },
-    /// The following requests belong to this backup.
+    Ownership {
+        repository: Option<String>,
+    },
+    SetOwner {
+        cluster: String,
+    },
+    /// The next four requests are about all backups that have begun.
     BeginBackup {
         repository: String,
         root: PathBuf,
         generation: u64,
     },
     Pass,
+    /// Whether the files are still as the pass has seen them.
+    Compare,
     PreparePause {
         spare: PathBuf,
     },
     Pause {
-        writers: Vec<Cgroup>,
+        writers: Writers,
         limit: Duration,
     },
+    /// This request and the next two are about the backup that has begun as the `number`th, counted from 0.
     Commit {
+        number: usize,
         host: String,
         tag: String,
         description: String,
     },
     VerifyShare {
+        number: usize,
         percent: u32,
     },
-    RemoveOld(Retention),
+    RemoveOld {
+        number: usize,
+        retention: Retention,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,9 +109,9 @@ pub enum Reply {
         bytes: u64,
     },
     Done,
-    Resumed {
-        paused_for: Duration,
-    },
+    Ownership(Ownership),
+    Unchanged(bool),
+    Resumed(Paused),
     /// Why the pause will have to wait for the store.
     NoSpool(String),
     Snapshots(Vec<Snapshot>),
@@ -105,7 +121,7 @@ pub enum Reply {
 #[derive(Default)]
 struct Worker {
     repositories: Option<Repositories>,
-    backup: Option<Backup>,
+    backups: Vec<Backup>,
     progress: Arc<AtomicU64>,
     pause: Pause,
     node: String,
@@ -129,6 +145,10 @@ pub fn main() -> ExitCode {
     thread::spawn(move || {
         loop {
             thread::sleep(PROGRESS_INTERVAL);
+            if crate::stall::duration() > PATIENCE {
+                send(&Reply::Failed(format!("the store has not answered for {PATIENCE:?}; check its file server")));
+                return;
+            }
             send(&Reply::Progress { bytes: progress.load(Ordering::Relaxed) });
         }
     });
@@ -147,7 +167,6 @@ impl Worker {
     fn handle(&mut self, request: Request) -> Result<Reply> {
         let out_of_order = || BackupError::Repository("the requests are out of order".to_owned());
         let repositories = self.repositories.as_ref().ok_or_else(out_of_order);
-        let backup = self.backup.as_mut().ok_or_else(out_of_order);
         match request {
             Request::Open { location, password_file, node } => {
                 join_cgroup(&node, "restore", 100);
@@ -166,28 +185,42 @@ impl Worker {
             Request::Delete { repository, id } => repositories?.delete(&repository, &id)?,
             Request::ClearIfUnused { repository } => repositories?.clear_if_unused(&repository)?,
             Request::Claim { repository, generation } => repositories?.claim(&repository, generation)?,
+            Request::Ownership { repository } => {
+                return repositories?.ownership(repository.as_deref()).map(Reply::Ownership);
+            }
+            Request::SetOwner { cluster } => repositories?.set_owner(&cluster)?,
             Request::BeginBackup { repository, root, generation } => {
                 let backup = Backup::begin(repositories?, &repository, &root, generation, Arc::clone(&self.progress))?;
-                self.backup = Some(backup.with_pause(self.pause.clone()));
+                self.backups.push(backup.with_pause(self.pause.clone()));
                 join_cgroup(&self.node, "backup", BACKGROUND_WEIGHT);
             }
-            Request::Pass => backup?.pass()?,
+            Request::Pass => self.backups.iter_mut().try_for_each(Backup::pass)?,
+            Request::Compare => return Backup::are_unchanged(&self.backups).map(Reply::Unchanged),
             Request::PreparePause { spare } => {
-                if let Some(obstacle) = backup?.prepare_pause(&spare)? {
-                    return Ok(Reply::NoSpool(one_line(&obstacle)));
+                let mut obstacles = Vec::new();
+                for backup in &mut self.backups {
+                    obstacles.extend(backup.prepare_pause(&spare)?);
+                }
+                if let Some(obstacle) = obstacles.first() {
+                    return Ok(Reply::NoSpool(one_line(obstacle)));
                 }
             }
             Request::Pause { writers, limit } => {
                 join_cgroup(&self.node, "pause", PAUSE_WEIGHT);
-                let paused_for = backup?.pause(&writers, limit);
+                let paused = Backup::pause(&mut self.backups, &writers, limit);
                 join_cgroup(&self.node, "backup", BACKGROUND_WEIGHT);
-                return Ok(Reply::Resumed { paused_for: paused_for? });
+                return paused.map(Reply::Resumed);
             }
-            Request::VerifyShare { percent } => backup?.verify(percent)?,
-            Request::Commit { host, tag, description } => {
-                return Ok(Reply::Snapshots(vec![backup?.commit(&host, &tag, &description)?]));
+            Request::Commit { number, host, tag, description } => {
+                let backup = self.backups.get_mut(number).ok_or_else(out_of_order)?;
+                return Ok(Reply::Snapshots(vec![backup.commit(&host, &tag, &description)?]));
             }
-            Request::RemoveOld(retention) => return backup?.remove_old(&retention).map(Reply::Snapshots),
+            Request::VerifyShare { number, percent } => {
+                self.backups.get(number).ok_or_else(out_of_order)?.verify(percent)?
+            }
+            Request::RemoveOld { number, retention } => {
+                return self.backups.get(number).ok_or_else(out_of_order)?.remove_old(&retention).map(Reply::Snapshots);
+            }
         }
         Ok(Reply::Done)
     }

@@ -13,6 +13,7 @@ mod spool;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod tree_state;
 mod walk;
 mod writer;
 
@@ -20,6 +21,7 @@ pub use entry::{Attributes, Entry, Kind, Time};
 pub use space::{DiskSpace, used_bytes};
 pub use spool::{Spool, SpooledFile, unnamed_file};
 pub use transfer::{Sender, TransferError, receive};
+pub use tree_state::TreeState;
 pub use walk::{ChangeCutoff, HardLinks, Walk};
 pub use writer::{TreeWriter, write_with_holes};
 

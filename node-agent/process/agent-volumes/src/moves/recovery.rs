@@ -75,7 +75,7 @@ impl VolumeData {
         let Some(policy) = &volume.policy else { return };
         let claimed = async {
             let claim = Request::Claim { repository: self.repository_of(&volume)?, generation };
-            self.open_store(&policy.store, None).await?.request(&claim).await
+            self.open_own_store(&policy.store, Some(&volume), None).await?.request(&claim).await
         };
         if let Err(error) = claimed.await {
             tracing::warn!(volume = volume.name, error = one_line(&error), "failed to claim a volume's backups");

@@ -94,7 +94,7 @@ impl Run {
         if self.rng.random() {
             backup.prepare_pause(self.setup.dir.path())?;
             self.change_files();
-            backup.pause(&[], Duration::from_secs(600))?;
+            Backup::pause(std::slice::from_mut(&mut backup), &crate::Writers::default(), Duration::from_secs(600))?;
         } else {
             backup.pass()?;
         }
