@@ -52,6 +52,7 @@ module "nodes" {
   architecture       = each.value.architecture
   instance_types     = each.value.instance_types
   spot               = each.value.spot
+  stateless          = each.value.stateless
   image_id           = each.value.image_id
   disk_gib           = each.value.disk_gib
   subnet_ids         = coalesce(each.value.subnet_ids, var.subnet_ids)

@@ -51,7 +51,8 @@ variable "datacenters" {
     architecture   = optional(string, "amd64")
     instance_types = optional(list(string), ["m7i.large"])
     spot           = optional(bool, false)
-    image_id       = optional(string) # default: the newest Amazon Linux 2023
+    stateless      = optional(bool, false) # true: Auto Scaling also replaces unhealthy nodes, with their volumes
+    image_id       = optional(string)      # default: the newest Amazon Linux 2023
     disk_gib       = optional(number, 50)
     subnet_ids     = optional(list(string))     # default: the cluster's
     drain_deadline = optional(string, "10m")    # how long scale-in and instance refresh wait for allocations to move

@@ -176,6 +176,8 @@ fn machine_expectations(state: &State, role: &Resource) -> Result<Vec<Expectatio
             for action in ["autoscaling:CompleteLifecycleAction", "autoscaling:RecordLifecycleActionHeartbeat"] {
                 expected.push((action, group.text("arn").to_owned(), group.module == role.module));
             }
+            let may_protect = group.module == role.module && !is_server;
+            expected.push(("autoscaling:SetInstanceProtection", group.text("arn").to_owned(), may_protect));
         }
         for repository in state.all("", "aws_ecr_repository") {
             expected.push(("ecr:BatchGetImage", repository.text("arn").to_owned(), !is_server));

@@ -24,8 +24,11 @@ data "aws_iam_policy_document" "this" {
 
   # By name, because the group's machines need this before the group's ARN is known.
   statement {
-    sid     = "LifecycleHooks"
-    actions = ["autoscaling:CompleteLifecycleAction", "autoscaling:RecordLifecycleActionHeartbeat"]
+    sid = "LifecycleHooks"
+    actions = concat(
+      ["autoscaling:CompleteLifecycleAction", "autoscaling:RecordLifecycleActionHeartbeat"],
+      var.role == "agent" ? ["autoscaling:SetInstanceProtection"] : [],
+    )
     resources = [format(
       "arn:%s:autoscaling:%s:%s:autoScalingGroup:*:autoScalingGroupName/%s",
       data.aws_partition.current.partition, data.aws_region.current.region, data.aws_caller_identity.current.account_id, var.name,

@@ -127,14 +127,18 @@ resource "aws_autoscaling_group" "this" {
   target_group_arns   = var.target_group_arns
   capacity_rebalance  = var.spot
 
+  # A node protects itself from scale-in while it has the only copy of a volume. These two processes would ignore that, or
+  # wait only some hours for it. Spot instances get no volumes unless somebody asks for that.
+  suspended_processes = var.role == "agent" && !var.spot && !var.stateless ? ["AZRebalance", "ReplaceUnhealthy"] : []
+
   # Not "ELB": a node fails those checks while it is drained or a service is down, and a new machine would not help.
   health_check_type = "EC2"
 
   # Time for load balancers to find a new machine healthy before an old one leaves.
   default_instance_warmup = 30
 
-  # A wait that fails or is interrupted taints the group, and the next `apply` replaces it. That would destroy a cluster
-  # that the servers have formed meanwhile, so only nodes are waited for. They cannot join before the servers are up.
+  # A wait that fails or is interrupted taints the group, and the next `apply` then tries to replace it. The servers may
+  # have formed a cluster meanwhile, so only nodes are waited for. They cannot join before the servers are up.
   wait_for_capacity_timeout = var.role == "server" ? "0" : "15m"
 
   # Auto Scaling tries again after a failed launch, for example in another zone.
@@ -186,8 +190,9 @@ resource "aws_autoscaling_group" "this" {
     strategy = "Rolling"
 
     preferences {
-      min_healthy_percentage = 100
-      max_healthy_percentage = 134
+      min_healthy_percentage       = 100
+      max_healthy_percentage       = 134
+      scale_in_protected_instances = "Ignore"
     }
   }
 
@@ -203,6 +208,11 @@ resource "aws_autoscaling_group" "this" {
 
   timeouts {
     delete = "30m"
+  }
+
+  # A replacement would terminate all machines first. This way it fails instead, because the group's name is taken.
+  lifecycle {
+    create_before_destroy = true
   }
 
   depends_on = [aws_iam_role_policy.this]

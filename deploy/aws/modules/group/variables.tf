@@ -38,6 +38,12 @@ variable "instance_types" {
   }
 }
 
+variable "stateless" {
+  description = "Whether Auto Scaling may replace unhealthy nodes and even out zones, whatever volumes they have."
+  type        = bool
+  default     = false
+}
+
 variable "spot" {
   description = "Whether the machines are spot instances."
   type        = bool

@@ -5,10 +5,11 @@
 //!   start ──> no notice ──> eligible again, launch hook
 //!                 │ spot notice, or the group terminates the instance
 //!                 ▼
-//!               drain (heartbeats) ──> termination hook
+//!               drain, and wait for its volumes to leave (heartbeats) ──> termination hook
 //! ```
 
 mod join_token;
+mod protection;
 mod self_drain;
 mod shutdown;
 
@@ -19,6 +20,7 @@ use agent_core::cluster::{ServerClient, SessionStatus};
 use agent_core::config::LifecycleConfig;
 use cloud::{AwsClient, Instance, Notices};
 use config::DrainOnShutdown;
+use protection::Protection;
 use self_drain::{DrainSpec, SelfDrain};
 use std::convert::Infallible;
 use std::future::pending;
@@ -37,6 +39,7 @@ pub(crate) struct Lifecycle {
     config: LifecycleConfig,
     instance: Instance,
     drain: SelfDrain,
+    protection: Protection,
     session: watch::Receiver<SessionStatus>,
 }
 
@@ -48,7 +51,13 @@ impl Lifecycle {
         data_dir: &Path,
     ) -> Self {
         let instance = Instance::new(&AwsClient::from_env(config.aws.region.clone()), &config.aws);
-        Self { config, instance, drain: SelfDrain::new(servers, data_dir), session }
+        Self {
+            config,
+            instance,
+            drain: SelfDrain::new(servers, data_dir),
+            protection: Protection::new(data_dir),
+            session,
+        }
     }
 
     /// Follows the instance's notices while the agent runs.
@@ -64,7 +73,7 @@ impl Lifecycle {
     pub async fn drain_for_shutdown(&self) {
         let Some(DrainOnShutdown { deadline, ignore_system_jobs }) = self.config.drain_on_shutdown else { return };
         let deadline = deadline.and_then(|deadline| Instant::now().checked_add(deadline));
-        let spec = DrainSpec { deadline, ignore_system_jobs, message: "shutting down" };
+        let spec = DrainSpec { deadline, ignore_system_jobs, message: "shutting down", is_termination: false };
         self.drain.run(|| spec, SHUTDOWN_SERVER_TIMEOUT).await;
     }
 
@@ -81,6 +90,10 @@ impl Lifecycle {
             // A spot instance that was hibernated comes back without its notice.
             until(&notices, |now| now.is_terminating || now.interruption.is_none()).await;
             if notices.borrow().is_some_and(|now| now.is_terminating) {
+                tokio::select! {
+                    () = self.protection.until_data_has_left(&self.drain) => {}
+                    never = self.instance.delay_termination() => return never,
+                }
                 self.instance.complete_termination().await;
                 return pending().await;
             }
@@ -92,8 +105,13 @@ impl Lifecycle {
         until(notices, |now| now == Notices::default()).await;
         let _ = self.session.clone().wait_for(|status| status.connected_to.is_some()).await;
         self.drain.end().await;
-        self.instance.complete_launch().await;
-        pending().await
+        let protect = async {
+            match self.config.aws.termination_hook {
+                Some(_) => self.protection.follow(&self.instance, &self.drain).await,
+                None => pending().await,
+            }
+        };
+        tokio::join!(protect, self.instance.complete_launch()).0
     }
 
     async fn drain_for_termination(&self, notices: &watch::Receiver<Option<Notices>>) {
@@ -102,7 +120,7 @@ impl Lifecycle {
         let limit = self.config.aws.drain_deadline.unwrap_or(HOOK_DEADLINE_DEFAULT);
         let spec = || {
             let (time, message) = time_to_drain(notices.borrow().unwrap_or_default(), limit, clock);
-            DrainSpec { deadline: started.checked_add(time), ignore_system_jobs: false, message }
+            DrainSpec { deadline: started.checked_add(time), ignore_system_jobs: false, message, is_termination: true }
         };
         self.drain.run(spec, Duration::MAX).await;
     }

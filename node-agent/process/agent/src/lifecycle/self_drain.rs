@@ -24,6 +24,8 @@ pub(super) struct DrainSpec {
     pub deadline: Option<Instant>,
     pub ignore_system_jobs: bool,
     pub message: &'static str,
+    /// The machine's disks go with it.
+    pub is_termination: bool,
 }
 
 pub(super) struct SelfDrain {
@@ -82,6 +84,16 @@ impl SelfDrain {
         }
     }
 
+    /// The names of some volumes whose data only this node has. Servers of 0.5.0 know of none.
+    pub async fn only_copies(&self) -> Result<Vec<String>, Status> {
+        let call =
+            |channel: Channel| async move { SelfDrainClient::new(channel).only_copies(pb::OnlyCopiesRequest {}).await };
+        match with_timeout(self.servers.call_any(call)).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
+            reply => Ok(reply?.0.volumes),
+        }
+    }
+
     /// Returns the number of allocations that remain.
     async fn request(&self, id: u64, spec: DrainSpec) -> Result<u64, Status> {
         let left = spec.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -91,6 +103,7 @@ impl SelfDrain {
                 deadline_ms: left.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
                 ignore_system_jobs: spec.ignore_system_jobs,
                 message: spec.message.to_owned(),
+                is_termination: spec.is_termination,
             };
             SelfDrainClient::new(channel).drain(request).await
         };

@@ -23,6 +23,8 @@ pub struct State {
     pub interrupted: BTreeSet<String>,
     /// Calls to Auto Scaling, as `ACTION HOOK INSTANCE`.
     pub hook_calls: BTreeSet<String>,
+    /// The scale-in protection that each instance has set last.
+    pub protected: BTreeMap<String, bool>,
     /// The versions of each secret with their values, oldest first.
     pub secrets: BTreeMap<String, Vec<(String, String)>>,
     pub objects: BTreeMap<String, Vec<u8>>,
@@ -99,6 +101,11 @@ impl State {
                 let item = |address| format!("<item><privateIpAddress>{address}</privateIpAddress></item>");
                 ok(format!("<r><instancesSet>{}</instancesSet></r>", self.servers.iter().map(item).collect::<String>()))
             }
+            Some("autoscaling") if request.query["Action"] == "SetInstanceProtection" => {
+                let instance = request.query["InstanceIds.member.1"].clone();
+                self.protected.insert(instance, request.query["ProtectedFromScaleIn"] == "true");
+                ok("<r/>")
+            }
             Some("autoscaling") => {
                 let call = ["Action", "LifecycleHookName", "InstanceId"].map(|key| request.query[key].as_str());
                 self.hook_calls.insert(call.join(" "));
@@ -115,6 +122,7 @@ impl State {
         let value = match key.trim_start_matches("meta-data/") {
             "api/token" => "token",
             "instance-id" => instance,
+            "instance-life-cycle" => "spot",
             "placement/region" => "eu-west-1",
             "iam/security-credentials/" => "role",
             "iam/security-credentials/role" => r#"{"AccessKeyId":"k","SecretAccessKey":"s","Token":"t"}"#,

@@ -35,6 +35,7 @@ aws {
 const AGENT: &str = r#"
 leave_on_terminate = true
 client {
+  cloud             = "aws"
   network_interface = "eth0"
   server_join { retry_join = ["provider=aws tag_key=role tag_value=server"] }
   drain_on_shutdown {
@@ -205,9 +206,18 @@ fn servers_form_one_cluster_are_replaced_and_are_restored_from_s3_and_the_seal_k
     let old: Vec<String> = account.aws.state().objects.keys().cloned().collect();
     until("two new snapshots, and no others", || {
         let state = account.aws.state();
-        Ok(state.objects.len() == 2 && state.objects.keys().all(|key| key.starts_with("prod/") && !old.contains(key)))
+        let snapshots: Vec<_> = state.objects.keys().filter(|key| !key.ends_with("-owner")).collect();
+        Ok(snapshots.len() == 2 && snapshots.iter().all(|key| key.starts_with("prod/") && !old.contains(key)))
     })?;
     lose_all_servers_and_restore(&mut account)?;
+    let of_lost = account.aws.state().objects.clone();
+    let stores = ["operator", "stores", "-token", &management];
+    ensure!(account.cluster.meshctl(&stores)?.contains("belongs to another cluster"));
+    ensure!(account.aws.state().objects == of_lost, "the restored cluster has changed the store");
+    account.cluster.meshctl(&[&stores[..], &["-take-over"]].concat())?;
+    until("a snapshot of the new cluster", || {
+        Ok(account.aws.state().objects.keys().any(|key| !of_lost.contains_key(key)))
+    })?;
     let password = account.cluster.meshctl(&["var", "get", "-token", &management, "-item", "password", "app"])?;
     ensure!(password.trim() == "sealed");
 
@@ -274,8 +284,25 @@ fn nodes_drain_themselves_before_scale_in_spot_interruption_and_shutdown() -> Re
     until("the node to be eligible", || Ok(account.node_field(&name, "SchedulingEligibility")? == "eligible"))?;
 
     let (_, name) = account.service_node()?;
+    fs::write(account.path("volume.hcl"), "type = \"host\"\nname = \"db\"")?;
+    let unasked = account.cluster.meshctl(&["volume", "create", &account.path("volume.hcl")]);
+    ensure!(unasked.is_err_and(|error| format!("{error:#}").contains("a spot instance loses its disks")));
+    let id = account.node_field(&name, "ID")?;
+    fs::write(
+        account.path("volume.hcl"),
+        format!("type = \"host\"\nname = \"db\"\nnode_id = {id}\nmove {{ rate = \"1MB\" }}"),
+    )?;
+    account.cluster.meshctl(&["volume", "create", &account.path("volume.hcl")])?;
+    let volume = |account: &Account| Ok::<_, anyhow::Error>(account.api("/v1/volumes/status?volume=db")?[0].take());
+    let table = |volume: &Value| format!("{}/table", volume["HostPath"].as_str().unwrap_or_default());
+    fs::write(table(&volume(&account)?), vec![1; 5 << 20])?;
+    until("the node to protect itself", || Ok(account.aws.state().protected == [(name.clone(), true)].into()))?;
+
+    // The volume has no `on_drain`, and no allocation holds up the drain for it.
     account.aws.state().terminating.insert(name.clone());
     account.wait_for_hook("terminate", &name)?;
+    let moved = volume(&account)?;
+    ensure!(moved["NodeName"] != *name && fs::read(table(&moved))?.len() == 5 << 20, "the machine took {moved}");
     ensure!(!account.nodes_of("service")?.contains(&name) && !account.nodes_of("system")?.contains(&name));
     ensure!(account.aws.state().hook_calls.contains(&format!("RecordLifecycleActionHeartbeat terminate {name}")));
 
@@ -287,7 +314,9 @@ fn nodes_drain_themselves_before_scale_in_spot_interruption_and_shutdown() -> Re
         Ok(service.len() == 1 && service == system && service[0] != name)
     })?;
 
-    until("two snapshots in the directory", || Ok(fs::read_dir(account.path("snapshots"))?.count() == 2))?;
+    until("two snapshots and their owner in the directory", || {
+        Ok(fs::read_dir(account.path("snapshots"))?.count() == 3)
+    })?;
     let metrics = account.api("/v1/metrics")?;
     let is_last_success = |gauge: &&Value| gauge["Name"] == "meshctl_snapshot_last_success_timestamp_seconds";
     let last_success = metrics["Gauges"].as_array().and_then(|gauges| gauges.iter().find(is_last_success));
