@@ -456,6 +456,17 @@ impl Fleet {
         self.sees("db", "postgres", &["psql", "-h", "db.cluster", "-c", "select * from kept"], "42")
     }
 
+    /// The job mounts nothing at the image's `/data`.
+    fn an_images_volume_outlives_its_allocation(&self) -> Result<()> {
+        self.sees("cache", "redis", &["sh", "-c", "redis-cli set kept 42; redis-cli save"], "OK\nOK")?;
+        wait_for("the claim", TIMEOUT, || {
+            Ok(self.cluster.meshctl(&["job", "status", "cache"])?.contains("NO BACKUP").then_some(()))
+        })?;
+        self.cluster.meshctl(&["job", "stop", "cache"])?;
+        self.run("cache", "n2", &CACHE.replace("config {", "env { VERSION = 2 }\nconfig {"))?;
+        self.sees("cache", "redis", &["redis-cli", "get", "kept"], "42")
+    }
+
     /// The registry's machine stops sending in the middle of a layer.
     fn a_kill_in_mid_pull_leaves_no_image(&mut self) -> Result<()> {
         let large = Layer::default().file("large", 0o644, fs::read("/bin/busybox")?);
@@ -579,6 +590,7 @@ fn images_run_as_services_without_an_engine() -> Result<()> {
     fleet.services_reach_each_other()?;
     ensure!(get(&fleet.cluster.client, &format!("{N1}:8080")).is_err(), "a strict port answers an outside client");
     fleet.a_volume_outlives_its_job()?;
+    fleet.an_images_volume_outlives_its_allocation()?;
     fleet.everything_is_removed_with_the_jobs()?;
     fleet.cluster.lab.passed();
     Ok(())

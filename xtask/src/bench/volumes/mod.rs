@@ -30,9 +30,10 @@ const PGBENCH_SCALE: &str = "130";
 
 type Part = fn(&mut Bench) -> Result<()>;
 
-const PARTS: [(&str, Part); 5] = [
+const PARTS: [(&str, Part); 6] = [
     ("backup", Bench::backup),
     ("pause", Bench::pause),
+    ("longest-pause", Bench::longest_pause),
     ("cpu", Bench::cpu),
     ("move", Bench::move_database),
     ("files", Bench::files),
@@ -251,8 +252,8 @@ impl Bench {
     }
 
     fn empty_store(&self) -> Result<()> {
-        // Without its directories, the store would look unmounted.
-        netns::sh(&format!("find {} -type f -delete", self.store.display())).map(drop)
+        // Without its directories and its owner, the store would look unmounted.
+        netns::sh(&format!("find {} -type f ! -name owner -delete", self.store.display())).map(drop)
     }
 }
 

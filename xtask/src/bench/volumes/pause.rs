@@ -26,6 +26,28 @@ const BUSY: &str = r#"job "busy" {
   }
 }"#;
 
+const APPENDING: &str = r#"job "hot" {
+  group "hot" {
+    update { min_healthy_time = "1s" }
+    volume "data" {
+      type   = "host"
+      source = "hot"
+    }
+    task "writer" {
+      driver      = "exec"
+      kill_signal = "SIGKILL"
+      volume_mount {
+        volume      = "data"
+        destination = "/data"
+      }
+      config {
+        command = "/bin/sh"
+        args    = ["-c", "while sleep 0.1; do for file in /data/*; do echo >>$file; done; done"]
+      }
+    }
+  }
+}"#;
+
 impl Bench {
     pub(super) fn pause(&mut self) -> Result<()> {
         let volume = self.create("db")?;
@@ -36,20 +58,14 @@ impl Bench {
         let without_policy = fs::read_to_string(self.cluster.lab.dir().join("volume.hcl"))?;
 
         for (store, what) in [("default", "a local store"), ("s3", "S3 at 10 MB/s")] {
-            let file = write(
-                &self.cluster,
-                "volume.hcl",
-                &format!("{without_policy}backup {{\npause = true\nstore = {store:?}\n}}"),
-            )?;
+            let file =
+                write(&self.cluster, "volume.hcl", &format!("{without_policy}backup {{\nstore = {store:?}\n}}"))?;
             self.cluster.meshctl(&["volume", "create", "-id", "db", &file])?;
             let mut pauses = Vec::new();
             let mut reads = Vec::new();
             for _ in 0..ROUNDS {
                 let began = write(&self.cluster, "began", "now")?;
-                self.cluster.meshctl(&["volume", "backup", "db"])?;
-                let status = api(&self.cluster, "/v1/volumes/status?volume=db")?;
-                let last = status[0]["Condition"]["Operations"].as_array().and_then(|all| all.last());
-                pauses.push(last.and_then(|last| last["PausedFor"].as_f64()).context("no pause")? / 1e9);
+                pauses.push(self.pause_of_backup("db")?);
 
                 // The database renames the files of its log meanwhile.
                 let reading = Instant::now();
@@ -66,6 +82,37 @@ impl Bench {
         }
         load.kill()?;
         self.remove_database()
+    }
+
+    /// No setting is made, and every file has to be read during the pause.
+    pub(super) fn longest_pause(&mut self) -> Result<()> {
+        let volume = self.create("hot")?;
+        for number in 0..1_000_000_000 / FILE_BYTES {
+            fs::write(volume.join(number.to_string()), half_compressible(FILE_BYTES)?)?;
+        }
+        netns::sh(&format!("chmod 666 {}/*; sync", volume.display()))?;
+        self.cluster.meshctl(&["job", "run", &write(&self.cluster, "hot.nomad.hcl", APPENDING)?])?;
+        let mut pauses = Vec::new();
+        let mut reads = Vec::new();
+        for _ in 0..ROUNDS {
+            pauses.push(self.pause_of_backup("hot")?);
+            let reading = Instant::now();
+            netns::sh(&format!("cat {}/* >/dev/null", volume.display()))?;
+            reads.push(reading.elapsed().as_secs_f64());
+        }
+        let row =
+            Row::cost("pause of a task that writes to every file of 1 GB", "s", Series::values("meshctl", pauses));
+        self.report.add(row.baseline(Series::values("reading the files", reads)));
+        self.cluster.meshctl(&["job", "stop", "-purge", "hot"])?;
+        netns::wait_for("the deletion", super::TIMEOUT, || self.delete("hot").map(Some))
+    }
+
+    /// In seconds.
+    fn pause_of_backup(&self, volume: &str) -> Result<f64> {
+        self.cluster.meshctl(&["volume", "backup", volume])?;
+        let status = api(&self.cluster, &format!("/v1/volumes/status?volume={volume}"))?;
+        let last = status[0]["Condition"]["Operations"].as_array().and_then(|all| all.last());
+        Ok(last.and_then(|last| last["PausedFor"].as_f64()).context("no pause")? / 1e9)
     }
 
     pub(super) fn cpu(&mut self) -> Result<()> {

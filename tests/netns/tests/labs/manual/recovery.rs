@@ -62,6 +62,7 @@ fn recover_in_every_way(lab: &Lab) -> Result<()> {
     cluster.follow_all(&page::read_section(PAGE, "3. Give up missing nodes")?)?;
     expect_state(&cluster, "late", "Degraded")?;
     cluster.follow_all(&page::read_section(PAGE, "4. Accept newer jobs")?)?;
+    cluster.follow_all(&page::read_section(PAGE, "5. Take over the stores")?)?;
     for job in ["hello", "late", "db"] {
         expect_state(&cluster, job, "Healthy")?;
     }

@@ -1,6 +1,7 @@
 //! The data of host volumes on real nodes: claims, the commands of backups, failures, permissions and drains. The page
 //! "Run a database" and the chaos test cover paused backups and moves under faults.
 
+mod records;
 mod recovery;
 
 use anyhow::{Context, Result, ensure};
@@ -51,6 +52,7 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     create(&cluster, "data", "n2", "")?;
     commands_run_around_a_backup(&cluster)?;
     a_static_volume_is_restored_only_when_it_is_empty(&cluster)?;
+    a_forced_restore_keeps_the_data_of_a_mount_point(&cluster)?;
     a_failed_backup_is_an_event(&cluster)?;
     a_move_strands_no_batch_job(&cluster)?;
     backups_need_their_capability_in_their_namespace(&cluster)?;
@@ -159,7 +161,9 @@ fn a_lost_node_is_replaced_as_the_manual_says(cluster: &Cluster) -> Result<()> {
 
 fn a_new_volume_of_the_same_name_is_not_the_claimed_one(cluster: &Cluster) -> Result<()> {
     cluster.meshctl(&["job", "scale", "-detach", "db", "0"])?;
+    let kept = path_of(cluster, "data", "n2")?.with_extension("deleted");
     wait_for("the deletion", TIMEOUT, || cluster.meshctl(&["volume", "delete", "-type", "host", "data"]).map(Some))?;
+    ensure!(kept.join("log").exists(), "the deleted volume's data is gone at once");
     let log = create(cluster, "data", "n2", "backup { after = [\"/bin/true\"] }")?.join("log");
     cluster.meshctl(&["job", "scale", "-detach", "db", "1"])?;
     shows(cluster, &["job", "status", "db"], "is not the one that had")?;
@@ -168,9 +172,9 @@ fn a_new_volume_of_the_same_name_is_not_the_claimed_one(cluster: &Cluster) -> Re
     let claims = api(cluster, "/v1/volumes/claims")?;
     cluster.meshctl(&["volume", "claim", "delete", "-y", claims[0]["ID"].as_str().unwrap_or_default()])?;
     wait_for("a start", TIMEOUT, || Ok(log.exists().then_some(())))?;
-    // `after` alone does nothing for the files that were read before it.
+    // `after` alone does nothing for the files that were read before it, so the writer is paused.
     let output = cluster.meshctl(&["volume", "backup", "data"])?;
-    ensure!(!output.contains("consistent: yes"), "{output}");
+    ensure!(output.contains("Paused the writers"), "{output}");
 
     fs::remove_dir_all(cluster.lab.dir().join("backups/namespaces"))?;
     refused(cluster, &["volume", "backup", "data"], "mount the store")
@@ -179,7 +183,8 @@ fn a_new_volume_of_the_same_name_is_not_the_claimed_one(cluster: &Cluster) -> Re
 fn start() -> Result<Cluster> {
     let mut cluster = Cluster::create("volumes", ClusterOptions { servers: 1, nodes: 2 })?;
     let [backups, files, volumes] = ["backups", "files", "volumes"].map(|name| cluster.lab.dir().join(name));
-    [&backups, &files].into_iter().try_for_each(fs::create_dir)?;
+    fs::create_dir(&backups)?;
+    cluster.lab.small_disk(&files, 100)?;
     cluster.lab.small_disk(&volumes, 100)?;
     let password = write(&cluster, "password", "secret")?;
     let settings = format!(
@@ -218,6 +223,16 @@ fn a_static_volume_is_restored_only_when_it_is_empty(cluster: &Cluster) -> Resul
     fs::remove_file(&file)?;
     cluster.meshctl(&restore)?;
     ensure!(fs::read_to_string(&file)? == "first");
+    Ok(())
+}
+
+fn a_forced_restore_keeps_the_data_of_a_mount_point(cluster: &Cluster) -> Result<()> {
+    let file = cluster.lab.dir().join("files/note");
+    fs::write(&file, "third")?;
+    cluster.meshctl(&["volume", "restore", "-force", "-node", "n1", "files"])?;
+    let status = api(cluster, &format!("/v1/volumes/status?volume=files&node_id={}", node_id(cluster, "n1")?))?;
+    let kept = status[0]["Condition"]["Replaced"][0]["HostPath"].as_str().context("no replaced data")?;
+    ensure!(fs::read_to_string(&file)? == "first" && fs::read_to_string(format!("{kept}/note"))? == "third");
     Ok(())
 }
 

@@ -7,8 +7,9 @@ use netns::s3::{Fault, S3};
 use netns::{Cluster, ClusterOptions, wait_for};
 use std::fs;
 
-const POLICY: &str = "backup {\nstore = \"s3\"\npause = true\nverify_percent = 100\n}";
+const POLICY: &str = "backup {\nstore = \"s3\"\nverify_percent = 100\n}";
 const SECOND_VOLUME: &str = "volume \"wal\" {\ntype = \"host\"\nsource = \"wal\"\n}\ntask ";
+const SECOND_MOUNT: &str = "volume_mount {\nvolume = \"wal\"\ndestination = \"/wal\"\n}\nconfig {";
 
 #[test]
 #[ignore = "needs lab, seaweedfs"]
@@ -26,7 +27,8 @@ fn a_tasks_volumes_outlast_a_bad_store_and_their_node() -> Result<()> {
             create(&cluster, name, "n2", POLICY)?.join("table").display()
         ))?;
     }
-    cluster.meshctl(&["job", "run", &write(&cluster, "db.nomad.hcl", &JOB.replace("task ", SECOND_VOLUME))?])?;
+    let job = JOB.replace("task ", SECOND_VOLUME).replace("config {", SECOND_MOUNT);
+    cluster.meshctl(&["job", "run", &write(&cluster, "db.nomad.hcl", &job)?])?;
     cluster.meshctl(&["volume", "move", "data"])?;
     wait_for_starts(&cluster, "n1", 2)?;
 
@@ -51,9 +53,10 @@ fn backups_outlast_faults(cluster: &Cluster, s3: &S3) -> Result<()> {
     ensure!(cluster.meshctl(&["volume", "backup", "data"])?.contains("writers paused"));
     ensure!(s3.behavior.lock().uploads_with_checksum > 0);
     ensure!(api(cluster, "/v1/volumes/backups?volume=data")?[0]["VerifiedAt"].as_u64() > Some(0));
+    let time_of = |name| anyhow::Ok(api(cluster, &format!("/v1/volumes/backups?volume={name}"))?[0]["Time"].clone());
+    ensure!(time_of("wal")?.is_u64() && time_of("wal")? == time_of("data")?, "the volumes are not of one pause");
 
     // The store loses all data, and the next backup brings the files' content back.
-    cluster.meshctl(&["volume", "backup", "wal"])?;
     let first = api(cluster, "/v1/volumes/backups?volume=wal")?[0].take();
     let repository = first["Repository"].as_str().context("no backup")?;
     cluster.servers[0].machine.sh(&format!(
