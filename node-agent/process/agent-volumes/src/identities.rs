@@ -23,7 +23,7 @@ const TICK: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct Look {
     identity: Option<String>,
-    /// For the writers that have started before the share had locks. Their supervisors hold none.
+    /// For the writers whose supervisors have no lock on a new file yet, or are of 0.5.0.
     locks: BTreeMap<AllocId, File>,
     last_error: String,
 }

@@ -57,7 +57,10 @@ impl VolumeData {
             }
             let reviewed = async {
                 let mut worker = self.open_store(&name, None).await?;
-                let state = self.state_of_store(&mut worker, &name, None).await?;
+                let state = match self.state_of_store(&mut worker, &name, None).await? {
+                    StoreState::Own if self.lacks_a_repository(&name).await? => StoreState::Missing,
+                    state => state,
+                };
                 if !request.takes(state) {
                     return Ok(state);
                 }
@@ -71,6 +74,16 @@ impl VolumeData {
             all.push(StoreStatus::new(&name, store.destination.to_string(), &self.description.node().name, reviewed));
         }
         all
+    }
+
+    async fn lacks_a_repository(&self, store: &str) -> Result<bool> {
+        for volume in self.local_volumes() {
+            let was_backed_up = self.schedule.state_of(&volume).last.is_some_and(|last| last.store == store);
+            if was_backed_up && self.check_has_repository(store, &self.repository_of(&volume)?).await.is_err() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn state_of_store(&self, worker: &mut Worker, name: &str, repository: Option<String>) -> Result<StoreState> {

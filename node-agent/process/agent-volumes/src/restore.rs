@@ -9,12 +9,12 @@ use crate::operations::Operation;
 use crate::replaced::Replaced;
 use crate::{Result, VolumeData, VolumeError, blocking};
 use agent_allocs::csi::mounted_below;
-use agent_allocs::host_volumes::identity::has_data;
+use agent_allocs::host_volumes::identity::{SHARE_FILE, has_data};
 use agent_allocs::host_volumes::{NameLock, VolumeHolds};
 use agent_allocs::host_volumes::{Record, Records};
 use agent_core::node::repairs::Incident;
 use agent_core::util::clock::{every, now};
-use drivers::WriterLock;
+use drivers::WriterBarrier;
 use model::{AllocId, HostVolumeId};
 use nomad_api::volume_calls::{RestoreStarted, VolumeRef};
 use nomad_api::{NodeVolume, VolumeBackup};
@@ -220,7 +220,7 @@ impl VolumeData {
         let run = async move {
             let filled = operation.unless_canceled(data.fill(&volume, &backup, target, &operation)).await;
             let settled = data.settle(&volume).await;
-            let mut result = filled.and(settled.map(drop));
+            let mut result = filled.map(drop).and(settled.map(drop));
             if result.is_ok() {
                 result = data.accept(volume.clone()).await;
             }
@@ -237,14 +237,15 @@ impl VolumeData {
         started
     }
 
-    /// Writes the backup to a folder, and records that it is to replace the rest.
+    /// Writes the backup to a folder, and records that it is to replace the rest. The barrier has to stay until it has.
     async fn fill(
         &self,
         volume: &LocalVolume,
         backup: &VolumeBackup,
         target: Target,
         operation: &Operation,
-    ) -> Result<()> {
+    ) -> Result<Option<WriterBarrier>> {
+        let mut barrier = None;
         let mut worker = self.open_store(&backup.store, Some(operation.clone())).await?;
         let mut progress = Progress::new(&volume.name, matches!(target, Target::New));
         match &target {
@@ -255,7 +256,7 @@ impl VolumeData {
             // Tasks could tamper with a folder inside the volume, so the backup is only tried before they stop.
             Target::InUseAlone(elsewhere) => {
                 worker.request(&Request::Try { repository: backup.repository.clone(), id: backup.id.clone() }).await?;
-                self.take_from_users(volume, operation).await?;
+                barrier = self.take_from_users(volume, operation).await?;
                 if let Some(elsewhere) = elsewhere.clone() {
                     let from = volume.path.clone();
                     let to = elsewhere.old_data();
@@ -263,7 +264,7 @@ impl VolumeData {
                     self.keep_replaced(volume, elsewhere)?;
                 }
             }
-            Target::New | Target::Empty => self.take_from_users(volume, operation).await?,
+            Target::New | Target::Empty => barrier = self.take_from_users(volume, operation).await?,
         }
         self.records.save(&volume.key(), &progress)?;
         let into = volume.path.join(&progress.folder);
@@ -283,14 +284,15 @@ impl VolumeData {
         let root = blocking(move || Ok(Walk::new(&into)?.next().transpose()?)).await?;
         progress.step = root.map_or(Step::Filling, |root| Step::RemovingOld(root.attributes));
         if let Target::InUse(beside) = target {
-            self.take_from_users(volume, operation).await?;
+            barrier = self.take_from_users(volume, operation).await?;
             self.keep_replaced(volume, beside)?;
         }
-        Ok(self.records.save(&volume.key(), &progress)?)
+        self.records.save(&volume.key(), &progress)?;
+        Ok(barrier)
     }
 
     /// The server that has begun the restore stops the allocations that the operation names.
-    async fn take_from_users(&self, volume: &LocalVolume, operation: &Operation) -> Result<()> {
+    async fn take_from_users(&self, volume: &LocalVolume, operation: &Operation) -> Result<Option<WriterBarrier>> {
         for user in self.holds.users(&self.allocs, &volume.name).await {
             self.allocs.prepare_successor(user).await.map_err(|reason| {
                 VolumeError::Failed(format!(
@@ -300,11 +302,18 @@ impl VolumeData {
             })?;
         }
         self.holds.hold(&volume.name, RESTORING);
+        // On a share, their successors could start on other nodes.
+        let root = volume.root.clone();
+        let barrier = blocking(move || {
+            let path = root.share().ok().flatten().and_then(|share| share.lock_path);
+            Ok(path.map(|path| WriterBarrier::raise(&path).map_err(failed_to("lock", &path))).transpose()?)
+        })
+        .await?;
         let began = Instant::now();
         loop {
             let users = self.holds.users(&self.allocs, &volume.name).await;
             operation.update(|state| state.awaited_allocs = users.iter().map(AllocId::to_string).collect());
-            let Some(user) = users.first() else { return check_other_nodes(volume).await };
+            let Some(user) = users.first() else { return blocking(move || check_other_nodes(barrier)).await };
             if began.elapsed() > USERS_TIMEOUT {
                 return Err(VolumeError::Failed(format!(
                     "allocation {} still uses the volume; stop its job",
@@ -347,22 +356,18 @@ impl Progress {
     }
 }
 
-/// Only this node's allocations are stopped for a restore.
-async fn check_other_nodes(volume: &LocalVolume) -> Result<()> {
+/// Only this node's allocations are stopped for a restore. Blocks.
+fn check_other_nodes(barrier: Option<WriterBarrier>) -> Result<Option<WriterBarrier>> {
     let began = Instant::now();
-    loop {
-        let root = volume.root.clone();
-        let lock_path = blocking(move || Ok(root.share().ok().flatten().and_then(|share| share.lock_path))).await?;
-        if !blocking(move || Ok(lock_path.is_some_and(|path| WriterLock::is_any_held(&path).unwrap_or(false)))).await? {
-            return Ok(());
-        }
+    while barrier.as_ref().is_some_and(|barrier| barrier.has_writer().unwrap_or(false)) {
         // The agent releases its own locks a moment after their tasks have ended.
         if began.elapsed() > TICK {
             let reason = "a task on another node writes to the volume; restore on that node, or stop its job";
             return Err(VolumeError::Failed(reason.to_owned()));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(barrier)
 }
 
 /// Each step can be repeated after a crash at any point of it.
@@ -381,7 +386,10 @@ fn settle(records: &Records, key: &str, volume: &Path) -> Result<bool> {
             Step::RemovingOld(attributes) => {
                 // Without the folder this is not the directory that was filled, for example because its disk is not mounted.
                 folder.symlink_metadata().map_err(failed_to("find", &folder))?;
-                for entry in entries(volume)?.iter().filter(|entry| entry.path() != folder) {
+                // A share keeps its own file, which has the barrier.
+                remove(&folder.join(SHARE_FILE))?;
+                let is_old = |entry: &&DirEntry| entry.path() != folder && entry.file_name() != SHARE_FILE;
+                for entry in entries(volume)?.iter().filter(is_old) {
                     match &progress.old_data {
                         Some(kept) => fs::create_dir_all(kept)
                             .and_then(|()| fs::rename(entry.path(), kept.join(entry.file_name())))

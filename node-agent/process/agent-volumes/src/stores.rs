@@ -108,7 +108,7 @@ impl VolumeData {
             return Ok(());
         }
         Err(VolumeError::Failed(format!(
-            "the earlier backups are missing from {}; mount the store, or create that directory to start anew",
+            "the earlier backups are missing from {}; mount the store, or run `meshctl operator stores -start-anew`",
             path.display()
         )))
     }

@@ -52,7 +52,7 @@ pub use task::spec::{
     VolumeBind, parse_signal,
 };
 pub use task::state::{ContainerRef, ExitStatus, Phase, ProcessOutcome, State, now_ns};
-pub use task::writer_lock::WriterLock;
+pub use task::writer_lock::{WriterBarrier, WriterLock};
 pub use users::{Identity, UserError, resolve as resolve_user, switch_to as switch_to_user};
 
 use std::ffi::OsString;

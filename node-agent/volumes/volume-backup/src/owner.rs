@@ -1,7 +1,7 @@
 //! The file in a store that names the cluster which may write to it.
 
 use crate::Result;
-use crate::repository::Repositories;
+use crate::repository::{Repositories, TOP_FOLDERS};
 use serde::{Deserialize, Serialize};
 
 const OWNER: &str = "meshctl/owner";
@@ -21,7 +21,8 @@ impl Repositories {
         if !self.store.list(OWNER)?.is_empty() {
             return Ok(Ownership::Owned(String::from_utf8_lossy(&self.store.read(OWNER, None)?).trim().to_owned()));
         }
-        if self.store.folders("namespaces")?.is_empty() && self.store.folders("static")?.is_empty() {
+        let [dynamic, fixed] = TOP_FOLDERS;
+        if self.store.folders(dynamic)?.is_empty() && self.store.folders(fixed)?.is_empty() {
             return Ok(Ownership::Empty);
         }
         let config = repository.map(|name| self.store.list(&format!("{name}/config"))).transpose()?;
@@ -29,6 +30,11 @@ impl Repositories {
     }
 
     pub fn set_owner(&self, cluster: &str) -> Result<()> {
-        self.store.write(OWNER, &[format!("{cluster}\n").into()])
+        let written = self.store.write(OWNER, &[format!("{cluster}\n").into()]);
+        // All nodes may do this at once, and in a directory they use the same temporary file.
+        if written.is_err() && self.ownership(None)? == Ownership::Owned(cluster.to_owned()) {
+            return Ok(());
+        }
+        written
     }
 }

@@ -22,6 +22,12 @@ pub(crate) const ROOT_NAME: &str = "volume";
 
 /// The beginning of the tag that says how much room a restore needs.
 pub(crate) const DISK_BYTES_TAG: &str = "disk-bytes=";
+/// The folders of a store that have repositories, for dynamic and for static volumes.
+pub(crate) const TOP_FOLDERS: [&str; 2] = ["namespaces", "static"];
+/// That of `namespaces/NAMESPACE/VOLUME/ID`.
+const DEPTH_MAX: usize = 4;
+/// Each try derives a key, which is slow on purpose.
+const PASSWORD_TRIES_MAX: usize = 3;
 /// They mostly wait for the store.
 const READ_THREADS: usize = 4;
 
@@ -175,6 +181,7 @@ impl Repositories {
         if let Some(open) = self.open(name)? {
             return Ok(open);
         }
+        self.check_password()?;
         // A creation that was interrupted may have left a key, which would not open the new configuration.
         for (key, _) in self.store.list(&format!("{name}/keys"))? {
             self.store.remove(&format!("{name}/keys/{key}"))?;
@@ -184,6 +191,29 @@ impl Repositories {
         options.set_chunk_min_size.get_or_insert_default().0 = CHUNK_BYTES_MIN;
         let created = repository.init(&self.credentials, &KeyOptions::default(), &options);
         OpenRepository::new(name, backend, created)
+    }
+
+    /// A new repository would take any password, and no other node could read what a mistyped one protects.
+    fn check_password(&self) -> Result<()> {
+        let mut refusals = Vec::new();
+        let mut folders: Vec<String> = TOP_FOLDERS.map(str::to_owned).into();
+        while refusals.len() < PASSWORD_TRIES_MAX
+            && let Some(folder) = folders.pop()
+        {
+            let below = self.store.folders(&folder)?;
+            if !below.iter().any(|name| name == "keys") || self.store.list(&format!("{folder}/config"))?.is_empty() {
+                let is_too_deep = folder.split('/').count() >= DEPTH_MAX;
+                folders.extend(below.iter().filter(|_| !is_too_deep).map(|name| format!("{folder}/{name}")));
+                continue;
+            }
+            match self.open(&folder) {
+                Ok(Some(_)) => return Ok(()),
+                Err(error @ BackupError::WrongPassword(_)) => refusals.push(error),
+                // The damage of another volume's repository says nothing about the password.
+                Ok(None) | Err(_) => {}
+            }
+        }
+        refusals.pop().map_or(Ok(()), Err)
     }
 
     fn open(&self, name: &str) -> Result<Option<OpenRepository>> {

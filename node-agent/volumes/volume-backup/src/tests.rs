@@ -168,6 +168,12 @@ fn a_store_that_fails_gives_an_error_and_no_backup() {
     let location = Location::Directory(setup.dir.path().join("store"));
     let listed = Repositories::new(&location, &setup.dir.path().join("password")).unwrap().list("data");
     assert!(matches!(listed, Err(BackupError::WrongPassword(_))));
+
+    // Nor does it begin the repository of another volume.
+    setup.repositories.open_or_create("namespaces/default/first/1").unwrap();
+    let mistyped = Repositories::new(&location, &setup.dir.path().join("password")).unwrap();
+    assert!(matches!(mistyped.open_or_create("static/second/2"), Err(BackupError::WrongPassword(_))));
+    setup.repositories.open_or_create("static/second/2").unwrap();
 }
 
 #[test]

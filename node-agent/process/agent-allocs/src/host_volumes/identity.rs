@@ -21,7 +21,7 @@ use usertext::one_line;
 use volume_files::{FileError, failed_to};
 
 /// In the directory of a volume on a share. It has a random number, and the locks of the volume's writers.
-const SHARE_FILE: &str = ".meshctl-share";
+pub const SHARE_FILE: &str = ".meshctl-share";
 /// A new file system has this folder, and no data.
 const LOST_AND_FOUND: &str = "lost+found";
 
@@ -164,6 +164,13 @@ impl VolumeRoot {
         // Agents on one kernel may see the same local directory.
         let id = short_hash(format!("{} {} {}", boot_id()?, found.dev(), found.ino()).as_bytes());
         Ok(Some(Share { id, lock_path: Some(self.path.clone()) }))
+    }
+
+    /// Where the locks will be, if this is a share that has no data yet. Blocks.
+    pub fn future_lock_path(&self) -> Option<PathBuf> {
+        let path = self.path.join(SHARE_FILE);
+        let is_share = self.path.is_dir() && magic(&self.path).is_ok_and(|magic| NETWORK.contains(&magic));
+        (is_share && !self.is_private() && path.symlink_metadata().is_err()).then_some(path)
     }
 
     fn admits(

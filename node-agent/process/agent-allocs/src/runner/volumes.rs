@@ -70,7 +70,10 @@ fn try_enter(node: &Node, records: &Records, alloc: &Allocation, task: &Task) ->
 
         // Where there are no locks, no other node is known to have the data.
         let path = root.share().ok().flatten().and_then(|share| share.lock_path);
-        let Some(lock) = path.map(|path| WriterLock::new(path, alloc)) else { continue };
+        let Some(lock) = path.map(|path| WriterLock::new(path, alloc)) else {
+            held.locks.extend(root.future_lock_path().map(|path| WriterLock::new(path, alloc)));
+            continue;
+        };
         match lock.acquire() {
             Ok(Some(file)) => {
                 held.files.push(file);
@@ -78,7 +81,7 @@ fn try_enter(node: &Node, records: &Records, alloc: &Allocation, task: &Task) ->
             }
             Ok(None) => {
                 return Err(format!(
-                    "Waiting for volume {name}: another allocation of this instance still writes to it"
+                    "Waiting for volume {name}: another allocation of this instance, or a restore, still writes to it"
                 ));
             }
             Err(error) => return Err(format!("Waiting for volume {name}: failed to lock it: {error}")),

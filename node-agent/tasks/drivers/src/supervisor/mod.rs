@@ -119,7 +119,7 @@ fn run(control: &Path) -> Result<(), SuperviseError> {
     let shared = Arc::new(act("write the state", SharedState::open(control))?);
     act("listen on the control socket", serve(&shared))?;
     let dns_stubs = dns_stub::before_start(&mut spec);
-    let writer_locks: io::Result<Vec<_>> = spec.writer_locks.iter().map(crate::WriterLock::hold).collect();
+    let writer_locks: io::Result<Vec<_>> = spec.writer_locks.iter().map(crate::WriterLock::keep).collect();
     let status = match (step("lock a volume", writer_locks), &spec.isolation) {
         (Err(error), _) => exit_status(Err(error), false, &shared),
         (Ok(_held), Isolation::Container(task)) => container::run(&spec, task, &shared),

@@ -8,22 +8,49 @@
 
 use model::Allocation;
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK, SEEK_SET, flock};
+use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK, O_NOFOLLOW, O_NONBLOCK, SEEK_SET, flock};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 const RANGE_BYTES: i64 = 1 << 28;
 const RANGES: i64 = 1 << 34;
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriterLock {
     /// A file or a directory.
     path: PathBuf,
     byte: i64,
+}
+
+/// Holds a lock until it is dropped.
+pub(crate) enum KeptLock {
+    Directory { _file: File },
+    File { _follower: mpsc::Sender<()> },
+}
+
+/// Keeps every instance from starting to write, on all nodes, until it is dropped.
+pub struct WriterBarrier(File);
+
+impl WriterBarrier {
+    pub fn raise(path: &Path) -> io::Result<Self> {
+        let file = open(path)?;
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&region(F_RDLCK, 0..RANGES * RANGE_BYTES)))?;
+        Ok(Self(file))
+    }
+
+    /// Whether an instance that has started before still writes.
+    pub fn has_writer(&self) -> io::Result<bool> {
+        is_locked(&self.0, 0..RANGES * RANGE_BYTES)
+    }
 }
 
 impl WriterLock {
@@ -35,9 +62,34 @@ impl WriterLock {
 
     /// The lock lasts until the file is closed. Any number of processes may hold it for one allocation.
     pub fn hold(&self) -> io::Result<File> {
-        let file = File::open(&self.path)?;
+        let file = open(&self.path)?;
         fcntl(&file, FcntlArg::F_OFD_SETLK(&region(F_RDLCK, self.byte..self.byte + 1)))?;
         Ok(file)
+    }
+
+    /// Like [`Self::hold`]. A share gets its file only with its first data, and a task may remove it, so this locks
+    /// whichever file has that name.
+    pub(crate) fn keep(&self) -> io::Result<KeptLock> {
+        if self.path.is_dir() {
+            return Ok(KeptLock::Directory { _file: self.hold()? });
+        }
+        let mut held = match self.hold() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            other => Some(other?),
+        };
+        let lock = self.clone();
+        let (sender, dropped) = mpsc::channel();
+        thread::Builder::new().name("writer-lock".to_owned()).spawn(move || {
+            while dropped.recv_timeout(FOLLOW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let own = held.as_ref().and_then(|file| file.metadata().ok());
+                let is_new = |found: std::fs::Metadata| own.is_none_or(|own| own.ino() != found.ino());
+                // The agent logs why a file cannot be locked, and tells the servers of no such share.
+                if lock.path.symlink_metadata().is_ok_and(is_new) {
+                    held = lock.hold().ok().or(held);
+                }
+            }
+        })?;
+        Ok(KeptLock::File { _follower: sender })
     }
 
     /// Like [`Self::hold`], unless another allocation of the instance does so. Two that try at once may both fail.
@@ -49,13 +101,19 @@ impl WriterLock {
     }
 
     pub fn is_held(&self) -> io::Result<bool> {
-        is_locked(&File::open(&self.path)?, self.byte..self.byte + 1)
+        is_locked(&open(&self.path)?, self.byte..self.byte + 1)
     }
 
     /// Whether any instance on any node writes to the share.
     pub fn is_any_held(path: &Path) -> io::Result<bool> {
-        is_locked(&File::open(path)?, 0..RANGES * RANGE_BYTES)
+        is_locked(&open(path)?, 0..RANGES * RANGE_BYTES)
     }
+}
+
+/// Tasks control the directory of a share's file, and may have put a link or a pipe there.
+fn open(path: &Path) -> io::Result<File> {
+    let flags = if path.is_dir() { 0 } else { O_NOFOLLOW | O_NONBLOCK };
+    File::options().read(true).custom_flags(flags).open(path)
 }
 
 fn is_locked(file: &File, bytes: Range<i64>) -> io::Result<bool> {
@@ -90,16 +148,50 @@ mod tests {
     use model::{AllocId, EvalId, Job, NodeId, Timestamp};
     use std::sync::Arc;
 
+    fn lock_of(path: &Path, id: u128, slot: u32) -> WriterLock {
+        let job = Arc::new(Job::named("db"));
+        let eval = EvalId::from_random(1);
+        let node = NodeId::from_random(1);
+        let alloc = Allocation::pending(AllocId::from_random(id), eval, node, job, "g", Timestamp::NEVER);
+        WriterLock::new(path.to_owned(), &Allocation { slot, ..alloc })
+    }
+
+    #[test]
+    fn a_kept_lock_follows_a_file_that_appears_or_is_replaced() {
+        let share = tempfile::tempdir().unwrap();
+        let path = share.path().join("file");
+        let lock = lock_of(&path, 1, 0);
+        let becomes = |wanted: bool| {
+            (0..600).any(|_| {
+                thread::sleep(Duration::from_millis(50));
+                lock.is_held().unwrap() == wanted
+            })
+        };
+
+        let kept = lock.keep().unwrap();
+        for _ in 0..2 {
+            tempfile::NamedTempFile::new_in(share.path()).unwrap().persist(&path).unwrap();
+            assert!(becomes(true));
+        }
+        drop(kept);
+        assert!(becomes(false));
+    }
+
+    #[test]
+    fn a_barrier_sees_earlier_writers_and_admits_no_new_one() {
+        let share = tempfile::tempdir().unwrap();
+        let earlier = lock_of(share.path(), 1, 0).acquire().unwrap();
+        let barrier = WriterBarrier::raise(share.path()).unwrap();
+        assert!(barrier.has_writer().unwrap());
+        drop(earlier);
+        assert!(lock_of(share.path(), 2, 1).acquire().unwrap().is_none());
+        assert!(!barrier.has_writer().unwrap());
+    }
+
     #[test]
     fn only_another_allocation_of_the_same_instance_has_to_wait() {
         let share = tempfile::tempdir().unwrap();
-        let lock = |id, slot| {
-            let job = Arc::new(Job::named("db"));
-            let eval = EvalId::from_random(1);
-            let node = NodeId::from_random(1);
-            let alloc = Allocation::pending(AllocId::from_random(id), eval, node, job, "g", Timestamp::NEVER);
-            WriterLock::new(share.path().to_owned(), &Allocation { slot, ..alloc })
-        };
+        let lock = |id, slot| lock_of(share.path(), id, slot);
 
         let held = lock(1, 0).acquire().unwrap().expect("nobody writes yet");
         assert!(lock(1, 0).acquire().unwrap().is_some(), "another task of the allocation");
