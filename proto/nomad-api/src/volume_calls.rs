@@ -99,6 +99,8 @@ pub enum MoveCall {
     Activate,
     /// Removes a copy that is not the volume.
     Discard,
+    /// Likewise, but its data stays for as long as that of a deleted volume.
+    SetAside,
     /// For the new node: fills its copy from a backup, and is [`MoveState::Copied`] when that is complete.
     Recover { volume: Box<NodeVolume>, backup: Box<VolumeBackup> },
     /// For a node that still offers a copy of at most this generation: the volume is on node `to`, or was deleted.

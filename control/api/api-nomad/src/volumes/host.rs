@@ -164,7 +164,7 @@ pub(super) async fn remove(state: &ServerState, volume: &DynamicVolume) -> Resul
     // Delete the copies that moves have left on other nodes. One that cannot be deleted does not keep the volume's
     // record.
     for copy in &volume.relocation.old_copies {
-        if let Err(error) = VolumeMoves::discard(state.tunnels(), volume.id, copy.node_id, copy.generation).await {
+        if let Err(error) = VolumeMoves::delete_copy(state.tunnels(), volume.id, copy).await {
             let node = copy.node_id;
             tracing::warn!(volume = volume.spec.name, %node, error = error.text(), "leaving an old copy of a deleted volume");
         }

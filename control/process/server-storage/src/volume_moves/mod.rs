@@ -9,7 +9,7 @@ pub use drains::{TERMINATION_KEY, has_volumes_to_move, why_drain_waits};
 pub use targets::{check_target, choose_target, first_step, suits_dependents};
 
 use catalog::Catalog;
-use cluster_state::{Command, DynamicVolume, HostVolumeState, MoveStep};
+use cluster_state::{Command, DynamicVolume, HostVolumeState, MoveStep, OldCopy};
 use http_util::HttpError;
 use model::node::volume_backup::VOLUME_DATA_ATTRIBUTE;
 use model::{HostVolumeId, NodeId, NodeStatus, Timestamp};
@@ -94,9 +94,21 @@ impl VolumeMoves {
         }
     }
 
-    /// Has a node remove a copy that is not the volume.
-    pub async fn discard(tunnels: &Tunnels, id: HostVolumeId, node: NodeId, generation: u64) -> Result<(), HttpError> {
-        let call = VolumeCall::Move { id: id.to_string(), generation, call: MoveCall::Discard };
+    /// Has a node remove the old copy of a volume that is deleted. One that a recovery has left may have the only record of
+    /// the last writes.
+    pub async fn delete_copy(tunnels: &Tunnels, id: HostVolumeId, copy: &OldCopy) -> Result<(), HttpError> {
+        let call = if copy.remove_at == OldCopy::KEPT { MoveCall::SetAside } else { MoveCall::Discard };
+        Self::remove_copy(tunnels, id, copy.node_id, copy.generation, call).await
+    }
+
+    async fn remove_copy(
+        tunnels: &Tunnels,
+        id: HostVolumeId,
+        node: NodeId,
+        generation: u64,
+        call: MoveCall,
+    ) -> Result<(), HttpError> {
+        let call = VolumeCall::Move { id: id.to_string(), generation, call };
         tunnels.call::<MoveReport>(node, volume_calls::PATH, &call, DISCARD_TIMEOUT).await.map(drop)
     }
 
@@ -114,7 +126,7 @@ impl VolumeMoves {
             (Work::BeginForDrain, Some(volume)) => self.begin_for_drain(volume).await,
             (Work::Locate, Some(volume)) => self.locate(volume).await,
             (Work::Discard { node, generation }, Some(volume)) => {
-                match Self::discard(&self.tunnels, id, node, generation).await {
+                match Self::remove_copy(&self.tunnels, id, node, generation, MoveCall::Discard).await {
                     Ok(()) => self.propose(volume, MoveStep::ForgetCopy { generation }).await,
                     failed => failed,
                 }

@@ -187,8 +187,10 @@ fn check_user(
         together.iter().all(|one| one.spec.name != claim.volume) && !catalog.has_claimed_data(claim, target)
     }) {
         return Err(format!(
-            "job {job:?} also has its data in volume {:?}, which cannot move with this one",
-            other.volume
+            "job {job:?} also has its data in volume {:?}, which cannot move with this one; to go on without that \
+             data, run `meshctl volume claim delete {:.8}`",
+            other.volume,
+            other.id.to_string()
         ));
     }
     let allocs = catalog.allocs().of_job(&version.id).map(AsRef::as_ref).collect();

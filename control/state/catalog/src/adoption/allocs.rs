@@ -93,6 +93,11 @@ impl Catalog {
         };
         self.put_alloc(at, ended);
 
+        // As long as it seemed to run, its successor could not take over its claims.
+        let is_successor = |other: &&Arc<Allocation>| other.is_live() && other.slot == alloc.slot;
+        let successors: Vec<_> = self.allocs.of_job(alloc.job_id()).filter(is_successor).cloned().collect();
+        successors.iter().for_each(|successor| self.review_claims_of(at, successor));
+
         // Nobody knows whether batch work has succeeded, so only a user can decide to run it again.
         let may_have_completed = alloc.job.kind.is_batch() && alloc.desired == DesiredStatus::Run;
         let hold = if may_have_completed { RecoveryHold::AwaitsUser } else { RecoveryHold::AwaitsNodes };

@@ -130,6 +130,34 @@ fn a_deployment_of_an_adopted_version_counts_the_allocations_that_run_it() {
 }
 
 #[test]
+fn the_claim_on_an_images_volume_follows_the_instance_that_runs() {
+    let write = |log: &mut Log, n| {
+        let mut update = log.update_of(alloc_id(n), ClientStatus::Running);
+        let mut state = model::TaskState::default();
+        state.change_findings(|findings| findings.has_written_image_volumes = true);
+        let task = log.state.allocs().get(alloc_id(n)).unwrap().task_group().unwrap().tasks[0].name.clone();
+        update.task_states = [(task, state)].into();
+        assert_eq!(log.update(1, vec![update]), []);
+    };
+    let claimed = |log: &Log| log.state.volumes().sticky_claims().map(|claim| claim.alloc_id).collect::<Vec<_>>();
+    let mut lost = Log::running();
+    let mut heir = heir();
+    for log in [&mut lost, &mut heir] {
+        log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
+    }
+    write(&mut lost, 1);
+    assert_eq!(claimed(&lost), [alloc_id(1)]);
+    let snapshot = restore(&lost);
+    stop(&mut lost, 1);
+    run(&mut lost, "web", 0, 2, 1);
+    write(&mut lost, 2);
+
+    heir.must(snapshot);
+    join(&mut heir, &records(&lost, 1), 1);
+    assert_eq!(claimed(&heir), [alloc_id(2)]);
+}
+
+#[test]
 fn batch_work_whose_result_is_lost_waits_for_a_user() {
     let mut lost = Log::running_job(Job { kind: JobKind::Batch, ..job("web", 1) });
     let snapshot = restore(&lost);

@@ -131,7 +131,7 @@ impl Catalog {
         if !self.claims_all_data() {
             return;
         }
-        if alloc.has_written_image_volumes() {
+        if alloc.has_written_image_volumes() && !alloc.job.kind.is_system() {
             self.claim_image_volumes(at, alloc);
         }
 
@@ -160,7 +160,11 @@ impl Catalog {
     fn claim_image_volumes(&mut self, at: ApplyContext, alloc: &Allocation) {
         let Some((group, directory)) = alloc.task_group().zip(alloc.image_volumes()) else { return };
         let claims = self.binding_claims(&alloc.job, group, alloc.slot);
-        if claims.iter().any(|claim| claim.volume == IMAGE_VOLUMES) || self.jobs.is_being_purged(alloc.job_id()) {
+        let known = claims.into_iter().find(|claim| claim.volume == IMAGE_VOLUMES).cloned();
+        // A claim from a snapshot may be on the directories of a job that has been purged and submitted again since.
+        let is_current = alloc.is_live() && alloc.desired == DesiredStatus::Run && !alloc.is_canary();
+        let is_settled = known.as_ref().is_some_and(|claim| claim.alloc_id == directory || !is_current);
+        if is_settled || self.jobs.is_being_purged(alloc.job_id()) {
             return;
         }
         // The instance may have gone on with other directories before this one was first written to.
@@ -170,6 +174,7 @@ impl Catalog {
             is_rival && (&other.group, other.slot) == (&alloc.group, alloc.slot)
         });
         if !has_moved_on {
+            self.remove_sticky_claims(at, known.into_iter().collect());
             let claim = self.new_claim(at, alloc, 0xffff, IMAGE_VOLUMES.to_owned());
             self.put_claim(at, StickyClaim { alloc_id: directory, ..claim });
         }

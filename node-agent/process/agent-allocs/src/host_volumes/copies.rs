@@ -11,7 +11,10 @@
 //! ID.GENERATION.discarded                     being removed
 //! ```
 
-use super::{HostVolumeError, HostVolumes, Result, create_private_dir, ignore_missing, io_error, mkdir, read_record};
+use super::{
+    HostVolumeError, HostVolumes, Records, Result, create_private_dir, deleted, ignore_missing, io_error, mkdir,
+    read_record,
+};
 use agent_core::node::data_dir::write_private;
 use model::{HostVolumeId, NodeId};
 use nomad_api::NodeVolume;
@@ -127,6 +130,24 @@ impl HostVolumes {
 
     /// Removes a copy with its data. Succeeds if there is none. The volume itself is not such a copy.
     pub fn discard_copy(&self, id: HostVolumeId, generation: u64) -> Result<()> {
+        self.remove_copy(id, generation, |volume| mkdir::delete(Path::new(&volume.path)))
+    }
+
+    /// Like [`Self::discard_copy`], but keeps the data as that of a deleted volume.
+    pub fn set_copy_aside(&self, id: HostVolumeId, generation: u64) -> Result<()> {
+        self.remove_copy(id, generation, |volume| {
+            let time = volume.moves.clone().unwrap_or_default().to_model().keep_old_copy;
+            let records = Records::new(&self.0.state_dir);
+            deleted::set_aside(&records, &format!("{id}.{generation}"), Path::new(&volume.path), time)
+        })
+    }
+
+    fn remove_copy(
+        &self,
+        id: HostVolumeId,
+        generation: u64,
+        remove: impl FnOnce(&NodeVolume) -> Result<()>,
+    ) -> Result<()> {
         let file = self.copy_file(id, generation, Role::Discarded);
         let volume = {
             let _turn = self.0.renames.lock();
@@ -135,7 +156,7 @@ impl HostVolumes {
             self.read_copy(id, generation, Role::Discarded)?
         };
         tracing::info!(volume = volume.name, path = volume.path, "removing a copy of a host volume");
-        mkdir::delete(Path::new(&volume.path))?;
+        remove(&volume)?;
         ignore_missing(fs::remove_file(&file)).map_err(io_error("remove", &file))
     }
 

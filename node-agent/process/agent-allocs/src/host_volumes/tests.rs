@@ -168,7 +168,9 @@ async fn each_step_of_a_handover_holds_after_a_restart() {
     start(&new).await.activate_copy(id(1), 7).unwrap();
     // A leader that is behind must not remove the volume.
     start(&new).await.discard_copy(id(1), 7).unwrap();
-    start(&old).await.discard_copy(id(1), 0).unwrap();
+    std::fs::write(Path::new(&original.path).join("last-writes"), "").unwrap();
+    start(&old).await.set_copy_aside(id(1), 0).unwrap();
+    assert!(Path::new(&format!("{}.deleted/last-writes", original.path)).exists());
     assert_eq!(offered(&start(&new).await), ["data"]);
     assert!(copy.exists() && !Path::new(&original.path).exists());
 

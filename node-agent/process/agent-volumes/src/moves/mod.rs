@@ -105,6 +105,7 @@ impl VolumeData {
                 tokio::spawn(Arc::clone(&self).claim_repository(id, generation));
                 return Ok(MoveReport { path, ..MoveReport::default() });
             }
+            MoveCall::SetAside => self.host_volumes.set_copy_aside(id, generation)?,
             MoveCall::Discard => {
                 self.end_incoming(id, generation);
                 self.end_recovery(id, generation);

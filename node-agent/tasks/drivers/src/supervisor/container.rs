@@ -266,8 +266,10 @@ fn keep_image_volumes(container: &mut ContainerSpec, declared: &[String], kept: 
     for target in declared {
         let listed = container.volumes.iter().map(|volume| &volume.target);
         let mut mounted = container.mounts.iter().map(|mount| &mount.target).chain(listed);
-        let is_mounted = mounted.any(|other| Path::new(other) == Path::new(target));
-        let Some(path) = kept.path_for(Path::new(target)).filter(|_| !is_mounted) else { continue };
+        if mounted.any(|other| Path::new(other) == Path::new(target)) {
+            continue;
+        }
+        let Some(path) = kept.path_for(Path::new(target))? else { continue };
         // Other users of the node must not reach the set-user-id programs that a container may write.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
         fs::create_dir_all(&path)?;

@@ -3,12 +3,14 @@
 //! ```text
 //! <task's directory>/<path, with % for />/data       what the container sees
 //!                                         written    exists once the container has written a file there
+//! .orphans/<path, with % for />                      of a task that the group no longer has
 //! ```
 //!
 //! A volume that only has the image's files is made anew at each start, so that it follows the image.
 
 use std::fs::{self, Metadata};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -16,6 +18,8 @@ use std::time::{Duration, SystemTime};
 const SCRATCH_PATHS: [&str; 6] = ["/tmp", "/var/tmp", "/run", "/var/run", "/var/cache", "/var/log"];
 const DATA: &str = "data";
 const WRITTEN: &str = "written";
+/// Beside the tasks' directories. No task's name begins with a dot.
+const ORPHANS: &str = ".orphans";
 /// Copying the image's files into a volume rarely takes longer.
 const FILL_TIME: Duration = Duration::from_secs(10);
 
@@ -32,11 +36,31 @@ pub enum ImageData {
 }
 
 impl ImageVolumes {
-    /// What to mount at `target`. `None` if that is not to be kept.
-    pub(crate) fn path_for(&self, target: &Path) -> Option<PathBuf> {
-        let is_scratch = SCRATCH_PATHS.iter().any(|scratch| target.starts_with(scratch));
+    /// What to mount at `target`. `None` if that is not to be kept. A task that is new takes over the orphan of that path,
+    /// because it has probably only been renamed.
+    pub(crate) fn path_for(&self, target: &Path) -> io::Result<Option<PathBuf>> {
+        if SCRATCH_PATHS.iter().any(|scratch| target.starts_with(scratch)) {
+            return Ok(None);
+        }
         let name: String = target.iter().skip(1).map(|part| format!("%{}", part.to_string_lossy())).collect();
-        (!is_scratch).then(|| self.0.join(name).join(DATA))
+        move_unless_taken(&self.0.with_file_name(ORPHANS).join(&name), &self.0)?;
+        Ok(Some(self.0.join(name).join(DATA)))
+    }
+
+    /// Makes orphans of the data beside this directory that belongs to none of the group's `tasks`. Blocks.
+    pub fn collect_orphans(&self, tasks: &[String]) -> io::Result<()> {
+        for other in Self(self.0.with_file_name("")).volumes()? {
+            let name = other.file_name().unwrap_or_default().to_string_lossy();
+            if name.starts_with('.') || tasks.iter().any(|task| *task == name) {
+                continue;
+            }
+            for volume in Self(other).volumes()? {
+                if is_written(&volume)? {
+                    move_unless_taken(&volume, &self.0.with_file_name(ORPHANS))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Blocks.
@@ -63,6 +87,20 @@ impl ImageVolumes {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             entries => entries?.map(|entry| Ok(entry?.path())).collect(),
         }
+    }
+}
+
+/// Does nothing if the volume does not exist, or `directory` has one of its name.
+fn move_unless_taken(volume: &Path, directory: &Path) -> io::Result<()> {
+    let to = directory.join(volume.file_name().unwrap_or_default());
+    if !volume.try_exists()? || to.try_exists()? {
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    match fs::rename(volume, to) {
+        // Another task of the group was quicker.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        moved => moved,
     }
 }
 
@@ -106,9 +144,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let volumes = ImageVolumes(directory.path().join("task"));
         assert_eq!(volumes.examine().unwrap(), ImageData::NoVolume);
-        assert_eq!(volumes.path_for(Path::new("/var/log/nginx")), None);
+        assert_eq!(volumes.path_for(Path::new("/var/log/nginx")).unwrap(), None);
 
-        let [config, data] = ["/etc/app", "/var/lib/app"].map(|target| volumes.path_for(Path::new(target)).unwrap());
+        let [config, data] =
+            ["/etc/app", "/var/lib/app"].map(|target| volumes.path_for(Path::new(target)).unwrap().unwrap());
         for volume in [&config, &data] {
             fs::create_dir_all(volume.join("inner")).unwrap();
             fs::File::create(volume.join("inner/copied")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
@@ -119,5 +158,12 @@ mod tests {
         assert_eq!(volumes.examine().unwrap(), ImageData::Written);
         volumes.remove_unwritten().unwrap();
         assert_eq!([config.exists(), data.join("inner/rows").exists()], [false, true]);
+
+        let renamed = ImageVolumes(directory.path().join("renamed"));
+        for (tasks, is_inherited) in [(["task", "renamed"], false), (["other", "renamed"], true)] {
+            renamed.collect_orphans(&tasks.map(str::to_owned)).unwrap();
+            let own = renamed.path_for(Path::new("/var/lib/app")).unwrap().unwrap();
+            assert_eq!(own.join("inner/rows").exists(), is_inherited);
+        }
     }
 }

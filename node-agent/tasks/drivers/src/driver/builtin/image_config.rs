@@ -38,7 +38,8 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     for volume in &config.volumes {
         let target = mount_point(volume).ok_or_else(|| invalid(format!("invalid volume `{volume}`")))?;
         if targets.insert(target.clone()) {
-            let path = spec.image_volumes.clone().and_then(|kept| ImageVolumes(kept).path_for(&target));
+            let path = spec.image_volumes.clone().map_or(Ok(None), |kept| ImageVolumes(kept).path_for(&target));
+            let path = path.map_err(|error| invalid(format!("failed to take over volume `{volume}`: {error}")))?;
             image.mounts.push(ImageMount {
                 source: MountSource::Volume { path, copies_image: true },
                 target,
