@@ -34,6 +34,8 @@ const ARRIVALS_MAX: Duration = Duration::from_secs(60);
 const AFTER_OWN_DELAY: Duration = Duration::from_secs(5);
 /// How long a node that has announced a gap of its link may be unreachable. Copper links take seconds to come up again.
 const LINK_GAP_MAX: Duration = Duration::from_secs(10);
+/// How long the hold of a mass failure lasts once the first nodes are back. The others' agents are between two attempts.
+const RECONNECT_TIME: Duration = Duration::from_secs(15);
 /// Minimum number of lost nodes for a mass failure, whatever their share.
 const MASS_FAILURE_NODES_MIN: usize = 3;
 
@@ -166,7 +168,11 @@ pub struct FailureDetector {
     last_answer_at: BTreeMap<(NodeId, Epoch), Duration>,
     /// Until when a node may be in the gap that it has announced.
     link_gap_until: BTreeMap<NodeId, Duration>,
+    /// The disconnected nodes that have had a live link within `disconnected_for`, in whatever epoch, and when.
+    spoke_at: BTreeMap<NodeId, Duration>,
     mass_failure: Option<MassFailure>,
+    /// Since when the share of lost nodes is large.
+    mass_failure_since: Option<Duration>,
     /// When the first node got a session.
     first_session_at: Option<Duration>,
     /// The most sessions that this leader has had, and until when the agents count as still arriving.
@@ -204,7 +210,9 @@ impl FailureDetector {
             single_report_since: BTreeMap::new(),
             last_answer_at: BTreeMap::new(),
             link_gap_until: BTreeMap::new(),
+            spoke_at: BTreeMap::new(),
             mass_failure: None,
+            mass_failure_since: None,
             first_session_at: None,
             sessions_max: 0,
             arriving_until: now,
@@ -284,6 +292,10 @@ impl FailureDetector {
                 self.arriving_until = (now + ARRIVAL_GAP).min(self.started + ARRIVALS_MAX);
             }
         }
+        self.spoke_at.retain(|_, at| now.saturating_sub(*at) < self.config.disconnected_for);
+        let speaks_unreached =
+            |node: &&NodeObservation| node.link == Some(LinkState::Live) && node.status == NodeStatus::Disconnected;
+        self.spoke_at.extend(nodes.iter().filter(speaks_unreached).map(|node| (node.id, now)));
         let gone = |node: &&NodeObservation| node.link.is_none() && node.status != NodeStatus::Down;
         track_since(&mut self.gone_since, now, nodes.iter().filter(gone).map(incarnation));
         let disconnected = |node: &&NodeObservation| node.status == NodeStatus::Disconnected;
@@ -390,7 +402,7 @@ impl FailureDetector {
         ProbeSummary { reporting: answered.len() + unanswered, unanswered, never_answered, doubted }
     }
 
-    /// Starts a mass failure when a large share of the nodes is lost, and ends it when the share is no longer large.
+    /// Starts a mass failure when a large share of the nodes is lost, and ends it soon after the share is no longer large.
     fn track_mass_failure(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &[ProbeSummary]) {
         let is_lost = |(node, probes): &(&NodeObservation, &ProbeSummary)| {
             // Probe reports on all lost nodes arrive before their sessions go silent one by one, so they count even
@@ -405,9 +417,19 @@ impl FailureDetector {
                     || self.is_overdue(now, node))
         };
         let lost = nodes.iter().zip(summaries).filter(is_lost).count();
-        let ends_at = self.mass_failure.map_or(now + self.config.mass_failure_hold, |failure| failure.ends_at);
-        let failure = MassFailure { lost, nodes: self.members.len(), ends_at };
-        self.mass_failure = self.is_large(lost, failure.nodes).then_some(failure);
+        let nodes = self.members.len();
+        if self.is_large(lost, nodes) {
+            let ends_at = *self.mass_failure_since.get_or_insert(now) + self.config.mass_failure_hold;
+            self.mass_failure = Some(MassFailure { lost, nodes, ends_at });
+            return;
+        }
+
+        // The reports on one dead node may make others seem lost for a moment. That must not delay its replacement.
+        let since = self.mass_failure_since.take();
+        let was_brief = since.is_some_and(|since| now.saturating_sub(since) < self.config.disconnected_for);
+        let ending = self.mass_failure(now).filter(|_| lost > 0 && !was_brief);
+        self.mass_failure =
+            ending.map(|failure| MassFailure { ends_at: failure.ends_at.min(now + RECONNECT_TIME), ..failure });
     }
 
     /// Whether the node has had no link and answered no peer for so long that it counts as lost even if
@@ -498,7 +520,10 @@ impl FailureDetector {
     /// Status of a node whose agent is silent and which does not answer probes.
     fn unanswered(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
         let since = self.disconnected_since.get(&(node.id, node.epoch));
+        // An agent that has just spoken may be between two sessions. Only missed heartbeats say more.
+        let is_quiet = node.link == Some(LinkState::Silent) || !self.spoke_at.contains_key(&node.id);
         let waited = since.is_some_and(|since| now.saturating_sub(*since) >= self.config.disconnected_for)
+            && is_quiet
             && (probes.reporting > 0 || self.is_overdue(now, node));
         let mut reason = match node.status {
             // The first reason is kept, because its numbers would change whenever peers come and go.
@@ -701,6 +726,47 @@ mod tests {
             }
         }
         nodes.iter().map(|node| node.status).collect()
+    }
+
+    /// Four nodes with live links. The first three reach each other, and the last one if `is_last_reached`.
+    fn probing(is_last_reached: bool) -> Vec<NodeObservation> {
+        let mut nodes = restored(&[]);
+        let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
+        for node in &mut nodes {
+            let others = ids.iter().copied().filter(|id| *id != node.id);
+            let (answering, unreachable) = others.partition(|id| is_last_reached || ![*id, node.id].contains(&ids[3]));
+            let report = Some(Report { answering, unreachable, ..Report::default() });
+            let link = Some(LinkState::Live);
+            *node = NodeObservation { status: NodeStatus::Ready, reason: String::new(), link, report, ..node.clone() };
+        }
+        nodes
+    }
+
+    #[test]
+    fn a_node_that_no_peer_reaches_is_not_down_between_two_sessions() {
+        let seconds = Duration::from_secs;
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let mut nodes = probing(false);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(0), seconds(60))[3], NodeStatus::Disconnected);
+        nodes[3].link = None;
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(62))[3], NodeStatus::Disconnected);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(62), seconds(63))[3], NodeStatus::Down);
+    }
+
+    #[test]
+    fn the_first_nodes_back_from_a_mass_failure_leave_the_others_time() {
+        let seconds = Duration::from_secs;
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let mut nodes = probing(true);
+        evaluated(&mut detector, &mut nodes, seconds(0), seconds(10));
+        for node in &mut nodes {
+            node.link = None;
+        }
+        assert!(!evaluated(&mut detector, &mut nodes, seconds(10), seconds(50)).contains(&NodeStatus::Down));
+
+        nodes[..3].clone_from_slice(&probing(false)[..3]);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(50), seconds(60))[3], NodeStatus::Disconnected);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(66))[3], NodeStatus::Down);
     }
 
     #[test]

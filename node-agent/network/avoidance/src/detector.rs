@@ -4,7 +4,7 @@ use crate::instances::Instances;
 use crate::nodes::Nodes;
 use crate::reports::{self, Reports};
 use crate::{Action, Body, Cause, Context, FailedConnections, InstanceKey, LocalHealth, Message, PortState, Verdicts};
-use model::{Instance, InstanceNetwork, NodeId, RoutingSnapshot};
+use model::{Instance, InstanceNetwork, NodeId, RoutedService, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -76,7 +76,10 @@ impl Detector {
         std::mem::take(&mut self.instances.failed)
     }
 
-    pub fn on_routing(&mut self, routing: RoutingSnapshot) {
+    pub fn on_routing(&mut self, mut routing: RoutingSnapshot) {
+        if routing.nodes.get(self.context.own).is_some_and(|own| !own.status.is_reachable()) {
+            self.keep_own_instances(&mut routing);
+        }
         let before = std::mem::replace(&mut self.context.routing, routing);
         for (old, new) in before.services_changed(&self.context.routing) {
             if let Some(old) = old {
@@ -92,6 +95,24 @@ impl Detector {
         self.instances.on_routing(&self.context);
         self.reports.on_routing(&self.context);
         self.list_silent();
+    }
+
+    /// The servers take the instances of a node that its peers do not reach out of the routing. Its own clients reach them.
+    fn keep_own_instances(&self, routing: &mut RoutingSnapshot) {
+        for (name, own) in &self.listed {
+            let Some(before) = self.context.routing.services.get(name) else { continue };
+            let present = own.iter().filter(|instance| self.reports.health.present.contains(&instance.alloc_id));
+            let mut service = match routing.services.get(name) {
+                Some(now) => RoutedService::clone(now),
+                None => RoutedService { instances: Vec::new(), ..RoutedService::clone(before) },
+            };
+            service.instances.retain(|instance| instance.node_id != self.context.own);
+            service.instances.extend(present.cloned());
+            service.instances.sort_by_key(|instance| (instance.alloc_id, instance.port));
+            if !service.instances.is_empty() {
+                routing.services.insert(name.clone(), Arc::new(service));
+            }
+        }
     }
 
     /// Goes on with an earlier agent's verdicts, after the first routing.
@@ -123,6 +144,8 @@ impl Detector {
 
         if attempts.values().any(|syns| *syns > 0) {
             self.nodes.on_client(&self.context);
+        } else if !attempts.is_empty() {
+            self.nodes.on_local_caller(&self.context);
         }
         let returned = self.nodes.on_tick(&self.context, &mut self.actions);
         // A node may return from a reboot, and its hints have not arrived meanwhile.

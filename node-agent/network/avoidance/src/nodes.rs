@@ -17,6 +17,8 @@ const MISSES_MAX: u32 = 5;
 const MISSES_AFTER_ISOLATION: u32 = 20;
 /// Ticks without a witness after which this node takes itself for cut off.
 const ISOLATION: u32 = 4;
+/// The same after which it uses its own instances in any case.
+const LASTING_ISOLATION: u32 = 60;
 /// Answers that a silent node has to give, with no missed probe between them.
 const ANSWERS_TO_RETURN: u32 = 3;
 const WITNESSES: usize = 3;
@@ -122,6 +124,14 @@ impl Nodes {
             for suspect in self.suspects.values_mut() {
                 suspect.misses_left = suspect.misses_left.min(MISSES_MAX);
             }
+        }
+    }
+
+    /// The kernel does not tell the ingress, which has a client, from other programs of this node. So their failures count
+    /// only once the silence is too long for a link that comes up again.
+    pub fn on_local_caller(&mut self, context: &Context) {
+        if self.ticks_without_witness >= LASTING_ISOLATION {
+            self.on_client(context);
         }
     }
 

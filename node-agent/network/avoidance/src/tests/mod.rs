@@ -156,6 +156,31 @@ fn a_node_that_only_its_clients_reach_serves_them_itself() {
 }
 
 #[test]
+fn the_ingress_of_a_lone_survivor_ends_with_its_own_instance() {
+    let mut world = World::new(3, 1);
+    world.machines[0].has_clients = true;
+    world.isolate(0);
+    world.run(8000);
+    assert_eq!(world.blamed_by(0), [1, 2]);
+}
+
+#[test]
+fn a_node_that_the_servers_take_out_of_the_routing_keeps_its_own_instances_while_they_run() {
+    let mut world = World::new(3, 1);
+    let detector = &mut world.machines[0].detector;
+    let mut without = routing(3, [instance(1)]);
+    let disconnected = model::RoutedNode { status: model::NodeStatus::Disconnected, ..node(0) };
+    without.nodes = [disconnected, node(1), node(2)].into_iter().map(std::sync::Arc::new).collect();
+    for expected in [2, 2, 1] {
+        if expected == 1 {
+            detector.on_local_health(crate::LocalHealth::default());
+        }
+        detector.on_routing(without.clone());
+        assert_eq!(detector.routing().services["web"].instances.len(), expected);
+    }
+}
+
+#[test]
 fn a_restarted_agent_goes_on_avoiding() {
     let mut world = World::new(5, 1);
     world.report(1, Some(Cause::CheckFailed));
