@@ -102,7 +102,7 @@ pub fn run(endpoint: &Endpoint, Options { detach, batches, id }: &Options) -> Re
     let job: Job = endpoint.get(&job_path(id, ""))?;
     batches.check(&job)?;
     let all: Vec<AllocationListStub> = endpoint.get(&job_path(id, "/allocations"))?;
-    let restart = Restart { endpoint, options: batches, job: &job, before: &all };
+    let restart = Restart { endpoint, options: batches, before: &all };
     restart.run(&batches.select(&all)).map(|()| ExitCode::SUCCESS)
 }
 
@@ -176,7 +176,6 @@ impl Batches {
 struct Restart<'a> {
     endpoint: &'a Endpoint,
     options: &'a Batches,
-    job: &'a Job,
     /// The job's allocations when the command began.
     before: &'a [AllocationListStub],
 }
@@ -253,27 +252,12 @@ impl Restart<'_> {
 
     /// Asks for a restart that waits for the job's limits. Returns `false` if the caller has to act itself.
     fn queue(&self, stub: &AllocationListStub, request: &Value) -> Result<bool> {
-        if !self.is_gated(&stub.task_group) {
-            return Ok(false);
-        }
         match self.endpoint.put::<Value>(&format!("/v1/client/allocation/{}/queue-restart", stub.id), request) {
             Ok(reply) => Ok(reply["Queued"] == true),
             // Nomad does not have the route.
             Err(error) if is_not_found(&error) => Ok(false),
             Err(error) => Err(error),
         }
-    }
-
-    /// Whether the job may limit the group's disruptions, or a replacement has to be prepared. The node has the last word.
-    fn is_gated(&self, group: &str) -> bool {
-        let group = self.job.task_groups.iter().flatten().find(|other| other.name.as_deref() == Some(group));
-        let sets_limit = group.and_then(|group| group.update.as_ref()).is_some_and(|update| {
-            update.mesh_limit_explicit == Some(true)
-                || update.max_parallel > Some(1)
-                || update.order.as_deref() == Some("start-first")
-        });
-        let has_volumes = group.is_some_and(|group| group.volumes.is_some());
-        sets_limit || self.job.disruption.is_some() || (self.options.reschedule && has_volumes)
     }
 
     /// Polls until `is_done`. For a queued restart it says what that waits for, and fails if restarts have halted.
@@ -447,11 +431,11 @@ mod tests {
 
     #[test]
     fn an_error_keeps_later_batches_from_being_touched() {
-        let (endpoint, requests) = recording_api_with(&[("200 OK", "{}"), ("500 Internal Server Error", "no path")]);
+        let (endpoint, requests) =
+            recording_api_with(&[("200 OK", "{}"), ("200 OK", "{}"), ("500 Internal Server Error", "no path")]);
         let all = [stub("a", "running", "app"), stub("b", "running", "app")];
         let options = Batches { on_error: Some(OnError::Fail), ..Batches::default() };
-        let error = Restart { endpoint: &endpoint, options: &options, job: &Job::default(), before: &all }
-            .run(&options.select(&all));
+        let error = Restart { endpoint: &endpoint, options: &options, before: &all }.run(&options.select(&all));
         assert_eq!(error.unwrap_err().to_string(), "job restart stopped after batch 1 of 2");
         assert!(requests.iter().last().is_some_and(|text| text.starts_with("PUT /v1/client/allocation/a/restart")));
     }

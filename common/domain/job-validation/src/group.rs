@@ -9,7 +9,7 @@ use model::service::balancing;
 use model::validation::{NAME_BYTES_MAX, Rule, invalid};
 use model::{
     AddressMode, CniNetwork, Network, NetworkMode, Plugin, PluginConfig, Resources, SecretProvider, Service, Task,
-    TaskDriver, TaskGroup, UpdateOrder, WorkloadIdentity,
+    TaskDriver, TaskGroup, WorkloadIdentity,
 };
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ pub fn tasks(group: &TaskGroup) -> Rule {
     }
     analysis::canaries_get_traffic(group)?;
     autoscaling::group(group)?;
-    let starts_first = group.update.is_some_and(|update| update.order == UpdateOrder::StartFirst);
+    let starts_first = group.starts_first();
     if starts_first && (group.disk_sticky || group.disk_migrate) {
         let reason = "order \"start-first\" cannot be combined with a sticky or migrating ephemeral_disk: the old \
                       allocation still writes to its disk when the new one starts; remove one of them";

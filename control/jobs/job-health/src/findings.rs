@@ -144,7 +144,9 @@ fn of_service(alloc: &Allocation, service: &Service) -> Option<Suspect> {
         }
         None => (Ipv4Addr::UNSPECIFIED.into(), port.to),
     };
-    let problem = missing_listener(alloc, at.into())?;
+    let awaited = alloc.awaited_port().filter(|port| *port == at.1);
+    let silent = awaited.map(|port| format!("nothing listens at port {port} yet, so the allocation is not healthy"));
+    let problem = missing_listener(alloc, at.into()).or(silent)?;
     Some((Cause::new(CauseKind::Ports, Severity::Waiting, format!("service `{}`: {problem}", service.name)), |_| false))
 }
 

@@ -99,7 +99,8 @@ impl Waiting<'_> {
         let first = self.allocs.first()?;
         let closed = gate.check(first, self.disruption).err()?;
         let (blocker, state) = closed.blocker?;
-        let has_old_fault = blocker.created_at < job.submitted_at && state == Availability::Unhealthy;
+        let has_old_fault = blocker.created_at < job.submitted_at
+            && matches!(state, Availability::Unhealthy | Availability::Unconfirmed);
         if !has_old_fault {
             return None;
         }
@@ -125,6 +126,7 @@ impl Waiting<'_> {
             Availability::Unhealthy => "is not healthy",
             Availability::Stopping => "is being replaced",
             Availability::Restarting => "is restarting",
+            Availability::Unconfirmed => "is on a node whose agent does not answer",
             Availability::Proving(_) | Availability::Available => "has not been healthy for min_healthy_time yet",
         };
         let message = format!("{what} because {} {state_text}", blocker.name());

@@ -262,6 +262,7 @@ fn with_view<T>(
         force_reschedule: covered(catalog, eval, time.now).any(|eval| eval.force_reschedule),
         quota: catalog.namespaces().quota_budget(eval.job_id.namespace()),
         clock_jump: time.ahead,
+        starts_first_by_default: catalog.feature_level() >= cluster_state::features::GATE_BY_DEFAULT,
         sticky_claims,
         regional: catalog.jobs().record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
         ..ClusterView::new(state, catalog.jobs().versions(&eval.job_id), allocs, deployment)

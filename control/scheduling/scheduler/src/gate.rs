@@ -2,7 +2,8 @@
 //! scaling down, `job restart`, changed templates and secrets, drains and rebalancing.
 //!
 //! It counts the slots that do not serve, whatever the cause, and compares them with the job's `disruption` budget and
-//! the group's `max_parallel`. A group whose job sets no limit passes freely; see [`Job::gates`].
+//! the group's `max_parallel`. A slot serves only while its node has a session, because an older report proves nothing. Only a
+//! job that asks for it passes freely; see [`Job::gates`].
 //!
 //! An allocation without a slot is *surplus*: its group was scaled down or renamed, or its system job has left its node.
 //! As long as it serves, it stands in for a slot that does not.
@@ -11,12 +12,14 @@ use crate::deployment::watcher::healthy_since;
 use crate::feasibility::may_run;
 use crate::reconcile::slots::newest_by;
 use crate::reconcile::was_replaced;
-use model::{AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, TaskGroup, Timestamp, UpdateOrder};
+use model::{AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, NodeStatus, TaskGroup, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How soon to look again while an allocation restarts. Its reports may be merged so that it never looks unhealthy.
 pub(crate) const RESTART_POLL: Duration = Duration::from_secs(2);
+/// How soon to look again while a node is suspect. Its return causes no evaluation.
+const SUSPECT_POLL: Duration = Duration::from_secs(5);
 
 /// Why an allocation is to be taken out of service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +30,8 @@ pub enum Disruption {
     Move,
     /// Its node has asked to restart or reload it.
     Restart,
+    /// Another allocation has its slot, so no limit permits that this slot stops serving.
+    Handover,
 }
 
 /// Why the gate is closed.
@@ -61,6 +66,8 @@ pub enum Availability {
     Stopping,
     /// It restarts, or has reloaded and its checks have not run since.
     Restarting,
+    /// It was healthy when its agent last had a session.
+    Unconfirmed,
     /// It is healthy, and will have been so for `min_healthy_time` at this time.
     Proving(Timestamp),
     Available,
@@ -121,12 +128,21 @@ impl<'a> Gate<'a> {
             let reachable = node(alloc.node_id).filter(|node| node.status.is_reachable());
             // A system job is not missed on a node that is away, or that it is leaving for good.
             let is_leaving = alloc.desired == DesiredStatus::Stop && !was_replaced(alloc);
-            if is_system && reachable.is_none_or(|node| is_leaving && !takes(job, group, node)) {
+            let confirming = reachable.filter(|node| node.status != NodeStatus::Suspect);
+            if is_system && confirming.is_none_or(|node| is_leaving && !takes(job, group, node)) {
                 continue;
             }
 
-            let state = if reachable.is_some() { availability(alloc, group, now) } else { Availability::Unhealthy };
-            if group.name != alloc.group || (!is_system && alloc.slot >= slots(group)) {
+            // Stopping a surplus allocation gains nothing while its node is away, and it may be all that clients have.
+            let is_surplus = group.name != alloc.group || (!is_system && alloc.slot >= slots(group));
+            let state = match availability(alloc, group, now) {
+                _ if reachable.is_none() && !(is_surplus && job.may_run_twice(group)) => Availability::Unhealthy,
+                state if state.serves() && confirming.is_none() => Availability::Unconfirmed,
+                // By default, only what the change itself has started needs time to prove itself.
+                Availability::Proving(_) if is_bystander(job, group, alloc) => Availability::Available,
+                state => state,
+            };
+            if is_surplus {
                 gate.surplus.insert(alloc.id, Surplus { alloc, heir: group, state });
                 continue;
             }
@@ -135,7 +151,7 @@ impl<'a> Gate<'a> {
             gate.slots.entry(key).or_default().push((alloc, state));
             gate.slot_of.insert(alloc.id, key);
             let is_recovering = state != Availability::Available && state != Availability::Stopping;
-            if is_recovering && reachable.is_some() && alloc.restart_permit.is_some() {
+            if is_recovering && confirming.is_some() && alloc.restart_permit.is_some() {
                 gate.recovering.insert(&group.name, (alloc, state));
             }
         }
@@ -144,7 +160,7 @@ impl<'a> Gate<'a> {
         for group in &job.groups {
             let wanted = if is_system { gate.nodes_with_slot(group, allocs, node) } else { slots(group) };
             gate.wanted.insert(&group.name, wanted);
-            if !is_system && gate.is_crowded(group, wanted, allocs) {
+            if !is_system && job.states_limit(group) && gate.is_crowded(group, wanted, allocs) {
                 gate.crowded.insert(&group.name);
             }
         }
@@ -181,6 +197,11 @@ impl<'a> Gate<'a> {
         (occupied.count() + missed.count()) as u32
     }
 
+    /// Records that a slot of the group has found no room. Unless the job states a limit, nothing else shows that.
+    pub(crate) fn mark_crowded(&mut self, group: &str) {
+        self.crowded.extend(self.job.group(group).map(|group| group.name.as_str()));
+    }
+
     /// Records that the newest version of a system job has no place on the allocation's node.
     pub(crate) fn mark_surplus(&mut self, id: AllocId) {
         let Some(key) = self.slot_of.remove(&id) else { return };
@@ -208,15 +229,19 @@ impl<'a> Gate<'a> {
         // Let through what costs the clients nothing. A system job has no other node to move to.
         let is_needed = match surplus {
             Some(surplus) => self.stands_in(surplus),
-            None => self.is_only_one_serving(alloc),
+            None => self.is_only_one_serving(alloc, disruption),
         };
         if !is_needed || (disruption == Disruption::Move && self.job.kind.is_system()) {
             return Ok(());
         }
 
-        // Some surplus allocations have to wait for another one to serve in their place, whatever the limits allow.
-        let starts_first = group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
-        if surplus.is_some() && starts_first && !group.has_one_writer() {
+        // Some allocations have to wait for another one to serve in their place, whatever the limits allow.
+        if disruption == Disruption::Handover {
+            let closed = self.closed(Some(&group.name), Limit::StartFirst);
+            let of_slot = self.members(alloc).iter().filter_map(|(_, state)| self.retry_at(*state));
+            return Err(Closed { retry_at: of_slot.chain(closed.retry_at).min(), ..closed });
+        }
+        if surplus.is_some() && group.starts_first() && !group.has_one_writer() {
             return Err(self.closed(Some(&group.name), Limit::StartFirst));
         }
         let is_scaled_down = surplus.is_some() && group.name == alloc.group && !self.job.kind.is_system();
@@ -234,15 +259,19 @@ impl<'a> Gate<'a> {
         // `max_parallel` limits the unavailable slots of this group, and the budget those of all groups together.
         let max_parallel = match disruption {
             Disruption::Move => Some(group.migrate.max_parallel),
+            _ if self.job.disruption.is_none() => Some(group.update.unwrap_or_default().max_parallel),
             _ => group.update.filter(|policy| policy.sets_limit()).map(|policy| policy.max_parallel),
         };
-        if let Some(max) = max_parallel.filter(|max| self.unavailable(&group.name) >= *max) {
+        // A slot that counts as unavailable already must not hold up its own change.
+        let best = self.members(alloc).iter().map(|(_, state)| *state).max();
+        let counted = u32::from(matches!(best, Some(Availability::Unconfirmed | Availability::Proving(_))));
+        if let Some(max) = max_parallel.filter(|max| self.unavailable(&group.name) >= max.saturating_add(counted)) {
             return Err(self.closed(Some(&group.name), Limit::MaxParallel(max)));
         }
         if let Some(budget) = self.job.disruption {
             // An update or a restart cannot be avoided, so even a budget of zero lets them through one at a time.
             let max = budget.max_unavailable.max(u32::from(disruption != Disruption::Move));
-            if self.wanted.keys().map(|group| self.unavailable(group)).sum::<u32>() >= max {
+            if self.wanted.keys().map(|group| self.unavailable(group)).sum::<u32>() >= max.saturating_add(counted) {
                 return Err(self.closed(None, Limit::Budget(budget.max_unavailable)));
             }
         }
@@ -263,13 +292,21 @@ impl<'a> Gate<'a> {
         }
     }
 
+    /// The allocations in the slot of this one.
+    fn members(&self, alloc: &Allocation) -> &[(&'a Allocation, Availability)] {
+        self.slot_of.get(&alloc.id).and_then(|key| self.slots.get(key)).map_or(&[], Vec::as_slice)
+    }
+
     /// Whether the allocation's slot would stop serving without it.
-    fn is_only_one_serving(&self, alloc: &Allocation) -> bool {
-        let Some(members) = self.slot_of.get(&alloc.id).and_then(|key| self.slots.get(key)) else { return false };
+    fn is_only_one_serving(&self, alloc: &Allocation, disruption: Disruption) -> bool {
         let serves = |(member, state): &(&Allocation, Availability)| member.id == alloc.id && state.serves();
-        let takes_over =
-            |(member, state): &(&Allocation, Availability)| member.id != alloc.id && *state == Availability::Available;
-        members.iter().any(serves) && !members.iter().any(takes_over)
+        // In a handover, the caller has decided by the job's own rules for how long the other one has to serve first.
+        let takes_over = |(member, state): &(&Allocation, Availability)| match state {
+            Availability::Available => member.id != alloc.id,
+            Availability::Proving(_) => member.id != alloc.id && disruption == Disruption::Handover,
+            _ => false,
+        };
+        self.members(alloc).iter().any(serves) && !self.members(alloc).iter().any(takes_over)
     }
 
     /// Whether its heir would have too few available allocations without this one.
@@ -317,15 +354,21 @@ impl<'a> Gate<'a> {
         match state {
             Availability::Proving(until) => Some(until),
             Availability::Restarting => Some(self.now.plus(RESTART_POLL)),
+            Availability::Unconfirmed => Some(self.now.plus(SUSPECT_POLL)),
             Availability::Unhealthy | Availability::Stopping | Availability::Available => None,
         }
     }
 }
 
 impl Availability {
+    /// Whether clients may depend on it.
     fn serves(self) -> bool {
-        matches!(self, Self::Proving(_) | Self::Available)
+        matches!(self, Self::Unconfirmed | Self::Proving(_) | Self::Available)
     }
+}
+
+fn is_bystander(job: &Job, group: &TaskGroup, alloc: &Allocation) -> bool {
+    alloc.job.version != job.version && alloc.restart_permit.is_none() && !job.states_limit(group)
 }
 
 /// The group of the newest version that does the allocation's work, and the slot there. That is its own group, or one that

@@ -66,6 +66,8 @@ pub struct ClusterView<'a> {
     pub clock_jump: ClockJump,
     /// Whether a drain stops allocations that cannot be placed elsewhere before its deadline, as in Nomad.
     pub drains_without_capacity: bool,
+    /// Whether the catalog admits what [`Job::starts_first_by_default`] asks for.
+    pub starts_first_by_default: bool,
     /// Plan as if the nodes had prepared every replacement, to show what will happen then.
     pub is_dry_run: bool,
     pub regional: RegionalView,
@@ -95,6 +97,7 @@ impl<'a> ClusterView<'a> {
             quota: None,
             clock_jump: ClockJump::default(),
             drains_without_capacity: false,
+            starts_first_by_default: true,
             is_dry_run: false,
             regional: RegionalView::default(),
             recovery_hold: None,

@@ -28,7 +28,8 @@
 //! report ALLOC|* pending|running|unhealthy|failed|complete|cut-off      cut-off: stopped by its node, which reached no server
 //! wants ALLOC|* reload|restart|reschedule     its node asks for a permit        restarted ALLOC running|unhealthy
 //! reloaded ALLOC unverified|verified      its node has used a permit to reload
-//! advance 30s       reboot NODE (a new session)
+//! image ALLOC empty|saved      its image has a VOLUME, which is empty while it runs, or written as it ends
+//! advance 30s       reboot NODE (a new session)       return NODE (likewise, with its tasks)
 //! set-back|set-forward 3600s      somebody sets the clock
 //! halt ALLOC      a user stops it
 //! rebalance [N]   which allocations would move and why, N at most
@@ -202,6 +203,13 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
             let again = Node::clone(&cluster.node_named(name));
             cluster.register_node(again);
         }
+        ["return", name] => {
+            let known = cluster.node_named(name);
+            let running = cluster.catalog.allocs().of_node(known.id).map(|alloc| alloc.id).collect();
+            let node =
+                Node { status: NodeStatus::Ready, epoch: model::Epoch(known.epoch.0 + 1), ..Node::clone(&known) };
+            cluster.must(Command::ReturnNode { node: Box::new(node), running });
+        }
         ["status", name, status] => {
             let id = cluster.node_named(name).id;
             cluster.held.retain(|held| *held != id);
@@ -219,6 +227,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         ["wants", name, kind] => want_restart(cluster, name, kind),
         ["reloaded", name, state] => reloaded(cluster, name, state),
         ["restarted", name, status] => restarted(cluster, name, status),
+        ["image", name, state] => report_image_volume(cluster, name, *state == "saved"),
         ["halt", name] => {
             let alloc_ids = vec![newest_named(cluster, name).id];
             cluster.must(Command::StopAllocs { alloc_ids, evals: Vec::new() });
@@ -847,6 +856,19 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
     };
     let reason = if status == "cut-off" { STOPPED_AFTER_DISCONNECT } else { "" };
     wanted.into_iter().for_each(|id| cluster.report(id, client, health, reason));
+}
+
+fn report_image_volume(cluster: &mut Cluster, name: &str, is_saved: bool) {
+    let alloc = newest_named(cluster, name);
+    let client = if is_saved { ClientStatus::Complete } else { ClientStatus::Running };
+    let mut update = common::update(&alloc, client, Health::Passing, cluster.now);
+    let findings =
+        model::Findings { has_image_volumes: true, has_written_image_volumes: is_saved, ..Default::default() };
+    for (_, task) in update.task_states.iter_mut() {
+        task.findings = Some(findings.clone().into());
+    }
+    let epoch = cluster.catalog.nodes().get(alloc.node_id).unwrap().epoch;
+    cluster.must(Command::UpdateAllocs { node_id: alloc.node_id, epoch, updates: vec![update], evals: Vec::new() });
 }
 
 fn want_restart(cluster: &mut Cluster, name: &str, kind: &str) {

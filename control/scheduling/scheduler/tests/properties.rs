@@ -329,6 +329,7 @@ proptest! {
         cluster.live().iter().for_each(|alloc| cluster.report(alloc.id, ClientStatus::Running, Health::Passing, ""));
         cluster.register_job(described("web", count, 100, None, 1, false));
         for round in 0..count {
+            cluster.advance(model::UpdatePolicy::default().min_healthy_time);
             let (plan, ..) = cluster.plan_and_apply("web");
             prop_assert_eq!((plan.stops.len(), plan.placements.len()), (1, 1), "round {}", round);
             for alloc in cluster.live() {

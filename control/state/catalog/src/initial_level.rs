@@ -64,6 +64,8 @@ pub(crate) struct LevelRules {
     pub attaches_containers: bool,
     /// From [`features::DATA_IDENTITY`] on, findings include the `VOLUME`s of images.
     pub stores_image_volumes: bool,
+    /// See [`features::GATE_BY_DEFAULT`].
+    pub gates_by_default: bool,
 }
 
 impl LevelRules {
@@ -94,6 +96,7 @@ impl LevelRules {
             marks_starting_instances: feature_level >= features::STARTING_INSTANCES,
             attaches_containers: feature_level >= features::ATTACHED_CONTAINERS,
             stores_image_volumes: feature_level >= features::DATA_IDENTITY,
+            gates_by_default: feature_level >= features::GATE_BY_DEFAULT,
         }
     }
 }

@@ -11,7 +11,7 @@ use agent_core::node::disk_usage;
 use artifact::ArtifactError;
 use drivers::Directories;
 use futures::{Stream, StreamExt};
-use model::{AllocId, Allocation, UpdateOrder};
+use model::{AllocId, Allocation};
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -110,8 +110,7 @@ pub async fn migrate<T: Future<Output = ()>>(
 /// Whether the new allocation starts before the old one has ended (canaries and `start_first` updates),
 /// and so must not wait for its disk. System jobs always replace the old allocation first.
 fn overlaps_previous(alloc: &Allocation) -> bool {
-    let update = alloc.task_group().and_then(|group| group.update.as_ref());
-    let starts_first = update.is_some_and(|update| update.order == UpdateOrder::StartFirst);
+    let starts_first = alloc.task_group().is_some_and(model::TaskGroup::starts_first);
     !alloc.job.kind.is_system() && (alloc.is_canary() || starts_first)
 }
 
@@ -326,7 +325,7 @@ mod tests {
         assert!(with(JobKind::Service, canaries, true));
         // Allocations placed after the canary's promotion replace the old ones.
         assert!(!with(JobKind::Service, canaries, false));
-        let starts_first = UpdatePolicy { order: UpdateOrder::StartFirst, ..canaries };
+        let starts_first = UpdatePolicy { order: model::UpdateOrder::StartFirst, ..canaries };
         assert!(with(JobKind::Service, starts_first, false));
         assert!(!with(JobKind::System, starts_first, true));
     }

@@ -282,6 +282,7 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     denied_egress: failed.then(|| "192.0.2.1:443".parse().unwrap()),
                     missing_keys: "no key".to_owned(),
                     stalled_port: failed.then_some(80),
+                    awaited_port: (restarts == 7).then_some(81),
                     full_volume: if failed { "data" } else { "" }.to_owned(),
                     killed_processes: restarts,
                     has_image_volumes: restarts == 7,

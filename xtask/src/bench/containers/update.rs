@@ -17,11 +17,11 @@ const THROTTLE: &str = "tc qdisc add dev lo root handle 1: htb \
     && nft 'table ip slow { chain out { type filter hook output priority 0; tcp sport 5000 meta priority set \"1:1\"; }; }'";
 
 impl Bench {
-    /// Without a limit on disruption, a job follows Nomad's order: stop, pull, start.
+    /// With `max_parallel = 0`, a job follows Nomad's order: stop, pull, start.
     pub(super) fn update(&mut self) -> Result<()> {
         self.image(&["pull", NGINX])?;
         self.node.run(&["sh", "-c", THROTTLE])?;
-        let samples = alternate(ROUNDS, &["max_parallel = 1", ""], |limit| self.update_one(limit))?;
+        let samples = alternate(ROUNDS, &["max_parallel = 1", "max_parallel = 0"], |limit| self.update_one(limit))?;
         self.node.run(&["sh", "-c", "nft delete table ip slow && tc qdisc del dev lo root"])?;
 
         let [prepared, unprepared] = series(["meshctl", "pull after the stop"], samples);

@@ -31,6 +31,9 @@ pub const HELD_ROUTES: u32 = 15;
 /// An instance claims every volume that it writes data to, and the claim outlasts its job. A restore may cover only Consul's
 /// data, and a backup's pause may be switched off.
 pub const DATA_IDENTITY: u32 = 15;
+/// The gate applies to jobs that state no limit, a single instance gets its successor first, and a node that returns keeps
+/// allocations that have been replaced.
+pub const GATE_BY_DEFAULT: u32 = 15;
 
 /// A server, an agent or a whole cluster is older than [`PREVIOUS_RELEASE`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 use crate::alloc::{Allocation, TaskPhase, TaskState};
 use crate::service::balancing::Families;
+use crate::{Service, Task, TaskDriver};
 use std::net::{IpAddr, SocketAddr};
 
 /// It describes the task's current process, or its last one until the next start.
@@ -20,6 +21,8 @@ pub struct Findings {
     pub missing_keys: String,
     /// A port of a service at which connections queue up, because the task does not take them from the kernel.
     pub stalled_port: Option<u16>,
+    /// A port of a service without checks, at which nothing has listened since the task's start.
+    pub awaited_port: Option<u16>,
     /// How many processes the kernel has killed for lack of memory while the task went on.
     pub killed_processes: u32,
     /// The name of a host volume that the task writes to, and whose disk is full; empty if there is none.
@@ -44,6 +47,27 @@ impl TaskState {
 }
 
 impl Allocation {
+    /// See [`Findings::awaited_port`].
+    pub fn awaited_port(&self) -> Option<u16> {
+        let mut running = self.task_states.values().filter(|state| state.phase == TaskPhase::Running);
+        running.find_map(|state| state.findings.as_ref()?.awaited_port)
+    }
+
+    /// The services that have no check, and count as serving once a socket that the node can see listens at their port.
+    pub fn unchecked_services(&self) -> impl Iterator<Item = &Service> {
+        let is_visible = |task: &Task| {
+            let is_sandboxed = matches!(&task.driver, TaskDriver::Plugin(config) if config.text("runtime").is_some());
+            !is_sandboxed && matches!(task.network_mode(), None | Some("" | "default" | "bridge" | "host"))
+        };
+        let group = self.task_group().filter(|group| !self.job.kind.is_batch() && group.tasks.iter().all(is_visible));
+        let services = group.into_iter().flat_map(|group| {
+            let staying = group.tasks.iter().filter(|task| task.is_long_running());
+            group.services.iter().chain(staying.flat_map(|task| &task.services))
+        });
+        // A service with `connect` may only call others, and one with an `address` may be anywhere.
+        services.filter(|service| service.checks.is_empty() && service.connect.is_none() && service.address.is_none())
+    }
+
     /// Where the network with this address listens, as far as the node has reported that. An address that is no
     /// container's stands for the group's network.
     pub fn listeners_at(&self, address: IpAddr) -> impl Iterator<Item = SocketAddr> {

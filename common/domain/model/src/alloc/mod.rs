@@ -1,6 +1,7 @@
 //! Allocations: one placed instance of a task group each, with its desired state and the state that its node
 //! reports.
 
+pub mod assignments;
 pub mod containers;
 pub mod environment;
 pub mod findings;
@@ -247,6 +248,8 @@ fn time_between(one: Timestamp, other: Timestamp) -> Duration {
 impl Allocation {
     /// The reason after `alloc stop`. It is stored and compared, so it must not change.
     pub const STOPPED_BY_USER: &str = "alloc was stopped by user";
+    /// The description of one that was given up and replaced, and whose node has come back with it.
+    pub const RETURNED: &str = "its node has returned; it runs until its replacement serves";
 
     /// A placement in slot 0 that its node has yet to start. The catalog sets the node's name and the indices, and
     /// stores the other values as they are here, so changing one needs a new feature level.
@@ -349,11 +352,27 @@ impl Allocation {
     pub fn is_healthy(&self) -> bool {
         self.client == ClientStatus::Running
             && self.desired == DesiredStatus::Run
+            && self.awaited_port().is_none()
             && self.task_group().is_some_and(|group| {
                 let checks =
                     |service: &'_ Service| service.checks.iter().all(|check| self.satisfies_on_update(service, check));
                 group.all_services().all(checks)
             })
+    }
+
+    pub fn turns_healthy_by(&self, update: &AllocUpdate) -> bool {
+        let reported = || Self {
+            client: update.client,
+            checks: update.checks.clone(),
+            task_states: update.task_states.clone(),
+            ..self.clone()
+        };
+        !self.is_healthy() && reported().is_healthy()
+    }
+
+    /// See [`Self::RETURNED`].
+    pub fn has_returned(&self) -> bool {
+        self.desired_description == Self::RETURNED
     }
 
     fn satisfies_on_update(&self, service: &Service, check: &Check) -> bool {

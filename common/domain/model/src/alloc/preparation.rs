@@ -62,7 +62,7 @@ impl Preparation {
 }
 
 impl Allocation {
-    /// Whether it may stop only after `node` has prepared `group` of `job`. Other jobs follow Nomad's rules.
+    /// Whether it may stop only after `node` has prepared `group` of `job`.
     pub fn needs_preparation(&self, job: &Job, group: &TaskGroup, node: &Node) -> bool {
         self.client == ClientStatus::Running && (job.gates(group) || !group.volumes.is_empty()) && node.prepares()
     }

@@ -39,7 +39,7 @@ pub fn restart_count<'a>(tasks: impl Iterator<Item = &'a TaskState>) -> u32 {
 }
 
 impl Allocation {
-    /// Whether the job limits how many allocations of this group may be unavailable, so that restarts need a permit.
+    /// Whether restarts need a permit; see [`crate::Job::gates`].
     pub fn is_gated(&self) -> bool {
         self.task_group().is_some_and(|group| self.job.gates(group))
     }

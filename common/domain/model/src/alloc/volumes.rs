@@ -1,7 +1,7 @@
 //! Which volumes an allocation and its tasks use, by their names on the node.
 
-use crate::job::data::IMAGE_CACHE;
-use crate::{AllocId, Allocation, Findings, JobKind, Node, Task, TaskGroup};
+use crate::job::data::{COMPOSE_SERVICE_KEY, IMAGE_CACHE};
+use crate::{AllocId, Allocation, Findings, Node, Task, TaskGroup};
 
 impl Allocation {
     pub fn host_volume_names(&self) -> impl Iterator<Item = String> {
@@ -28,13 +28,20 @@ impl Allocation {
     /// Names the directory with its images' `VOLUME`s, after the first allocation that has had it. `None` if they end with the
     /// allocation.
     pub fn image_volumes(&self) -> Option<AllocId> {
-        let is_kept = self.job.kind == JobKind::Service && !self.task_group()?.is_cache(IMAGE_CACHE);
+        // Each run of other batch work expects what the image has.
+        let is_lasting = !self.job.kind.is_batch() || self.job.meta.contains_key(COMPOSE_SERVICE_KEY);
+        let is_kept = is_lasting && !self.task_group()?.is_cache(IMAGE_CACHE);
         is_kept.then(|| self.grants.as_ref().and_then(|grants| grants.image_volumes).unwrap_or(self.id))
     }
 
     /// Whether its node has reported that an image declares a `VOLUME`.
     pub fn has_image_volumes(&self) -> bool {
         self.findings().any(|findings| findings.has_image_volumes)
+    }
+
+    /// Whether it may get a claim on an image's `VOLUME` only with its end. Redis, for example, saves when it is stopped.
+    pub fn may_write_at_stop(&self) -> bool {
+        self.has_image_volumes() && !self.has_written_image_volumes() && !self.job.kind.is_system()
     }
 
     pub fn has_written_image_volumes(&self) -> bool {

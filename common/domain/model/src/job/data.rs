@@ -16,6 +16,9 @@ pub const IMAGE_CACHE: &str = "VOLUME";
 /// In that list: a sticky or migrating disk.
 pub const DISK_CACHE: &str = "ephemeral_disk";
 
+/// The key in the `meta` of a job that is a service of Compose, whatever its type.
+pub const COMPOSE_SERVICE_KEY: &str = "compose_service";
+
 /// The name under which an instance claims the `VOLUME`s of its images.
 pub const IMAGE_VOLUMES: &str = "image:VOLUME";
 /// Sets the named volumes of containers apart from host volumes.
@@ -108,6 +111,16 @@ impl Task {
         let Some(config) = self.container_config() else { return Vec::new() };
         let bound = writable_mounts(config, &["bind"]).map(|mount| text(mount, "source"));
         bound.chain(writable_sources(config)).filter(|source| source.starts_with('/')).collect()
+    }
+
+    /// Whether it may write to files that outlast its allocation, other than by a `volume_mount`.
+    pub fn may_write_to_node(&self) -> bool {
+        let has_volume = |config: &PluginConfig| {
+            config.text("volume_driver").is_some() || writable_mounts(config, &["", "volume"]).next().is_some()
+        };
+        matches!(self.driver, TaskDriver::RawExec(_))
+            || !self.written_host_paths().is_empty()
+            || self.container_config().is_some_and(has_volume)
     }
 
     fn container_config(&self) -> Option<&PluginConfig> {

@@ -365,12 +365,6 @@ impl Job {
         normal(self) == normal(other)
     }
 
-    /// Whether voluntary stops and restarts in the group have to pass the scheduler's gate. Without a limit in the job
-    /// they follow Nomad's rules.
-    pub fn gates(&self, group: &TaskGroup) -> bool {
-        !self.kind.is_batch() && (self.disruption.is_some() || group.update.is_some_and(|policy| policy.sets_limit()))
-    }
-
     /// Whether new versions of the group are rolled out by a deployment.
     pub fn deploys(&self) -> bool {
         !self.kind.is_batch() && self.groups.iter().any(|group| group.update.is_some_and(|policy| policy.deploys()))

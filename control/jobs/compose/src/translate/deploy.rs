@@ -119,7 +119,7 @@ impl Draft<'_> {
         if let Some(parallelism) = config["parallelism"].number::<u16>()? {
             update.raw("max_parallel", if parallelism == 0 { 1000 } else { parallelism });
         } else if !starts_first && !self.has_data {
-            // Only with a stated limit or a volume is the new image pulled before the old instance stops.
+            // Without a stated limit, a single instance would get its successor first.
             update.raw("max_parallel", 1);
         }
         let observed = config["monitor"].duration()?.max(config["delay"].duration()?).unwrap_or(OBSERVED);

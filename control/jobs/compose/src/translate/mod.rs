@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 use volumes::Volumes;
 
 /// The key of a job's `meta` that has the name of its service.
-pub const SERVICE_META: &str = "compose_service";
+pub const SERVICE_META: &str = model::job::data::COMPOSE_SERVICE_KEY;
 /// The same for a job of `compose run`.
 pub const ONE_OFF_META: &str = "compose_run";
 

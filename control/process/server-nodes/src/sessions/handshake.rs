@@ -82,7 +82,8 @@ pub(super) async fn accept(
     match epoch_to_keep(context, term, &hello, &node).await? {
         Some(epoch) => hello.node.epoch = epoch,
         None => {
-            let registered = context.replica.propose(registration(&catalog, node, &hello)).await;
+            let reports = (!hello.lacks_allocs).then_some(hello.allocs.as_slice());
+            let registered = context.replica.propose(catalog.registration(node, reports)).await;
             registered.map_err(|error| proposal_failed(context, error))?;
         }
     }
@@ -138,29 +139,6 @@ fn is_ahead_of(catalog: &Catalog, hello: &Hello) -> bool {
     let is_member = catalog.nodes().get(hello.node.id).is_some() && !catalog.has_replaced_lost_cluster();
     let seen = if is_member { hello.last_generation.max(of_this_cluster) } else { of_this_cluster };
     seen.0 > catalog.index().0
-}
-
-/// The tasks of a node that nobody could probe have probably served all the time, so they are not started anew.
-fn registration(catalog: &Catalog, node: Node, hello: &Hello) -> Command {
-    let was_given_up = catalog.nodes().get(node.id).is_some_and(|known| !known.status.is_reachable())
-        && liveness::is_unconfirmed(catalog.nodes().status_reason(node.id));
-    if !was_given_up {
-        return Command::RegisterNode(Box::new(node));
-    }
-    if hello.lacks_allocs {
-        let running = catalog.allocs().of_node(node.id).map(|alloc| alloc.id).collect();
-        return Command::ReturnNode { node: Box::new(node), running };
-    }
-    let mut running = Vec::new();
-    for update in &hello.allocs {
-        // Batch work that has ended meanwhile is taken back too, so that the report which follows records its result.
-        if update.client == model::ClientStatus::Running
-            || catalog.allocs().get(update.alloc_id).is_some_and(|alloc| alloc.job.kind.is_batch())
-        {
-            running.push(update.alloc_id);
-        }
-    }
-    Command::ReturnNode { node: Box::new(node), running }
 }
 
 /// The epoch of the node's registration, if the session can continue it.

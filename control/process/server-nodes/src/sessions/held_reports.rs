@@ -2,7 +2,6 @@
 //! [admits](crate::routing::Admission) them. All other reports pass them.
 
 use super::SessionContext;
-use super::reports::turns_healthy;
 use catalog::Catalog;
 use model::{AllocId, AllocUpdate, ClientStatus};
 use std::collections::BTreeMap;
@@ -82,7 +81,8 @@ fn new_instances(catalog: &Catalog, update: &AllocUpdate) -> usize {
     let Some(alloc) = catalog.allocs().get(update.alloc_id) else { return 0 };
     let Some(group) = alloc.task_group() else { return 0 };
     let has_started = alloc.client == ClientStatus::Pending && update.client == ClientStatus::Running;
-    if !has_started && !turns_healthy(alloc, update) {
+    // An instance without checks is in the routing before it listens.
+    if !has_started && (alloc.awaited_port().is_some() || !alloc.turns_healthy_by(update)) {
         return 0;
     }
     group.services.len() + group.tasks.iter().map(|task| task.services.len()).sum::<usize>()

@@ -5,11 +5,9 @@ use super::held_reports::HeldReports;
 use super::node_services::{OVERLOAD_DELAY, PendingServices, ServiceCommitter, is_transient};
 use super::{Session, SessionContext, Trusted};
 use catalog::Catalog;
-use cluster_state::{Command, EvalTrigger};
+use cluster_state::Command;
 use liveness::{PROBERS, Report};
-use model::{
-    AllocId, AllocUpdate, Allocation, DesiredStatus, Epoch, Job, JobId, JobKind, Node, NodeId, NodeStatus, Timestamp,
-};
+use model::{AllocId, AllocUpdate, Epoch, Job, Node, NodeId, NodeStatus, Timestamp};
 use parking_lot::Mutex;
 use server_core::auth::revocation::{REVOKED, is_revoked};
 use server_core::clock;
@@ -357,75 +355,8 @@ async fn report_part(
     updates: Vec<AllocUpdate>,
 ) -> Result<(), ProposeError> {
     let evaluation = |(job, trigger): (&Arc<Job>, _)| evals::for_job(job, trigger);
-    let evals = jobs_to_evaluate(&context.replica.snapshot(), &updates).into_iter().map(evaluation).collect();
+    let evals = context.replica.snapshot().jobs_to_evaluate(&updates).into_iter().map(evaluation).collect();
     context.replica.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
-}
-
-/// Jobs to evaluate: an allocation has ended whose slot may need a successor, or one became healthy while others
-/// wait to be replaced or stopped.
-fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<(&'a Arc<Job>, EvalTrigger)> {
-    let mut ended = BTreeSet::new();
-    let mut turned_healthy = BTreeSet::new();
-    for update in updates {
-        let Some(alloc) = catalog.allocs().get(update.alloc_id) else { continue };
-        if frees_slot(catalog, alloc, update) {
-            ended.insert(alloc.job_id());
-        } else if !turned_healthy.contains(alloc.job_id()) && turns_healthy(alloc, update) {
-            turned_healthy.insert(alloc.job_id());
-        }
-    }
-    // Checked once per job, because it looks at all of the job's allocations.
-    turned_healthy.retain(|job_id| has_outdated(catalog, job_id) || has_surplus(catalog, job_id));
-
-    let mut jobs = Vec::new();
-    for job_id in ended.union(&turned_healthy) {
-        let Some(job) = catalog.jobs().get(job_id) else { continue };
-        let trigger = if ended.contains(job_id) { EvalTrigger::AllocUpdate } else { EvalTrigger::DeploymentWatcher };
-        jobs.push((job, trigger));
-    }
-    jobs
-}
-
-/// A stopped allocation normally gives up its slot at once, but that of a batch job only with its end.
-fn frees_slot(catalog: &Catalog, alloc: &Allocation, update: &AllocUpdate) -> bool {
-    if !alloc.is_live() || !update.client.is_terminal() {
-        return false;
-    }
-    let is_running_batch_job = |job: &Arc<Job>| job.kind == JobKind::Batch && !job.stopped;
-    alloc.desired == DesiredStatus::Run || catalog.jobs().get(alloc.job_id()).is_some_and(is_running_batch_job)
-}
-
-pub(super) fn turns_healthy(alloc: &Allocation, update: &AllocUpdate) -> bool {
-    !alloc.is_healthy()
-        && Allocation { client: update.client, checks: update.checks.clone(), ..alloc.clone() }.is_healthy()
-}
-
-fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
-    let Some(newest) = catalog.jobs().get(job_id).map(|job| job.version).filter(|version| *version > 0) else {
-        return false;
-    };
-    let mut live = catalog.allocs().of_job(job_id).filter(|alloc| alloc.is_live());
-    live.any(|alloc| alloc.job.version != newest && alloc.desired == DesiredStatus::Run)
-}
-
-/// Whether the gate may be keeping allocations that the job has no slots for.
-fn has_surplus(catalog: &Catalog, job_id: &JobId) -> bool {
-    let Some(job) = catalog.jobs().get(job_id) else { return false };
-    let is_gated = job.kind == JobKind::Service && job.groups.iter().any(|group| job.gates(group));
-    if !is_gated {
-        return false;
-    }
-    let mut taken = BTreeSet::new();
-    for alloc in catalog.allocs().of_job(job_id) {
-        if !alloc.is_live() || alloc.desired != DesiredStatus::Run {
-            continue;
-        }
-        let slots = job.group(&alloc.group).map_or(0, |group| catalog.jobs().slots(job, group));
-        if alloc.slot >= slots || !taken.insert((&alloc.group, alloc.slot)) {
-            return true;
-        }
-    }
-    false
 }
 
 #[cfg(test)]

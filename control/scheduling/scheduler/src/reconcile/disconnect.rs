@@ -47,7 +47,7 @@ pub(super) fn forbids_successor(alloc: &Allocation) -> bool {
         && alloc.desired_description != Allocation::STOPPED_BY_USER
 }
 
-const RECONNECTED: &str = "not needed after a disconnected node reconnected";
+pub(super) const RECONNECTED: &str = "not needed after a disconnected node reconnected";
 
 /// Chooses which allocation to stop when a node returns: the original or its replacement. `better`
 /// tells whether the first of two suits its node better than the second.

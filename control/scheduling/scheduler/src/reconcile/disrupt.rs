@@ -42,6 +42,14 @@ impl Reconciler<'_, '_> {
         true
     }
 
+    /// Stops one of several allocations in a slot, unless the slot would then stop serving. Returns whether it does.
+    #[must_use]
+    pub(super) fn try_hand_over(&mut self, alloc: &Allocation, reason: &str) -> bool {
+        let Some(permit) = self.ask_gate(alloc, Disruption::Handover) else { return false };
+        self.stop(permit, reason);
+        true
+    }
+
     /// Stops an allocation that nothing in this plan depends on. If the gate is closed, a later plan comes back to it.
     pub(super) fn stop_when_possible(&mut self, alloc: &Allocation, reason: &str) {
         let _ = self.try_stop(alloc, reason);

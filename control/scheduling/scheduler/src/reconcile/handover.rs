@@ -1,12 +1,13 @@
 //! Moves an allocation of a start-first group: its successor is placed beside it in the same slot, and it is stopped
-//! only when the successor has proven healthy.
+//! only when the successor has proven healthy. An allocation whose node has returned hands over to its replacement likewise.
 
+use super::disconnect::RECONNECTED;
 use super::migrate::healthy_at;
 use super::restarts::RESTARTED;
 use super::slots::{EmptySlot, Refill, Slot};
 use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler};
 use crate::deployment::stage::{GroupUpdate, Stage};
-use model::{Allocation, JobKind, TaskGroup, UpdateOrder};
+use model::{Allocation, JobKind, TaskGroup};
 use std::time::Duration;
 
 /// How often to look at a successor whose health no other event would report to the scheduler.
@@ -24,9 +25,8 @@ pub(super) enum Successor {
 
 impl<'a> Reconciler<'_, 'a> {
     pub(super) fn moves_start_first(&self, group: &TaskGroup) -> bool {
-        self.job.kind == JobKind::Service
-            && group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst)
-            && !self.has_one_writer(group)
+        let by_default = self.starts_first_by_default && self.job.starts_first_by_default(group);
+        self.job.kind == JobKind::Service && (group.starts_first() || by_default) && !self.has_one_writer(group)
     }
 
     /// Whether the allocation moves in that order. The version that its successor will run has to agree.
@@ -51,9 +51,11 @@ impl<'a> Reconciler<'_, 'a> {
         a: &'a Allocation,
         b: &'a Allocation,
     ) -> Option<(&'a Allocation, &'a Allocation)> {
-        let (old, new) = if a.previous == Some(b.id) { (b, a) } else { (a, b) };
-        let is_pair = new.previous == Some(old.id) && !old.is_canary() && !new.is_canary();
-        (is_pair && self.moves_start_first(group)).then_some((old, new))
+        let is_b_older =
+            a.previous == Some(b.id) || (b.previous != Some(a.id) && b.created_at_index < a.created_at_index);
+        let (old, new) = if is_b_older { (b, a) } else { (a, b) };
+        let is_moving = new.previous == Some(old.id) && self.moves_start_first(group);
+        ((is_moving || old.has_returned()) && !old.is_canary() && !new.is_canary()).then_some((old, new))
     }
 
     /// Places a successor beside the allocation. A lack of room is recorded as a failure.
@@ -104,14 +106,15 @@ impl<'a> Reconciler<'_, 'a> {
     /// Ends the handovers that are decided. The slots of the others are busy, so that nothing else changes them.
     pub(super) fn resolve_handovers(&mut self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, update: &GroupUpdate) {
         for slot in &mut slots_of.slots {
-            let Some(old) = slot.predecessor else { continue };
-            let Some(new) = slot.holders().find(|alloc| alloc.previous == Some(old.id)) else { continue };
+            let Some((old, new)) = slot.handover else { continue };
 
-            // The predecessor leaves once its successor is proven, or when it cannot go on serving anyway.
+            // The predecessor leaves once its successor is proven, or when it cannot go on serving anyway. One that starts
+            // again after a reboot may still be the first to serve.
             let proven_at = healthy_at(new, &group.migrate, update, self.now);
             let is_proven = proven_at.is_some_and(|time| time <= self.now);
-            if is_proven || !old.is_healthy() || self.is_past_drain_deadline(old) {
-                slot.busy = !self.try_stop(old, self.reason_to_leave(old));
+            let has_failed = !old.is_healthy() && (!old.has_returned() || new.is_healthy());
+            if is_proven || has_failed || self.is_past_drain_deadline(old) {
+                slot.busy = !self.try_hand_over(old, self.reason_to_leave(old));
                 continue;
             }
 
@@ -135,7 +138,7 @@ impl<'a> Reconciler<'_, 'a> {
     /// Gives the slot back to the predecessor. The next plan decides what becomes of it.
     fn abandon_handover(&mut self, slot: &mut Slot<'a>, old: &'a Allocation, new: &Allocation, reason: &str) {
         slot.busy = true;
-        if !self.try_stop(new, reason) {
+        if !self.try_hand_over(new, reason) {
             return;
         }
         for holder in [&mut slot.current, &mut slot.outdated].into_iter().flatten() {
@@ -149,6 +152,7 @@ impl<'a> Reconciler<'_, 'a> {
     fn reason_to_leave(&self, alloc: &Allocation) -> &'static str {
         match self.drain_of(alloc) {
             Some(_) => DRAINED,
+            None if alloc.has_returned() => RECONNECTED,
             None if alloc.pending_restart().is_some() => RESTARTED,
             None => MOVED,
         }

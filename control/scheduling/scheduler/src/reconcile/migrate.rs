@@ -2,6 +2,7 @@
 //! rebalanced. At most as many at once as the group's `migrate` block and the gate
 //! allow; only the deadline of a drain overrides them.
 
+use super::handover::Successor;
 use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler, count_slots};
 use crate::deployment::max_parallel::ReplaceLimit;
 use crate::deployment::stage::GroupUpdate;
@@ -119,9 +120,11 @@ impl<'a> Reconciler<'_, 'a> {
         // A start-first group keeps a healthy allocation serving until its successor is healthy, too.
         for (slot, alloc) in chosen {
             let has_slot_to_itself = plan.slots.slots[slot as usize].alone().is_some();
-            if alloc.is_healthy() && has_slot_to_itself && self.hands_over(plan, alloc) {
+            if !(alloc.is_healthy() && has_slot_to_itself && self.hands_over(plan, alloc)) {
+                self.stop_and_place(plan, alloc);
+            } else if group.starts_first() {
                 self.place_beside(plan, alloc);
-            } else {
+            } else if self.try_successor(plan, alloc) == Successor::Impossible {
                 self.stop_and_place(plan, alloc);
             }
         }

@@ -91,6 +91,8 @@ struct Reconciler<'p, 'a> {
     now: Timestamp,
     clock_jump: ClockJump,
     drains_without_capacity: bool,
+    /// See [`Job::starts_first_by_default`].
+    starts_first_by_default: bool,
     /// Whether replacements wait for their nodes; see [`prepare`].
     prepares: bool,
     last_placed_on: Option<NodeId>,
@@ -103,6 +105,8 @@ struct Reconciler<'p, 'a> {
 /// A group's slots, from 0 to count - 1.
 struct GroupSlots<'a> {
     slots: Vec<Slot<'a>>,
+    /// The allocations beyond the count that the gate has kept.
+    stand_ins: Vec<&'a Allocation>,
 }
 
 /// What the steps that move and restart a group's allocations work with.
@@ -199,6 +203,8 @@ pub(crate) fn reconcile<'a>(
         now,
         clock_jump: view.clock_jump,
         drains_without_capacity: view.drains_without_capacity,
+        // A successor inherits the `VOLUME`s of an image only from a predecessor that has ended.
+        starts_first_by_default: view.starts_first_by_default && !running.iter().any(|alloc| alloc.has_image_volumes()),
         prepares: !view.is_dry_run,
         last_placed_on: None,
         sticky_claims: &view.sticky_claims,
@@ -273,6 +279,8 @@ impl<'a> Reconciler<'_, 'a> {
         let mut update = GroupUpdate::of(group, deployment);
         if self.has_one_writer(group) {
             update.order = UpdateOrder::StopFirst;
+        } else if self.moves_start_first(group) {
+            update.order = UpdateOrder::StartFirst;
         }
         if self.regional.is_held { GroupUpdate { stage: Stage::Paused, ..update } } else { update }
     }
@@ -315,6 +323,7 @@ impl<'a> Reconciler<'_, 'a> {
         let feasibility = Feasibility::new(&job, group);
         self.reconcile_reconnected(group, &mut of_group);
 
+        let mut stand_ins = Vec::new();
         for alloc in of_group {
             // Leave out the allocations that get no slot. One that is replaced while disconnected is not stopped,
             // unless its slot is gone: its node may return.
@@ -327,7 +336,9 @@ impl<'a> Reconciler<'_, 'a> {
             }
             let change = self.change_of(&feasibility, alloc);
             let Some(slot) = slots.get_mut(alloc.slot as usize) else {
-                self.stop_when_possible(alloc, model::SCALED_DOWN);
+                if !self.try_stop(alloc, model::SCALED_DOWN) {
+                    stand_ins.push(alloc);
+                }
                 continue;
             };
 
@@ -338,19 +349,21 @@ impl<'a> Reconciler<'_, 'a> {
             };
 
             // Two allocations may claim the same place because one hands over to the other. Then both keep running.
-            let may_hand_over = slot.predecessor.is_none() && is_reached(alloc);
+            let may_hand_over = slot.handover.is_none() && is_reached(alloc);
             if may_hand_over
                 && let Some(holder) = *place
                 && let Some((old, new)) = self.as_handover(group, holder, alloc)
             {
                 *place = Some(new);
-                slot.predecessor = Some(old);
+                slot.handover = Some((old, new));
                 continue;
             }
 
             // Otherwise the first one keeps the place. An unreachable rival is not stopped while its node is away.
             match place {
-                Some(_) if is_reached(alloc) => self.stop_when_possible(alloc, "another allocation holds its slot"),
+                Some(_) if is_reached(alloc) => {
+                    slot.busy |= !self.try_hand_over(alloc, "another allocation holds its slot")
+                }
                 Some(_) => self.proposed.release_slot(alloc),
                 None => *place = Some(alloc),
             }
@@ -359,7 +372,7 @@ impl<'a> Reconciler<'_, 'a> {
         for alloc in slots.iter().filter_map(|slot| slot.current) {
             self.update_in_place(alloc);
         }
-        GroupSlots { slots }
+        GroupSlots { slots, stand_ins }
     }
 
     fn reconcile_group(
@@ -394,6 +407,11 @@ impl<'a> Reconciler<'_, 'a> {
         let established = newest_by(&established, job, group, |alloc| alloc.slot);
         self.hold_slots(group, &mut slots_of, view);
         self.fill_empty(&mut request, group, &mut slots_of, update, &established);
+        let failure = self.plan.failures.get(&group.name);
+        if failure.is_some_and(|failure| failure.nodes.exhausted > 0 || failure.over_quota.is_some()) {
+            self.gate.mark_crowded(&group.name);
+            slots_of.stand_ins.iter().for_each(|alloc| self.stop_when_possible(alloc, model::SCALED_DOWN));
+        }
 
         // Update, move and restart the running allocations. A step marks the slots that it fills or replaces as busy,
         // so that the later steps place nothing else there.
@@ -415,7 +433,7 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     /// Keeps this plan from the slots whose allocation may still run and must get no successor yet: one that is out of
-    /// reach and not to be replaced, and a batch allocation that is still stopping.
+    /// reach and not to be replaced, and one that is still stopping, if it is batch work or may yet leave data behind.
     fn hold_slots(&self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, view: &ClusterView<'a>) {
         for alloc in view.allocs.iter().filter(|alloc| alloc.is_live()) {
             // The allocation may belong to a group that was renamed or split, so look for the slot that has its work.
@@ -424,10 +442,10 @@ impl<'a> Reconciler<'_, 'a> {
             let Some(slot) = number.and_then(|number| slots_of.slots.get_mut(number as usize)) else { continue };
 
             let is_stopping = alloc.group == group.name && alloc.desired != DesiredStatus::Run;
-            let is_stopping_batch = self.runs_sequentially() && is_stopping && slot.is_empty();
+            let is_awaited = (self.runs_sequentially() || alloc.may_write_at_stop()) && is_stopping && slot.is_empty();
             slot.busy |= match connectivity(alloc, self.proposed.state, (self.now, self.clock_jump)) {
-                Connectivity::Connected => is_stopping_batch,
-                Connectivity::Disconnected { replace: false, .. } => is_stopping_batch || forbids_successor(alloc),
+                Connectivity::Connected => is_awaited,
+                Connectivity::Disconnected { replace: false, .. } => is_awaited || forbids_successor(alloc),
                 Connectivity::Disconnected { replace: true, .. } | Connectivity::Lost => false,
             };
         }
@@ -468,10 +486,10 @@ impl<'a> Reconciler<'_, 'a> {
             // deployment.
             let has_failed = update.stage == Stage::Failed || (new.is_canary() && update.deployment.is_none());
             if !new.is_canary() && is_healthy(new, update) {
-                if self.try_stop(old, REPLACED) {
+                if self.try_hand_over(old, REPLACED) {
                     slot.outdated = None;
                 }
-            } else if has_failed && self.try_stop(new, DEPLOYMENT_FAILED) {
+            } else if has_failed && self.try_hand_over(new, DEPLOYMENT_FAILED) {
                 slot.current = None;
             }
         }
@@ -642,8 +660,12 @@ impl<'a> Reconciler<'_, 'a> {
         job: &Arc<Job>,
         membership: Option<AllocDeployment>,
     ) -> bool {
+        let is_canary = membership.as_ref().is_some_and(|membership| membership.canary);
         let placed = self.place(request, group, empty, job, membership);
-        if placed && self.runs_sequentially() {
+        let is_other_node = |last: &Allocation| Some(last.node_id) != self.last_placed_on;
+        let may_leave_data = empty.last.is_some_and(|last| last.may_write_at_stop() && is_other_node(last));
+        let stops_first = !self.moves_start_first(group) && !is_canary;
+        if placed && (self.runs_sequentially() || (may_leave_data && stops_first)) {
             self.plan.placements.pop();
         }
         placed

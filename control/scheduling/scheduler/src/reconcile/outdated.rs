@@ -8,7 +8,7 @@ use crate::deployment::stage::Stage;
 use crate::feasibility::Feasibility;
 use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
-use model::{Allocation, TaskGroup, UpdateOrder};
+use model::{Allocation, NodeStatus, TaskGroup, UpdateOrder};
 use std::sync::Arc;
 
 /// How an allocation gets to the newest version.
@@ -73,7 +73,12 @@ impl<'a> Reconciler<'_, 'a> {
 
     /// Takes the next step of the rollout, as far as `max_parallel` and the gate allow.
     pub(super) fn roll_out(&mut self, plan: &mut GroupPlan<'_, 'a>) {
-        let (healthy, unhealthy): (Vec<_>, Vec<_>) = outdated_alone(plan.slots).partition(|alloc| alloc.is_healthy());
+        let (mut healthy, unhealthy): (Vec<_>, Vec<_>) =
+            outdated_alone(plan.slots).partition(|alloc| alloc.is_healthy());
+        // The gate lets no other one go before those whose nodes cannot confirm them.
+        healthy.sort_by_key(|alloc| {
+            self.proposed.node(alloc.node_id).is_some_and(|node| node.status != NodeStatus::Suspect)
+        });
         let limit = count_slots(plan.slots, |alloc| is_healthy(alloc, plan.update))
             .replace_limit(plan.update.max_parallel, unhealthy.len());
         for old in unhealthy.into_iter().take(limit.unhealthy).chain(healthy.into_iter().take(limit.healthy)) {
@@ -84,25 +89,20 @@ impl<'a> Reconciler<'_, 'a> {
 
     /// Returns whether the slot is changed, or `None` if the gate is closed.
     fn roll_slot(&mut self, plan: &mut GroupPlan<'_, 'a>, old: &'a Allocation) -> Option<bool> {
-        let starts_first = plan.update.order == UpdateOrder::StartFirst && old.is_healthy();
+        // A start-first group does not risk its only allocation even in an update in place. By default, that is thought
+        // risky only if the checks change.
+        let is_in_place = self.rolled_in_place.contains(&old.id);
+        let is_asked_for = plan.group.starts_first();
+        let is_risky = is_asked_for || old.task_group().is_some_and(|before| plan.group.changes_checks_of(before));
+        let needs_successor = !is_in_place || (plan.slots.slots.len() == 1 && is_risky);
 
-        // A start-first replacement stops nothing yet, so only a stop-first one needs a permit.
-        if !self.rolled_in_place.contains(&old.id) {
-            let how = if starts_first {
-                Replacement::StartFirst
-            } else {
-                Replacement::StopFirst(self.ask_gate(old, Disruption::Update)?)
-            };
-            return Some(self.replace(plan, old, how));
-        }
-
-        // A start-first group does not risk its only allocation, unless there is no room for a second one.
-        if starts_first && plan.slots.slots.len() == 1 {
+        // A start-first replacement stops nothing yet, so it needs no permit.
+        if plan.update.order == UpdateOrder::StartFirst && old.is_healthy() && needs_successor {
             let failures = self.plan.failures.clone();
             let queued = self.plan.queued.clone();
             let is_placed = self.replace(plan, old, Replacement::StartFirst);
-            // Nothing was queued, so room is not lacking: the successor is placed, or the reschedule policy holds it.
-            if self.plan.queued == queued {
+            // If nothing was queued, room is not lacking: the successor is placed, or the reschedule policy holds it.
+            if self.plan.queued == queued || (is_asked_for && !is_in_place) {
                 return Some(is_placed);
             }
             self.plan.failures = failures;
@@ -110,8 +110,11 @@ impl<'a> Reconciler<'_, 'a> {
         }
 
         let permit = self.ask_gate(old, Disruption::Update)?;
-        self.roll_in_place(permit);
-        Some(true)
+        if is_in_place {
+            self.roll_in_place(permit);
+            return Some(true);
+        }
+        Some(self.replace(plan, old, Replacement::StopFirst(permit)))
     }
 
     /// Replaces an outdated allocation. Returns whether its successor was placed or, if it fits
@@ -138,13 +141,15 @@ impl<'a> Reconciler<'_, 'a> {
             let is_closed = |node| self.proposed.node(node).is_some_and(|node| !node.is_schedulable());
             let pinned_node =
                 node_of_data.filter(|node| is_closed(*node) || plan.request.accepts(&self.proposed, *node));
-            return self.place_successor(
-                plan.request,
-                plan.group,
-                &EmptySlot { pinned_node, ..empty },
-                &job,
-                membership,
-            );
+            let placements = self.plan.placements.len();
+            let empty = EmptySlot { pinned_node, ..empty };
+            let is_placed = self.place_successor(plan.request, plan.group, &empty, &job, membership);
+            let is_by_default = matches!(how, Replacement::StartFirst) && !plan.group.starts_first();
+            return if is_placed && is_by_default {
+                self.keep_if_prepared(placements, old, plan.group)
+            } else {
+                is_placed
+            };
         };
 
         // Release the slot for the attempt, and take it back if the old allocation has to stay.

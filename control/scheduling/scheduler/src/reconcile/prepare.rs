@@ -62,6 +62,16 @@ impl<'a> Reconciler<'_, 'a> {
         state == PreparationState::Pending
     }
 
+    /// Takes back the successor that was placed beside `old`, after so many `placements`, unless it is prepared. So a version
+    /// that cannot start fails its deployment at once. Returns whether the slot is in transition.
+    pub(super) fn keep_if_prepared(&mut self, placements: usize, old: &Allocation, group: &TaskGroup) -> bool {
+        let state = self.prepare(old, self.spec, group, self.last_placed_on.unwrap_or(old.node_id));
+        if state != PreparationState::Ready {
+            self.plan.placements.truncate(placements);
+        }
+        state != PreparationState::Failed
+    }
+
     /// The healthy allocations of `removed` groups whose heirs would find no node even after all of those have ended.
     pub(super) fn without_room_for_heirs(
         &mut self,

@@ -23,7 +23,9 @@ impl<'a> Reconciler<'_, 'a> {
                 }
                 let needs_successor = match kind_of(alloc) {
                     Some(RestartKind::Reschedule) => true,
-                    Some(RestartKind::Task | RestartKind::Allocation) => plan.slots.slots.len() == 1,
+                    Some(RestartKind::Task | RestartKind::Allocation) => {
+                        plan.slots.slots.len() == 1 && plan.group.starts_first()
+                    }
                     // Some programs reload whenever an upstream changes. Replacing them each time would disturb more.
                     Some(RestartKind::Reload) | None => false,
                 };

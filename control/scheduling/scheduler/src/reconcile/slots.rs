@@ -17,8 +17,8 @@ pub(crate) struct Slot<'a> {
     pub(crate) current: Option<&'a Allocation>,
     /// An allocation to be replaced.
     pub(crate) outdated: Option<&'a Allocation>,
-    /// An allocation that keeps serving until one of the other two, which it hands over to, is healthy.
-    pub(crate) predecessor: Option<&'a Allocation>,
+    /// An allocation that keeps serving until its successor is healthy, and that successor, which is one of the other two.
+    pub(crate) handover: Option<(&'a Allocation, &'a Allocation)>,
     /// Whether the slot is in transition, so that the current plan must leave it alone from now on.
     pub(crate) busy: bool,
 }

@@ -68,7 +68,14 @@ impl<'a> Reconciler<'_, 'a> {
         empty: &EmptySlot<'_>,
         new: &Allocation,
     ) -> Option<AllocId> {
-        new.image_volumes().filter(|_| !new.is_canary())?;
+        new.image_volumes()?;
+        // The allocations of a system job follow each other on their node, and have no claims.
+        if new.job.kind.is_system() {
+            return empty.last.filter(|last| last.has_image_volumes())?.image_volumes();
+        }
+        if new.is_canary() {
+            return None;
+        }
         let mut claims = self.claims_of(&new.job, group, empty.slot).into_iter();
         let claimed = claims.find(|claim| claim.volume == IMAGE_VOLUMES).map(|claim| claim.alloc_id);
         // What was written to, and has no claim, has been given up.

@@ -5,6 +5,7 @@ mod lifecycle;
 mod plans;
 mod preparations;
 mod slots;
+mod triggers;
 mod updates;
 
 use crate::ApplyContext;

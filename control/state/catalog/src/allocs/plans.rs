@@ -188,6 +188,7 @@ impl Catalog {
         // After a change that may affect serving, the allocation counts as unavailable until its node confirms it.
         let needs_confirmation = self.rules().stores_reloads
             && self.nodes.get(alloc.node_id).is_some_and(|node| node.verifies_reloads())
+            && (self.rules().gates_by_default || job.group(&alloc.group).is_some_and(|group| job.states_limit(group)))
             && job.gates_update_from(&alloc.job, &alloc.group);
         let has_unconfirmed_update = alloc.has_unconfirmed_update || needs_confirmation;
         let has_served = alloc.has_served && !needs_confirmation;

@@ -3,7 +3,7 @@
 use crate::Catalog;
 use crate::features;
 use cluster_state::Plan;
-use model::{AllocId, Allocation, DesiredStatus, JobKind, NodeId, TaskGroup, UpdateOrder};
+use model::{AllocId, Allocation, DesiredStatus, JobKind, NodeId, TaskGroup};
 use std::collections::BTreeMap;
 
 /// The job versions that hold each slot of the plan's job. Slots of system jobs are per node.
@@ -12,6 +12,7 @@ pub(super) struct SlotHolders {
     old_may_return: bool,
     /// Whether a start-first group may place an allocation beside its predecessor of the same version.
     moves_start_first: bool,
+    gates_by_default: bool,
     /// Group names; keys refer to them by position.
     groups: Vec<String>,
     slots: BTreeMap<SlotKey, SlotHolder>,
@@ -33,7 +34,9 @@ impl SlotHolders {
     pub(super) fn of(plan: &Plan, catalog: &Catalog) -> Self {
         let old_may_return = catalog.rules().restores_beside_canary;
         let moves_start_first = catalog.feature_level >= features::DISRUPTION_GATE;
-        let mut holders = Self { old_may_return, moves_start_first, groups: Vec::new(), slots: BTreeMap::new() };
+        let gates_by_default = catalog.rules().gates_by_default;
+        let mut holders =
+            Self { old_may_return, moves_start_first, gates_by_default, groups: Vec::new(), slots: BTreeMap::new() };
 
         // Allocations on unreachable nodes do not prevent a replacement elsewhere.
         let reachable = |id| catalog.nodes.get(id).is_some_and(|node| node.status.is_reachable());
@@ -65,7 +68,8 @@ impl SlotHolders {
     /// though not its resources, unless it belongs to a batch job. A canary, or the new allocation of a start-first
     /// update, may run beside one older version that still holds the slot.
     pub(super) fn admits(&self, group: &TaskGroup, planned: &Allocation) -> bool {
-        let starts_first = group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
+        let starts_first =
+            group.starts_first() || (self.gates_by_default && planned.job.starts_first_by_default(group));
         match self.key_of(planned).and_then(|key| self.slots.get(&key)) {
             None => true,
             Some(SlotHolder { version, count: 1, .. }) if *version < planned.job.version => {

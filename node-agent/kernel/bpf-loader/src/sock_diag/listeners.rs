@@ -6,6 +6,7 @@ use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
+    sync::LazyLock,
 };
 
 use abi::{PROTO_TCP, PROTO_UDP};
@@ -33,6 +34,12 @@ pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
     let mut found = Vec::new();
     each_listener(PROTO_TCP, ALL_PORTS, |socket| found.extend(local_address(socket)))?;
     Ok(found)
+}
+
+/// Whether the kernel has the optional module `udp_diag`.
+pub fn lists_udp_sockets() -> bool {
+    static HAS_MODULE: LazyLock<bool> = LazyLock::new(|| each_listener(PROTO_UDP, u16::MAX, |_| {}).is_ok());
+    *HAS_MODULE
 }
 
 /// Where an allocation listens: its TCP and UDP sockets at these ports. In a network namespace of its own, its other

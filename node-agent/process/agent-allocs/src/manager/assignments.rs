@@ -3,12 +3,12 @@
 
 use super::entry::Entry;
 use super::housekeeping::STICKY_DISK_RETENTION;
-use super::reconcile::{self, Action};
 use super::reports::unknown_alloc_report;
 use super::{Manager, with_store};
 use crate::runner::RunnerCommand;
 use crate::{ServerContact, disk_migration, log_shipping};
 use agent_core::cluster::Assignment;
+use model::alloc::assignments::{Action, decide};
 use model::{AllocId, Allocation, DesiredStatus, STOPPED_AFTER_DISCONNECT};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,7 +42,7 @@ impl Manager {
             return;
         }
         let existing = self.entries.iter().map(|(id, entry)| (*id, entry.as_existing())).collect();
-        let actions = reconcile::decide(&existing, &desired);
+        let actions = decide(&existing, &desired);
 
         // Group the actions, so that each kind takes one transaction of the state file.
         let mut to_start = Vec::new();

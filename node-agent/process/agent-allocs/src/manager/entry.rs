@@ -1,10 +1,10 @@
 //! One allocation in the manager's table.
 
-use super::reconcile::Existing;
 use crate::AllocSnapshot;
 use crate::exclusion;
 use crate::runner::RunnerCommand;
 use crate::state_machine::AllocStateMachine;
+use model::alloc::assignments::Existing;
 use model::{AllocId, AllocUpdate, Allocation};
 use std::sync::Arc;
 use tokio::sync::mpsc;

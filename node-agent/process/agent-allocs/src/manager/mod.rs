@@ -21,7 +21,6 @@ mod housekeeping;
 mod last_contact;
 mod overdue_restarts;
 mod recently_removed;
-mod reconcile;
 mod reports;
 mod requests;
 mod runners;

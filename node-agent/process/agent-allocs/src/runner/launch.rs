@@ -122,7 +122,8 @@ impl TaskLaunch {
     async fn prepare(&self) -> Result<ReadyToStart, LaunchFailure> {
         // Fill the task's directory: tokens, artifacts and templates.
         let task = self.job_task()?;
-        let inputs = task_inputs(&self.context, &self.alloc, task, &self.network);
+        let inputs =
+            TaskInputs { is_restart: self.is_restart, ..task_inputs(&self.context, &self.alloc, task, &self.network) };
         let write_history = self.outbox.history_writer(vec![self.task.clone()]);
         let files = task_files::prepare(&inputs, &self.context.sources, write_history).await?;
 
@@ -149,8 +150,9 @@ impl TaskLaunch {
         let locks = volumes::enter(&self.context, &self.alloc, task, &self.outbox).await;
         let locks = locks.map_err(LaunchFailure::recoverable)?;
         if let Some(kept) = volumes::image_volumes(&self.context, &self.alloc, task) {
-            let removed = spawn_blocking(move || kept.remove_unwritten()).await.map_err(LaunchFailure::recoverable)?;
-            removed.map_err(LaunchFailure::recoverable)?;
+            let tasks: Vec<String> = super::tasks_of(&self.alloc).iter().map(|task| task.name.clone()).collect();
+            let tidied = spawn_blocking(move || kept.remove_unwritten().and_then(|()| kept.collect_orphans(&tasks)));
+            tidied.await.map_err(LaunchFailure::recoverable)?.map_err(LaunchFailure::recoverable)?;
         }
         let attaching =
             container_network::attach(&self.context, &self.alloc, &spec, self.container_address, &self.outbox);
@@ -421,5 +423,6 @@ pub fn task_inputs(context: &AllocContext, alloc: &Allocation, task: &Task, netw
         task,
         root: context.data_dir.alloc(alloc.id),
         address: network.address,
+        is_restart: false,
     }
 }

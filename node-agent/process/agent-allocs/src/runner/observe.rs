@@ -25,6 +25,8 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// A task may have been seen between binding one address family and the other.
 const PAUSE_AFTER_CHANGE: Duration = Duration::from_secs(2);
+/// While the allocation's health waits for a listener.
+const PAUSE_WHILE_SILENT: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Shorter bursts, as at a start, are what a limit is for.
 const THROTTLING_WINDOW_MIN: Duration = Duration::from_secs(5);
@@ -34,7 +36,14 @@ const THROTTLED_SHARES: (f64, f64) = (0.2, 0.05);
 const STALLED_AFTER: Duration = Duration::from_secs(8);
 
 /// The ports of an allocation's services, by the attached container that has them. `None` is the group's network.
-pub type ServicePorts = BTreeMap<Option<String>, BTreeSet<u16>>;
+pub type ServicePorts = BTreeMap<Option<String>, NetworkPorts>;
+
+#[derive(Clone, Default)]
+pub struct NetworkPorts {
+    all: BTreeSet<u16>,
+    /// Those of [`Allocation::unchecked_services`].
+    unchecked: BTreeSet<u16>,
+}
 
 /// The ports at which connections wait to be accepted: since when, and how many at the last look.
 #[derive(Default)]
@@ -88,7 +97,7 @@ impl Runner {
                     image_data = report_image_data(volumes, &name, image_data, &outbox).await;
                 }
                 let ports = service_ports.borrow_and_update().get(&container).filter(|_| looks_at_network).cloned();
-                let ports = ports.unwrap_or_default();
+                let NetworkPorts { all: ports, unchecked } = ports.unwrap_or_default();
                 // The state names the task's cgroup, which stays the same.
                 if state.is_none() {
                     state = handle.status().await.ok();
@@ -98,8 +107,10 @@ impl Runner {
                 }
                 let stalled_port = stalls.sample(Instant::now(), accept_queues(netns.clone(), ports.clone()).await);
                 let killed_processes = state.as_ref().map_or(0, |state| state.cgroup.oom_kills());
+                let listeners = listeners(netns.clone(), ports, &published).await;
                 let observation = Observation {
-                    listeners: listeners(netns.clone(), ports, &published).await,
+                    silent_port: listeners.as_ref().and_then(|found| silent_port(&unchecked, found, netns.is_some())),
+                    listeners: listeners.unwrap_or_default(),
                     is_throttled: meter.is_throttled,
                     denied_egress: denied_egress(&*data_path, egress).await,
                     stalled_port,
@@ -109,6 +120,9 @@ impl Runner {
                 let has_new_listeners = reported.as_ref().is_some_and(|last| last.listeners != observation.listeners);
                 if has_new_listeners || !stalls.0.is_empty() {
                     pause = pause.min(PAUSE_AFTER_CHANGE);
+                }
+                if observation.silent_port.is_some() {
+                    pause = pause.min(PAUSE_WHILE_SILENT);
                 }
                 if reported.as_ref() != Some(&observation) {
                     reported = Some(observation.clone());
@@ -124,12 +138,18 @@ impl Runner {
         let alloc = self.machine.alloc();
         let services = alloc.task_group().into_iter().flat_map(|group| group.all_services());
         let mut by_network = ServicePorts::new();
-        for port in services.filter_map(|service| alloc.service_port(service.port_label.as_ref()?)) {
+        for service in services {
+            let Some(port) = service.port_label.as_ref().and_then(|label| alloc.service_port(label)) else { continue };
             let owner = alloc.task_group().and_then(|group| group.container_at_port(&port.label));
             let container =
                 owner.map(|task| task.name.clone()).filter(|task| self.machine.container_address(task).is_some());
             let is_mapped = container.is_some() || self.network.netns.is_some();
-            by_network.entry(container).or_default().insert(if is_mapped { port.to } else { port.host_port });
+            let number = if is_mapped { port.to } else { port.host_port };
+            let ports = by_network.entry(container).or_default();
+            ports.all.insert(number);
+            if number != 0 && alloc.unchecked_services().any(|unchecked| unchecked == service) {
+                ports.unchecked.insert(number);
+            }
         }
         self.service_ports.send_replace(by_network);
     }
@@ -166,11 +186,19 @@ fn observer_of_group(alloc: &Allocation) -> Option<&Task> {
     main_tasks.min_by_key(|task| group.default_containers().any(|container| container.name == task.name))
 }
 
-/// Empty if they cannot be read, which leaves the services with both address families. A `published` port counts as a
+/// In a network of the allocation's own, no client reaches a socket on loopback.
+fn silent_port(ports: &BTreeSet<u16>, listeners: &[SocketAddr], is_own_network: bool) -> Option<u16> {
+    let accepts =
+        |port: u16| listeners.iter().any(|at| at.port() == port && !(is_own_network && at.ip().is_loopback()));
+    // A service may have only a UDP socket.
+    ports.iter().copied().find(|port| !accepts(*port)).filter(|_| bpf_loader::lists_udp_sockets())
+}
+
+/// `None` if they cannot be read, which leaves the services with both address families. A `published` port counts as a
 /// listener, because it may be forwarded without any socket.
-async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>, published: &[SocketAddr]) -> Vec<SocketAddr> {
+async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>, published: &[SocketAddr]) -> Option<Vec<SocketAddr>> {
     if ports.is_empty() {
-        return Vec::new();
+        return None;
     }
     let mut published: Vec<_> = published.iter().copied().filter(|at| ports.contains(&at.port())).collect();
     let list = move || {
@@ -180,12 +208,12 @@ async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>, published: &[So
         })
     };
     match tokio::task::spawn_blocking(list).await {
-        Ok(Ok(listeners)) if listeners.len() <= Findings::LISTENERS_MAX => return listeners,
+        Ok(Ok(listeners)) if listeners.len() <= Findings::LISTENERS_MAX => return Some(listeners),
         Ok(Ok(_)) => tracing::debug!("the allocation has too many listeners to report them"),
         Ok(Err(error)) => tracing::debug!(error = one_line(&error), "failed to list the allocation's listeners"),
         Err(error) => tracing::debug!(%error, "failed to list the allocation's listeners"),
     }
-    Vec::new()
+    None
 }
 
 /// Empty if they cannot be read.

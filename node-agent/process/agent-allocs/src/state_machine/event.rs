@@ -74,6 +74,8 @@ pub struct Observation {
     pub is_throttled: bool,
     pub denied_egress: Option<SocketAddr>,
     pub stalled_port: Option<u16>,
+    /// A port of a service without checks, at which nothing listens.
+    pub silent_port: Option<u16>,
     pub killed_processes: u32,
     pub full_volume: String,
 }

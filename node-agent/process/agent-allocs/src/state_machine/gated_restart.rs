@@ -8,7 +8,7 @@ use model::alloc::restart::restart_count;
 use model::{PendingRestart, RestartKind, Timestamp};
 
 impl AllocStateMachine {
-    /// Restarts or reloads a task whose templates or tokens have changed: at once, unless its job limits disruptions.
+    /// Restarts or reloads a task whose templates or tokens have changed: in its turn, unless its job does without the gate.
     pub(super) fn on_restart_wanted(&mut self, now: Timestamp, task: &str, restart: PendingRestart) -> Option<Action> {
         if self.alloc.is_gated() {
             self.queue(now, task, restart);

@@ -114,6 +114,11 @@ impl AllocStateMachine {
 
     pub(super) fn on_started(&mut self, now: Timestamp, task: &str) {
         let Some(run) = self.tasks.get_mut(task) else { return };
+        // The task's observer ends the wait, also if the port is in another task's network.
+        let mut ports =
+            self.alloc.unchecked_services().filter_map(|service| self.alloc.service_port(service.port_label.as_ref()?));
+        let awaited = ports.next().map(|port| port.to);
+        run.state.change_findings(|findings| findings.awaited_port = awaited);
         run.stage = TaskStage::Running;
         run.node_not_ready_since = None;
         run.state.phase = TaskPhase::Running;

@@ -896,13 +896,18 @@ fn restart_wanted() -> Event {
 }
 
 fn gated() -> Allocation {
-    let disruption = Some(model::DisruptionBudget { max_unavailable: 1 });
-    allocation_of(1, Job { disruption, ..job(vec![task("server")], vec![]) })
+    allocation_of(1, job(vec![task("server")], vec![]))
+}
+
+fn ungated() -> Allocation {
+    let mut job = job(vec![task("server")], vec![]);
+    job.groups[0].update = Some(model::UpdatePolicy { max_parallel: 0, ..Default::default() });
+    allocation_of(1, job)
 }
 
 #[test]
-fn a_job_without_limits_restarts_at_once() {
-    let mut script = Script::running(allocation_of(1, job(vec![task("server")], vec![])));
+fn a_job_that_does_without_the_gate_restarts_at_once() {
+    let mut script = Script::running(ungated());
     assert_eq!(script.on(restart_wanted()), [kill("server")]);
 }
 
@@ -956,8 +961,8 @@ fn reported_reload(script: &Script) -> Option<model::alloc::reload::Reload> {
 }
 
 #[test]
-fn a_job_without_limits_reloads_at_once_and_reports_nothing() {
-    let mut script = Script::running(allocation_of(1, job(vec![task("server")], vec![])));
+fn a_job_that_does_without_the_gate_reloads_at_once_and_reports_nothing() {
+    let mut script = Script::running(ungated());
     assert_eq!(script.on(reload_wanted()), [Action::Reload { task: server() }]);
     assert_eq!(reported_reload(&script), None);
 }

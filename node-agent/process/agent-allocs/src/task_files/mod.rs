@@ -40,10 +40,14 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 use templates::{follow_templates, render_all};
 use tokens::Tokens;
 use tokio::sync::mpsc;
 use usertext::one_line;
+
+/// How long a task that restarts waits for a server, or for Vault, before it goes on with what it had.
+const RESTART_PATIENCE: Duration = Duration::from_secs(3);
 
 /// A task of an allocation, with the locations of its files.
 #[derive(Clone, Debug)]
@@ -55,6 +59,8 @@ pub struct TaskInputs {
     pub root: PathBuf,
     pub address: Option<IpAddr>,
     pub pauses: crate::host_volumes::Pauses,
+    /// The task has run before in this allocation. While no server answers, it starts with what it had.
+    pub is_restart: bool,
 }
 
 /// Why a task's files could not be prepared.
@@ -108,13 +114,13 @@ pub async fn prepare<T: Future<Output = ()>>(
 ) -> Result<Prepared, PrepareFailure> {
     let mut layout = inputs.layout();
     layout.create()?;
-    if inputs.task.has_tokens() {
+    if inputs.task.has_tokens() || !inputs.task.secrets.is_empty() {
         layout.create_private_tmpfs()?;
     }
     let tokens = Tokens::load(inputs, sources, &layout);
     tokens.obtain(&emit).await?;
     layout.add_env(tokens.env());
-    let secrets = secret_blocks::read(inputs, sources, &tokens, &emit).await?;
+    let secrets = secret_blocks::read(inputs, sources, &layout, &tokens, &emit).await?;
     write_payload(inputs, &layout)?;
     // Templates do not get them: they are rendered again while the task runs, when its secrets are not known any more.
     let mut with_secrets = layout.clone();

@@ -144,7 +144,7 @@ impl RunningTask {
         timeout(self.first_session_wait, cluster.has_had_session()).await.unwrap_or(false)
     }
 
-    async fn perform<T: Future<Output = ()>>(&self, reload: &Reload, emit: &impl Fn(EventMessage) -> T) {
+    pub(super) async fn perform<T: Future<Output = ()>>(&self, reload: &Reload, emit: &impl Fn(EventMessage) -> T) {
         let awake = self.pauses.keep_awake(self.alloc);
         awake.resumed().await;
         match reload {

@@ -1,7 +1,8 @@
-//! `secret` blocks: values that a task's configuration refers to. They are read again at each start, and are stored
-//! only in the task's launch spec, which only root can read.
+//! `secret` blocks: values that a task's configuration refers to. They are read again at each start. For a restart that gets
+//! no answer, the agent has copies in a directory in memory that the task does not see.
 
-use super::template_data::Sources;
+use super::layout::TaskLayout;
+use super::template_data::{Sources, is_refusal};
 use super::tokens::{FetchError, Tokens, VaultHandle};
 use super::{PrepareFailure, TaskInputs, retryable};
 use crate::EventMessage;
@@ -13,24 +14,34 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 use template::exact_json;
-use tonic::{Code, Status};
+use tonic::Status;
+use usertext::one_line;
 
 type Fields = BTreeMap<String, String>;
 
-/// Reads all secrets of a task, as `secret.NAME.KEY`. Waits for Vault and the servers for as long as it takes, like
-/// templates: after a power cut, nodes may be back long before them.
+const COPY_BYTES_MAX: u64 = 1 << 20;
+
+/// Reads all secrets of a task, as `secret.NAME.KEY`. Without a copy, it waits for Vault and the servers for as long as
+/// it takes, like templates: after a power cut, nodes may be back long before them.
 pub async fn read<T: Future<Output = ()>>(
     inputs: &TaskInputs,
     sources: &Sources,
+    layout: &TaskLayout,
     tokens: &Tokens,
     emit: &impl Fn(EventMessage) -> T,
 ) -> Result<Fields, PrepareFailure> {
     let access = tokens.access();
     let access = access.as_ref();
     let mut values = Fields::new();
-    for secret in &inputs.task.secrets {
+    for (number, secret) in inputs.task.secrets.iter().enumerate() {
         let what = format!("secret {} ({})", secret.name, secret.path);
-        let found = tokens.retry(&what, emit, || read_one(secret, inputs, sources, access)).await?;
+        // No identity has a dot in its name. A change of the task's secrets replaces the allocation.
+        let copy = layout.private_file(&format!("secret.{number}"));
+        let kept = copy.read(COPY_BYTES_MAX).ok().flatten().and_then(|json| serde_json::from_slice(&json).ok());
+        let found = tokens.fetch_or(kept, &what, emit, || read_one(secret, inputs, sources, access)).await?;
+        if let Err(error) = copy.write(&serde_json::to_vec(&found).unwrap_or_default(), 0o600, None) {
+            tracing::warn!(error = one_line(&error), "failed to keep {what} for a restart without servers");
+        }
         values.extend(found.into_iter().map(|(key, value)| (format!("secret.{}.{key}", secret.name), value)));
     }
     Ok(values)
@@ -93,10 +104,7 @@ async fn read_variable(secret: &TaskSecret, inputs: &TaskInputs, sources: &Sourc
 }
 
 fn classify(status: &Status) -> FetchError {
-    match status.code() {
-        Code::PermissionDenied | Code::InvalidArgument | Code::OutOfRange => denied(status.message()),
-        _ => FetchError::Transient(status.message().to_owned()),
-    }
+    if is_refusal(status) { denied(status.message()) } else { FetchError::Transient(status.message().to_owned()) }
 }
 
 #[cfg(test)]

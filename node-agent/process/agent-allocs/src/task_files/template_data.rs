@@ -1,11 +1,11 @@
 //! Data for templates: services and nodes from the pushed routing, keys, variables and details of instances
 //! looked up at the servers, secrets from Vault, and files of the task.
 
-use super::TaskInputs;
 use super::checksums::triggers_render;
 use super::layout::TaskLayout;
 use super::tokens::VaultHandle;
 use super::vault_secrets::{self, Secret};
+use super::{RESTART_PATIENCE, TaskInputs};
 use agent_core::cluster::client::{Lookup, LookupResult, ServerClient};
 use agent_core::node::host_networks;
 use agent_core::util::random::Jitter;
@@ -21,8 +21,8 @@ use std::pin::pin;
 use std::time::Duration;
 use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, Scope, ServiceEntry};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Code;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::{Code, Status};
 use usertext::one_line;
 use vault::{VaultAuth, VaultClient, VaultError};
 
@@ -57,6 +57,8 @@ pub struct TemplateData {
     /// The snapshot that the current rendering uses, so that it is consistent even if newer ones arrive.
     snapshot: Option<RoutingSnapshot>,
     cluster: Option<ServerClient>,
+    /// How long the first lookup of a value may take.
+    patience: Duration,
     vault: Option<VaultHandle>,
     alloc_id: AllocId,
     /// Namespace of services that are named without one.
@@ -84,7 +86,7 @@ struct LookupState {
     /// The answer to [`Dependency::Metadata`]. It comes from the same lookup, so that values and indexes match.
     metadata: Fetched,
     /// Why the lookup failed.
-    error: Option<String>,
+    error: Option<Status>,
 }
 
 impl LookupState {
@@ -121,6 +123,7 @@ impl TemplateData {
             routing: sources.routing.clone(),
             snapshot: None,
             cluster: sources.cluster.clone(),
+            patience: if inputs.is_restart { RESTART_PATIENCE } else { LOOKUP_WAIT },
             alloc_id: inputs.alloc.id,
             namespace: inputs.alloc.job_id().namespace().to_owned(),
             region: inputs.alloc.job.region.clone(),
@@ -150,6 +153,8 @@ impl TemplateData {
             .collect_map();
         let mut any = self.read_secrets(dependencies).await;
         let Some(cluster) = self.cluster.clone() else { return any };
+        // Each further lookup would wait for the same timeout.
+        let mut outage: Option<Status> = None;
         for dependency in dependencies
             .iter()
             .filter(|dependency| !self.results.contains_key(*dependency))
@@ -157,7 +162,14 @@ impl TemplateData {
             .collect::<Vec<_>>()
         {
             let Some(lookup) = self.lookup(&dependency) else { continue };
-            let known = match cluster.look_up(&lookup, 0, Duration::ZERO).await {
+            let answer = match &outage {
+                Some(status) => Err(status.clone()),
+                None => timeout(self.patience, cluster.look_up(&lookup, 0, Duration::ZERO))
+                    .await
+                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no server has answered"))),
+            };
+            outage = answer.as_ref().err().filter(|status| !is_refusal(status)).cloned();
+            let known = match answer {
                 Ok(found) => LookupState::new(&dependency, found),
                 Err(status) => {
                     let reason = match (&lookup, status.code()) {
@@ -165,7 +177,8 @@ impl TemplateData {
                         _ => status.message().to_owned(),
                     };
                     tracing::warn!(%dependency, error = reason, "failed to look up template data; will retry");
-                    LookupState { index: 0, fetched: Fetched::Pending, metadata: Fetched::Pending, error: Some(reason) }
+                    let error = Some(Status::new(status.code(), reason));
+                    LookupState { index: 0, fetched: Fetched::Pending, metadata: Fetched::Pending, error }
                 }
             };
             any |= known.fetched != Fetched::Pending;
@@ -226,10 +239,22 @@ impl TemplateData {
         any
     }
 
+    /// Whether a value is missing only because no server answers.
+    pub fn awaits_servers(&self, dependency: &Dependency) -> bool {
+        match dependency {
+            Dependency::Metadata(of) => self.awaits_servers(of),
+            _ if self.lookup(dependency).is_some() => {
+                let error = self.results.get(dependency).and_then(|known| known.error.as_ref());
+                error.is_some_and(|status| !is_refusal(status))
+            }
+            _ => self.snapshot.is_none() && !is_secret(dependency),
+        }
+    }
+
     /// Describes a missing value: its name and, if known, the reason.
     pub fn describe_missing(&self, dependency: &Dependency) -> String {
-        let error = self.results.get(dependency).and_then(|known| known.error.as_ref());
-        match error.or_else(|| self.secret_errors.get(dependency)) {
+        let error = self.results.get(dependency).and_then(|known| known.error.as_ref()).map(Status::message);
+        match error.or_else(|| self.secret_errors.get(dependency).map(String::as_str)) {
             Some(reason) => format!("{dependency} ({reason})"),
             None => dependency.to_string(),
         }
@@ -479,6 +504,11 @@ fn read_file(layout: &TaskLayout, path: &str) -> Fetched {
         Ok(Ok(None)) => Fetched::Absent,
         Ok(Ok(Some(bytes))) => Fetched::Found(Content::Bytes(bytes)),
     }
+}
+
+/// Whether a server has answered, and will not give the value.
+pub(super) fn is_refusal(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::InvalidArgument | Code::OutOfRange)
 }
 
 fn is_secret(dependency: &Dependency) -> bool {

@@ -5,7 +5,7 @@ use super::layout::{ConfinedPath, TaskLayout};
 use super::running_task::Reload;
 use super::template_data::{RENDERED_BYTES_MAX, TemplateData};
 use super::tokens::{Tokens, VaultHandle};
-use super::{PrepareFailure, RunningTask, Sources, TaskInputs, fatal, retryable};
+use super::{PrepareFailure, RESTART_PATIENCE, RunningTask, Sources, TaskInputs, fatal, retryable};
 use crate::EventMessage;
 use artifact::BeneathError;
 use model::{ChangeMode, TaskEvent, TemplateSource};
@@ -27,7 +27,8 @@ const MISSING_EVENT_DELAY: Duration = Duration::from_secs(3);
 /// How often a file is tried again that could not be written, as on a full disk.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Renders all templates and writes their files, waiting for their data for as long as it takes.
+/// Renders all templates and writes their files, waiting for their data for as long as it takes. Only a task that restarts
+/// does not wait for the servers: it keeps the files that it has.
 pub(super) async fn render_all<T: Future<Output = ()>>(
     inputs: &TaskInputs,
     sources: &Sources,
@@ -50,8 +51,17 @@ pub(super) async fn render_all<T: Future<Output = ()>>(
             }
             return set.write_all(rendered);
         }
+        let may_keep = inputs.is_restart
+            && missing.iter().all(|dependency| set.data.awaits_servers(dependency))
+            && set.has_files_for(&rendered);
         let report_at = started + MISSING_EVENT_DELAY;
         tokio::select! {
+            biased;
+            () = sleep_until(started + RESTART_PATIENCE), if may_keep => {
+                tracing::warn!("no server answers; the task restarts with the files that its templates have written");
+                emit(("Template", "No server answers; restarting with the last rendered files".to_owned())).await;
+                return set.write_all(rendered);
+            }
             () = set.data.changed() => {}
             () = sleep_until(report_at), if !has_reported => {
                 has_reported = true;
@@ -94,7 +104,13 @@ pub(super) async fn follow_templates<T: Future<Output = ()>>(
                 }
                 has_asked_for_restart = true;
             } else if let Some(reload) = reload_for(change.mode, &set.data) {
-                task.ask_for_reload(reload, expires_in, emit).await;
+                // A proxy that waited for its turn would send requests to instances that have stopped meanwhile.
+                let states_limit = inputs.alloc.task_group().is_some_and(|group| inputs.alloc.job.states_limit(group));
+                if change.lists_instances && !states_limit {
+                    task.perform(&reload, emit).await;
+                } else {
+                    task.ask_for_reload(reload, expires_in, emit).await;
+                }
             }
         }
         if !set.has_unwritten_files() {
@@ -156,12 +172,15 @@ pub(super) struct Rendered {
     pub(super) text: Text,
     data: u32,
     missing_keys: Vec<MissingKey>,
+    lists_instances: bool,
 }
 
 /// A changed file of a running task, and the action that its template asks for.
 pub(super) struct PendingChange {
     pub(super) mode: ChangeMode,
     splay: Duration,
+    /// The template reads the instances of a service.
+    lists_instances: bool,
 }
 
 /// A task's parsed templates.
@@ -226,6 +245,12 @@ impl TemplateSet {
                 let render_inputs = Inputs { env: &self.env, now, data: &self.data, error_on_missing_key };
                 let rendering = parsed.template.render(&render_inputs);
                 let data = checksums::checksum_of(&rendering.dependencies, &self.data);
+                let lists_instances = rendering.dependencies.iter().any(|dependency| {
+                    matches!(
+                        dependency,
+                        Dependency::Service { .. } | Dependency::Connect { .. } | Dependency::Imported { .. }
+                    )
+                });
                 dependencies.extend(rendering.dependencies);
                 let text = match rendering.outcome {
                     RenderOutcome::Text(text) => Ok(text),
@@ -234,7 +259,7 @@ impl TemplateSet {
                         return Err(retryable(format!("template `{}`: {error}", parsed.spec.destination)));
                     }
                 };
-                all.push(Rendered { text, data, missing_keys: rendering.missing_keys });
+                all.push(Rendered { text, data, missing_keys: rendering.missing_keys, lists_instances });
             }
             if !self.data.look_up(&dependencies).await {
                 return Ok(all);
@@ -256,17 +281,27 @@ impl TemplateSet {
         sentences.collect::<Vec<_>>().join("; ")
     }
 
+    /// Whether each template that lacks data has its file from an earlier start. A reboot takes those among the secrets.
+    fn has_files_for(&self, rendered: &[Rendered]) -> bool {
+        self.templates.iter().zip(rendered).all(|(parsed, one)| one.text.is_ok() || parsed.read().is_some())
+    }
+
+    /// Leaves the files of the templates that lack data as they are. Returns the variables of those with `env`.
     fn write_all(&mut self, rendered: Vec<Rendered>) -> Result<BTreeMap<String, String>, PrepareFailure> {
         let mut env = BTreeMap::new();
         for (parsed, Rendered { text, data, .. }) in self.templates.iter_mut().zip(rendered) {
             let destination = parsed.spec.destination.clone();
-            let text = text.unwrap_or_default();
             let named = |reason: String| format!("template `{destination}`: {reason}");
+            let is_rendered = text.is_ok();
+            let text = text.ok().or_else(|| parsed.read());
+            let text = text.ok_or_else(|| retryable(named("its file has gone".to_owned())))?;
             if parsed.spec.env {
                 env.extend(env_file::parse(&text).map_err(|error| fatal(named(error.to_string())))?);
             }
-            parsed.write(&text).map_err(|error| retryable(named(one_line(&error))))?;
-            parsed.checksum = Some(Checksum::new(data, &text));
+            if is_rendered {
+                parsed.write(&text).map_err(|error| retryable(named(one_line(&error))))?;
+                parsed.checksum = Some(Checksum::new(data, &text));
+            }
         }
         self.store_checksums();
         Ok(env)
@@ -302,13 +337,16 @@ impl TemplateSet {
         }
         let mut changes: Vec<PendingChange> = Vec::new();
         for (parsed, rendered) in self.templates.iter_mut().zip(rendered) {
+            let lists_instances = rendered.lists_instances;
             let updated = parsed.update(rendered);
             let has_failed_before = std::mem::replace(&mut parsed.is_unwritten, updated.is_err());
             match updated {
                 Ok(false) => {}
-                Ok(true) => {
-                    changes.push(PendingChange { mode: parsed.spec.on_change.clone(), splay: parsed.spec.splay })
-                }
+                Ok(true) => changes.push(PendingChange {
+                    mode: parsed.spec.on_change.clone(),
+                    splay: parsed.spec.splay,
+                    lists_instances,
+                }),
                 Err(_) if has_failed_before => {}
                 Err(error) => {
                     let destination = &parsed.spec.destination;
@@ -318,7 +356,7 @@ impl TemplateSet {
                 }
             }
         }
-        changes.shared_sort_by_key(|change| change.mode != ChangeMode::Restart);
+        changes.shared_sort_by_key(|change| (change.mode != ChangeMode::Restart, !change.lists_instances));
         changes.dedup_by(|a, b| a.mode == b.mode);
         changes
     }
@@ -359,7 +397,8 @@ impl ParsedTemplate {
             return Ok(false);
         }
         let fresh = Checksum::new(data, &text);
-        let is_same = self.checksum.map_or_else(|| self.is_written(&text), |before| before.text == fresh.text);
+        let is_same =
+            self.checksum.map_or_else(|| self.read().as_ref() == Some(&text), |before| before.text == fresh.text);
         if !is_same {
             self.write(&text)?;
         }
@@ -385,7 +424,7 @@ impl ParsedTemplate {
         }
     }
 
-    fn is_written(&self, text: &[u8]) -> bool {
-        self.destination.read(RENDERED_BYTES_MAX).is_ok_and(|found| found.as_deref() == Some(text))
+    fn read(&self) -> Option<Vec<u8>> {
+        self.destination.read(RENDERED_BYTES_MAX).ok().flatten()
     }
 }

@@ -75,7 +75,7 @@ impl Harness {
         change(&mut task);
         let node = agent_core::fixtures::node();
         let root = self.dir.path().join("alloc-7");
-        TaskInputs { node, alloc, task, root, address: None, pauses: Default::default() }
+        TaskInputs { node, alloc, task, root, address: None, pauses: Default::default(), is_restart: false }
     }
 
     async fn prepare(&self, inputs: &TaskInputs) -> Result<BTreeMap<String, String>, PrepareFailure> {
@@ -117,6 +117,21 @@ async fn templates_wait_for_their_data_and_follow_it() {
     // A new snapshot with the same relevant data is not a change.
     harness.routing.send_replace(Some(routing_with(3, &[5432, 5433])));
     assert!(tokio::time::timeout(Duration::from_millis(100), set.data.changed()).await.is_err());
+}
+
+#[tokio::test]
+async fn a_restart_without_servers_keeps_the_files_and_their_variables() {
+    let harness = Harness::new();
+    harness.routing.send_replace(Some(routing_with(1, &[5432])));
+    let template = template_at("secrets/env", "{{range service \"db\"}}PORT={{.Port}}{{end}}");
+    let inputs = harness.inputs(|task| task.templates = vec![model::Template { env: true, ..template }]);
+    let first = harness.prepare(&inputs).await.unwrap();
+    assert_eq!(first["PORT"], "5432");
+
+    harness.routing.send_replace(None);
+    assert_eq!(harness.prepare(&TaskInputs { is_restart: true, ..inputs.clone() }).await, Ok(first));
+    let waited = tokio::time::timeout(2 * super::RESTART_PATIENCE, harness.prepare(&inputs)).await;
+    assert!(waited.is_err(), "a first start has taken a file that it found");
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@
 
 use super::layout::TaskLayout;
 use super::running_task::Reload;
-use super::{PrepareFailure, RunningTask, Sources, TaskInputs, fatal, retryable, vault_secrets};
+use super::{PrepareFailure, RESTART_PATIENCE, RunningTask, Sources, TaskInputs, fatal, retryable, vault_secrets};
 use crate::EventMessage;
 use agent_core::util::random::Jitter;
 use backoff::Backoff;
@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use usertext::one_line;
 use vault::{Lease, VaultAuth, VaultClient, VaultError};
@@ -150,8 +150,13 @@ impl Tokens {
                 Some(token) => token,
                 None => {
                     let what = format!("identity {}", identity.name);
-                    let token = self.retry(&what, emit, || self.fetch_identity(&identity.name)).await?;
-                    self.write_copy(&identity.name, &token)?;
+                    let kept = self.read_copy(&identity.name);
+                    let token =
+                        self.fetch_or(kept.clone(), &what, emit, || self.fetch_identity(&identity.name)).await?;
+                    // The age of the copy says when it is renewed.
+                    if kept.as_ref() != Some(&token) {
+                        self.write_copy(&identity.name, &token)?;
+                    }
                     token
                 }
             };
@@ -338,6 +343,25 @@ impl Tokens {
                 }
             }
             sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Like [`Self::retry`], but takes what an earlier start has `kept`, if there is no prompt answer.
+    pub async fn fetch_or<R, A: Future<Output = Result<R, FetchError>>, T: Future<Output = ()>>(
+        &self,
+        kept: Option<R>,
+        what: &str,
+        emit: &impl Fn(EventMessage) -> T,
+        attempt: impl Fn() -> A,
+    ) -> Result<R, PrepareFailure> {
+        let Some(kept) = kept else { return self.retry(what, emit, attempt).await };
+        match timeout(RESTART_PATIENCE, self.retry(what, emit, attempt)).await {
+            Ok(answered) => answered,
+            Err(_) => {
+                tracing::warn!("failed to fetch {what}; the task restarts with the one that it had");
+                emit((EVENT_TYPE, format!("No answer for {what}; restarting with the last one"))).await;
+                Ok(kept)
+            }
         }
     }
 

@@ -53,6 +53,8 @@ fn templates_are_rendered_before_the_start_and_on_changes() {
     let mut alloc = harness.alloc(1, "exec sh \"$NOMAD_TASK_DIR/run.sh\"", 1);
     let group = &mut Arc::make_mut(&mut alloc.job).groups[0];
     group.services.clear();
+    // No scheduler is there to permit the restart.
+    group.update = Some(model::UpdatePolicy { max_parallel: 0, ..Default::default() });
     group.tasks[0].artifacts = vec![artifact(format!("file://{}/run.sh", harness.dir.path().display()))];
     group.tasks[0].templates = vec![
         template("secrets/conf", "{{with node \"gone\"}}{{else}}{{nodes | len}}{{end}}", ChangeMode::Restart, false),

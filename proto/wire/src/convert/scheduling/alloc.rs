@@ -245,8 +245,14 @@ message! {
         listeners, is_throttled, denied_egress, missing_keys, killed_processes, full_volume, has_image_volumes,
         has_written_image_volumes,
     }
-    to_pb(findings) { stalled_port: findings.stalled_port.unwrap_or(0).into() }
-    to_model(stored) { stalled_port: u16::try_from(stored.stalled_port).ok().filter(|port| *port != 0) }
+    to_pb(findings) {
+        stalled_port: findings.stalled_port.unwrap_or(0).into(),
+        awaited_port: findings.awaited_port.unwrap_or(0).into(),
+    }
+    to_model(stored) {
+        stalled_port: u16::try_from(stored.stalled_port).ok().filter(|port| *port != 0),
+        awaited_port: u16::try_from(stored.awaited_port).ok().filter(|port| *port != 0),
+    }
 }
 
 impl ToPb<pb::PendingRestart> for PendingRestart {

@@ -1,6 +1,6 @@
-//! Compares the allocations that the servers pushed with those on this node. This is a pure function.
+//! How a node compares the allocations that the servers have pushed with its own.
 
-use model::{AllocId, Allocation, DesiredStatus};
+use crate::{AllocId, Allocation, DesiredStatus};
 use ordered::CollectMap;
 use std::collections::BTreeMap;
 
@@ -70,8 +70,14 @@ fn same_desired_state(old: &Allocation, new: &Allocation) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use agent_core::fixtures::allocation;
+    use crate::{ClientStatus, EvalId, Index, Job, NodeId, Timestamp};
     use std::sync::Arc;
+
+    fn allocation(number: u128) -> Allocation {
+        let job = Arc::new(Job::named("web"));
+        let id = AllocId::from_random(number);
+        Allocation::pending(id, EvalId::from_random(1), NodeId::from_random(1), job, "g", Timestamp::NEVER)
+    }
 
     fn existing<'a>(allocs: &[(&'a Allocation, bool)]) -> BTreeMap<AllocId, Existing<'a>> {
         allocs.iter().map(|&(alloc, ended)| (alloc.id, Existing { alloc, ended })).collect()
@@ -91,8 +97,8 @@ mod tests {
     fn unchanged_allocations_need_no_action() {
         let alloc = allocation(1);
         let mut echoed = alloc.clone();
-        echoed.client = model::ClientStatus::Running;
-        echoed.modified_at_index = model::Index(99);
+        echoed.client = ClientStatus::Running;
+        echoed.modified_at_index = Index(99);
         assert_eq!(decide(&existing(&[(&alloc, false)]), &[echoed]), []);
     }
 
@@ -100,7 +106,7 @@ mod tests {
     fn a_stop_and_a_new_job_version_are_updates() {
         let alloc = allocation(1);
         let mut newer = alloc.clone();
-        newer.job = Arc::new(model::Job { version: 7, priority: 51, ..(*alloc.job).clone() });
+        newer.job = Arc::new(Job { version: 7, priority: 51, ..(*alloc.job).clone() });
         for changed in [stopping(&alloc), newer] {
             let actions = decide(&existing(&[(&alloc, false)]), std::slice::from_ref(&changed));
             assert_eq!(actions, [Action::Update(changed)]);
