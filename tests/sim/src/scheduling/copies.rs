@@ -37,7 +37,7 @@ fn is_connected(catalog: &Catalog, alloc: &Allocation) -> bool {
 
 fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Violation> {
     let runs = |alloc: &&Allocation| {
-        let is_wanted = alloc.is_live() && alloc.desired == DesiredStatus::Run;
+        let is_wanted = alloc.is_live() && alloc.desired == DesiredStatus::Run && !alloc.has_returned();
         alloc.group == group.name && is_wanted && is_connected(catalog, alloc)
     };
     let copies: Vec<&Allocation> = catalog.allocs().of_job(&job.id).map(Arc::as_ref).filter(runs).collect();
@@ -56,6 +56,6 @@ fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Vi
 fn surge(group: &TaskGroup) -> u32 {
     group.update.map_or(0, |policy| match policy.order {
         UpdateOrder::StartFirst => policy.max_parallel.max(policy.canary) + group.migrate.max_parallel,
-        UpdateOrder::StopFirst => policy.canary,
+        UpdateOrder::StopFirst => policy.canary.max(u32::from(!group.services.is_empty())),
     })
 }

@@ -1,13 +1,15 @@
 //! Actions of users and operators, and failures.
 
 use super::jobs::{BROKEN, JOBS, VARIANTS, id_of, job};
+use super::machines::Fault;
 use super::nodes::node_id;
 use super::oracles::of_drain;
 use super::{NODES, START, World};
 use broker::{Broker, Config};
 use catalog::Catalog;
 use cluster_state::{Command, Envelope, EvalTrigger, Evaluation};
-use model::{Drain, Eligibility, JobId, NodeId, NodeStatus, Timestamp};
+use liveness::FailureDetector;
+use model::{Drain, Eligibility, JobId, NodeId, Timestamp};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use scheduler::ClockJumpDetector;
@@ -19,10 +21,10 @@ impl World {
         if self.chance(12) {
             self.change_a_job();
         }
-        if self.chance(6) {
-            self.flap();
+        if self.chance(4) {
+            self.disturb_machines();
         }
-        if self.chance(2) {
+        if self.chance(1) {
             self.elect();
         }
         if self.chance(3) {
@@ -60,7 +62,7 @@ impl World {
             let _ = self.apply(Command::DeregisterJob { job_id: id, purge: false, eval });
             return;
         }
-        let variants = if name == "site" { BROKEN + 1 } else { VARIANTS };
+        let variants = if matches!(name, "site" | "plain" | "lone") { BROKEN + 1 } else { VARIANTS };
         let job = Box::new(job(name, self.rng.random_range(0..6), self.rng.random_range(0..variants)));
         let registration = Command::RegisterJob { job, eval, enforce_index: None };
         let view = self.views[self.rng.random_range(0..self.views.len())].clone();
@@ -89,24 +91,34 @@ impl World {
         let live: Vec<_> = self.catalog.allocs().iter().filter(|alloc| alloc.is_live()).cloned().collect();
         let Some(alloc) = live.choose(&mut self.rng) else { return };
         self.summary.stopped += 1;
+        self.harmed_at.insert(alloc.job_id().clone(), self.now);
         let evals = vec![self.eval(alloc.job_id(), EvalTrigger::AllocStop)];
         self.apply(Command::StopAllocs { alloc_ids: vec![alloc.id], evals }).expect("any allocation can be stopped");
     }
 
-    /// A node fails or returns. Its jobs are evaluated, as the real leader does.
-    fn flap(&mut self) {
-        let number = self.rng.random_range(0..NODES);
-        let id = node_id(number);
-        let Some(known) = self.catalog.nodes().get(id).cloned() else { return };
-        if known.status == NodeStatus::Down {
-            self.join(number);
-            self.evaluate_all();
-            return;
+    /// One machine or many fail, come back, or begin a new session.
+    fn disturb_machines(&mut self) {
+        use Fault::{CutFromAll, CutFromPeers, CutFromServers, NoAgent, NoPower, Paused};
+        let faults = [NoPower, NoAgent, Paused, CutFromServers, CutFromPeers, CutFromAll, CutFromAll];
+        let fault = faults.choose(&mut self.rng).copied().filter(|_| self.rng.random_bool(0.45));
+        let count =
+            if self.chance(if fault.is_some() { 10 } else { 50 }) { self.rng.random_range(2..=NODES) } else { 1 };
+        for number in rand::seq::index::sample(&mut self.rng, NODES as usize, count as usize) {
+            let machine = &mut self.machines[number];
+            match fault {
+                // As when its attributes change.
+                None if machine.reaches_servers() && self.rng.random_bool(0.5) => {
+                    machine.session = None;
+                    machine.dials_at = self.now.plus(Duration::from_millis(500));
+                }
+                None => machine.fault = None,
+                Some(fault) => {
+                    let serving = machine.processes.values().filter(|one| fault == NoPower && one.serves(self.now));
+                    self.harmed_at.extend(serving.map(|process| (process.alloc.job_id().clone(), self.now)));
+                    machine.fail(fault, self.now);
+                }
+            }
         }
-        let statuses = [NodeStatus::Suspect, NodeStatus::Disconnected, NodeStatus::Down, NodeStatus::Ready];
-        let status = statuses[self.rng.random_range(0..statuses.len())];
-        let evals = self.evals_of(id);
-        let _ = self.apply(Command::SetNodeStatus { node_id: id, epoch: known.epoch, status, evals });
     }
 
     pub(super) fn evals_of(&mut self, node: NodeId) -> Vec<Evaluation> {
@@ -115,7 +127,7 @@ impl World {
     }
 
     /// Evaluates all jobs, because system jobs must run on every new node.
-    fn evaluate_all(&mut self) {
+    pub(super) fn evaluate_all(&mut self) {
         let jobs: Vec<JobId> = self.catalog.jobs().iter().map(|job| job.id.clone()).collect();
         let evals = jobs.iter().map(|job| self.eval(job, EvalTrigger::NodeUpdate)).collect();
         self.apply(Command::UpsertEvals(evals)).expect("evaluations are taken in");
@@ -159,6 +171,10 @@ impl World {
         self.summary.elections += 1;
         let under_way = std::mem::take(&mut self.workers).into_iter().map(|worker| worker.proposed);
         self.strays.extend(under_way);
+        self.detector = FailureDetector::new(liveness::Config::default(), self.now.since(START));
+        for machine in &mut self.machines {
+            machine.session = None;
+        }
         self.broker = Broker::new(Config::DEFAULT, self.term, self.catalog.index());
         let evals: Vec<_> = self.catalog.evals().iter().cloned().collect();
         evals.iter().for_each(|eval| self.notify_broker(eval));
@@ -181,7 +197,8 @@ impl World {
         self.trouble = false;
         self.wall = self.now;
         for number in 0..NODES {
-            self.join(number);
+            self.machines[number as usize].fault = None;
+            self.connect(number as usize);
             let in_a_minute = self.wall.plus(Duration::from_secs(60));
             self.set_drain(node_id(number), (number < 2).then_some(in_a_minute));
         }

@@ -1,18 +1,18 @@
 //! Jobs whose requirements conflict with each other in many ways.
 
 use model::{
-    DeviceRequest, ExecConfig, Job, JobId, JobKind, Network, NetworkMode, PortRequest, ReschedulePolicy, Task,
+    DeviceRequest, ExecConfig, Job, JobId, JobKind, Network, NetworkMode, PortRequest, ReschedulePolicy, Service, Task,
     TaskDriver, TaskGroup, UpdateOrder, UpdatePolicy, VolumeAccess, VolumeRequest,
 };
 use std::time::Duration;
 
-pub(super) const JOBS: [&str; 6] = ["web", "db", "cards", "site", "nightly", "agent"];
+pub(super) const JOBS: [&str; 9] = ["web", "db", "cards", "site", "nightly", "agent", "plain", "plain", "lone"];
 /// Jobs with the same names, in a namespace with a quota.
 const TENANTS: [&str; 2] = ["web", "nightly"];
 pub(super) const TEAM: &str = "team";
 /// Number of job variants that work; each is rolled out in another way.
 pub(super) const VARIANTS: u32 = 3;
-/// The variant whose tasks never start. Only for jobs with rollouts.
+/// The variant whose tasks never start or, in a plain job, never listen. Only for jobs with rollouts.
 pub(super) const BROKEN: u32 = VARIANTS;
 
 pub(super) fn id_of(job: &str) -> JobId {
@@ -49,11 +49,20 @@ pub(super) fn job(name: &str, count: u32, variant: u32) -> Job {
             task.resources.cpu_mhz = 300;
             group.update = Some(rollout(variant));
         }
+        // These set nothing, and always find room.
+        "plain" | "lone" => {
+            task.resources.cpu_mhz = 1;
+            let port = PortRequest { label: "http".to_owned(), static_port: None, to: None, host_network: None };
+            group.network = Some(Network::of(NetworkMode::Host, vec![port]));
+            group.services.push(Service::named(name, Some("http")));
+            group.update = UpdatePolicy::default_of(kind);
+            group.count = if name == "lone" { 1 } else { count.min(3) };
+        }
         "nightly" => kind = JobKind::Batch,
         _ => (kind, group.count) = (JobKind::System, count.min(1)),
     }
     group.reschedule = match variant {
-        BROKEN => ReschedulePolicy::NEVER,
+        BROKEN if group.services.is_empty() => ReschedulePolicy::NEVER,
         _ => ReschedulePolicy::default_of(kind),
     };
     group.tasks.push(task);
@@ -66,8 +75,17 @@ pub(super) fn job(name: &str, count: u32, variant: u32) -> Job {
     job
 }
 
+/// Whether clients call it.
+pub(super) fn is_plain(job: &Job) -> bool {
+    !job.groups[0].services.is_empty()
+}
+
 pub(super) fn is_broken(job: &Job) -> bool {
-    job.meta.contains_key("broken")
+    job.meta.contains_key("broken") && !is_plain(job)
+}
+
+pub(super) fn never_listens(job: &Job) -> bool {
+    job.meta.contains_key("broken") && is_plain(job)
 }
 
 /// A rollout policy by variant: two at a time, start-first, or a canary that is promoted or reverted

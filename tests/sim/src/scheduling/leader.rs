@@ -6,7 +6,11 @@ use crate::Violation;
 use broker::{Delivery, EvalOutcome};
 use catalog::Catalog;
 use cluster_state::{Applied, Command, EvalStatus, EvalTrigger, Evaluation, Plan, Refusal, Retention};
-use model::{DeploymentStatus, Drain, Eligibility, EvalId, Index, JobId, NodeId, Timestamp};
+use liveness::NodeObservation;
+use model::{
+    DeploymentStatus, DesiredStatus, Drain, Eligibility, EvalId, Index, JobId, Node, NodeId, NodeStatus,
+    NodeStatusChange, Timestamp,
+};
 use rand::Rng;
 use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::BTreeMap;
@@ -23,10 +27,29 @@ impl World {
         self.watch_deployments();
         self.watch_drains();
         self.forget();
-        self.report();
+        self.run_machines();
+        self.judge_nodes();
         self.deliver();
         self.start_workers();
         self.check()
+    }
+
+    fn judge_nodes(&mut self) {
+        let observe = |node: &Arc<Node>| {
+            let machine = self.machines.iter().find(|machine| machine.id == node.id);
+            let link = machine.and_then(|machine| machine.link(self.now));
+            NodeObservation::new(node, self.catalog.nodes().status_reason(node.id), link.as_ref())
+        };
+        let nodes: Vec<NodeObservation> = self.catalog.nodes().iter().map(observe).collect();
+        for NodeStatusChange { id: node_id, epoch, status, reason } in
+            self.detector.evaluate(self.now.since(START), &nodes)
+        {
+            if status == NodeStatus::Down {
+                self.found = self.found.take().or_else(|| self.judge_loss_of(node_id));
+            }
+            let evals = self.evals_of(node_id);
+            let _ = self.apply(Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals });
+        }
     }
 
     fn follow_up_failed(&mut self) {
@@ -163,11 +186,21 @@ impl World {
     ) -> Result<Applied, Refusal> {
         let before = self.catalog.clone();
         let applied = self.apply(command)?;
+        self.found = self.found.take().or_else(|| self.judge_plan_as_client(job_id, view, &before));
         let step = Step { view, before: &before, after: &self.catalog, planned_for, due: &self.due };
         self.summary.preempted += step.preempted(job_id);
         match step.judge(job_id) {
             Ok(disrupts) => self.summary.disruptions += usize::from(disrupts),
             Err(violation) => self.found = self.found.take().or(Some(violation)),
+        }
+
+        // The jobs that have lost allocations to this one look for room elsewhere.
+        let is_stopped = |id| self.catalog.allocs().get(id).is_some_and(|now| now.desired != DesiredStatus::Run);
+        let others = before.allocs().iter().filter(|old| old.desired == DesiredStatus::Run && old.job_id() != job_id);
+        let preempted: Vec<&JobId> = others.filter(|old| is_stopped(old.id)).map(|old| old.job_id()).collect();
+        if !preempted.is_empty() {
+            let evals = preempted.into_iter().map(|job| self.eval(job, EvalTrigger::Preemption)).collect();
+            self.apply(Command::UpsertEvals(evals)).expect("evaluations are taken in");
         }
         Ok(applied)
     }

@@ -1,22 +1,26 @@
-//! Simulates scheduling in virtual time: broker, workers, plans and the replicated state. No resource may be
-//! assigned twice and no evaluation lost, whatever happens to leaders, workers, nodes, and plans on their way
-//! to the log.
+//! Simulates a cluster in virtual time: failure detector, broker, workers, plans, the replicated state, and machines with
+//! their tasks. Whatever happens to them, a client that was served stays served, no resource is assigned twice, and every
+//! job ends with exactly its count.
 //!
 //! ```text
-//!  users, nodes ──> catalog ──rows──> broker ──> workers ── plan from a view that may be old ──> the way to the log
-//!                      ▲                                                                              │ late, lost, twice
-//!                      └──────────────────────────────────────────────────────────────────────────────┘
+//!  users ─────────────> catalog ──rows──> broker ──> workers ── plan from a view that may be old ──> the way to the log
+//!  machines ─ reports ──▲ ▲ ▲                                                                            │ late, lost, twice
+//!     └─ links, probes ─> detector                                                                       │
+//!                           └────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Catalog, broker and scheduler are the real ones. The servers' clocks jump by up to 25 minutes, which must neither end a
-//! rollout or a drain early nor hold anything up. When a leader crashes, its broker and all workers are
-//! lost; the next leader only knows the catalog. Meanwhile new versions are rolled out step by step, with
-//! canaries or start-first, nodes are drained, and important jobs preempt others.
+//! Catalog, detector, broker, scheduler and the agent's choice of what to start and stop are the real ones. Machines lose
+//! power, their agents, the servers or their peers, alone or together. The servers' clocks jump by up to 25 minutes, which
+//! must neither end a rollout or a drain early nor hold anything up. When a leader crashes, its detector, broker and
+//! workers are lost; the next leader only knows the catalog. Meanwhile new versions are rolled out, nodes are drained, and
+//! important jobs preempt others.
 
+mod client;
 mod copies;
 mod faults;
 mod jobs;
 mod leader;
+mod machines;
 mod nodes;
 mod oracles;
 
@@ -28,8 +32,9 @@ use cluster_state::{
     Namespace, NamespaceChange, Plan, Quota, QuotaChange, Refusal,
 };
 use jobs::TEAM;
+use liveness::FailureDetector;
+use machines::Machine;
 use model::{DeploymentId, EvalId, Index, JobId, NodeId, Timestamp};
-use nodes::{node, node_id};
 use oracles::{Deadlines, Seen};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -69,6 +74,8 @@ pub struct Summary {
     pub rolled_out: usize,
     pub failed_rollouts: usize,
     pub forgotten: usize,
+    /// Allocations that were given up, and came back with their nodes.
+    pub returned: usize,
 }
 
 struct Worker {
@@ -104,6 +111,10 @@ struct World {
     /// Past states, newest last.
     views: VecDeque<Catalog>,
     broker: Broker,
+    detector: FailureDetector,
+    machines: Vec<Machine>,
+    /// When a fault or a user has last taken a serving instance from each job.
+    harmed_at: BTreeMap<JobId, Timestamp>,
     term: u64,
     workers: Vec<Worker>,
     /// Plans that arrive although no worker waits for them any more.
@@ -131,7 +142,7 @@ pub fn run(seed: u64) -> Result<Summary, Violation> {
         world.step()?;
         quiet = if world.catalog.index() == before { quiet + 1 } else { 0 };
         let counts = world.broker.counts();
-        if quiet > 40 && counts.waiting + counts.delayed + counts.outstanding == 0 && !world.waits_for_time() {
+        if quiet > 80 && counts.waiting + counts.delayed + counts.outstanding == 0 && !world.waits_for_time() {
             world.check_settled()?;
             return Ok(world.summary);
         }
@@ -163,6 +174,9 @@ impl World {
             catalog: Catalog::default(),
             views: VecDeque::new(),
             broker: Broker::new(Config::DEFAULT, 1, Index(0)),
+            detector: FailureDetector::new(liveness::Config::default(), Duration::ZERO),
+            machines: (0..NODES).map(Machine::new).collect(),
+            harmed_at: BTreeMap::new(),
             term: 1,
             workers: Vec::new(),
             strays: Vec::new(),
@@ -178,7 +192,7 @@ impl World {
             Command::Bootstrap { authority, alloc_range: range("10.64.0.0/11"), vip_range: range("10.43.0.0/16") };
         world.apply(founded).expect("an empty catalog is founded");
         world.apply(Command::SetFeatureLevel { level: FEATURE_LEVEL }).expect("levels rise");
-        (0..NODES).for_each(|number| world.join(number));
+        (0..world.machines.len()).for_each(|number| world.connect(number));
         world.set_quota(5);
         let team = Namespace { quota: Some(TEAM.to_owned()), ..Namespace::named(TEAM) };
         world.apply(Command::ChangeNamespace(NamespaceChange::Set(Box::new(team)))).expect("its quota is there");
@@ -237,12 +251,6 @@ impl World {
             _ => self.now.plus(broker::remaining_delay(eval, self.wall)),
         };
         self.broker.observe(&Evaluation { wait_until, ..eval.clone() }, self.now, || interest(eval));
-    }
-
-    fn join(&mut self, number: u64) {
-        let epoch = self.catalog.nodes().get(node_id(number)).map_or(1, |known| known.epoch.0 + 1);
-        // A returning node may be refused correctly, if another one has taken its name or address.
-        let _ = self.apply(Command::RegisterNode(Box::new(node(number, epoch))));
     }
 
     fn eval(&mut self, job_id: &JobId, trigger: EvalTrigger) -> Evaluation {

@@ -1,7 +1,7 @@
 //! Invariants: some must hold at every moment, some for every plan that takes effect, and some once
 //! everything is quiet.
 
-use super::jobs::{TEAM, is_broken};
+use super::jobs::{TEAM, is_broken, is_plain, never_listens};
 use super::{STEP, World, violation};
 use crate::Violation;
 use catalog::Catalog;
@@ -128,7 +128,9 @@ impl Step<'_> {
         let canaries = self.after.deployments().latest(id).and_then(|latest| latest.groups.get(&group.name));
         let canaries = canaries.map_or(0, |state| state.desired_canaries);
         let first = group.update.filter(|policy| policy.order == UpdateOrder::StartFirst);
-        let surge = first.map_or(0, |policy| policy.max_parallel + group.migrate.max_parallel).max(canaries) as usize;
+        let by_default = self.after.jobs().get(id).is_some_and(|job| job.starts_first_by_default(group));
+        let surge = first.map_or(by_default.into(), |policy| policy.max_parallel + group.migrate.max_parallel);
+        let surge = surge.max(canaries) as usize;
         let before = additional(self.before, id, group);
         let after = additional(self.after, id, group);
         let disturbed = self.after.table_index(Table::Nodes) > self.view.index();
@@ -175,10 +177,10 @@ fn running<'c>(catalog: &'c Catalog, id: &JobId, group: &TaskGroup) -> impl Iter
     catalog.allocs().of_job(id).map(Arc::as_ref).filter(runs)
 }
 
-/// How many allocations run beside another one in the same slot.
+/// How many allocations run beside another one in the same slot. Those that have come back with their nodes do not count.
 fn additional(catalog: &Catalog, id: &JobId, group: &TaskGroup) -> usize {
-    let slots: BTreeSet<u32> = running(catalog, id, group).map(|alloc| alloc.slot).collect();
-    running(catalog, id, group).count() - slots.len()
+    let placed = || running(catalog, id, group).filter(|alloc| !alloc.has_returned());
+    placed().count() - placed().map(|alloc| alloc.slot).collect::<BTreeSet<u32>>().len()
 }
 
 pub(super) fn described(allocs: &[&Allocation]) -> String {
@@ -189,9 +191,10 @@ pub(super) fn described(allocs: &[&Allocation]) -> String {
         let node = &alloc.node_name;
         let why = &alloc.desired_description;
         let created = alloc.created_at_index;
-        format!("{} v{version} on {node}, since {created:?}, {desired} {client} {why}", alloc.name())
+        let modified = alloc.modified_at_index;
+        format!("\n  {} v{version} on {node}, {created:?} to {modified:?}, {desired} {client} {why}", alloc.name())
     };
-    allocs.iter().map(one).collect::<Vec<_>>().join("; ")
+    allocs.iter().map(one).collect()
 }
 
 fn is_lost(alloc: &Allocation) -> bool {
@@ -208,14 +211,20 @@ pub(super) fn quota_overrun(before: &Catalog, after: &Catalog) -> Option<Violati
     let allowance = after.namespaces().quota_budget(TEAM)?;
     let used = allowance.used.allocs;
     let limit = allowance.quota.limits.allocs;
-    let overrun = used > before.namespaces().quota_usage(TEAM).allocs && limit.is_some_and(|limit| used > limit);
+    // What a node brings back was running all the time.
+    let has_node_returned = after.table_index(Table::Nodes) == after.index();
+    let overrun = !has_node_returned
+        && used > before.namespaces().quota_usage(TEAM).allocs
+        && limit.is_some_and(|limit| used > limit);
     overrun.then(|| violation("no quota is exceeded", format!("{allowance:?}")))
 }
 
-/// Two allocations may share a slot only if the newer version is a canary, or the newer allocation starts first.
+/// Apart from those that have returned, two allocations may share a slot only if the newer version is a canary, or the newer
+/// allocation starts first.
 fn may_share(holders: &[&Allocation]) -> bool {
     match holders {
-        [_] => true,
+        [] | [_] => true,
+        [a, b] if [a, b].iter().any(|alloc| is_plain(&alloc.job)) => true,
         [a, b] => {
             let newer = if a.job.version > b.job.version { a } else { b };
             let policy = newer.task_group().and_then(|group| group.update);
@@ -245,6 +254,7 @@ impl World {
             let node = self.catalog.nodes().get(alloc.node_id);
             alloc.is_live()
                 && alloc.desired == DesiredStatus::Run
+                && !alloc.has_returned()
                 && node.is_some_and(|node| node.status.is_reachable())
         };
         let mut slots = BTreeMap::<_, Vec<&Allocation>>::new();
@@ -254,6 +264,19 @@ impl World {
         }
         let wrong = slots.into_values().find(|holders| !may_share(holders));
         wrong.map_or(Ok(()), |holders| Err(violation("one live allocation for a slot", described(&holders))))
+    }
+
+    /// The job's allocations and its last evaluations.
+    pub(super) fn history(&self, job: &JobId) -> String {
+        let allocs: Vec<&Allocation> = self.catalog.allocs().of_job(job).map(AsRef::as_ref).collect();
+        let mut evals: Vec<_> = self.catalog.evals().of_job(job).collect();
+        evals.sort_by_key(|eval| eval.created_at_index);
+        let one = |eval: &&Arc<Evaluation>| {
+            let created = eval.created_at_index;
+            let planned = eval.snapshot_index;
+            format!("\n  {:?} at {created:?}, {:?} at {planned:?}", eval.trigger, eval.status)
+        };
+        described(&allocs) + &evals[evals.len().saturating_sub(4)..].iter().map(one).collect::<String>()
     }
 
     /// Every job must have all its allocations, or an evaluation that waits and says why.
@@ -293,8 +316,11 @@ impl World {
             let has_failed = latest.is_some_and(|latest| latest.status == DeploymentStatus::Failed);
             let waits = self.catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
             let waits = waits || has_failed || is_broken(&job);
-            if running > wanted || (running < wanted && !waits) {
-                let what = format!("{} has {running} of {wanted} and nothing waits", job.id);
+            // Surplus instances go on serving in place of those that never listen.
+            let has_stand_ins =
+                catalog.allocs().of_job(&job.id).any(|alloc| alloc.is_live() && never_listens(&alloc.job));
+            if (running > wanted && !has_stand_ins) || (running < wanted && !waits) {
+                let what = format!("{} has {running} of {wanted} and nothing waits: {}", job.id, self.history(&job.id));
                 return Err(violation("jobs get what they ask for", what));
             }
             let outdated = |alloc: &Arc<Allocation>| alloc.is_live() && alloc.job.version != job.version;

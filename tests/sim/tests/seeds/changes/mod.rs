@@ -180,7 +180,11 @@ fn floors(cluster: &Cluster, old: &Job, new: &Job) -> Vec<Floor> {
     let budget = |job: &Job| Some(job.disruption?.max_unavailable.max(1));
     let max_parallel = |job: &Job| {
         let groups = job.groups.iter().filter(|group| group.name != BYSTANDER);
-        groups.map(|group| Some(group.update.filter(UpdatePolicy::sets_limit)?.max_parallel)).sum::<Option<u32>>()
+        let limit = |group: &TaskGroup| match job.disruption {
+            Some(_) => group.update.filter(UpdatePolicy::sets_limit),
+            None => Some(group.update.unwrap_or_default()).filter(UpdatePolicy::deploys),
+        };
+        groups.map(|group| Some(limit(group)?.max_parallel)).sum::<Option<u32>>()
     };
     let floor = |limits: Option<(u32, u32)>, is_counted: fn(&str) -> bool| {
         let (of_old, of_new) = limits?;
@@ -206,7 +210,7 @@ fn wanted(cluster: &Cluster, job: &Job, is_counted: fn(&str) -> bool) -> u32 {
     job.groups.iter().filter(|group| is_counted(&group.name)).map(of_group).sum()
 }
 
-/// A job that states a limit in one of the possible ways.
+/// A job that states a limit in one of the possible ways, or none.
 fn job(rng: &mut ChaCha8Rng) -> Job {
     let kind = if rng.random_bool(0.25) { JobKind::System } else { JobKind::Service };
     let canaries = if kind == JobKind::System { 50 } else { 1 };
@@ -224,9 +228,9 @@ fn job(rng: &mut ChaCha8Rng) -> Job {
         ..UpdatePolicy::default()
     };
     policy.auto_promote = policy.canary > 0;
-    policy.limit_explicit = policy.has_default_limit().then_some(true);
+    policy.limit_explicit = policy.has_default_limit().then(|| rng.random());
     let disruption = rng.random_bool(0.6).then(|| DisruptionBudget { max_unavailable: rng.random_range(0..=2) });
-    let update = (disruption.is_none() || rng.random_bool(0.8)).then_some(policy);
+    let update = rng.random_bool(0.8).then_some(policy);
 
     let count = if kind == JobKind::System { 1 } else { rng.random_range(2..=5) };
     let mut groups = vec![TaskGroup { count, update, ..group("api") }];
