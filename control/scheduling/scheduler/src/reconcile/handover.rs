@@ -7,6 +7,7 @@ use super::restarts::RESTARTED;
 use super::slots::{EmptySlot, Refill, Slot};
 use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler};
 use crate::deployment::stage::{GroupUpdate, Stage};
+use model::alloc::preparation::PreparationState;
 use model::{Allocation, JobKind, TaskGroup};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Successor {
     Placed,
-    /// An earlier successor has failed, and the group's `reschedule` block delays the next.
+    /// It is being prepared, or an earlier successor has failed and the group's `reschedule` block delays the next.
     Delayed,
     /// The group is not start-first, or no node has room.
     Impossible,
@@ -81,6 +82,10 @@ impl<'a> Reconciler<'_, 'a> {
         }
 
         plan.slots.slots[old.slot as usize].busy = true;
+        let is_drained_by_default = self.drain_of(old).is_some() && !plan.group.starts_first();
+        if is_drained_by_default && self.keep_if_prepared(old, &job) != PreparationState::Ready {
+            return Successor::Delayed;
+        }
         self.changes(&plan.group.name).migrate += 1;
         if !self.has_to_hand_over(old) {
             self.follow_up_at(self.now.plus(POLL_INTERVAL));

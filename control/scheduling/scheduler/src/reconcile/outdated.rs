@@ -8,6 +8,7 @@ use crate::deployment::stage::Stage;
 use crate::feasibility::Feasibility;
 use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
+use model::alloc::preparation::PreparationState;
 use model::{Allocation, NodeStatus, TaskGroup, UpdateOrder};
 use std::sync::Arc;
 
@@ -141,15 +142,10 @@ impl<'a> Reconciler<'_, 'a> {
             let is_closed = |node| self.proposed.node(node).is_some_and(|node| !node.is_schedulable());
             let pinned_node =
                 node_of_data.filter(|node| is_closed(*node) || plan.request.accepts(&self.proposed, *node));
-            let placements = self.plan.placements.len();
             let empty = EmptySlot { pinned_node, ..empty };
             let is_placed = self.place_successor(plan.request, plan.group, &empty, &job, membership);
             let is_by_default = matches!(how, Replacement::StartFirst) && !plan.group.starts_first();
-            return if is_placed && is_by_default {
-                self.keep_if_prepared(placements, old, plan.group)
-            } else {
-                is_placed
-            };
+            return is_placed && (!is_by_default || self.keep_if_prepared(old, &job) != PreparationState::Failed);
         };
 
         // Release the slot for the attempt, and take it back if the old allocation has to stay.

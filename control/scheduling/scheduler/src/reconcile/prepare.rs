@@ -62,14 +62,15 @@ impl<'a> Reconciler<'_, 'a> {
         state == PreparationState::Pending
     }
 
-    /// Takes back the successor that was placed beside `old`, after so many `placements`, unless it is prepared. So a version
-    /// that cannot start fails its deployment at once. Returns whether the slot is in transition.
-    pub(super) fn keep_if_prepared(&mut self, placements: usize, old: &Allocation, group: &TaskGroup) -> bool {
-        let state = self.prepare(old, self.spec, group, self.last_placed_on.unwrap_or(old.node_id));
+    /// Takes back the successor that was just placed beside `old`, unless it is prepared. So one that cannot start fails its
+    /// deployment or its drain at once.
+    pub(super) fn keep_if_prepared(&mut self, old: &Allocation, job: &Job) -> PreparationState {
+        let node = self.last_placed_on.unwrap_or(old.node_id);
+        let state = job.group(&old.group).map_or(PreparationState::Ready, |group| self.prepare(old, job, group, node));
         if state != PreparationState::Ready {
-            self.plan.placements.truncate(placements);
+            self.plan.placements.pop();
         }
-        state != PreparationState::Failed
+        state
     }
 
     /// The healthy allocations of `removed` groups whose heirs would find no node even after all of those have ended.
