@@ -1,7 +1,7 @@
 //! `meshctl volume backup`, `backups`, `verify`, `restore`, `move`, `accept` and `claim`.
 
 use crate::volume_status::{self, PATH, claim_table, consistency, describe_backup, describe_move, poll};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use cli_base::client::{Endpoint, encode, with_query};
@@ -38,7 +38,7 @@ pub struct BackupOptions {
 
 #[derive(Args)]
 pub struct BackupsOptions {
-    /// Delete the backup with this ID
+    /// Delete the backup with this ID; asks first in a terminal
     #[arg(long, value_name = "ID", conflicts_with = "json", value_parser = NonEmptyStringValueParser::new())]
     delete: Option<String>,
     /// Only the backups of the volume on the node with this name
@@ -188,6 +188,8 @@ pub fn backups(endpoint: &Endpoint, options: &BackupsOptions) -> Result<()> {
         ("store", options.store.as_deref()),
     ];
     if let Some(id) = &options.delete {
+        let question = format!("Delete backup {id} of volume {:?}? This cannot be undone.", options.volume);
+        ensure!(!prompt::is_interactive() || prompt::confirm(&question)?, "nothing was changed");
         let path = with_query(&format!("/v1/volumes/backup/{}", encode(id)), query);
         println!("==> Deleted backup {}", describe_backup(&endpoint.with_timeout(STORE_TIMEOUT).delete(&path)?));
         return Ok(());
