@@ -160,6 +160,8 @@ pub struct FailureDetector {
     /// that it probes. It may blame them for its own fault.
     cut_off_at: BTreeMap<NodeId, Duration>,
     isolated_since: BTreeMap<NodeId, Duration>,
+    /// Those of them that a prober with other answers does not reach either, so the fault is their own.
+    isolated_by_own_fault: BTreeSet<NodeId>,
     /// Nodes that this leader has considered connected at least once.
     trusted: BTreeSet<NodeId>,
     /// Since when the only prober with a result on a node has had no answer from it.
@@ -206,6 +208,7 @@ impl FailureDetector {
             no_result_since: BTreeMap::new(),
             cut_off_at: BTreeMap::new(),
             isolated_since: BTreeMap::new(),
+            isolated_by_own_fault: BTreeSet::new(),
             trusted: BTreeSet::new(),
             single_report_since: BTreeMap::new(),
             last_answer_at: BTreeMap::new(),
@@ -234,6 +237,7 @@ impl FailureDetector {
         self.track_link_gaps(now, &reports);
         self.track_missing_results(now, nodes, &reports);
         self.track_doubted_probers(now, nodes);
+        self.track_own_faults(nodes, &reports);
         let mut summaries: Vec<ProbeSummary> = nodes.iter().map(|node| self.summarize(now, node, &reports)).collect();
         self.delay_single_reports(now, nodes, &mut summaries);
         self.track_answers(now, nodes, &summaries);
@@ -358,9 +362,20 @@ impl FailureDetector {
         track_since(&mut self.isolated_since, now, isolated.map(|node| node.id));
     }
 
+    fn track_own_faults(&mut self, nodes: &[NodeObservation], reports: &BTreeMap<NodeId, &Report>) {
+        let is_at_fault = |node: &&NodeObservation| {
+            let blames = |report: &&Report| !report.answering.is_empty() && report.unreachable.contains(&node.id);
+            self.isolated_since.contains_key(&node.id)
+                && self.probers(node).iter().filter_map(|prober| reports.get(prober)).any(blames)
+        };
+        self.isolated_by_own_fault = nodes.iter().filter(is_at_fault).map(|node| node.id).collect();
+    }
+
     fn is_doubted(&self, now: Duration, prober: NodeId) -> bool {
         let isolated = self.isolated_since.get(&prober);
-        self.cut_off_at.contains_key(&prober) || isolated.is_some_and(|since| now.saturating_sub(*since) < DOUBTED_FOR)
+        self.cut_off_at.contains_key(&prober)
+            || self.isolated_by_own_fault.contains(&prober)
+            || isolated.is_some_and(|since| now.saturating_sub(*since) < DOUBTED_FOR)
     }
 
     /// A lossy network may drop three probes in a row, and there is no second prober that contradicts.
@@ -392,7 +407,10 @@ impl FailureDetector {
         let node = node.id;
         let results = probers.iter().filter_map(|prober| Some((*prober, probe_result(reports.get(prober)?, node)?)));
         let (answered, unanswered): (Vec<_>, Vec<_>) = results.partition(|(_, answers)| *answers);
-        let doubted = unanswered.iter().filter(|(prober, _)| self.is_doubted(now, *prober)).count();
+        // One answer outweighs the probers that get none from anybody.
+        let is_outweighed = |prober| !answered.is_empty() && self.isolated_since.contains_key(prober);
+        let doubted =
+            unanswered.iter().filter(|(prober, _)| self.is_doubted(now, *prober) || is_outweighed(prober)).count();
         let unanswered = unanswered.len() - doubted;
         let has_probed = |prober: &&NodeId| {
             let since = self.no_result_since.get(&(**prober, node));
@@ -751,6 +769,23 @@ mod tests {
         nodes[3].link = None;
         assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(62))[3], NodeStatus::Disconnected);
         assert_eq!(evaluated(&mut detector, &mut nodes, seconds(62), seconds(63))[3], NodeStatus::Down);
+    }
+
+    #[test]
+    fn probers_that_reach_nobody_cannot_outvote_one_that_gets_an_answer() {
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let mut nodes = probing(true);
+        let cut = [nodes[2].id, nodes[3].id];
+        for node in &mut nodes {
+            let report = node.report.as_mut().unwrap();
+            let is_lost = |peer: &NodeId| cut.contains(peer) || cut.contains(&node.id);
+            report.unreachable = report.answering.extract_if(.., is_lost).collect();
+        }
+        let statuses = evaluated(&mut detector, &mut nodes, Duration::ZERO, Duration::from_secs(20));
+        assert_eq!(
+            statuses,
+            [NodeStatus::Ready, NodeStatus::Ready, NodeStatus::Disconnected, NodeStatus::Disconnected]
+        );
     }
 
     #[test]
