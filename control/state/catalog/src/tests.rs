@@ -467,6 +467,22 @@ fn place_job_applies_its_plan_unless_the_job_changed() {
 }
 
 #[test]
+fn place_job_leaves_its_evaluation_pending_if_the_plan_has_missed_another() {
+    let mut log = Log::ready();
+    log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
+    log.register(job("web", 2));
+    let seen = log.state.index();
+    let missed = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![missed]));
+
+    let eval = log.new_eval("web");
+    let id = eval.id;
+    let plan = Box::new(Plan { snapshot_index: seen, ..plan_of(&eval, Vec::new(), Vec::new()) });
+    log.must(Command::PlaceJob { job: Box::new(job("web", 1)), eval, enforce_index: None, plan });
+    assert_eq!(log.state.evals().get(id).unwrap().status, EvalStatus::Pending);
+}
+
+#[test]
 fn a_plan_for_an_older_job_version_has_no_effect() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));

@@ -7,7 +7,7 @@ use crate::deployments::deployment_membership;
 use crate::{ApplyContext, Catalog};
 use cluster_state::scheduling::capacity;
 use cluster_state::scheduling::claims::{self, VolumeClaimant};
-use cluster_state::{Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
+use cluster_state::{EvalStatus, Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
 use model::alloc::preparation::PreparationState;
 use model::alloc::resources;
 use model::alloc::restart::restart_count;
@@ -30,7 +30,12 @@ impl Catalog {
         self.admit_job(job)?;
 
         // The plan is checked before the registration, which itself counts as a change of the job.
-        let is_outdated = self.is_outdated(plan);
+        // The registration cancels waiting evaluations, so the plan has to have seen what they are about.
+        let is_unseen = |other: &Arc<Evaluation>| {
+            other.status == EvalStatus::Pending && other.created_at_index > plan.snapshot_index
+        };
+        let has_missed_news = self.rules().gates_by_default && self.evals.of_job(&job.id).any(is_unseen);
+        let is_outdated = self.is_outdated(plan) || has_missed_news;
         self.register_job(at, job, eval)?;
 
         // A plan with a follow-up time needs a follow-up evaluation, and there is none here.
