@@ -437,6 +437,7 @@ fn restore(options: ServerOptions, ranges: AddressRanges, snapshot: Option<Strin
     let restored = runtime()?.block_on(server::restore(config, source))?;
     println!("Restored the snapshot of {} (index {}).", restored.taken_at, restored.index);
     println!("Start this server, let the others join it, and then restart the agents with a new join token.");
+    println!("Unless this is a drill, then run `meshctl operator stores -take-over`: until then, no backups are made.");
     Ok(())
 }
 

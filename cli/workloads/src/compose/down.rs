@@ -57,7 +57,10 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, deletes_volumes: bool) -
     if by_rank.is_empty() && kept.is_empty() {
         println!("Project `{}` has no services in the cluster", deployed.name);
     }
-    // The servers forget a job that has ended, but not its variables.
+    // The servers forget a job that has ended, but not its claims and variables.
+    let forgotten = record.ranks.keys().filter(|job| !deployed.jobs.iter().any(|known| known.id == **job));
+    let forgotten = forgotten.filter(|job| !scope.inactive_services.contains(*job));
+    deployed.release_image_volumes(&forgotten.map(String::as_str).collect::<Vec<_>>())?;
     for job in deployed.jobs_with_variables()? {
         deployed.prune_variables(&job)?;
     }

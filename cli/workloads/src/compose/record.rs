@@ -8,8 +8,9 @@ use cli_base::host::random_bytes;
 use compose::{
     ChosenImages, CreatedVolumes, ONE_OFF_META, SERVICE_META, Service, Settings, dns_label, variable_prefix,
 };
+use model::job::data::IMAGE_VOLUMES;
 use nomad_api::replies::JobHealth;
-use nomad_api::{AllocationListStub, HostVolumeStub, Job, JobListStub, JobRegisterRequest, JobSubmission};
+use nomad_api::{AllocationListStub, HostVolumeStub, Job, JobListStub, JobRegisterRequest, JobSubmission, VolumeClaim};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -290,10 +291,37 @@ impl Deployed {
         Ok(self.endpoint.get_optional(&job_url(job, "/allocations"))?.unwrap_or_default())
     }
 
-    /// Removes the jobs with their variables.
+    /// Removes the jobs with their variables, and gives up their images' `VOLUME`s.
     pub fn remove(&self, jobs: &[&str]) -> Result<()> {
         self.purge(jobs)?;
+        self.release_image_volumes(jobs)?;
         jobs.iter().try_for_each(|job| self.prune_variables(job))
+    }
+
+    pub fn release_image_volumes(&self, jobs: &[&str]) -> Result<()> {
+        for claim in self.image_volume_claims(jobs)? {
+            match self.endpoint.delete::<IgnoredAny>(&format!("/v1/volumes/claim/{}", claim.id)) {
+                Err(error) if is_forbidden(&error) => {
+                    eprintln!("Warning: the data in the image's VOLUME of `{}` stays: {error:#}", claim.job_id);
+                }
+                deleted => drop(deleted?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Those that the token may see.
+    pub fn image_volume_claims(&self, jobs: &[&str]) -> Result<Vec<VolumeClaim>> {
+        if jobs.is_empty() {
+            return Ok(Vec::new());
+        }
+        let path = format!("/v1/volumes/claims?volume_name={}", encode(IMAGE_VOLUMES));
+        let mut claims: Vec<VolumeClaim> = match self.endpoint.get(&path) {
+            Err(error) if is_forbidden(&error) => Vec::new(),
+            listed => listed?,
+        };
+        claims.retain(|claim| jobs.contains(&claim.job_id.as_str()));
+        Ok(claims)
     }
 
     /// Purges the jobs only when their tasks have ended, so that nothing starts on a volume that they still write to.

@@ -358,7 +358,12 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     // A server that has ended with code 0 is as much down as one that has crashed.
     let is_dead =
         !allocs.iter().any(is_live) && allocs.iter().any(|alloc| is_wanted(alloc) && alloc.client_status == "failed");
-    if is_dead || existing.stop || job.kind.as_ref() != Some(&existing.kind) {
+    let has_same_type = job.kind.as_ref() == Some(&existing.kind);
+    // The instances of a system job have no claims. They find their images' `VOLUME`s through their predecessors.
+    if existing.stop && has_same_type && existing.kind == "system" {
+        return Ok(Action::Update("it was stopped".to_owned()));
+    }
+    if is_dead || existing.stop || !has_same_type {
         return Ok(Action::Recreate);
     }
     let diff = plan()?.diff.filter(|diff| diff.kind != DiffType::None);

@@ -139,6 +139,7 @@ pub(super) fn run(endpoint: &Endpoint, source: &Source, options: &Options) -> Re
     for (service, step) in services.iter().zip(&steps) {
         step.print();
         volumes::warn_of_dropped(&deployed, service)?;
+        volumes::warn_of_hidden_image_data(&deployed, service)?;
         if step.may_change_image() {
             volumes::warn_of_kept_files(&record, service);
         }

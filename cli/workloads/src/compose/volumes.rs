@@ -70,6 +70,31 @@ pub(super) fn warn_of_kept_files(record: &Record, service: &Service) {
     }
 }
 
+/// What an instance has written to its image's `VOLUME` stays on its node, but the next one may not see it.
+pub(super) fn warn_of_hidden_image_data(deployed: &Deployed, service: &Service) -> Result<()> {
+    let id = service.job.id.name();
+    let Some(existing) = deployed.jobs.iter().find(|job| job.id == id) else { return Ok(()) };
+    let name = &service.name;
+    if (existing.kind == "system") != service.job.kind.is_system() {
+        eprintln!("Warning: with another `mode`, `{name}` does not get what it has written to a VOLUME of its image");
+        return Ok(());
+    }
+    if service.volumes.is_empty() || deployed.image_volume_claims(&[id])?.is_empty() {
+        return Ok(());
+    }
+    let task = deployed.task_of(id)?;
+    let before: Vec<_> =
+        task["VolumeMounts"].as_array().into_iter().flatten().map(|mount| &mount["Destination"]).collect();
+    let mounts = service.job.groups.iter().flat_map(|group| &group.tasks).flat_map(|task| &task.volume_mounts);
+    for target in mounts.map(|mount| &mount.destination).filter(|target| !before.contains(&&json!(target))) {
+        eprintln!(
+            "Warning: `{name}` has data in a VOLUME of its image. If that is at {target}, the new volume hides it until you \
+             remove the mount again"
+        );
+    }
+    Ok(())
+}
+
 /// A renamed directory, or one that has become read-only, no longer shows what the service has written.
 pub(super) fn warn_of_dropped(deployed: &Deployed, service: &Service) -> Result<()> {
     if !deployed.has_service(&service.name) {

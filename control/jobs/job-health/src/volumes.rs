@@ -4,7 +4,7 @@ use crate::cause::{Cause, CauseKind, Severity};
 use catalog::Catalog;
 use cluster_state::{MoveStage, StickyClaim};
 use model::job::data::{CACHE_KEY, is_host_volume};
-use model::{DesiredStatus, Job, Node, NodeStatus, TaskGroup};
+use model::{DesiredStatus, Eligibility, Job, Node, NodeStatus, TaskGroup};
 use std::collections::BTreeSet;
 
 const SLOTS_MAX: usize = 8;
@@ -125,13 +125,19 @@ fn unusable_claim(catalog: &Catalog, job: &Job, group: &TaskGroup, claim: &Stick
         _ if is_host_volume(volume) => ", and `meshctl volume restore`",
         _ => "",
     };
+    let is_ineligible = node.is_some_and(|node| node.eligibility == Eligibility::Ineligible && node.drain.is_none());
+    let first = if is_reachable && is_ineligible {
+        format!("run `meshctl node eligibility -enable {node_name}`")
+    } else {
+        format!("see `meshctl node status {node_name}`{remedy}")
+    };
     let namespace = match claim.job_id.namespace() {
         model::namespace::DEFAULT => String::new(),
         other => format!("-namespace {other} "),
     };
     let hint = format!(
-        "see `meshctl node status {node_name}`{remedy}; to start without that data, run `meshctl volume claim delete \
-         {namespace}{:.8}`, or call the volume a cache with `{CACHE_KEY}`",
+        "{first}; to start without that data, run `meshctl volume claim delete {namespace}{:.8}`, \
+         or call the volume a cache with `{CACHE_KEY}`",
         id.to_string()
     );
     Some(root_cause(&message, &hint))

@@ -93,7 +93,9 @@ impl Look {
     /// Blocks.
     fn next(mut self, root: &VolumeRoot, records: &Records, writers: &[Allocation]) -> Self {
         self.locks.retain(|id, _| writers.iter().any(|alloc| alloc.id == *id));
-        let checked = if writers.is_empty() { root.check(records) } else { root.check_and_record(records) };
+        // An instance may fail over to this node just after the share was unmounted here.
+        let may_have_writers = !writers.is_empty() || root.is_on_network();
+        let checked = if may_have_writers { root.check_and_record(records) } else { root.check(records) };
         let (identity, error) = match checked {
             Err(error @ IdentityError::Mismatch(_)) => (Some(MISMATCH.to_owned()), error.to_string()),
             // A missing directory is reported elsewhere.

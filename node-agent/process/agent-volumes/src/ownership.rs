@@ -7,9 +7,13 @@ use crate::{Result, VolumeData, VolumeError, blocking};
 use agent_allocs::host_volumes::Record;
 use nomad_api::{StoreState, StoreStatus, StoresRequest};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 use usertext::one_line;
 use volume_backup::Ownership;
 use volume_backup::worker::{Reply, Request};
+
+/// Shorter than the servers wait for the node, so that one store that hangs does not hide the others.
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The node has found an owner in the store, by whose name this is kept.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
@@ -50,11 +54,8 @@ impl VolumeData {
     }
 
     pub(crate) async fn review_stores(&self, request: &StoresRequest) -> Vec<StoreStatus> {
-        let mut all = Vec::new();
-        for (name, store) in self.description.node_config().backup_stores {
-            if !request.covers(&name) {
-                continue;
-            }
+        let stores = self.description.node_config().backup_stores.into_iter().filter(|(name, _)| request.covers(name));
+        let reviews = stores.map(|(name, store)| async move {
             let reviewed = async {
                 let mut worker = self.open_store(&name, None).await?;
                 let state = match self.state_of_store(&mut worker, &name, None).await? {
@@ -70,10 +71,13 @@ impl VolumeData {
                 }
                 Ok::<_, VolumeError>(StoreState::Own)
             };
-            let reviewed = reviewed.await.map_err(|error| one_line(&error));
-            all.push(StoreStatus::new(&name, store.destination.to_string(), &self.description.node().name, reviewed));
-        }
-        all
+            let reviewed = match tokio::time::timeout(REVIEW_TIMEOUT, reviewed).await {
+                Ok(reviewed) => reviewed.map_err(|error| one_line(&error)),
+                Err(_) => Err(format!("the store has not answered for {} s", REVIEW_TIMEOUT.as_secs())),
+            };
+            StoreStatus::new(&name, store.destination.to_string(), &self.description.node().name, reviewed)
+        });
+        futures::future::join_all(reviews).await
     }
 
     async fn lacks_a_repository(&self, store: &str) -> Result<bool> {

@@ -38,7 +38,7 @@ impl StickyClaim {
 /// The claims that apply to an instance of `group`, out of those that its job has for the slot.
 ///
 /// A group without a claim of its own takes that of a group which the job no longer has, so that renaming a group does not
-/// part it from its data.
+/// part it from its data. Any group could take one on an image's `VOLUME`, so the catalog renames those instead.
 pub fn binding_claims<'a>(
     of_slot: &[&'a StickyClaim],
     job: &Job,
@@ -54,8 +54,8 @@ pub fn binding_claims<'a>(
         let mut candidates = of_slot.iter().copied().filter(|claim| claim.slot == slot && claim.volume == volume);
         if let Some(own) = candidates.clone().find(|claim| claim.group == group.name) {
             binding.push(own);
-        } else if let Some(orphaned) = candidates.find(|claim| job.group(&claim.group).is_none()) {
-            binding.push(orphaned);
+        } else if volume != IMAGE_VOLUMES {
+            binding.extend(candidates.find(|claim| job.group(&claim.group).is_none()));
         }
     }
     binding

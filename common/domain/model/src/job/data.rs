@@ -4,7 +4,7 @@
 //! rules, so changing one needs a new feature level.
 
 use super::driver::PluginConfig;
-use super::{Task, TaskGroup};
+use super::{Job, Task, TaskGroup};
 use crate::{ConfigValue, TaskDriver, VolumeRequest};
 
 /// The key in a group's `meta` whose value lists the volumes that are only caches.
@@ -27,6 +27,29 @@ const NAMED_PREFIX: &str = "container:";
 /// Whether a claim's name is that of a host volume.
 pub fn is_host_volume(claimed: &str) -> bool {
     claimed != IMAGE_VOLUMES && !claimed.starts_with(NAMED_PREFIX)
+}
+
+impl Job {
+    /// The new name of a group that `old` has and this version lacks. `None` unless the two belong to each other alone: by a
+    /// service, by their tasks' names, or because no other group has come or gone.
+    pub fn renamed_group(&self, old: &Job, name: &str) -> Option<&TaskGroup> {
+        let gone = old.group(name).filter(|_| self.group(name).is_none())?;
+        let signs: [fn(&TaskGroup, &TaskGroup) -> bool; 3] = [
+            |a, b| a.all_services().any(|one| b.all_services().any(|other| one.name == other.name)),
+            |a, b| a.tasks.iter().map(|task| &task.name).eq(b.tasks.iter().map(|task| &task.name)),
+            |_, _| true,
+        ];
+        signs.into_iter().find_map(|are_alike| {
+            let mut heirs = self.groups_missing_from(old).filter(|new| are_alike(gone, new));
+            let heir = heirs.next().filter(|_| heirs.next().is_none())?;
+            let rivals = old.groups_missing_from(self).filter(|other| are_alike(other, heir));
+            (rivals.count() == 1).then_some(heir)
+        })
+    }
+
+    pub fn groups_missing_from<'a>(&'a self, other: &Job) -> impl Iterator<Item = &'a TaskGroup> {
+        self.groups.iter().filter(|group| other.group(&group.name).is_none())
+    }
 }
 
 impl TaskGroup {

@@ -27,10 +27,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
                 && has("task_group", &claim.task_group_name)
                 && has("volume_name", &claim.volume_name)
         };
-        let claims = catalog.volumes().sticky_claims().map(|claim| VolumeClaim {
-            backup_schedule: backup_schedule(catalog, claim).unwrap_or_default(),
-            ..VolumeClaim::from(&**claim)
-        });
+        let claims = catalog.volumes().sticky_claims().map(|claim| describe(catalog, claim));
         Ok(claims.filter(is_listed).collect::<Vec<_>>())
     })
     .await
@@ -54,6 +51,10 @@ pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, optio
     let evals = waiting.filter(|job| !job.is_template()).map(|job| evals::for_job(job, EvalTrigger::NodeUpdate));
     let index = state.propose(Command::ReleaseStickyClaim { id: claim.id, evals: evals.collect() }).await?.index;
     Ok(json_response(&state, &options, index, &json!({ "Index": index.0 })))
+}
+
+pub(super) fn describe(catalog: &Catalog, claim: &StickyClaim) -> VolumeClaim {
+    VolumeClaim { backup_schedule: backup_schedule(catalog, claim).unwrap_or_default(), ..VolumeClaim::from(claim) }
 }
 
 fn backup_schedule(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {

@@ -84,7 +84,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     // Claims name a volume by its node and its name, which works for static volumes too.
     let mut claims: BTreeMap<(NodeId, &str), Vec<VolumeClaim>> = BTreeMap::new();
     for claim in catalog.volumes().sticky_claims().filter(|claim| may_read(&options, claim.job_id.namespace())) {
-        claims.entry((claim.node_id, &claim.volume)).or_default().push(VolumeClaim::from(&**claim));
+        claims.entry((claim.node_id, &claim.volume)).or_default().push(super::claims::describe(&catalog, claim));
     }
 
     // A node that does not answer leaves its error in the rows of its volumes, and does not fail the list.

@@ -45,6 +45,7 @@ impl Catalog {
         check_source(submitted)?;
         check_eval(&requested.id, eval)?;
         self.jobs.check_kind(requested)?;
+        self.check_renames(requested)?;
         self.check_room_for_job(requested)?;
         self.assign_vips(requested)?;
 
@@ -270,6 +271,7 @@ impl Catalog {
 
     /// Stores a new or changed job. The routing generation advances if the job declares other services than before.
     pub(crate) fn put_job(&mut self, at: ApplyContext, mut stored: JobRecord) {
+        self.rename_image_claims(at, stored.newest());
         stored.modified_at_index = at.index;
         multiregion::limit_takeover(&mut stored);
         let id = stored.newest().id.clone();

@@ -2,6 +2,7 @@
 
 mod csi_volumes;
 mod host_volumes;
+mod image_claims;
 mod moves;
 mod sticky_claims;
 mod users;

@@ -7,8 +7,8 @@ use crate::{ApplyContext, Catalog};
 use cluster_state::volume::sticky_claim::binding_claims;
 use cluster_state::{Refusal, StickyClaim, Table};
 use imbl::OrdMap;
-use model::job::data::{IMAGE_VOLUMES, is_host_volume};
-use model::{Allocation, ClientStatus, DesiredStatus, HostVolumeId, Job, JobId, Node, TaskGroup, Timestamp};
+use model::job::data::{COMPOSE_SERVICE_KEY, IMAGE_VOLUMES, is_host_volume};
+use model::{Allocation, ClientStatus, HostVolumeId, Job, JobId, Node, TaskGroup, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -81,7 +81,7 @@ impl Catalog {
         self.feature_level >= features::DATA_IDENTITY
     }
 
-    fn claim_holder<'j>(&self, job: &'j Job) -> &'j JobId {
+    pub(super) fn claim_holder<'j>(&self, job: &'j Job) -> &'j JobId {
         if self.claims_all_data() {
             return self.volumes.followed_job(job);
         }
@@ -157,31 +157,8 @@ impl Catalog {
         }
     }
 
-    fn claim_image_volumes(&mut self, at: ApplyContext, alloc: &Allocation) {
-        let Some((group, directory)) = alloc.task_group().zip(alloc.image_volumes()) else { return };
-        let claims = self.binding_claims(&alloc.job, group, alloc.slot);
-        let known = claims.into_iter().find(|claim| claim.volume == IMAGE_VOLUMES).cloned();
-        // A claim from a snapshot may be on the directories of a job that has been purged and submitted again since.
-        let is_current = alloc.is_live() && alloc.desired == DesiredStatus::Run && !alloc.is_canary();
-        let is_settled = known.as_ref().is_some_and(|claim| claim.alloc_id == directory || !is_current);
-        if is_settled || self.jobs.is_being_purged(alloc.job_id()) {
-            return;
-        }
-        // The instance may have gone on with other directories before this one was first written to.
-        let has_moved_on = self.allocs.of_job(alloc.job_id()).any(|other| {
-            let is_rival =
-                other.is_live() && other.desired == DesiredStatus::Run && other.image_volumes() != Some(directory);
-            is_rival && (&other.group, other.slot) == (&alloc.group, alloc.slot)
-        });
-        if !has_moved_on {
-            self.remove_sticky_claims(at, known.into_iter().collect());
-            let claim = self.new_claim(at, alloc, 0xffff, IMAGE_VOLUMES.to_owned());
-            self.put_claim(at, StickyClaim { alloc_id: directory, ..claim });
-        }
-    }
-
     /// `number` is another for each claim of the allocation.
-    fn new_claim(&self, at: ApplyContext, alloc: &Allocation, number: u128, volume: String) -> StickyClaim {
+    pub(super) fn new_claim(&self, at: ApplyContext, alloc: &Allocation, number: u128, volume: String) -> StickyClaim {
         let node = self.nodes.get(alloc.node_id).filter(|_| self.claims_all_data());
         StickyClaim {
             // Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
@@ -199,7 +176,7 @@ impl Catalog {
         }
     }
 
-    fn put_claim(&mut self, at: ApplyContext, claim: StickyClaim) {
+    pub(super) fn put_claim(&mut self, at: ApplyContext, claim: StickyClaim) {
         self.volumes.insert_sticky_claim(claim);
         self.indexes.touch(Table::Volumes, at);
     }
@@ -288,11 +265,12 @@ impl Catalog {
     }
 
     /// A purge does not remove the data in a job's volumes, so the job returns to it when it is submitted again. Only the
-    /// `VOLUME`s of its images go with it.
+    /// `VOLUME`s of its images go with it. Compose purges a job also to create it again, and deletes those claims itself.
     pub(crate) fn release_claims_at_purge(&mut self, at: ApplyContext, job: &JobId) {
+        let is_of_compose = self.jobs.get(job).is_some_and(|job| job.meta.contains_key(COMPOSE_SERVICE_KEY));
         let ends = |claim: &&StickyClaim| {
             let is_deleted = claim.volume_id.is_some_and(|id| self.volumes.host_volume(id).is_none());
-            !self.claims_all_data() || claim.volume == IMAGE_VOLUMES || is_deleted
+            !self.claims_all_data() || (claim.volume == IMAGE_VOLUMES && !is_of_compose) || is_deleted
         };
         self.remove_sticky_claims(at, self.volumes.sticky_claims_of(job).filter(ends).cloned().collect());
     }
@@ -314,7 +292,7 @@ impl Catalog {
         self.remove_sticky_claims(at, claims.map(|claim| StickyClaim::clone(claim)).collect());
     }
 
-    fn remove_sticky_claims(&mut self, at: ApplyContext, claims: Vec<StickyClaim>) {
+    pub(super) fn remove_sticky_claims(&mut self, at: ApplyContext, claims: Vec<StickyClaim>) {
         for claim in claims {
             self.volumes.sticky.remove(&key_of(&claim));
             self.indexes.touch(Table::Volumes, at);

@@ -88,7 +88,7 @@ impl Record for Identity {
 pub enum IdentityError {
     #[error(
         "{} is not the directory that had the data; mount its disk, restore a backup, or use it as it is with \
-         `meshctl volume accept`",
+         `meshctl volume accept`; if another node has the share, `meshctl alloc stop` moves the allocation there",
         .0.display()
     )]
     Mismatch(PathBuf),
@@ -166,11 +166,15 @@ impl VolumeRoot {
         Ok(Some(Share { id, lock_path: Some(self.path.clone()) }))
     }
 
+    /// Whether it is on a network file system, where other nodes may write to it. Blocks.
+    pub fn is_on_network(&self) -> bool {
+        !self.is_private() && self.path.is_dir() && magic(&self.path).is_ok_and(|magic| NETWORK.contains(&magic))
+    }
+
     /// Where the locks will be, if this is a share that has no data yet. Blocks.
     pub fn future_lock_path(&self) -> Option<PathBuf> {
         let path = self.path.join(SHARE_FILE);
-        let is_share = self.path.is_dir() && magic(&self.path).is_ok_and(|magic| NETWORK.contains(&magic));
-        (is_share && !self.is_private() && path.symlink_metadata().is_err()).then_some(path)
+        (self.is_on_network() && path.symlink_metadata().is_err()).then_some(path)
     }
 
     fn admits(

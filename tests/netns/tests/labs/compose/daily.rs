@@ -172,8 +172,24 @@ fn a_service_keeps_its_files_and_serves_until_its_heir_can_start() -> Result<()>
     let order = "depends_on: { check: { condition: service_completed_successfully } }, init:";
     project.write(&renamed.replace("services: {", reader).replace("init:", order))?;
     project.expect(0, &format!("echo new > src/page && {UP}"))?;
+
+    an_images_volume_lasts_until_down(&project)?;
     project.cluster.lab.passed();
     Ok(())
+}
+
+fn an_images_volume_lasts_until_down(project: &Project) -> Result<()> {
+    project.push_store();
+    let file =
+        "services: { cache: { image: 'REGISTRY/store:latest', init: true, command: httpd -f, restart: always } }";
+    project.expect(0, "meshctl compose down")?;
+    project.write(file)?;
+    project.expect(0, &format!("{UP} && meshctl compose exec cache sh -c 'echo 42 > /data/kept'"))?;
+    let read = format!("{UP} >&2 && meshctl compose exec cache ls /data");
+    project.check(&format!("meshctl compose stop >&2 && {read}"), "kept")?;
+    project.write(&file.replace("always", "on-failure"))?;
+    project.check(&read, "kept")?;
+    project.expect(1, &format!("meshctl compose down && {read}/kept")).map(drop)
 }
 
 fn a_port_is_forwarded(project: &Project) -> Result<()> {

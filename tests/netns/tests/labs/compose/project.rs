@@ -67,6 +67,15 @@ impl Project {
         self.storage.publish("app", tag, &[&programs::busybox(serde_json::json!({})).layer(page)]);
     }
 
+    /// Publishes the image `store`, which declares a `VOLUME` at /data.
+    pub fn push_store(&self) {
+        self.storage.publish(
+            "store",
+            "latest",
+            &[&programs::busybox(serde_json::json!({ "Volumes": { "/data": {} } }))],
+        );
+    }
+
     pub fn write(&self, text: &str) -> Result<()> {
         Ok(fs::write(self.directory.join("compose.yaml"), text.replace("REGISTRY", REGISTRY))?)
     }
