@@ -337,6 +337,7 @@ impl TaskLaunch {
             allow_caps: context.allow_caps.get(task.driver.name()),
         };
         let mut spec = self.driver()?.prepare(&launch)?;
+        spec.secret_copy.clone_from(&files.spec_copy);
         if let Some(dns) = context.cluster_dns.clone().filter(|_| drivers::ClusterDns::applies_to(alloc, &task)) {
             let resolver_addresses =
                 network.resolver.into_iter().chain(container_network.map(|own| own.gateway)).collect();

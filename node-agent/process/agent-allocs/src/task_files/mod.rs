@@ -104,6 +104,8 @@ pub struct Prepared {
     pub env: BTreeMap<String, String>,
     /// For references in its configuration, as `secret.NAME.KEY`.
     pub secrets: BTreeMap<String, String>,
+    /// See [`drivers::TaskSpec::secret_copy`].
+    pub spec_copy: Option<PathBuf>,
 }
 
 /// Prepares all files before the task starts. Can be canceled by dropping the future.
@@ -114,7 +116,10 @@ pub async fn prepare<T: Future<Output = ()>>(
 ) -> Result<Prepared, PrepareFailure> {
     let mut layout = inputs.layout();
     layout.create()?;
-    if inputs.task.has_tokens() || !inputs.task.secrets.is_empty() {
+    let task = &inputs.task;
+    let has_secrets =
+        task.has_tokens() || !task.secrets.is_empty() || task.templates.iter().any(|template| template.env);
+    if has_secrets {
         layout.create_private_tmpfs()?;
     }
     let tokens = Tokens::load(inputs, sources, &layout);
@@ -128,7 +133,8 @@ pub async fn prepare<T: Future<Output = ()>>(
     fetch_artifacts(inputs, sources, &with_secrets, &emit).await?;
     let mut env = tokens.env();
     env.extend(render_all(inputs, sources, &layout, &tokens, &emit).await?);
-    Ok(Prepared { env, secrets })
+    let copy = layout.private_file(".spec.json");
+    Ok(Prepared { env, secrets, spec_copy: has_secrets.then(|| copy.root.join(copy.path)) })
 }
 
 fn write_payload(inputs: &TaskInputs, layout: &TaskLayout) -> Result<(), PrepareFailure> {

@@ -435,6 +435,7 @@ pub(crate) fn task_spec(
         kill_timeout_ms: u64::try_from(task.kill_timeout.as_millis()).unwrap_or(u64::MAX),
         writer_locks: Vec::new(),
         image_volumes: None,
+        secret_copy: None,
     }
 }
 

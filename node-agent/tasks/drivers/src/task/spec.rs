@@ -63,6 +63,9 @@ pub struct TaskSpec {
     /// See [`crate::ImageVolumes`]. Without it, an image's volumes end with the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_volumes: Option<PathBuf>,
+    /// A file in memory for the whole description, if that may contain secrets. The one on disk then lacks them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_copy: Option<PathBuf>,
     pub dirs: Directories,
     pub logs: LogLimits,
     pub kill_signal: String,
@@ -366,16 +369,43 @@ impl TaskSpec {
     /// Writes the file atomically. After a power failure it may be damaged, and then the task is not
     /// started from it.
     pub(crate) fn write(&self) -> Result<(), SpecError> {
-        let path = self.dirs.control.join(FILE);
+        let on_disk = self.dirs.control.join(FILE);
+        let Some(in_memory) = self.secret_copy.clone() else { return self.write_to(on_disk) };
+        self.write_to(in_memory)?;
+        self.clone().without_secrets().write_to(on_disk)
+    }
+
+    /// Enough to recognize the task after a reboot, and to clean up after it.
+    fn without_secrets(mut self) -> Self {
+        self.env.clear();
+        self.argv.truncate(1);
+        match &mut self.isolation {
+            Isolation::Container(task) => {
+                task.container.entrypoint.clear();
+                task.container.command.clear();
+                task.container.env.clear();
+                task.container.pull.auth = None;
+                task.container.logging = None;
+            }
+            Isolation::Exec(_) | Isolation::Raw => {}
+        }
+        self
+    }
+
+    fn write_to(&self, path: PathBuf) -> Result<(), SpecError> {
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other);
-        // The environment may contain secrets.
         text.and_then(|text| atomic_file::write(&path, &text, PRIVATE, Durability::Unsynced))
             .map_err(|source| SpecError::Io { path, action: "write", source })
     }
 
     /// Reads the description; `None` if no task was prepared in this directory.
     pub fn read(control: &Path) -> Result<Option<Self>, SpecError> {
-        let path = control.join(FILE);
+        let Some(spec) = Self::read_from(control.join(FILE))? else { return Ok(None) };
+        let whole = spec.secret_copy.clone().map(Self::read_from).transpose()?.flatten();
+        Ok(whole.or(Some(spec)))
+    }
+
+    fn read_from(path: PathBuf) -> Result<Option<Self>, SpecError> {
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -468,6 +498,7 @@ mod tests {
             kill_timeout_ms: 5_000,
             writer_locks: Vec::new(),
             image_volumes: None,
+            secret_copy: None,
         }
     }
 

@@ -190,3 +190,22 @@ async fn a_task_whose_agent_died_before_it_had_a_supervisor_never_started() {
     task.forget().await.expect("forgets");
     assert!(!control.exists());
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn secrets_in_the_environment_are_only_in_the_copy_in_memory() {
+    let bench = Bench::new();
+    let mut spec = bench.script(&RAW, "echo $PASSWORD");
+    spec.env.insert("PASSWORD".to_owned(), "swordfish".to_owned());
+    let copy = spec.dirs.secrets.join("copy");
+    spec.secret_copy = Some(copy.clone());
+    let task = bench.start(&spec).await;
+    task.wait().await.expect("waits");
+    assert_eq!(bench.log("stdout", 0), "swordfish\n");
+    assert!(!std::fs::read_to_string(spec.dirs.control.join("spec.json")).expect("reads").contains("swordfish"));
+    assert_eq!(task.spec().expect("reads").as_ref(), Some(&spec));
+
+    // As after a reboot.
+    std::fs::remove_file(copy).expect("removes");
+    assert!(task.spec().expect("reads").expect("a description").env.is_empty());
+}
