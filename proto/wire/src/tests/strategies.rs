@@ -2051,6 +2051,7 @@ fn fixed_grants() -> Grants {
         cores: BTreeMap::from([("httpd".to_owned(), [0, 7].into())]),
         devices: vec![gpu],
         image_volumes: None,
+        listened_ports: Default::default(),
     }
 }
 

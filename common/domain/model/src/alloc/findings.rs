@@ -4,6 +4,7 @@
 use crate::alloc::{Allocation, TaskPhase, TaskState};
 use crate::service::balancing::Families;
 use crate::{Service, Task, TaskDriver};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 /// It describes the task's current process, or its last one until the next start.
@@ -53,7 +54,8 @@ impl Allocation {
         running.find_map(|state| state.findings.as_ref()?.awaited_port)
     }
 
-    /// The services that have no check, and count as serving once a socket that the node can see listens at their port.
+    /// The services that count as serving once a socket that the node can see listens at their port: those without a check,
+    /// and those at one of [`Self::ports_to_inherit`].
     pub fn unchecked_services(&self) -> impl Iterator<Item = &Service> {
         let is_visible = |task: &Task| {
             let is_sandboxed = matches!(&task.driver, TaskDriver::Plugin(config) if config.text("runtime").is_some());
@@ -65,7 +67,30 @@ impl Allocation {
             group.services.iter().chain(staying.flat_map(|task| &task.services))
         });
         // A service with `connect` may only call others, and one with an `address` may be anywhere.
-        services.filter(|service| service.checks.is_empty() && service.connect.is_none() && service.address.is_none())
+        let services = services.filter(|service| service.connect.is_none() && service.address.is_none());
+        services.filter(|service| {
+            let was_listened_at =
+                |port| self.grants.as_ref().is_some_and(|grants| grants.listened_ports.contains(&port));
+            service.checks.is_empty() || self.port_under_healthcheck(service).is_some_and(was_listened_at)
+        })
+    }
+
+    /// A `HEALTHCHECK` may pass while nothing listens, because Compose files often publish a port that the program does not
+    /// use. These are the ports at which that is no excuse, because `predecessor` has listened there, or had to.
+    pub fn ports_to_inherit(&self, predecessor: &Self) -> BTreeSet<u16> {
+        let listeners =
+            || predecessor.task_states.values().flat_map(|state| &state.findings).flat_map(|found| &found.listeners);
+        let was_used = |port: &u16| {
+            listeners().any(|at| at.port() == *port && !at.ip().is_loopback())
+                || predecessor.grants.as_ref().is_some_and(|grants| grants.listened_ports.contains(port))
+        };
+        let services = self.task_group().into_iter().flat_map(|group| group.all_services());
+        services.filter_map(|service| self.port_under_healthcheck(service)).filter(was_used).collect()
+    }
+
+    fn port_under_healthcheck(&self, service: &Service) -> Option<u16> {
+        let has_no_other = !service.checks.is_empty() && service.checks.iter().all(|check| check.kind.is_healthcheck());
+        Some(self.service_port(service.port_label.as_ref().filter(|_| has_no_other)?)?.to)
     }
 
     /// Where the network with this address listens, as far as the node has reported that. An address that is no

@@ -34,7 +34,7 @@ impl Job {
     pub fn may_run_twice(&self, group: &TaskGroup) -> bool {
         self.kind == JobKind::Service
             && group.disconnect == DisconnectPolicy::default()
-            && !group.has_one_writer()
+            && group.written_data(0).is_empty()
             && group.volumes.iter().all(|volume| volume.kind == VolumeKind::Host || !volume.writes())
     }
 

@@ -137,6 +137,8 @@ pub struct Grants {
     pub devices: Vec<GrantedDevice>,
     /// Inherited from a predecessor; see [`crate::Allocation::image_volumes`].
     pub image_volumes: Option<crate::AllocId>,
+    /// Inherited too; see [`crate::Allocation::ports_to_inherit`].
+    pub listened_ports: BTreeSet<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,7 +215,10 @@ impl Inventory {
 
 impl Grants {
     pub fn is_empty(&self) -> bool {
-        self.cores.is_empty() && self.devices.is_empty() && self.image_volumes.is_none()
+        self.cores.is_empty()
+            && self.devices.is_empty()
+            && self.image_volumes.is_none()
+            && self.listened_ports.is_empty()
     }
 
     pub fn all_cores(&self) -> impl Iterator<Item = u16> {

@@ -130,7 +130,7 @@ impl<'a> InventoryDemand<'a> {
             cores.insert(task.name.clone(), free.by_ref().take(*count).collect());
         }
         let devices = self.choose_devices(node, usage).unwrap_or_default();
-        let grants = Grants { cpu_mhz: self.cpu_mhz(node), cores, devices, image_volumes: None };
+        let grants = Grants { cpu_mhz: self.cpu_mhz(node), cores, devices, ..Grants::default() };
         (!grants.is_empty()).then(|| Box::new(grants))
     }
 

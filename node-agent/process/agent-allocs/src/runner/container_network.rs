@@ -37,6 +37,8 @@ pub async fn attach(
     let started = Instant::now();
     let network = loop {
         match context.data_path.create_network(alloc.network_id(task), request.clone()).await {
+            // After a reboot the node has its block only from a server. That is no failure of the task.
+            Err(NetError::NoAddressBlock) if recorded.is_some() => sleep(RETRY).await,
             Err(NetError::NoAddressBlock | NetError::AddressesExhausted) if started.elapsed() < ADDRESS_TIMEOUT => {
                 sleep(RETRY).await;
             }

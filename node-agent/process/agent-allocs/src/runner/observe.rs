@@ -11,7 +11,7 @@ use crate::state_machine::{Event, Observation};
 use crate::usage::Usage;
 use agent_core::datapath::{DataPath, NetError};
 use drivers::{ImageData, TaskHandle};
-use model::{Allocation, Findings, Task};
+use model::{AddressMode, Allocation, Findings, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -45,6 +45,10 @@ pub struct NetworkPorts {
     unchecked: BTreeSet<u16>,
 }
 
+/// The ports at which a task has been seen to listen. An update in place may give a service another one.
+#[derive(Default)]
+struct OpenedPorts(BTreeSet<u16>);
+
 /// The ports at which connections wait to be accepted: since when, and how many at the last look.
 #[derive(Default)]
 struct StallMeter(BTreeMap<u16, (Instant, u32)>);
@@ -68,7 +72,8 @@ impl Runner {
         // An attached container looks at its own network, and one of the other tasks at the group's.
         let container_netns = self.container_netns(task);
         let container = container_netns.is_some().then(|| task.to_owned());
-        let looks_at_network = container.is_some() || observer_of_group(alloc).is_some_and(|one| one.name == task);
+        let observes_group = observer_of_group(alloc).is_some_and(|one| one.name == task);
+        let looks_at_network = container.is_some() || observes_group;
         let egress = self.egress_source(task).filter(|_| looks_at_network);
         let published =
             if container.is_some() { Vec::new() } else { published_ports(alloc, self.context.node().address) };
@@ -85,6 +90,7 @@ impl Runner {
             let mut pause = PAUSE_MIN;
             let mut meter = ThrottlingMeter::default();
             let mut stalls = StallMeter::default();
+            let mut opened = OpenedPorts::default();
             let mut state = None;
             let mut image_data = ImageData::NoVolume;
             let mut reported: Option<Observation> = None;
@@ -108,8 +114,15 @@ impl Runner {
                 let stalled_port = stalls.sample(Instant::now(), accept_queues(netns.clone(), ports.clone()).await);
                 let killed_processes = state.as_ref().map_or(0, |state| state.cgroup.oom_kills());
                 let listeners = listeners(netns.clone(), ports, &published).await;
+                let mut silent_port = opened.first_silent(&unchecked, listeners.as_deref(), netns.is_some());
+                // In a group of containers, no other task looks at the ports that none of them publishes.
+                if observes_group && container.is_some() && silent_port.is_none() {
+                    let on_node = service_ports.borrow().get(&None).cloned().unwrap_or_default().unchecked;
+                    let found = self::listeners(None, on_node.clone(), &[]).await;
+                    silent_port = opened.first_silent(&on_node, found.as_deref(), false);
+                }
                 let observation = Observation {
-                    silent_port: listeners.as_ref().and_then(|found| silent_port(&unchecked, found, netns.is_some())),
+                    silent_port,
                     listeners: listeners.unwrap_or_default(),
                     is_throttled: meter.is_throttled,
                     denied_egress: denied_egress(&*data_path, egress).await,
@@ -147,7 +160,9 @@ impl Runner {
             let number = if is_mapped { port.to } else { port.host_port };
             let ports = by_network.entry(container).or_default();
             ports.all.insert(number);
-            if number != 0 && alloc.unchecked_services().any(|unchecked| unchecked == service) {
+            // Such a service is at a container's own address, also if nothing is published.
+            let is_elsewhere = !is_mapped && service.address_mode == AddressMode::Driver;
+            if number != 0 && !is_elsewhere && alloc.unchecked_services().any(|unchecked| unchecked == service) {
                 ports.unchecked.insert(number);
             }
         }
@@ -186,12 +201,20 @@ fn observer_of_group(alloc: &Allocation) -> Option<&Task> {
     main_tasks.min_by_key(|task| group.default_containers().any(|container| container.name == task.name))
 }
 
-/// In a network of the allocation's own, no client reaches a socket on loopback.
-fn silent_port(ports: &BTreeSet<u16>, listeners: &[SocketAddr], is_own_network: bool) -> Option<u16> {
-    let accepts =
-        |port: u16| listeners.iter().any(|at| at.port() == port && !(is_own_network && at.ip().is_loopback()));
-    // A service may have only a UDP socket.
-    ports.iter().copied().find(|port| !accepts(*port)).filter(|_| bpf_loader::lists_udp_sockets())
+impl OpenedPorts {
+    /// The first of the ports at which nothing has listened yet. Without `listeners`, nothing is known against any.
+    fn first_silent(
+        &mut self,
+        ports: &BTreeSet<u16>,
+        listeners: Option<&[SocketAddr]>,
+        is_own_network: bool,
+    ) -> Option<u16> {
+        // In a network of the allocation's own, no client reaches a socket on loopback.
+        let reachable = listeners?.iter().filter(|at| !(is_own_network && at.ip().is_loopback()));
+        self.0.extend(reachable.map(SocketAddr::port));
+        // A service may have only a UDP socket.
+        ports.difference(&self.0).next().copied().filter(|_| bpf_loader::lists_udp_sockets())
+    }
 }
 
 /// `None` if they cannot be read, which leaves the services with both address families. A `published` port counts as a
@@ -270,6 +293,20 @@ impl ThrottlingMeter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_is_awaited_until_it_has_had_a_listener_that_clients_reach() {
+        let mut opened = OpenedPorts::default();
+        let mut silent = |port: u16, listener: &str| {
+            let listeners: Vec<SocketAddr> = listener.parse().into_iter().collect();
+            opened.first_silent(&[port].into(), Some(&listeners), true)
+        };
+        let awaited = |port| bpf_loader::lists_udp_sockets().then_some(port);
+        assert_eq!(silent(80, "127.0.0.1:80"), awaited(80));
+        assert_eq!(silent(80, "0.0.0.0:80"), None);
+        assert_eq!(silent(80, ""), None);
+        assert_eq!(silent(81, "0.0.0.0:80"), awaited(81));
+    }
 
     #[test]
     fn a_port_is_stalled_only_while_its_queue_never_shrinks() {

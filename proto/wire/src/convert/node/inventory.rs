@@ -71,10 +71,12 @@ message! { HostVolume = pb::HostVolume { path, read_only } }
 message! {
     Grants = pb::Grants { cpu_mhz, devices, image_volumes }
     to_pb(grants) {
-        cores: grants.cores.iter().map(|(task, own)| (task.clone(), pb::Cores { cores: to_cores(own) })).collect_map()
+        cores: grants.cores.iter().map(|(task, own)| (task.clone(), pb::Cores { cores: to_cores(own) })).collect_map(),
+        listened_ports: grants.listened_ports.iter().copied().map(u32::from).collect()
     }
     to_model(stored) {
-        cores: stored.cores.into_iter().map(|(task, own)| cores(own.cores).map(|own| (task, own))).try_collect_map()?
+        cores: stored.cores.into_iter().map(|(task, own)| cores(own.cores).map(|own| (task, own))).try_collect_map()?,
+        listened_ports: stored.listened_ports.into_iter().map(|port| number(port, "listened_ports")).collect::<Result<_>>()?
     }
 }
 
