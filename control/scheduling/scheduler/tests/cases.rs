@@ -28,7 +28,7 @@
 //! report ALLOC|* pending|running|unhealthy|failed|complete|cut-off      cut-off: stopped by its node, which reached no server
 //! wants ALLOC|* reload|restart|reschedule     its node asks for a permit        restarted ALLOC running|unhealthy
 //! reloaded ALLOC unverified|verified      its node has used a permit to reload
-//! image ALLOC empty|saved      its image has a VOLUME, which is empty while it runs, or written as it ends
+//! image ALLOC[@NODE] empty|written|saved      its image has a VOLUME, which is empty, written while it runs, or as it ends
 //! advance 30s       reboot NODE (a new session)       return NODE (likewise, with its tasks)
 //! set-back|set-forward 3600s      somebody sets the clock
 //! halt ALLOC      a user stops it
@@ -227,7 +227,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         ["wants", name, kind] => want_restart(cluster, name, kind),
         ["reloaded", name, state] => reloaded(cluster, name, state),
         ["restarted", name, status] => restarted(cluster, name, status),
-        ["image", name, state] => report_image_volume(cluster, name, *state == "saved"),
+        ["image", name, state] => report_image_volume(cluster, name, state),
         ["halt", name] => {
             let alloc_ids = vec![newest_named(cluster, name).id];
             cluster.must(Command::StopAllocs { alloc_ids, evals: Vec::new() });
@@ -833,7 +833,10 @@ fn node_status(text: &str) -> NodeStatus {
 
 fn register(cluster: &mut Cluster, job: Job) -> String {
     let id = job.id.clone();
-    cluster.register_job(job);
+    let eval = cluster.eval(&id.to_string());
+    if let Err(refusal) = cluster.apply(Command::RegisterJob { job: Box::new(job), eval, enforce_index: None }) {
+        return format!("refused: {refusal}\n");
+    }
     format!("{id} version {}\n", cluster.catalog.jobs().get(&id).unwrap().version)
 }
 
@@ -858,12 +861,12 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
     wanted.into_iter().for_each(|id| cluster.report(id, client, health, reason));
 }
 
-fn report_image_volume(cluster: &mut Cluster, name: &str, is_saved: bool) {
+fn report_image_volume(cluster: &mut Cluster, name: &str, state: &str) {
     let alloc = newest_named(cluster, name);
-    let client = if is_saved { ClientStatus::Complete } else { ClientStatus::Running };
+    let client = if state == "saved" { ClientStatus::Complete } else { ClientStatus::Running };
     let mut update = common::update(&alloc, client, Health::Passing, cluster.now);
     let findings =
-        model::Findings { has_image_volumes: true, has_written_image_volumes: is_saved, ..Default::default() };
+        model::Findings { has_image_volumes: true, has_written_image_volumes: state != "empty", ..Default::default() };
     for (_, task) in update.task_states.iter_mut() {
         task.findings = Some(findings.clone().into());
     }
@@ -922,7 +925,10 @@ fn report_tasks(cluster: &mut Cluster, alloc: &Allocation, health: Health, chang
 
 /// The newest allocation with a name such as `web.api[0]`.
 fn newest_named(cluster: &Cluster, name: &str) -> Arc<Allocation> {
-    let named = cluster.catalog.allocs().iter().filter(|alloc| alloc.name() == name);
+    let is_named = |alloc: &&Arc<Allocation>| {
+        [alloc.name(), format!("{}@{}", alloc.name(), alloc.node_name)].contains(&name.to_owned())
+    };
+    let named = cluster.catalog.allocs().iter().filter(is_named);
     named.max_by_key(|alloc| (alloc.created_at_index, alloc.id)).unwrap_or_else(|| panic!("no {name}")).clone()
 }
 

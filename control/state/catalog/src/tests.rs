@@ -483,6 +483,26 @@ fn place_job_leaves_its_evaluation_pending_if_the_plan_has_missed_another() {
 }
 
 #[test]
+fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
+    let mut log = Log::ready();
+    log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
+    log.register(job("web", 2));
+    let blocked = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![blocked.clone()]));
+    let old_view = log.state.index();
+    let empty = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![empty.clone()]));
+
+    let failures = [("g".to_owned(), Default::default())].into();
+    let plan = Plan { snapshot_index: old_view, failures, ..plan_of(&blocked, Vec::new(), Vec::new()) };
+    log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    let plan = Plan { snapshot_index: old_view.next(), ..plan_of(&empty, Vec::new(), Vec::new()) };
+    log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    let status = |id| log.state.evals().get(id).unwrap().status;
+    assert_eq!([blocked.id, empty.id].map(status), [EvalStatus::Blocked, EvalStatus::Pending]);
+}
+
+#[test]
 fn a_plan_for_an_older_job_version_has_no_effect() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));

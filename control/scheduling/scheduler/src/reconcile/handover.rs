@@ -7,7 +7,9 @@ use super::restarts::RESTARTED;
 use super::slots::{EmptySlot, Refill, Slot};
 use super::{DRAINED, GroupPlan, GroupSlots, MOVED, Reconciler};
 use crate::deployment::stage::{GroupUpdate, Stage};
+use cluster_state::StickyClaim;
 use model::alloc::preparation::PreparationState;
+use model::job::data::IMAGE_VOLUMES;
 use model::{Allocation, JobKind, TaskGroup};
 use std::time::Duration;
 
@@ -112,6 +114,19 @@ impl<'a> Reconciler<'_, 'a> {
     pub(super) fn resolve_handovers(&mut self, group: &TaskGroup, slots_of: &mut GroupSlots<'a>, update: &GroupUpdate) {
         for slot in &mut slots_of.slots {
             let Some((old, new)) = slot.handover else { continue };
+
+            // A node may return with data that the servers did not know of when they placed the replacement.
+            let is_claimed =
+                |claim: &&StickyClaim| claim.volume == IMAGE_VOLUMES && Some(claim.alloc_id) == old.image_volumes();
+            if old.has_returned() && self.claims_of(&old.job, group, old.slot).iter().any(is_claimed) {
+                self.abandon_handover(
+                    slot,
+                    old,
+                    new,
+                    "its predecessor has returned with the data of its image's VOLUME",
+                );
+                continue;
+            }
 
             // The predecessor leaves once its successor is proven, or when it cannot go on serving anyway. One that starts
             // again after a reboot may still be the first to serve.

@@ -119,8 +119,8 @@ impl<'a> Reconciler<'_, 'a> {
 
         // A start-first group keeps a healthy allocation serving until its successor is healthy, too.
         for (slot, alloc) in chosen {
-            let has_slot_to_itself = plan.slots.slots[slot as usize].alone().is_some();
-            if !(alloc.is_healthy() && has_slot_to_itself && self.hands_over(plan, alloc)) {
+            let has_room_in_slot = self.starts_first_by_default || plan.slots.slots[slot as usize].alone().is_some();
+            if !(alloc.is_healthy() && has_room_in_slot && self.hands_over(plan, alloc)) {
                 self.stop_and_place(plan, alloc);
             } else if group.starts_first() {
                 self.place_beside(plan, alloc);

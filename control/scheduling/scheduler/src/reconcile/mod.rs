@@ -93,6 +93,8 @@ struct Reconciler<'p, 'a> {
     drains_without_capacity: bool,
     /// See [`Job::starts_first_by_default`].
     starts_first_by_default: bool,
+    /// Whether all servers know [`Allocation::ports_to_inherit`]. That came with the same feature level.
+    hands_on_ports: bool,
     /// Whether replacements wait for their nodes; see [`prepare`].
     prepares: bool,
     last_placed_on: Option<NodeId>,
@@ -205,6 +207,7 @@ pub(crate) fn reconcile<'a>(
         drains_without_capacity: view.drains_without_capacity,
         // A successor inherits the `VOLUME`s of an image only from a predecessor that has ended.
         starts_first_by_default: view.starts_first_by_default && !running.iter().any(|alloc| alloc.has_image_volumes()),
+        hands_on_ports: view.starts_first_by_default,
         prepares: !view.is_dry_run,
         last_placed_on: None,
         sticky_claims: &view.sticky_claims,
@@ -221,7 +224,11 @@ pub(crate) fn reconcile<'a>(
 
 impl<'a> Reconciler<'_, 'a> {
     fn reconcile_slots(&mut self, job: &'a Job, running: &[&'a Allocation], view: &ClusterView<'a>) {
-        self.stop_removed_groups(running);
+        // A group that was renamed leaves its room to its heir, unless that is to start first.
+        let removed = running.iter().copied().filter(|alloc| job.group(&alloc.group).is_none());
+        let (handing_over, leaving): (Vec<_>, Vec<_>) =
+            removed.partition(|alloc| self.heir_of(alloc).is_some_and(|heir| self.moves_start_first(heir)));
+        self.stop_removed_groups(&leaving, running, Disruption::Update);
 
         // Assign the slots of all groups first: a new deployment needs to know what each group has to replace.
         let slots_of: Vec<GroupSlots<'a>> = job.groups.iter().map(|group| self.assign_slots(group, running)).collect();
@@ -244,15 +251,22 @@ impl<'a> Reconciler<'_, 'a> {
             let update = self.group_update(group, deployment.as_ref());
             self.reconcile_group(job, group, slots_of, &update, view);
         }
+        let (in_the_way, beside): (Vec<_>, Vec<_>) =
+            handing_over.into_iter().partition(|old| self.heir_of(old).is_some_and(|heir| self.lacks_room(heir)));
+        self.stop_removed_groups(&in_the_way, running, Disruption::Update);
+        self.stop_removed_groups(&beside, running, Disruption::Handover);
         self.start_deployment(deployment);
     }
 
-    fn stop_removed_groups(&mut self, running: &[&Allocation]) {
-        let removed: Vec<_> = running.iter().copied().filter(|alloc| self.job.group(&alloc.group).is_none()).collect();
-        let kept = self.without_room_for_heirs(&removed, running);
+    fn heir_of(&self, alloc: &Allocation) -> Option<&'a TaskGroup> {
+        heir_of(self.spec, alloc, &|group| self.regional.slots(group)).map(|(heir, _)| heir)
+    }
+
+    fn stop_removed_groups(&mut self, removed: &[&Allocation], running: &[&Allocation], disruption: Disruption) {
+        let kept = self.without_room_for_heirs(removed, running);
         for alloc in removed {
             if !kept.contains(&alloc.id)
-                && let Some(permit) = self.ask_gate(alloc, Disruption::Update)
+                && let Some(permit) = self.ask_gate(alloc, disruption)
                 && self.is_heir_prepared(alloc)
             {
                 self.stop(permit, "its group is no longer part of the job");
@@ -360,7 +374,11 @@ impl<'a> Reconciler<'_, 'a> {
             }
 
             // Otherwise the first one keeps the place. An unreachable rival is not stopped while its node is away.
+            // One that starts again after its node's return may yet be the first to serve.
+            let predecessor = slot.handover.map(|(old, _)| old);
+            let is_unserved = !place.iter().chain(&predecessor).any(|other| other.is_healthy());
             match place {
+                Some(_) if is_reached(alloc) && alloc.has_returned() && is_unserved => slot.busy = true,
                 Some(_) if is_reached(alloc) => {
                     slot.busy |= !self.try_hand_over(alloc, "another allocation holds its slot")
                 }
@@ -407,8 +425,7 @@ impl<'a> Reconciler<'_, 'a> {
         let established = newest_by(&established, job, group, |alloc| alloc.slot);
         self.hold_slots(group, &mut slots_of, view);
         self.fill_empty(&mut request, group, &mut slots_of, update, &established);
-        let failure = self.plan.failures.get(&group.name);
-        if failure.is_some_and(|failure| failure.nodes.exhausted > 0 || failure.over_quota.is_some()) {
+        if self.lacks_room(group) {
             self.gate.mark_crowded(&group.name);
             slots_of.stand_ins.iter().for_each(|alloc| self.stop_when_possible(alloc, model::SCALED_DOWN));
         }
@@ -441,8 +458,14 @@ impl<'a> Reconciler<'_, 'a> {
             let number = heir.filter(|(heir, _)| heir.name == group.name).map(|(_, number)| number);
             let Some(slot) = number.and_then(|number| slots_of.slots.get_mut(number as usize)) else { continue };
 
-            let is_stopping = alloc.group == group.name && alloc.desired != DesiredStatus::Run;
-            let is_awaited = (self.runs_sequentially() || alloc.may_write_at_stop()) && is_stopping && slot.is_empty();
+            let is_stopping = alloc.desired != DesiredStatus::Run;
+            let has_to_end = if alloc.group == group.name {
+                is_stopping && (self.runs_sequentially() || alloc.may_write_at_stop())
+            } else {
+                alloc.may_write_at_stop()
+                    && (is_stopping || self.plan.stops.iter().any(|stop| stop.alloc_id == alloc.id))
+            };
+            let is_awaited = has_to_end && slot.is_empty();
             slot.busy |= match connectivity(alloc, self.proposed.state, (self.now, self.clock_jump)) {
                 Connectivity::Connected => is_awaited,
                 Connectivity::Disconnected { replace: false, .. } => is_awaited || forbids_successor(alloc),
@@ -606,6 +629,12 @@ impl<'a> Reconciler<'_, 'a> {
         Arc::clone(known.filter(has_slot).unwrap_or(&self.job))
     }
 
+    /// Whether an allocation of the group could not be placed, but might be if another one stopped.
+    fn lacks_room(&self, group: &TaskGroup) -> bool {
+        let failure = self.plan.failures.get(&group.name);
+        failure.is_some_and(|failure| failure.nodes.exhausted > 0 || failure.over_quota.is_some())
+    }
+
     /// Whether an allocation of the group could not be placed because of the quota.
     fn is_over_quota(&self, group: &TaskGroup) -> bool {
         self.plan.failures.get(&group.name).is_some_and(|failure| failure.over_quota.is_some())
@@ -641,12 +670,20 @@ impl<'a> Reconciler<'_, 'a> {
         let returning = empty.last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
         let preferred = self.leaves_image_volumes(group, empty).filter(|last| empty.avoid != Some(last.node_id));
         let preferred = preferred.map(|last| last.node_id).filter(|node| request.accepts(&self.proposed, *node));
-        let found = match (returning, only.or(empty.pinned_node).or(preferred)) {
+        let mut found = match (returning, only.or(empty.pinned_node).or(preferred)) {
             (Some(placement), _) => Ok(placement),
             (None, Some(node)) if empty.pinned_node != Some(node) => request.find_on(&self.proposed, node, &mut random),
             (None, _) => request.find(&self.proposed, empty, &mut random),
         };
 
+        // A preemptor waits for all the room that is left on its node, and would preempt this allocation too.
+        if let Some(node) = self.contested_node(&found) {
+            found = request.find(&self.proposed, &EmptySlot { avoid: Some(node), ..*empty }, &mut random);
+            if found.is_err() || self.contested_node(&found).is_some() {
+                self.follow_up_at(self.now.plus(preempt::HEAD_START));
+                return false;
+            }
+        }
         self.commit_placement(group, empty, job, membership, id, found)
     }
 
@@ -698,6 +735,10 @@ impl<'a> Reconciler<'_, 'a> {
         let mut alloc = Allocation { deployment: membership, ..self.allocation(id, group, empty, job, placement) };
         if let Some(inherited) = self.inherited_image_volumes(group, empty, &alloc) {
             alloc.grants.get_or_insert_default().image_volumes = Some(inherited);
+        }
+        let ports = empty.last.filter(|_| self.hands_on_ports).map(|last| alloc.ports_to_inherit(last));
+        if let Some(ports) = ports.filter(|ports| !ports.is_empty()) {
+            alloc.grants.get_or_insert_default().listened_ports = ports;
         }
 
         // The node has room, but the namespace's quota may still refuse the allocation.

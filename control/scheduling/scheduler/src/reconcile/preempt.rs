@@ -3,13 +3,17 @@
 
 use super::{Reconciler, stopped};
 use crate::cluster::proposed::ProposedState;
-use crate::placement::PlacementRequest;
-use crate::placement::preemption;
+use crate::placement::{PlacementRequest, PlacementResult, preemption};
 use crate::reconcile::slots::EmptySlot;
 
 use model::{AllocId, DesiredStatus, Job, NodeId, TaskGroup};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
+
+const PREEMPTED_BY: &str = "preempted by";
+/// How long a slot waits before it looks at a contested node again.
+pub(super) const HEAD_START: Duration = Duration::from_secs(2);
 
 /// The cluster as it will be once everything that is stopping has stopped.
 pub(super) struct AfterStops<'a> {
@@ -82,11 +86,21 @@ impl<'a> Reconciler<'_, 'a> {
 
         for victim in victims {
             self.victims.add(&victim);
-            let reason = format!("preempted by {}.{}[{}]", self.job.id, group.name, empty.slot);
+            let reason = format!("{PREEMPTED_BY} {}.{}[{}]", self.job.id, group.name, empty.slot);
             self.plan.stops.push(stopped(&victim, &reason));
             self.changes(&group.name).preemptions += 1;
         }
         self.expected = Some(expected);
+    }
+
+    /// The node that was found, if an allocation that is at least as important as this job is being preempted there.
+    pub(super) fn contested_node(&self, found: &PlacementResult<'_>) -> Option<NodeId> {
+        let node = found.as_ref().ok()?.node.id;
+        let mut stopping =
+            self.proposed.state.allocs_of_node(node).iter().filter(|alloc| alloc.desired == DesiredStatus::Stop);
+        stopping
+            .any(|alloc| alloc.job.priority >= self.job.priority && alloc.desired_description.starts_with(PREEMPTED_BY))
+            .then_some(node)
     }
 
     fn state_after_stops(&self, group: &'a TaskGroup) -> AfterStops<'a> {

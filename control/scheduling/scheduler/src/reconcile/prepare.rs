@@ -100,6 +100,8 @@ impl<'a> Reconciler<'_, 'a> {
                 !is_wanted || running.iter().any(is_there) || request.accepts(&self.proposed, old.node_id)
             } else {
                 let empty = EmptySlot { slot, last: None, reschedules: 0, avoid: None, pinned_node: None };
+                request.select_slot(slot);
+                request.restrict_to(self.nodes_with_data(job, &heir.name, &empty));
                 slot >= self.regional.slots(heir)
                     || filled.contains(&(heir.name.as_str(), slot))
                     || request.find(&self.proposed, &empty, &mut self.random(heir, slot.into())).is_ok()
@@ -119,8 +121,7 @@ impl<'a> Reconciler<'_, 'a> {
     /// Whether an allocation of a renamed group may stop. Its own node tries the group that takes over.
     pub(super) fn is_heir_prepared(&mut self, old: &Allocation) -> bool {
         let job = self.spec;
-        let heir = heir_of(job, old, &|group| self.regional.slots(group)).map(|(heir, _)| heir);
-        match heir.zip(self.proposed.node(old.node_id)) {
+        match self.heir_of(old).zip(self.proposed.node(old.node_id)) {
             Some((heir, node)) if old.job.group(&heir.name).is_none() && may_run(job, heir, node) => {
                 self.prepare(old, job, heir, node.id) == PreparationState::Ready
             }

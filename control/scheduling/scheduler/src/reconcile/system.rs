@@ -14,13 +14,16 @@ use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
 use crate::reconcile::outdated::Update;
 use crate::reconcile::slots::{EmptySlot, Refill, newest_by};
-use model::{AllocDeployment, Allocation, Job, JobKind, Node, NodeId, TaskGroup};
-use std::collections::BTreeMap;
+use model::{AllocDeployment, Allocation, Job, JobKind, Node, NodeId, TaskGroup, Timestamp};
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A node has only one allocation of each system group, so all have the same slot.
 const SLOT: u32 = 0;
+/// No event tells the scheduler that an allocation has been collected.
+const TRIAL_POLL: Duration = Duration::from_secs(300);
 
 /// The allocations of a group on feasible nodes.
 struct SystemAllocs<'a> {
@@ -43,12 +46,12 @@ impl<'a> Reconciler<'_, 'a> {
         let by_group: Vec<SystemAllocs<'a>> =
             job.groups.iter().map(|group| self.assign_nodes(job, group, running, view)).collect();
 
-        // `stop_surplus` tells the gate on how many nodes each group is to run. The allocations of a removed group
+        // `mark_surplus` tells the gate on how many nodes each group is to run. The allocations of a removed group
         // stand in for those, so they are stopped afterwards.
-        for (group, allocs) in job.groups.iter().zip(&by_group) {
-            self.stop_surplus(group, allocs);
-        }
-        self.stop_removed_groups(running);
+        let leaving: Vec<Vec<&Allocation>> =
+            job.groups.iter().zip(&by_group).map(|(group, allocs)| self.mark_surplus(group, allocs)).collect();
+        let removed: Vec<_> = running.iter().copied().filter(|alloc| job.group(&alloc.group).is_none()).collect();
+        self.stop_removed_groups(&removed, running, Disruption::Update);
 
         let scope = |name: &str| {
             let of_group = job.groups.iter().zip(&by_group).find(|(group, _)| group.name == name);
@@ -57,14 +60,16 @@ impl<'a> Reconciler<'_, 'a> {
         let deployment = self.deployment(job, scope, view);
 
         // Change each group as far as its stage of the deployment allows.
-        for (group, allocs) in job.groups.iter().zip(by_group) {
+        for ((group, allocs), leaving) in job.groups.iter().zip(by_group).zip(leaving) {
             let update = self.group_update(group, deployment.as_ref());
             self.reconcile_system_group(job, group, &allocs, &update, view);
+            self.stop_surplus(group, &leaving);
         }
         self.start_deployment(deployment);
     }
 
-    fn stop_surplus(&mut self, group: &'a TaskGroup, allocs: &SystemAllocs<'a>) {
+    /// Returns the allocations that are to leave their nodes.
+    fn mark_surplus(&mut self, group: &'a TaskGroup, allocs: &SystemAllocs<'a>) -> Vec<&'a Allocation> {
         // A version that can run nowhere is taken for a mistake. It waits for a node, as that of a service job does.
         let is_mistake = allocs.no_feasible_node && self.job.gates(group);
         let is_ruled_out_by_version = |alloc: &Allocation| {
@@ -79,8 +84,17 @@ impl<'a> Reconciler<'_, 'a> {
             self.gate.mark_surplus(alloc.id);
         }
         self.gate.expect_nodes(group, allocs.scope().total as u32);
+        leaving
+    }
+
+    /// A version that moves the group to other nodes has to serve there first. Only a quota can keep it from that.
+    fn stop_surplus(&mut self, group: &TaskGroup, leaving: &[&Allocation]) {
         for alloc in leaving {
-            self.stop_when_possible(alloc, "its node is not feasible for the job");
+            let is_moved = alloc.job.version != self.job.version && !self.is_over_quota(group);
+            if let Some(permit) = self.ask_gate(alloc, if is_moved { Disruption::Handover } else { Disruption::Update })
+            {
+                self.stop(permit, "its node is not feasible for the job");
+            }
         }
     }
 
@@ -113,6 +127,7 @@ impl<'a> Reconciler<'_, 'a> {
         let in_flight = self.fill_free_nodes(&mut request, group, &allocs.free, update, &mut canaries, view);
         match update.stage {
             Stage::Rolling => {
+                let in_flight = in_flight + self.undecided_trials(group, allocs, view);
                 let outdated = self.next_nodes(allocs, update, in_flight);
                 self.replace_on_nodes(&mut request, group, &outdated, update, false);
             }
@@ -288,6 +303,26 @@ impl<'a> Reconciler<'_, 'a> {
             }
         }
         in_flight
+    }
+
+    /// The nodes that have been lost or drained while they tried a version that has never served anywhere. They keep
+    /// their turn until they return or their allocations are collected, because the version may be broken.
+    fn undecided_trials(&mut self, group: &TaskGroup, allocs: &SystemAllocs<'a>, view: &ClusterView<'a>) -> usize {
+        let tried =
+            || view.allocs.iter().filter(|alloc| alloc.group == group.name && alloc.job.version == self.job.version);
+        if allocs.outdated.is_empty() || !self.job.gates(group) || tried().any(|alloc| alloc.has_served) {
+            return 0;
+        }
+        let has_begun =
+            |alloc: &&&Allocation| alloc.task_states.values().any(|task| task.started_at != Timestamp::NEVER);
+        let mut nodes: BTreeSet<NodeId> = tried().filter(has_begun).map(|alloc| alloc.node_id).collect();
+        for node in allocs.free.iter().map(|node| node.id).chain(allocs.current.iter().map(|alloc| alloc.node_id)) {
+            nodes.remove(&node);
+        }
+        if !nodes.is_empty() {
+            self.follow_up_at(self.now.plus(TRIAL_POLL));
+        }
+        nodes.len()
     }
 
     /// The outdated allocations to replace now, limited by the update policy.

@@ -53,9 +53,16 @@ impl Catalog {
         plan: &Plan,
         follow_up: Option<&Evaluation>,
     ) -> Result<Vec<AllocId>, Refusal> {
-        self.evals.awaiting_plan(plan)?;
+        let eval = self.evals.awaiting_plan(plan)?;
         if let Some(follow_up) = follow_up.filter(|follow_up| follow_up.job_id != plan.job_id) {
             return Err(Refusal::EvalMismatch { id: follow_up.id, job_id: follow_up.job_id.clone() });
+        }
+        if self.rules().gates_by_default && self.evals.is_blocked_since(plan) {
+            // An evaluation that was woken has to run again.
+            if eval.status == EvalStatus::Blocked {
+                self.evals.conclude(at, &mut self.indexes, &eval, plan, false);
+            }
+            return Ok(affected_allocs(plan));
         }
         if self.is_outdated(plan) { Ok(affected_allocs(plan)) } else { self.commit_plan(at, plan, follow_up) }
     }

@@ -27,6 +27,9 @@ struct SlotHolder {
     /// Whether the holder is a canary.
     is_canary: bool,
     count: u32,
+    canaries: u32,
+    /// The last of them that is no canary, with its version.
+    stable: Option<(AllocId, u64)>,
 }
 
 impl SlotHolders {
@@ -59,9 +62,21 @@ impl SlotHolders {
                 slot_key(self.groups.len() - 1, alloc)
             }
         };
-        let holder = SlotHolder { id: alloc.id, version: alloc.job.version, is_canary: alloc.is_canary(), count: 0 };
+        let holder = SlotHolder {
+            id: alloc.id,
+            version: alloc.job.version,
+            is_canary: alloc.is_canary(),
+            count: 0,
+            canaries: 0,
+            stable: None,
+        };
         let holder = self.slots.entry(key).or_insert(holder);
         holder.count += 1;
+        if alloc.is_canary() {
+            holder.canaries += 1;
+        } else {
+            holder.stable = Some((alloc.id, alloc.job.version));
+        }
     }
 
     /// Whether the slot is free for `planned`. An allocation that is being stopped has already given up its slot,
@@ -80,9 +95,14 @@ impl SlotHolders {
                 self.old_may_return && *version > planned.job.version
             }
             // A start-first group also moves an allocation by starting its successor first.
-            Some(SlotHolder { id, version, count: 1, is_canary: false }) => {
+            Some(SlotHolder { id, version, count: 1, is_canary: false, .. }) => {
                 let is_successor = planned.previous == Some(*id) && *version == planned.job.version;
                 self.moves_start_first && starts_first && is_successor
+            }
+            // Also while a canary waits beside it.
+            Some(SlotHolder { count: 2, canaries: 1, stable: Some((id, version)), .. }) => {
+                let is_successor = planned.previous == Some(*id) && *version == planned.job.version;
+                self.gates_by_default && starts_first && is_successor
             }
             Some(_) => false,
         }

@@ -31,6 +31,12 @@ impl Evals {
         !plan.is_noop() && self.of_job(&plan.job_id).any(is_later)
     }
 
+    /// Whether a plan that this one has not seen waits for capacity. Even an empty plan would end that wait.
+    pub(crate) fn is_blocked_since(&self, plan: &Plan) -> bool {
+        self.of_job(&plan.job_id)
+            .any(|eval| eval.status == EvalStatus::Blocked && eval.modified_at_index > plan.snapshot_index)
+    }
+
     /// Concludes the evaluation: complete, or blocked if something waits for capacity. If parts of the
     /// plan were dropped it stays pending, because the job has to be evaluated again with the newer state.
     pub(crate) fn conclude(

@@ -23,7 +23,9 @@ impl Catalog {
         let has_moved_on = self.allocs.of_job(alloc.job_id()).any(|other| {
             let is_rival =
                 other.is_live() && other.desired == DesiredStatus::Run && other.image_volumes() != Some(directory);
-            is_rival && other.group == group && other.slot == alloc.slot
+            // A replacement that has written nothing gives way to an allocation that returns with data.
+            let gives_way = is_current && alloc.has_returned() && !other.has_written_image_volumes();
+            is_rival && !gives_way && other.group == group && other.slot == alloc.slot
         });
         if !has_moved_on {
             let claim = self.new_claim(at, alloc, 0xffff, IMAGE_VOLUMES.to_owned());
