@@ -17,10 +17,12 @@
 //! Delivery is at least once. The catalog checks every plan, which makes its effect happen only once.
 
 mod blocked;
+mod due;
 #[cfg(test)]
 mod tests;
 
 pub use blocked::{Capacity, Class, Interest};
+pub use due::due_jobs;
 
 use blocked::Blocked;
 use cluster_state::{EvalStatus, Evaluation};

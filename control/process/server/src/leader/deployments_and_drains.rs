@@ -2,14 +2,13 @@
 //! time has passed or a node has reported something; they are derived from a snapshot and the time.
 
 use catalog::Catalog;
-use cluster_state::{Command, Deployment, EvalStatus, EvalTrigger, Evaluation};
+use cluster_state::{Command, Deployment, EvalTrigger, Evaluation};
 use model::job::DEFAULT_PRIORITY;
-use model::{Allocation, DesiredStatus, Drain, Eligibility, Index, Job, JobId, JobKind, Node, NodeId, Timestamp};
+use model::{Eligibility, Node};
 use server_core::clock::{ClockReading, WallClock};
 use server_core::raft::Replica;
 use server_core::state::evals::{self, new_eval};
 use server_storage::volume_moves::has_volumes_to_move;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -45,16 +44,10 @@ pub(super) async fn run(replica: Arc<Replica>, clock: Arc<WallClock>) {
 }
 
 fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
-    let mut evals = Vec::new();
-    for id in candidate_jobs(catalog) {
-        if let Some(job) = catalog.jobs().get(id)
-            && needs_eval(catalog, job, time)
-        {
-            // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind
-            // would otherwise find that a drain's deadline has not come, and nobody would ask again.
-            evals.push(Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(catalog, job)) });
-        }
-    }
+    // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind
+    // would otherwise find that a drain's deadline has not come, and nobody would ask again.
+    let eval = |(job, trigger)| Evaluation { wait_until: time.now, ..evals::for_job(job, trigger) };
+    let evals: Vec<Evaluation> = broker::due_jobs(catalog, time.now, time.ahead).map(eval).collect();
 
     let mut commands = Vec::new();
     for deployment in catalog.deployments().iter() {
@@ -80,32 +73,6 @@ fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
 fn is_current(catalog: &Catalog, command: &Command) -> bool {
     let Command::SetNodeDrain { node_id, .. } = command else { return true };
     catalog.nodes().get(*node_id).is_some_and(|node| end_of_drain(catalog, node).is_some())
-}
-
-/// Jobs that may be affected by drains, restarts, new nodes or other jobs. Checking all jobs at every tick
-/// would be wasteful.
-fn candidate_jobs(catalog: &Catalog) -> BTreeSet<&JobId> {
-    let mut jobs = BTreeSet::new();
-    for node in catalog.nodes().iter() {
-        if node.drain.is_some() {
-            jobs.extend(catalog.allocs().of_node(node.id).map(|alloc| alloc.job_id()));
-        }
-    }
-    jobs.extend(catalog.allocs().awaiting_restart().map(|alloc| alloc.job_id()));
-    for job in catalog.jobs().iter() {
-        if job.kind == JobKind::System || !scheduler::referenced_jobs(job).is_empty() {
-            jobs.insert(&job.id);
-        }
-    }
-    jobs
-}
-
-fn trigger(catalog: &Catalog, job: &Job) -> EvalTrigger {
-    match job.kind {
-        _ if awaits_restart(catalog, job) => EvalTrigger::DeploymentWatcher,
-        JobKind::System | JobKind::Sysbatch => EvalTrigger::NodeUpdate,
-        JobKind::Service | JobKind::Batch => EvalTrigger::NodeDrain,
-    }
 }
 
 fn deployment_step(catalog: &Catalog, deployment: &Deployment, time: ClockReading) -> Option<Command> {
@@ -148,138 +115,13 @@ fn waits_for_disks(catalog: &Catalog, node: &Node, time: ClockReading) -> bool {
             || has_volumes_to_move(catalog, node))
 }
 
-/// Whether a change since the job's last evaluation requires a new one that nobody has requested.
-fn needs_eval(catalog: &Catalog, job: &Job, time: ClockReading) -> bool {
-    let now = time.now;
-
-    // An evaluation that is pending and due will see the change anyway.
-    let waits =
-        catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now);
-    if job.stopped || waits {
-        return false;
-    }
-
-    // An evaluation that is deferred to a later time does not count.
-    let last_eval =
-        catalog.evals().of_job(&job.id).filter(|eval| eval.wait_until <= now).filter_map(|eval| LastEval::of(eval));
-    let last_eval = last_eval.max().unwrap_or_default();
-    (job.kind == JobKind::System && is_missing_on_a_node(catalog, job, last_eval))
-        || companions_changed(catalog, job, last_eval)
-        || drain_has_progressed(catalog, job, last_eval, time)
-        || gate_may_have_opened(catalog, job, last_eval)
-}
-
-fn awaits_restart(catalog: &Catalog, job: &Job) -> bool {
-    catalog.allocs().awaiting_restart().any(|alloc| *alloc.job_id() == job.id)
-}
-
-/// Whether a restart waits, and one of the job's allocations has changed since its last evaluation.
-fn gate_may_have_opened(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
-    awaits_restart(catalog, job)
-        && catalog.allocs().of_job(&job.id).any(|alloc| last_eval.is_newer(alloc.modified_at_index))
-}
-
-/// What the last evaluation of a job had seen. Its plan took effect later, so changes by others in between still count
-/// as new.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct LastEval {
-    snapshot_index: Index,
-    completed_index: Index,
-    /// When the evaluation was created. It was planned at this time or later.
-    created_at: Timestamp,
-}
-
-impl LastEval {
-    fn of(eval: &Evaluation) -> Option<Self> {
-        let concluded = eval.modified_at_index;
-        let seen = match eval.status {
-            // An evaluation from a restored snapshot may have an index that this log has not reached yet.
-            EvalStatus::Complete | EvalStatus::Blocked if eval.snapshot_index != Index::default() => {
-                eval.snapshot_index.min(concluded)
-            }
-            // Evaluating again at once would probably fail again.
-            EvalStatus::Complete | EvalStatus::Blocked | EvalStatus::Failed => concluded,
-            EvalStatus::Pending | EvalStatus::Canceled => return None,
-        };
-        Some(Self { snapshot_index: seen, completed_index: concluded, created_at: eval.created_at })
-    }
-
-    fn is_newer(self, changed: Index) -> bool {
-        // What changed at the index at which the evaluation was completed is its own plan.
-        changed > self.snapshot_index && changed != self.completed_index
-    }
-}
-
-/// Whether allocations were added or ended for jobs that this job's constraints refer to. Matters if this job runs on
-/// every node permanently or is still waiting for placement.
-fn companions_changed(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
-    let is_affected =
-        job.kind == JobKind::System || catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
-    if !is_affected {
-        return false;
-    }
-    scheduler::referenced_jobs(job).iter().any(|id| {
-        allocs_added_or_ended(catalog, id, last_eval)
-            || catalog.jobs().children(id).any(|child| allocs_added_or_ended(catalog, &child.id, last_eval))
-    })
-}
-
-fn allocs_added_or_ended(catalog: &Catalog, id: &JobId, last_eval: LastEval) -> bool {
-    catalog.allocs().of_job(id).any(|alloc| {
-        last_eval.is_newer(alloc.created_at_index) || (!alloc.is_live() && last_eval.is_newer(alloc.modified_at_index))
-    })
-}
-
-/// Whether a new or returning node lacks the system job or its newest version. Sysbatch jobs are only for the nodes
-/// that were there when they began: a new node would otherwise run all past launches of a periodic one at once.
-fn is_missing_on_a_node(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
-    for node in catalog.nodes().iter() {
-        if !node.is_schedulable() || !last_eval.is_newer(node.modified_at_index) {
-            continue;
-        }
-        let mut allocs = catalog.allocs().of_node(node.id);
-        if !allocs.any(|alloc| alloc.is_live() && *alloc.job_id() == job.id && alloc.job.version == job.version) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Whether a drain that affects the job has progressed since its last evaluation: allocations of
-/// the job or the node changed, or the drain's deadline has passed.
-fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time: ClockReading) -> bool {
-    // A large job may have thousands of allocations on these nodes, and each of them shows the same.
-    let mut draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = BTreeMap::new();
-    for alloc in catalog.allocs().of_job(&job.id) {
-        if alloc.is_live()
-            && alloc.desired == DesiredStatus::Run
-            && let Some(node) = catalog.nodes().get(alloc.node_id)
-            && let Some(drain) = node.drain
-            && drain.moves(alloc)
-        {
-            draining.insert(node.id, (node, drain));
-        }
-    }
-    if draining.is_empty() {
-        return false;
-    }
-
-    let is_newer = |alloc: &Arc<Allocation>| last_eval.is_newer(alloc.modified_at_index);
-    if catalog.allocs().of_job(&job.id).any(is_newer) {
-        return true;
-    }
-    draining.into_values().any(|(node, drain)| {
-        last_eval.is_newer(node.modified_at_index)
-            || catalog.allocs().of_node(node.id).any(is_newer)
-            || (time.ahead.is_due(&drain, time.now) && !time.ahead.is_due(&drain, last_eval.created_at))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster_state::{CatalogImage, DeploymentGroup};
-    use model::{AllocDeployment, DeploymentId, TaskGroup, UpdatePolicy};
+    use cluster_state::{CatalogImage, DeploymentGroup, EvalStatus};
+    use model::{
+        AllocDeployment, Allocation, DeploymentId, Drain, Index, Job, JobKind, TaskGroup, Timestamp, UpdatePolicy,
+    };
     use scheduler::ClockJump;
     use server_core::state::fixtures::job_record;
     use server_core::state::fixtures::{alloc, node};
@@ -371,6 +213,22 @@ mod tests {
         };
         assert_eq!([4, 7, 10].map(|index| joined_at(5, index)), [false, true, true]);
         assert!(joined_at(1_000_000, 10), "the plan was made in a cluster whose state was restored here");
+    }
+
+    #[test]
+    fn a_system_job_is_evaluated_when_a_node_with_an_empty_slot_closes() {
+        let job = Arc::new(Job { kind: JobKind::System, groups: vec![TaskGroup::named("g")], ..Job::named("web") });
+        let closed = Node { eligibility: Eligibility::Ineligible, modified_at_index: Index(10), ..node(1) };
+        let commands_with = |client| {
+            let catalog = Catalog::from_image(CatalogImage {
+                nodes: vec![Arc::new(closed.clone())],
+                jobs: vec![Arc::new(job_record(vec![Arc::clone(&job)]))],
+                allocs: vec![Arc::new(Allocation { client, ..alloc(1, &job, &closed) })],
+                ..CatalogImage::default()
+            });
+            commands(&catalog, at(Timestamp(300))).len()
+        };
+        assert_eq!([model::ClientStatus::Running, model::ClientStatus::Complete].map(commands_with), [0, 1]);
     }
 
     #[test]
