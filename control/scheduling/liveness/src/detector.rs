@@ -175,6 +175,8 @@ pub struct FailureDetector {
     mass_failure: Option<MassFailure>,
     /// Since when the share of lost nodes is large.
     mass_failure_since: Option<Duration>,
+    /// Whether the current hold has at some time had a large share for long enough to be no illusion.
+    is_mass_failure_certain: bool,
     /// When the first node got a session.
     first_session_at: Option<Duration>,
     /// The most sessions that this leader has had, and until when the agents count as still arriving.
@@ -216,6 +218,7 @@ impl FailureDetector {
             spoke_at: BTreeMap::new(),
             mass_failure: None,
             mass_failure_since: None,
+            is_mass_failure_certain: false,
             first_session_at: None,
             sessions_max: 0,
             arriving_until: now,
@@ -444,8 +447,9 @@ impl FailureDetector {
 
         // The reports on one dead node may make others seem lost for a moment. That must not delay its replacement.
         let since = self.mass_failure_since.take();
-        let was_brief = since.is_some_and(|since| now.saturating_sub(since) < self.config.disconnected_for);
-        let ending = self.mass_failure(now).filter(|_| lost > 0 && !was_brief);
+        let has_lasted = since.is_some_and(|since| now.saturating_sub(since) >= self.config.disconnected_for);
+        let ending = self.mass_failure(now).filter(|_| lost > 0 && (has_lasted || self.is_mass_failure_certain));
+        self.is_mass_failure_certain = ending.is_some();
         self.mass_failure =
             ending.map(|failure| MassFailure { ends_at: failure.ends_at.min(now + RECONNECT_TIME), ..failure });
     }
@@ -800,8 +804,16 @@ mod tests {
         assert!(!evaluated(&mut detector, &mut nodes, seconds(10), seconds(50)).contains(&NodeStatus::Down));
 
         nodes[..3].clone_from_slice(&probing(false)[..3]);
-        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(50), seconds(60))[3], NodeStatus::Disconnected);
-        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(66))[3], NodeStatus::Down);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(50), seconds(55))[3], NodeStatus::Disconnected);
+
+        // They are lost once more, for a moment.
+        for node in &mut nodes {
+            node.link = None;
+        }
+        evaluated(&mut detector, &mut nodes, seconds(55), seconds(56));
+        nodes[..3].clone_from_slice(&probing(false)[..3]);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(56), seconds(66))[3], NodeStatus::Disconnected);
+        assert_eq!(evaluated(&mut detector, &mut nodes, seconds(66), seconds(72))[3], NodeStatus::Down);
     }
 
     #[test]

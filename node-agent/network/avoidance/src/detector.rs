@@ -145,7 +145,7 @@ impl Detector {
         if attempts.values().any(|syns| *syns > 0) {
             self.nodes.on_client(&self.context);
         } else if !attempts.is_empty() {
-            self.nodes.on_local_caller(&self.context);
+            self.nodes.on_local_caller();
         }
         let returned = self.nodes.on_tick(&self.context, &mut self.actions);
         // A node may return from a reboot, and its hints have not arrived meanwhile.

@@ -42,6 +42,8 @@ pub struct Nodes {
     ticks_without_witness: u32,
     /// Until this tick, a client stands in for the witnesses.
     client_witness_until: u64,
+    /// Whether a program of this node has failed to connect since the last witness.
+    has_local_caller: bool,
     /// The tick until which the allowance for hints is spent.
     hints_paid_at: u64,
 }
@@ -129,14 +131,13 @@ impl Nodes {
 
     /// The kernel does not tell the ingress, which has a client, from other programs of this node. So their failures count
     /// only once the silence is too long for a link that comes up again.
-    pub fn on_local_caller(&mut self, context: &Context) {
-        if self.ticks_without_witness >= LASTING_ISOLATION {
-            self.on_client(context);
-        }
+    pub fn on_local_caller(&mut self) {
+        self.has_local_caller = true;
     }
 
     fn on_answer(&mut self, is_sender: impl Fn(&Suspect) -> bool) {
         self.has_witness = true;
+        self.has_local_caller = false;
         self.suspects.retain(|_, suspect| suspect.silent_since.is_some() || !is_sender(suspect));
         for suspect in self.suspects.values_mut().filter(|suspect| is_sender(suspect)) {
             suspect.answers += 1;
@@ -150,6 +151,9 @@ impl Nodes {
         let returned: BTreeSet<NodeId> = returned.map(|(id, _)| id).collect();
         if !returned.is_empty() {
             self.neighbours = None;
+        }
+        if self.has_local_caller && self.ticks_without_witness >= LASTING_ISOLATION {
+            self.on_client(context);
         }
         self.count_misses(context);
         self.probe_suspects(context, actions);
