@@ -185,7 +185,7 @@ fn print_volumes(endpoint: &Endpoint, id: &str) {
         return;
     }
     let claims: Vec<VolumeClaim> =
-        endpoint.get(&format!("/v1/volumes/claims?job_id={}", encode(id))).unwrap_or_default();
+        endpoint.get(&format!("/v1/volumes/claims?system=true&job_id={}", encode(id))).unwrap_or_default();
     if !claims.is_empty() {
         println!("Volumes\n{}\n", crate::volume_status::claim_table(&claims));
     }

@@ -293,7 +293,7 @@ impl VolumeData {
 
     /// The server that has begun the restore stops the allocations that the operation names.
     async fn take_from_users(&self, volume: &LocalVolume, operation: &Operation) -> Result<Option<WriterBarrier>> {
-        for user in self.holds.users(&self.allocs, &volume.name).await {
+        for user in self.users_to_stop(volume).await? {
             self.allocs.prepare_successor(user).await.map_err(|reason| {
                 VolumeError::Failed(format!(
                     "allocation {} could not start again, so it keeps running: {reason}; to restore anyway, stop its job",
@@ -311,7 +311,7 @@ impl VolumeData {
         .await?;
         let began = Instant::now();
         loop {
-            let users = self.holds.users(&self.allocs, &volume.name).await;
+            let users = self.users_to_stop(volume).await?;
             operation.update(|state| state.awaited_allocs = users.iter().map(AllocId::to_string).collect());
             let Some(user) = users.first() else { return blocking(move || check_other_nodes(barrier)).await };
             if began.elapsed() > USERS_TIMEOUT {
@@ -321,6 +321,20 @@ impl VolumeData {
                 )));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fails if a container writes to the volume by its path. Its successor would not wait, and could start on another node.
+    async fn users_to_stop(&self, volume: &LocalVolume) -> Result<Vec<AllocId>> {
+        let writers = self.writers(std::slice::from_ref(volume)).await.allocs();
+        let allocs = self.allocs.list().await;
+        let mut by_path = allocs.iter().map(|one| &one.alloc).filter(|alloc| writers.contains(&alloc.id));
+        match by_path.find(|alloc| !alloc.host_volume_names().any(|name| name == volume.name)) {
+            Some(alloc) => Err(VolumeError::Refused(format!(
+                "job {:?} writes to the volume by its path on the node; stop it, restore, and run it again",
+                alloc.job_id().name()
+            ))),
+            None => Ok(self.holds.users(&self.allocs, &volume.name).await),
         }
     }
 

@@ -14,14 +14,20 @@ use nomad_api::volume_calls::ListedBackup;
 use nomad_api::{Consistency, VolumeBackup};
 use std::collections::BTreeMap;
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use volume_backup::worker::{COMMAND, Reply, Request};
 use volume_backup::{Location, Snapshot};
 
 /// Each worker needs more than 100 MB to derive a repository's key from the password.
 static LISTINGS: Semaphore = Semaphore::const_new(2);
+/// The listings that hold up another for longer are waiting for a store that hangs.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter than the servers wait for the node, so that the error names the store.
+const LIST_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Dropping it ends the process, which first resumes the tasks that it has paused.
 pub(crate) struct Worker {
@@ -72,11 +78,13 @@ impl VolumeData {
         } else {
             vec![store.to_owned()]
         };
-        let _turn = LISTINGS.acquire().await;
+        let _turn = timeout(TURN_TIMEOUT, LISTINGS.acquire()).await;
         let mut listed = Vec::new();
         for store in &stores {
             let list = Request::List { folder: folder.clone() };
-            let snapshots = match async { self.open_store(store, None).await?.snapshots(&list).await }.await {
+            let listing = timeout(LIST_TIMEOUT, async { self.open_store(store, None).await?.snapshots(&list).await });
+            let silent = || VolumeError::Failed(format!("the store has not answered for {} s", LIST_TIMEOUT.as_secs()));
+            let snapshots = match listing.await.unwrap_or_else(|_| Err(silent())) {
                 // Without this store, an older backup might pass for the newest.
                 Err(error) if stores.len() > 1 => {
                     let cause = usertext::one_line(&error);

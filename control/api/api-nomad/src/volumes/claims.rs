@@ -8,6 +8,8 @@ use api_core::response::{ApiResult, blocking_query, json_response};
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use cluster_state::{Command, EvalTrigger, StickyClaim, Table};
+use model::JobId;
+use model::job::data::IMAGE_VOLUMES;
 use model::node::volume_backup::schedule_attribute;
 use nomad_api::VolumeClaim;
 use serde_json::json;
@@ -28,6 +30,9 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
                 && has("volume_name", &claim.volume_name)
         };
         let claims = catalog.volumes().sticky_claims().map(|claim| describe(catalog, claim));
+        let job = options.get("job_id").filter(|_| options.get("system") == Some("true"));
+        let claims = claims
+            .chain(job.map(|job| of_system_job(catalog, &JobId::new(options.namespace(), job))).into_iter().flatten());
         Ok(claims.filter(is_listed).collect::<Vec<_>>())
     })
     .await
@@ -55,6 +60,32 @@ pub(crate) async fn delete(State(state): AppState, Path(id): Path<String>, optio
 
 pub(super) fn describe(catalog: &Catalog, claim: &StickyClaim) -> VolumeClaim {
     VolumeClaim { backup_schedule: backup_schedule(catalog, claim).unwrap_or_default(), ..VolumeClaim::from(claim) }
+}
+
+/// The allocations of a system job belong to their nodes, and need no claims. These entries, without IDs, show their data.
+fn of_system_job(catalog: &Catalog, job: &JobId) -> Vec<VolumeClaim> {
+    let mut entries = Vec::new();
+    for alloc in catalog.allocs().of_job(job).filter(|alloc| alloc.job.kind.is_system() && alloc.is_live()) {
+        let mut volumes = alloc.task_group().map(|group| group.written_data(alloc.slot)).unwrap_or_default();
+        volumes.extend(alloc.has_written_image_volumes().then(|| IMAGE_VOLUMES.to_owned()));
+        for volume in volumes {
+            let claim = StickyClaim {
+                id: Default::default(),
+                job_id: job.clone(),
+                group: alloc.group.clone(),
+                slot: alloc.slot,
+                volume_id: catalog.volumes().host_volume_named(alloc.node_id, &volume).map(|known| known.id),
+                volume,
+                node_id: alloc.node_id,
+                node_name: alloc.node_name.clone(),
+                alloc_id: alloc.id,
+                created_at_index: alloc.created_at_index,
+                share: String::new(),
+            };
+            entries.push(VolumeClaim { id: String::new(), ..describe(catalog, &claim) });
+        }
+    }
+    entries
 }
 
 fn backup_schedule(catalog: &Catalog, claim: &StickyClaim) -> Option<String> {
