@@ -14,9 +14,11 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// How long nodes may need to avoid the instances that a cut has taken from them.
+const AVOIDANCE_TIME: Duration = Duration::from_secs(2);
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 const INGRESS_PORT: u16 = 9999;
 
@@ -34,6 +36,7 @@ pub(super) struct AcknowledgedWrite {
 #[derive(Default)]
 struct Outages {
     are_excused: AtomicBool,
+    are_links_cut: AtomicBool,
     services: Mutex<BTreeSet<&'static str>>,
 }
 
@@ -62,6 +65,11 @@ impl Clients {
 
     pub fn excuse_outages(&self, are_excused: bool) {
         self.outages.are_excused.store(are_excused, Ordering::SeqCst);
+    }
+
+    /// Until the nodes have noticed a cut, each of their requests may go to an instance behind it.
+    pub fn expect_cuts(&self, are_expected: bool) {
+        self.outages.are_links_cut.store(are_expected, Ordering::SeqCst);
     }
 
     /// The services that were down without an excuse since the last call.
@@ -120,8 +128,21 @@ fn probe(callers: &[Caller], outages: &Outages, stop: &AtomicBool) -> u64 {
         if outages.are_excused.load(Ordering::SeqCst) {
             continue;
         }
-        let web = callers.iter().any(|caller| caller.get_page().is_ok());
-        let cache = callers.iter().any(|caller| caller.ping_cache().is_ok());
+        let is_up = |request: fn(&Caller) -> bool| {
+            let began = Instant::now();
+            loop {
+                let is_last = began.elapsed() >= AVOIDANCE_TIME;
+                if callers.iter().any(request) {
+                    return true;
+                }
+                if is_last || !outages.are_links_cut.load(Ordering::SeqCst) {
+                    return false;
+                }
+                sleep(PROBE_INTERVAL);
+            }
+        };
+        let web = is_up(|caller| caller.get_page().is_ok());
+        let cache = is_up(|caller| caller.ping_cache().is_ok());
         if !outages.are_excused.load(Ordering::SeqCst) {
             let down = [("web", web), ("cache", cache)].into_iter().filter(|(_, is_up)| !is_up);
             outages.services.lock().extend(down.map(|(name, _)| name));

@@ -141,6 +141,9 @@ impl Chaos {
             if operation.may_cause_outage() {
                 clients.excuse_outages(true);
             }
+            if matches!(operation, Operation::Partition | Operation::CutPeers) {
+                clients.expect_cuts(true);
+            }
             self.note(&format!("begin {}", operation.describe(target)));
             if let Err(error) = self.begin(operation, target) {
                 // Servers that are away or full refuse commands, which an operator would try again.
@@ -164,6 +167,7 @@ impl Chaos {
         self.collect_violations(clients);
         recovered?;
         clients.excuse_outages(false);
+        clients.expect_cuts(false);
 
         // A restore then goes back by one round or several. A new cluster needs a snapshot of its own.
         if self.random.random_ratio(1, 3) || operations.contains(&Operation::LoseAllServers) {

@@ -80,16 +80,7 @@ impl Operation {
     pub fn may_cause_outage(self) -> bool {
         matches!(
             self,
-            ForcedDrain
-                | Restore
-                | KillMeshProxy
-                | KillDaemons
-                | KillTask
-                | FreezeDaemons
-                | FreezeTask
-                | Partition
-                | CutPeers
-                | FillDisk
+            ForcedDrain | Restore | KillMeshProxy | KillDaemons | KillTask | FreezeDaemons | FreezeTask | FillDisk
         )
     }
 
