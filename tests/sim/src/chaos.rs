@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use consensus::MembershipChange;
 use rand::Rng;
-use rand::seq::{IndexedMutRandom, IndexedRandom};
+use rand::seq::IndexedRandom;
 
+use crate::Focus;
 use crate::network::Conditions;
 use crate::world::{CheckResult, SERVERS, World};
-use crate::{Focus, liveness};
 
 /// Causes faults and sends client requests for `duration` of virtual time.
 pub fn inject_faults(world: &mut World, duration: u64) -> CheckResult {
@@ -32,7 +32,6 @@ pub fn inject_faults(world: &mut World, duration: u64) -> CheckResult {
 
 /// Ends all faults of servers, and restarts them.
 pub fn heal(world: &mut World) -> CheckResult {
-    world.calm_since = world.now;
     world.links.heal();
     world.weather = Conditions::CALM;
     world.fsync_max_ms.clear();
@@ -59,9 +58,6 @@ fn disturb_election(world: &mut World) -> CheckResult {
 }
 
 fn fault(world: &mut World) -> CheckResult {
-    if world.plan.catalog && world.rng.random_bool(0.4) {
-        liveness::disturb(world);
-    }
     let server = SERVERS.choose(&mut world.rng).copied().unwrap_or(1);
     match world.plan.focus {
         Focus::Membership if world.rng.random_bool(0.6) => return change(world, server),
@@ -113,11 +109,9 @@ pub fn restart_leader(world: &mut World) -> CheckResult {
 }
 
 fn split(world: &mut World) {
-    // Agents may reach one side only; they probe each other on other paths.
-    let all: Vec<u64> = SERVERS.into_iter().chain(world.agents.all.iter().map(|agent| agent.place)).collect();
-    let side: BTreeSet<u64> = all.iter().copied().filter(|_| world.rng.random_bool(0.4)).collect();
+    let side: BTreeSet<u64> = SERVERS.into_iter().filter(|_| world.rng.random_bool(0.4)).collect();
     let both_ways = world.rng.random_bool(0.7);
-    world.links.split(&side, &all, both_ways);
+    world.links.split(&side, &SERVERS, both_ways);
 }
 
 /// Cuts the link between two servers, in one or both directions, while the rest hear both.
@@ -144,9 +138,6 @@ fn pause(world: &mut World, server: u64) {
 fn wrong_clock(world: &mut World, server: u64) {
     let error = world.rng.random_range(0..7200);
     world.clock_errors.insert(server, error);
-    if let Some(agent) = world.agents.all.choose_mut(&mut world.rng) {
-        agent.pace = world.rng.random_range(50..=200);
-    }
     if !world.plan.leases {
         let pace = world.rng.random_range(50..=200);
         world.paces.insert(server, pace);

@@ -5,28 +5,24 @@
 //!          network (delay, loss, duplicates, cuts)                     │ tick / message / fsync done / client
 //!          disk (slow, full, broken, torn writes)                      v
 //!                                             node: consensus::Core + MemoryStore + machine (catalog, feed)
-//!                                                   and the leader's sessions + liveness::Judge <── agents
 //!                                                     │ after every event
 //!                                                     v
 //!                                             invariants + the clients' oracle, history, watchers and lockers
 //! ```
 //!
-//! `Core`, `Catalog`, `Feed`, `Judge` and `Prober` are the real ones. `SEED=n` repeats one run, `SEEDS=n` sets the number of
-//! runs, and `cargo xtask soak` keeps running new seeds for as long as it is told.
+//! `Core`, `Catalog` and `Feed` are the real ones. [`cluster`] takes the log for granted, and has the nodes, jobs and clients.
+//! `SEED=n` repeats one run, `SEEDS=n` sets the number of runs, and `cargo xtask soak` keeps running new seeds for as long as
+//! it is told.
 
-pub mod agents;
 pub mod chaos;
 pub mod clients;
+pub mod cluster;
 pub mod failover;
 pub mod federation;
 pub mod invariants;
-pub mod liveness;
 pub mod network;
 pub mod node;
-pub mod routing;
 pub mod runs;
-pub mod scheduling;
-pub mod sessions;
 pub mod state_machine;
 pub mod world;
 
@@ -40,10 +36,8 @@ pub struct Violation {
 /// The scope of a run. It is derived from the seed, so that the seed alone reproduces the run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Simulate the catalog, its watchers, its locks and the nodes in addition to consensus.
+    /// Simulate the catalog, its watchers and its locks in addition to consensus.
     pub catalog: bool,
-    /// Number of nodes.
-    pub nodes: usize,
     /// Leaders answer reads under a lease, without asking the others.
     pub leases: bool,
     /// Servers start as the previous release and are upgraded one by one.
@@ -72,24 +66,20 @@ impl Plan {
         };
         let leases = seed / 16 % 2 == 1;
         let upgrades = catalog && seed / 32 % 2 == 1;
-        let nodes = 5 + (seed / 64 % 6) as usize;
-        Plan { catalog, nodes, leases, upgrades, focus, mutation: Mutation::None }
+        Plan { catalog, leases, upgrades, focus, mutation: Mutation::None }
     }
 
     /// A plan in which the mutation can have an effect.
     pub fn with(mutation: Mutation) -> Plan {
         let upgrades = mutation == Mutation::RaiseLevelEarly;
-        let catalog = upgrades
-            || matches!(
-                mutation,
-                Mutation::DropEvent | Mutation::TakeStaleEpoch | Mutation::EndRenewed | Mutation::KeepSessions
-            );
+        let catalog =
+            upgrades || matches!(mutation, Mutation::DropEvent | Mutation::TakeStaleEpoch | Mutation::EndRenewed);
         let focus = match mutation {
             Mutation::ForgetVote => Focus::Elections,
             Mutation::SkipJointQuorum => Focus::Membership,
             _ => Focus::Everything,
         };
-        Plan { catalog, nodes: 6, leases: false, upgrades, focus, mutation }
+        Plan { catalog, leases: false, upgrades, focus, mutation }
     }
 
     /// The same plan without the mutation, in which no violation may be found.
@@ -118,8 +108,6 @@ pub enum Mutation {
     TakeStaleEpoch,
     /// End a lock session that has run out, even if it was renewed meanwhile.
     EndRenewed,
-    /// A server that leads no more keeps its sessions with agents, which the new leader misses.
-    KeepSessions,
     /// Raise the cluster's feature level although some server does not know it.
     RaiseLevelEarly,
     /// Apply several membership changes one after the other instead of jointly.
@@ -128,14 +116,13 @@ pub enum Mutation {
 
 /// Every mutation, with the number of consecutive seeds within which it must be detected, whatever the first
 /// one is. Most need a tenth of them, as `cargo xtask mutations` shows.
-pub const MUTATIONS: [(Mutation, u64); 10] = [
+pub const MUTATIONS: [(Mutation, u64); 9] = [
     (Mutation::AckBeforeFsync, 200),
     (Mutation::ReadWithoutQuorum, 200),
     (Mutation::ApplyTwice, 200),
     (Mutation::DropEvent, 50),
     (Mutation::TakeStaleEpoch, 50),
     (Mutation::EndRenewed, 200),
-    (Mutation::KeepSessions, 50),
     (Mutation::RaiseLevelEarly, 50),
     (Mutation::ForgetVote, 300),
     (Mutation::SkipJointQuorum, 300),

@@ -2,11 +2,13 @@
 //! violations until its time is over; `mutations` shows that it would find them.
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
+use sim::cluster::Setup;
 use sim::runs::{fresh_seed, run_many, try_many};
-use sim::{MUTATIONS, Mutation, Plan, liveness, scheduling};
+use sim::{MUTATIONS, Mutation, Plan, Violation, cluster};
 
 #[derive(Parser)]
 struct Options {
@@ -27,6 +29,13 @@ enum Command {
         #[arg(long)]
         consensus_only: bool,
     },
+    /// Run these seeds of the cluster with its nodes, jobs and clients, and list every violation.
+    Cluster {
+        #[arg(long, default_value = "0")]
+        from: u64,
+        #[arg(long, default_value = "1000")]
+        seeds: u64,
+    },
     /// Run servers with deliberate bugs: each bug must be detected, and nothing may be found without it
     Mutations {
         /// The first seed.
@@ -38,14 +47,14 @@ enum Command {
 fn main() -> ExitCode {
     match Options::parse().command {
         Command::Soak { seconds, from, consensus_only } => soak(Duration::from_secs(seconds), from, consensus_only),
+        Command::Cluster { from, seeds } => survey(from, seeds),
         Command::Mutations { from } => mutations(from),
     }
 }
 
 const SEEDS_PER_ROUND: u64 = 200;
-/// How many of them are also run for the loss of most nodes and for the scheduler, which take longer.
-const MASS_FAILURES_PER_ROUND: u64 = 4;
-const SCHEDULING_SEEDS_PER_ROUND: u64 = 4;
+/// How many of them are also run for the cluster, which takes longer.
+const CLUSTER_SEEDS_PER_ROUND: u64 = 20;
 
 fn soak(length: Duration, from: Option<u64>, consensus_only: bool) -> ExitCode {
     let plan = |seed: u64| Plan { catalog: Plan::of(seed).catalog && !consensus_only, ..Plan::of(seed) };
@@ -56,11 +65,7 @@ fn soak(length: Duration, from: Option<u64>, consensus_only: bool) -> ExitCode {
     while begun.elapsed() < length {
         let found = [
             ("faults", run_many(next, SEEDS_PER_ROUND, plan)),
-            ("liveness", try_many(next, of_others(MASS_FAILURES_PER_ROUND), liveness::run_mass_failure)),
-            (
-                "scheduling",
-                try_many(next, of_others(SCHEDULING_SEEDS_PER_ROUND), |seed| scheduling::run(seed).map(drop)),
-            ),
+            ("cluster", try_many(next, of_others(CLUSTER_SEEDS_PER_ROUND), run_cluster)),
         ];
         if let Some((test, (seed, violation))) = found.into_iter().find_map(|(test, found)| Some((test, found?))) {
             println!("seed {seed}: {}: {}", violation.invariant, violation.what);
@@ -73,6 +78,24 @@ fn soak(length: Duration, from: Option<u64>, consensus_only: bool) -> ExitCode {
     let seconds = begun.elapsed().as_secs_f64();
     println!("{seeds} seeds from {first}, {:.0} a second: no violation", seeds as f64 / seconds);
     ExitCode::SUCCESS
+}
+
+fn run_cluster(seed: u64) -> Result<(), Violation> {
+    cluster::run(seed, Setup::of(seed)).map(drop)
+}
+
+fn survey(from: u64, seeds: u64) -> ExitCode {
+    let violations = AtomicU64::new(0);
+    try_many(from, seeds, |seed| {
+        if let Err(Violation { invariant, what }) = run_cluster(seed) {
+            violations.fetch_add(1, Ordering::Relaxed);
+            println!("seed {seed}: {invariant}: {what}");
+        }
+        Ok(())
+    });
+    let violations = violations.into_inner();
+    println!("{seeds} seeds from {from}: {violations} violations");
+    if violations == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn mutations(from: u64) -> ExitCode {

@@ -5,13 +5,11 @@ use std::time::Duration;
 use catalog::LockTimers;
 use cluster_state::store::lock::LockChange;
 use consensus::{Core, CoreConfig, Effect, LogStore, MemoryStore, Write, genesis};
-use model::NodeStatusChange;
 use rand::Rng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::Mutation;
 use crate::clients::locks::SPEEDUP;
-use crate::sessions::Sessions;
 use crate::state_machine::{SimStateMachine, StartError};
 
 pub const ELECTION_TICKS: usize = 10;
@@ -48,7 +46,6 @@ pub struct Running {
     pub fsync: Option<usize>,
     /// The term of the last entry that was applied.
     pub applied_term: u64,
-    pub sessions: Sessions,
     /// The monotonic clock in milliseconds, and the world's time when it was last read.
     clock: u64,
     clock_read_at: u64,
@@ -80,7 +77,6 @@ impl Node {
             writes: Vec::new(),
             fsync: None,
             applied_term: 0,
-            sessions: Sessions::default(),
             clock: 0,
             clock_read_at: 0,
             timers: LockTimers::default(),
@@ -149,22 +145,6 @@ impl Running {
 
     pub fn clock(&self) -> Duration {
         Duration::from_millis(self.clock)
-    }
-
-    /// The verdicts on nodes, if this server leads. `now` is the world's time.
-    pub fn judge(&mut self, now: u64, waits: bool, forgets: bool) -> Vec<NodeStatusChange> {
-        let clock = self.clock();
-        let term = self.core.term();
-        let Some(replica) = &self.machine.catalog else { return Vec::new() };
-        self.sessions.routing.follow(&replica.state);
-        self.sessions.follow_leadership(self.core.is_leader().then_some(term), forgets);
-        if self.core.is_leader() && self.applied_term == term {
-            self.sessions.begin_judging(clock, now);
-        }
-        let verdicts = if waits { Vec::new() } else { self.sessions.judge(clock, &replica.state) };
-        // After a pause, the judge may come before what arrived meanwhile.
-        self.sessions.read(clock, &replica.state);
-        verdicts
     }
 
     pub fn take_effects(&mut self) -> Vec<Effect> {

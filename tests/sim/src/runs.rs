@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::state_machine::SimStateMachine;
 use crate::world::{CheckResult, FOUNDERS, World};
-use crate::{Plan, Violation, chaos, liveness};
+use crate::{Plan, Violation, chaos};
 
 /// The results of a run, equal for equal seeds.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,7 +19,6 @@ pub struct Summary {
     pub watched_changes: u64,
     /// How often a client got the lock.
     pub locked: u64,
-    pub nodes: liveness::Counts,
     pub machine: SimStateMachine,
 }
 
@@ -82,11 +81,7 @@ fn attempt(seed: u64, plan: Plan) -> Result<Summary, Violation> {
     FOUNDERS.iter().try_for_each(|server| world.start(*server))?;
     chaos::inject_faults(&mut world, CHAOS_MS)?;
     chaos::heal(&mut world)?;
-    let mut machine = converge(&mut world)?;
-    if plan.catalog {
-        liveness::run_node_failures(&mut world)?;
-        machine = converge(&mut world)?;
-    }
+    let machine = converge(&mut world)?;
     world.invariants.on_interval(&world.nodes)?;
     world.oracle.check_final(&machine.commands)?;
     world.oracle.check_history()?;
@@ -96,7 +91,6 @@ fn attempt(seed: u64, plan: Plan) -> Result<Summary, Violation> {
         reads: world.oracle.reads_answered,
         watched_changes: world.watchers.changes_seen,
         locked: world.lockers.acquired,
-        nodes: world.counts,
         machine,
     })
 }

@@ -233,6 +233,7 @@ fn catalog_command(number: u64, levels: Levels) -> Command {
             let pool = NodePool::named(&format!("p{number}"));
             Command::ChangePool(PoolChange::Set(pool)).with_cas(Some(Index(0)))
         }
+        (None, 6) => Command::RegisterNode(Box::new(node(number as usize / 16 % 3, Epoch(number)))),
         // A command in the name of an agent from before the first registration.
         (None, _) => Command::SetNodeStatus {
             node_id: node_id(number as usize / 8 % 3),
@@ -243,12 +244,12 @@ fn catalog_command(number: u64, levels: Levels) -> Command {
     }
 }
 
-pub fn node_id(at: usize) -> NodeId {
+fn node_id(at: usize) -> NodeId {
     NodeId::from_random(at as u128 + 1)
 }
 
 /// What an agent says of its node.
-pub fn node(at: usize, epoch: Epoch) -> Node {
+fn node(at: usize, epoch: Epoch) -> Node {
     Node {
         id: node_id(at),
         name: format!("n{at}"),

@@ -10,12 +10,10 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::agents::{Agents, STEP};
 use crate::clients::locks::LockClients;
 use crate::clients::oracle::Oracle;
 use crate::clients::watches::Watchers;
 use crate::invariants::Invariants;
-use crate::liveness::Counts;
 use crate::network::{Conditions, Links, arrivals};
 use crate::node::{ELECTION_TICKS, Loss, Node, Running, TICK_MS};
 use crate::state_machine::{InjectedBug, LEVEL_BEFORE, Levels, SimStateMachine, encode_as, encode_command};
@@ -47,10 +45,6 @@ pub struct World {
     pub clock_errors: BTreeMap<u64, u64>,
     pub watchers: Watchers,
     pub lockers: LockClients,
-    pub agents: Agents,
-    /// When the faults of servers ended.
-    pub calm_since: u64,
-    pub counts: Counts,
     pub events: u64,
     queue: BTreeMap<(u64, u64), Event>,
     queued: u64,
@@ -68,14 +62,12 @@ pub enum Event {
     Room { server: u64 },
     HangUp { from: u64, to: u64 },
     Reboot { server: u64, run: u64 },
-    Agents,
 }
 
 impl Event {
-    /// The server whose process must be running for this event; 0 if none.
+    /// The server whose process must be running for this event.
     fn server(&self) -> u64 {
         match self {
-            Event::Agents => 0,
             Event::Tick { server, .. }
             | Event::Fsync { server, .. }
             | Event::SnapshotTaken { server, .. }
@@ -101,10 +93,8 @@ impl World {
         let machine = SimStateMachine::genesis(plan.catalog, level);
         let founders = nodes.iter_mut().filter(|node| FOUNDERS.contains(&node.id));
         founders.for_each(|node| node.bootstrap(&FOUNDERS, &machine));
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let agents = Agents::new(if plan.catalog { plan.nodes } else { 0 }, &mut rng);
-        let mut world = World {
-            rng,
+        World {
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             plan,
             now: 0,
             nodes,
@@ -120,19 +110,12 @@ impl World {
             clock_errors: BTreeMap::new(),
             watchers: Watchers::new(if plan.catalog { SERVERS.len() } else { 0 }),
             lockers: LockClients::default(),
-            agents,
-            calm_since: 0,
-            counts: Counts::default(),
             events: 0,
             queue: BTreeMap::new(),
             queued: 0,
             waiting: BTreeMap::new(),
             ending: BTreeMap::new(),
-        };
-        if plan.catalog {
-            world.schedule(STEP, Event::Agents);
         }
-        world
     }
 
     /// Processes the next event. False if there is none before `until`.
@@ -166,7 +149,6 @@ impl World {
             }
             Event::HangUp { from, to } => self.on_disconnect(from, to),
             Event::Reboot { server, run } => return self.reboot(server, run),
-            Event::Agents => return self.let_agents_act(),
         };
         match server {
             Some(server) => self.perform_effects(server),
@@ -414,7 +396,6 @@ impl World {
         self.schedule(TICK_MS * pace / 100, Event::Tick { server, run });
         if self.plan.catalog {
             self.end_expired(server)?;
-            self.judge_nodes(server)?;
         }
         self.perform_effects(server)
     }
@@ -553,7 +534,6 @@ impl World {
             self.oracle.acknowledged(command, entry.index, running.core.term());
             if let Some(replica) = &running.machine.catalog {
                 self.lockers.answered(command, self.now, &replica.state)?;
-                self.welcome(server, command);
             }
         }
         Ok(())

@@ -2,7 +2,6 @@
 #![expect(clippy::panic, clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use sim::failover::{self, Loss};
-use sim::liveness::Counts;
 use sim::runs::{run, run_many, seeds};
 use sim::{Plan, Violation};
 
@@ -42,15 +41,6 @@ fn runs_get_work_done() {
         "{acknowledged} writes, {reads} reads, {events} changes"
     );
     assert!(locked > 3, "{locked} locks");
-}
-
-#[test]
-fn lost_nodes_are_marked_down() {
-    let output: Vec<Counts> = (3..243).step_by(4).map(|seed| run(seed, Plan::of(seed)).unwrap().nodes).collect();
-    let total = |of: fn(&Counts) -> u64| output.iter().map(of).sum::<u64>();
-    let suspects = total(|output| output.suspects);
-    let downs = total(|output| output.downs);
-    assert!(suspects > 10 && downs > 5, "{suspects} nodes were suspect, {downs} down: {output:?}");
 }
 
 fn check_gaps(loss: Loss, middle_max: u64, longest_max: u64) {

@@ -2,15 +2,15 @@
 //! and still declares leads to its instances or nowhere, although other jobs are ready to take it.
 
 use super::clients::{at_ingress, in_dns, in_kernel};
-use super::cluster::{Cluster, Defect, NODES};
-use super::{group, settle};
+use super::{NODES, at_level, group, pass_second, settle};
 use catalog::Catalog;
 use cluster_state::{Command, FEATURE_LEVEL};
 
-use model::{ConfigValue, Epoch, Job, NodeId, NodeStatus, Plugin, PluginConfig, TaskDriver, UpdatePolicy};
+use model::{ConfigValue, Job, Plugin, PluginConfig, TaskDriver, UpdatePolicy};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use sim::cluster::{Defect, Fault, World};
 use sim::runs::seeds;
 use std::time::Duration;
 
@@ -44,41 +44,39 @@ fn the_rules_of_release_0_5_pass_requests_to_another_job() {
 #[test]
 fn a_redirect_ends_with_its_last_instance() {
     let mut notice = job("shop", &["urlprefix-/ redirect=302,https://status.test/"]);
-    let mut cluster = start(FEATURE_LEVEL, 0, &notice);
-    let route = |cluster: &Cluster| at_ingress(&cluster.catalog.routing()).remove("route shop.test/").unwrap();
-    assert!(route(&cluster).starts_with("https://status.test/"));
+    let mut world = start(FEATURE_LEVEL, 0, &notice);
+    let route = |world: &World| at_ingress(&world.catalog.routing()).remove("route shop.test/").unwrap();
+    assert!(route(&world).starts_with("https://status.test/"));
     notice.groups[0].count = 0;
-    cluster.register(&notice).unwrap();
-    (0..20).for_each(|_| cluster.step());
-    assert!(route(&cluster).contains("rival"), "{}", route(&cluster));
+    world.register(&notice).unwrap();
+    (0..20).for_each(|_| pass_second(&mut world));
+    assert!(route(&world).contains("rival"), "{}", route(&world));
 }
 
 /// Deploys the shop, and then its rival.
-fn start(level: u32, seed: u64, shop: &Job) -> Cluster {
-    let mut cluster = Cluster::at_level(level, shop.id.clone(), ChaCha8Rng::seed_from_u64(seed));
+fn start(level: u32, seed: u64, shop: &Job) -> World {
+    let mut world = at_level(level, seed);
     for job in [shop, &job("rival", &[KERNEL_PORT, "urlprefix-/"])] {
-        cluster.job_id = job.id.clone();
-        cluster.register(job).unwrap();
-        (0..15).for_each(|_| cluster.step());
+        world.register(job).unwrap();
+        (0..15).for_each(|_| pass_second(&mut world));
     }
-    cluster.job_id = shop.id.clone();
-    cluster
+    world
 }
 
 fn run(level: u32, seed: u64) -> Result<(), String> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut shop = job("shop", &[KERNEL_PORT, ROUTES.choose(&mut rng).unwrap()]);
-    let mut cluster = start(level, seed, &shop);
-    let name = in_dns(&cluster.catalog.routing()).remove("name shop.cluster. A");
+    let mut world = start(level, seed, &shop);
+    let name = in_dns(&world.catalog.routing()).remove("name shop.world. A");
 
     let mut history = Vec::new();
     for _ in 0..CHANGES {
         let change = generate(&mut rng);
         history.push(change);
-        apply(&mut cluster, &mut shop, change, &mut rng);
+        apply(&mut world, &mut shop, change, &mut rng);
         for _ in 0..rng.random_range(1..25) {
-            cluster.step();
-            let routing = cluster.catalog.routing();
+            pass_second(&mut world);
+            let routing = world.catalog.routing();
             let route = at_ingress(&routing).remove("route shop.test/cart/1");
             if route.as_ref().is_none_or(|targets| targets.contains("rival")) {
                 return Err(format!("route shop.test/cart/1 leads to {route:?} after {history:?}"));
@@ -87,18 +85,18 @@ fn run(level: u32, seed: u64) -> Result<(), String> {
             if let Some((path, outcome)) = ports.find(|(_, outcome)| !outcome.starts_with("shop")) {
                 return Err(format!("{path} leads to {outcome} after {history:?}"));
             }
-            if in_dns(&routing).remove("name shop.cluster. A") != name {
-                return Err(format!("shop.cluster differs from {name:?} after {history:?}"));
+            if in_dns(&routing).remove("name shop.world. A") != name {
+                return Err(format!("shop.world differs from {name:?} after {history:?}"));
             }
         }
     }
 
     // A job that is stopped declares nothing.
-    let eval = cluster.eval();
-    cluster.apply(Command::DeregisterJob { job_id: shop.id.clone(), purge: rng.random(), eval }).unwrap();
-    (0..20).for_each(|_| cluster.step());
-    settle(&mut cluster);
-    match at_ingress(&cluster.catalog.routing()).remove("route shop.test/cart/1") {
+    let eval = world.eval(&shop.id);
+    world.apply(Command::DeregisterJob { job_id: shop.id.clone(), purge: rng.random(), eval }).unwrap();
+    (0..20).for_each(|_| pass_second(&mut world));
+    settle(&mut world);
+    match at_ingress(&world.catalog.routing()).remove("route shop.test/cart/1") {
         Some(targets) if targets.contains("rival") => Ok(()),
         other => Err(format!("the stopped job's route leads to {other:?} after {history:?}")),
     }
@@ -117,30 +115,25 @@ fn generate(rng: &mut ChaCha8Rng) -> Change {
     *changes.choose(rng).unwrap()
 }
 
-fn apply(cluster: &mut Cluster, shop: &mut Job, change: Change, rng: &mut ChaCha8Rng) {
-    let break_newest = |cluster: &mut Cluster, shop: &Job, defect: Option<Defect>| {
-        cluster.broken_version = cluster.catalog.jobs().get(&shop.id).unwrap().version;
-        cluster.defects = defect.map(|defect| ("shop".to_owned(), defect)).into_iter().collect();
+fn apply(world: &mut World, shop: &mut Job, change: Change, rng: &mut ChaCha8Rng) {
+    let break_newest = |world: &mut World, shop: &Job, defect: Option<Defect>| {
+        world.defects.version = Some((shop.id.clone(), world.catalog.jobs().get(&shop.id).unwrap().version));
+        world.defects.groups = defect.map(|defect| ("shop".to_owned(), defect)).into_iter().collect();
     };
     match change {
-        Change::Fault(defect) => break_newest(cluster, shop, Some(defect)),
+        Change::Fault(defect) => break_newest(world, shop, Some(defect)),
         Change::Update(defect) => {
             shop.groups[0].tasks[0].env.insert("BUILD".to_owned(), rng.random::<u64>().to_string());
-            cluster.register(shop).unwrap();
-            break_newest(cluster, shop, defect);
+            world.register(shop).unwrap();
+            break_newest(world, shop, defect);
         }
         Change::Scale(count) => {
             shop.groups[0].count = count;
-            cluster.register(shop).unwrap();
+            world.register(shop).unwrap();
         }
-        Change::LoseNode => {
-            // Requests enter at the first node, which also keeps an instance of the rival.
-            let node_id = NodeId::from_random(rng.random_range(2..=NODES).into());
-            let evals = vec![cluster.eval()];
-            // It may be down already.
-            let _ = cluster.apply(Command::SetNodeStatus { node_id, epoch: Epoch(1), status: NodeStatus::Down, evals });
-        }
-        Change::Restore => cluster.catalog = Catalog::from_image(cluster.catalog.image()),
+        // Requests enter at the first node, which also keeps an instance of the rival.
+        Change::LoseNode => world.set_fault(rng.random_range(1..NODES), Some(Fault::NoPower)),
+        Change::Restore => world.catalog = Catalog::from_image(world.catalog.image()),
     }
 }
 

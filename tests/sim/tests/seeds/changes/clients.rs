@@ -1,7 +1,6 @@
 //! Neither a broken canary nor a second job changes what the clients of a running service get, on any path.
 
-use super::cluster::{Cluster, Defect};
-use super::{group, settle};
+use super::{at_level, group, pass_second, settle};
 use cluster_state::FEATURE_LEVEL;
 use dataplane::{BackendState, Indices, Snapshot, Uplink};
 use hickory_proto::op::Query;
@@ -11,6 +10,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use route_tags::{Matcher, Overrides, RouteMatch, RouteRequest, ServiceTags, Table};
+use sim::cluster::Defect;
 use sim::runs::seeds;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -63,16 +63,17 @@ fn a_healthy_canary_leaves_the_policy_of_its_service_alone() {
     for seed in first..first + count {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let shop = job("shop", true, &mut rng);
-        let mut cluster = Cluster::at_level(FEATURE_LEVEL, shop.id.clone(), ChaCha8Rng::seed_from_u64(seed));
-        cluster.register(&shop).unwrap();
-        settle(&mut cluster);
-        let before = policy(&cluster.catalog.routing());
-        cluster.register(&job("shop", true, &mut rng)).unwrap();
+        let mut world = at_level(FEATURE_LEVEL, seed);
+        world.register(&shop).unwrap();
+        settle(&mut world);
+        let before = policy(&world.catalog.routing());
+        world.register(&job("shop", true, &mut rng)).unwrap();
 
+        // Agents hear of a change by chance, so the time until the canary serves varies.
         let mut has_served = false;
-        for _ in 0..8 {
-            cluster.step();
-            let routing = cluster.catalog.routing();
+        for _ in 0..20 {
+            pass_second(&mut world);
+            let routing = world.catalog.routing();
             let instances = &routing.services["shop"].instances;
             if !instances.iter().any(|one| one.balancing.is_canary) && has_served {
                 break;
@@ -87,10 +88,10 @@ fn a_healthy_canary_leaves_the_policy_of_its_service_alone() {
 fn run(level: u32, seed: u64) -> Result<(), String> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let shop = job("shop", true, &mut rng);
-    let mut cluster = Cluster::at_level(level, shop.id.clone(), ChaCha8Rng::seed_from_u64(seed));
-    cluster.register(&shop).unwrap();
-    settle(&mut cluster);
-    let before = outcomes(&cluster.catalog.routing());
+    let mut world = at_level(level, seed);
+    world.register(&shop).unwrap();
+    settle(&mut world);
+    let before = outcomes(&world.catalog.routing());
     assert!(before.keys().any(|path| path.starts_with("frontend 10.0.0.1:")), "{before:#?}");
 
     // A working job may share HTTP routes, so it gets none.
@@ -98,19 +99,18 @@ fn run(level: u32, seed: u64) -> Result<(), String> {
     let name = if change == "broken canary" { "shop" } else { ["admin", "zoo"][rng.random_range(0..2)] };
     let is_broken = change != "working job";
     let next = job(name, is_broken, &mut rng);
-    cluster.job_id = next.id.clone();
-    cluster.broken_version = u64::from(name == "shop");
-    cluster.defects.extend(is_broken.then(|| (name.to_owned(), Defect::Hangs)));
-    cluster.register(&next).unwrap();
+    world.defects.version = Some((next.id.clone(), u64::from(name == "shop")));
+    world.defects.groups.extend(is_broken.then(|| (name.to_owned(), Defect::Hangs)));
+    world.register(&next).unwrap();
 
     for _ in 0..8 {
-        cluster.step();
-        let now = outcomes(&cluster.catalog.routing());
+        pass_second(&mut world);
+        let now = outcomes(&world.catalog.routing());
         if let Some((path, old)) = before.iter().find(|(path, old)| now.get(*path) != Some(old)) {
             return Err(format!("a {change} changes {path} from {old} to {:?}", now.get(path)));
         }
     }
-    assert!(cluster.running().count() > 2, "the change has started nothing");
+    assert!(world.running().count() > 2, "the change has started nothing");
     Ok(())
 }
 
@@ -197,7 +197,7 @@ pub fn at_ingress(routing: &RoutingSnapshot) -> Outcomes {
 pub fn in_dns(routing: &RoutingSnapshot) -> Outcomes {
     let zone = dns::Zone::from_routing(routing, "cluster", "dc1").unwrap();
     let mut outcomes = Outcomes::new();
-    for name in ["shop.cluster.", "shop.service.cluster."] {
+    for name in ["shop.world.", "shop.service.world."] {
         for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
             let answer = dns::answer(&Query::query(name.parse().unwrap(), kind), &zone, 0);
             let records: BTreeSet<_> = answer.answers.iter().map(ToString::to_string).collect();

@@ -3,11 +3,9 @@
 
 mod arrivals;
 mod clients;
-mod cluster;
 mod mutation;
 mod preparation;
 
-use cluster::{Cluster, Defect, NODES};
 use model::{
     Check, CheckKind, DisruptionBudget, ExecConfig, HealthCheck, Job, JobKind, Network, NetworkMode, PortRequest,
     Service, Task, TaskDriver, TaskGroup, UpdateOrder, UpdatePolicy,
@@ -16,6 +14,7 @@ use mutation::{Field, Schema};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use sim::cluster::{Defect, Setup, World};
 use sim::runs::seeds;
 use std::time::Duration;
 
@@ -72,7 +71,8 @@ const FIXED: [&str; 12] = [
 ];
 /// The group that no mutation touches. It shares the job's `disruption` budget.
 const BYSTANDER: &str = "bystander";
-const STEPS_MAX: usize = 120;
+const NODES: usize = 4;
+const SECONDS_MAX: usize = 120;
 const JOBS_MAX: usize = 50;
 const ATTEMPTS_MAX: usize = 100;
 /// Fields that are changed more often than the others, because they add, remove and move instances.
@@ -110,63 +110,73 @@ fn run(schema: &Schema, field: &Field, seed: u64) -> Result<(), String> {
 /// Returns `None` if the field cannot be changed in this job.
 fn run_on(schema: &Schema, field: &Field, old: &Job, rng: &mut ChaCha8Rng) -> Option<Result<(), String>> {
     // Deploy the first version, and let some of its instances hang.
-    let mut cluster = Cluster::new(old.id.clone(), ChaCha8Rng::seed_from_u64(rng.random()));
-    cluster.register(old).unwrap();
-    settle(&mut cluster);
+    let mut world = World::new(rng.random(), Setup::calm(NODES));
+    world.register(old).unwrap();
+    settle(&mut world);
     let sick = *[0, 0, 0, 1, 2].choose(rng).unwrap();
-    cluster.sicken(sick);
-    (0..8).for_each(|_| cluster.step());
+    world.sicken(sick);
+    (0..8).for_each(|_| pass_second(&mut world));
 
     // Submit the change.
     let mut attempts = (0..ATTEMPTS_MAX).filter_map(|_| schema.mutate(old, field, rng));
-    attempts.find(|new| cluster.register(new).is_ok())?;
+    attempts.find(|new| world.register(new).is_ok())?;
     // A `scaling` block may have changed the count.
-    let new = Job::clone(cluster.catalog.jobs().get(&old.id).unwrap());
+    let new = Job::clone(world.catalog.jobs().get(&old.id).unwrap());
     let defect = *[None, Some(Defect::Hangs), Some(Defect::Hangs), Some(Defect::Crashes)].choose(rng).unwrap();
     if let Some(defect) = defect.filter(|_| !field.is_within(&INERT)) {
         let is_changed = |group: &&TaskGroup| !field.is_within(&["groups"]) || old.group(&group.name) != Some(group);
-        cluster.defects = new.groups.iter().filter(is_changed).map(|group| (group.name.clone(), defect)).collect();
+        world.defects.version = Some((old.id.clone(), 1));
+        world.defects.groups = new.groups.iter().filter(is_changed).map(|group| (group.name.clone(), defect)).collect();
     }
 
-    Some(watch(cluster, field, old, &new, sick))
+    Some(watch(world, field, old, &new, sick))
 }
 
 /// Lets the change roll out, fail or revert.
-fn watch(mut cluster: Cluster, field: &Field, old: &Job, new: &Job, sick: usize) -> Result<(), String> {
-    let before = cluster.serving(|_| true);
-    let floors = floors(&cluster, old, new);
-    let scenario = format!("{sick} sick, {:?}, {}", cluster.defects, describe(new));
-    for step in 0..STEPS_MAX {
-        cluster.step();
+fn watch(mut world: World, field: &Field, old: &Job, new: &Job, sick: usize) -> Result<(), String> {
+    let before = world.serving(|_| true);
+    let floors = floors(&world, old, new);
+    let scenario = format!("{sick} sick, {:?}, {}", world.defects, describe(new));
+    for second in 0..SECONDS_MAX {
+        pass_second(&mut world);
         for floor in &floors {
-            let serving = cluster.serving(floor.is_counted);
+            let serving = world.serving(floor.is_counted);
             if serving < floor.serving {
-                return Err(format!("{serving} serve at step {step}, {} must; {scenario}", floor.serving));
+                return Err(format!("{serving} serve after {second} s, {} must; {scenario}", floor.serving));
             }
         }
-        if cluster.is_settled() {
+        if world.is_settled() {
             break;
         }
     }
 
     // Doing nothing would keep every limit.
-    if sick > 0 || cluster.has_lacked_room || field.is_within(&["groups.update", "groups.migrate"]) {
+    if sick > 0 || world.has_lacked_room || field.is_within(&["groups.update", "groups.migrate"]) {
         return Ok(());
     }
-    if cluster.defects.is_empty() && cluster.running().any(|alloc| alloc.job.version != new.version) {
+    if world.defects.groups.is_empty() && world.running().any(|alloc| alloc.job.version != new.version) {
         return Err(format!("a working version was not rolled out; {scenario}"));
     }
-    let was_reverted = cluster.catalog.jobs().get(&old.id).unwrap().version == 2;
-    if was_reverted && cluster.serving(|_| true) != before {
+    let was_reverted = world.catalog.jobs().get(&old.id).unwrap().version == 2;
+    if was_reverted && world.serving(|_| true) != before {
         return Err(format!("the revert has not brought all instances back; {scenario}"));
     }
     Ok(())
 }
 
-fn settle(cluster: &mut Cluster) {
-    while !cluster.is_settled() {
-        cluster.step();
+fn settle(world: &mut World) {
+    while !world.is_settled() {
+        world.step();
     }
+}
+
+/// The generated jobs have limits of their own, so the world's invariants are not checked.
+fn pass_second(world: &mut World) {
+    (0..4).for_each(|_| world.step());
+}
+
+fn at_level(feature_level: u32, seed: u64) -> World {
+    World::new(seed, Setup { feature_level, ..Setup::calm(NODES) })
 }
 
 /// How many instances of some groups have to serve at all times.
@@ -176,7 +186,7 @@ struct Floor {
 }
 
 /// The floors that both versions agree on, because a revert brings back the limits and counts of the old one.
-fn floors(cluster: &Cluster, old: &Job, new: &Job) -> Vec<Floor> {
+fn floors(world: &World, old: &Job, new: &Job) -> Vec<Floor> {
     let budget = |job: &Job| Some(job.disruption?.max_unavailable.max(1));
     let max_parallel = |job: &Job| {
         let groups = job.groups.iter().filter(|group| group.name != BYSTANDER);
@@ -188,9 +198,9 @@ fn floors(cluster: &Cluster, old: &Job, new: &Job) -> Vec<Floor> {
     };
     let floor = |limits: Option<(u32, u32)>, is_counted: fn(&str) -> bool| {
         let (of_old, of_new) = limits?;
-        let wanted = wanted(cluster, old, is_counted).min(wanted(cluster, new, is_counted));
+        let wanted = wanted(world, old, is_counted).min(wanted(world, new, is_counted));
         // If too few serve already, none of them may be taken.
-        let serving = wanted.saturating_sub(of_old.max(of_new)).min(cluster.serving(is_counted));
+        let serving = wanted.saturating_sub(of_old.max(of_new)).min(world.serving(is_counted));
         Some(Floor { is_counted, serving })
     };
     let of_job = floor(budget(old).zip(budget(new)), |_| true);
@@ -198,14 +208,14 @@ fn floors(cluster: &Cluster, old: &Job, new: &Job) -> Vec<Floor> {
     of_job.into_iter().chain(of_group).collect()
 }
 
-fn wanted(cluster: &Cluster, job: &Job, is_counted: fn(&str) -> bool) -> u32 {
+fn wanted(world: &World, job: &Job, is_counted: fn(&str) -> bool) -> u32 {
     let of_group = |group: &TaskGroup| {
         if job.kind == JobKind::Service || group.count == 0 {
             return group.count;
         }
-        let feasible = cluster.catalog.nodes().iter().filter(|node| scheduler::may_run(job, group, node)).count();
+        let feasible = world.catalog.nodes().iter().filter(|node| scheduler::may_run(job, group, node)).count();
         // A version that can run nowhere is broken, not scaled down.
-        if feasible == 0 { NODES } else { feasible as u32 }
+        if feasible == 0 { NODES as u32 } else { feasible as u32 }
     };
     job.groups.iter().filter(|group| is_counted(&group.name)).map(of_group).sum()
 }

@@ -1,27 +1,30 @@
 //! The client's invariant: if it could be served before meshctl acted, it can be served afterwards. It judges by what really
 //! runs on the machines, not by what the catalog says.
 
-use super::jobs::is_plain;
-use super::machines::Machine;
-use super::{World, violation};
 use crate::Violation;
+use crate::cluster::jobs::{defect_of, is_plain};
+use crate::cluster::machines::Machine;
+use crate::cluster::{World, violation};
 use catalog::Catalog;
-use model::{AllocId, Allocation, ClientStatus, DesiredStatus, JobId, NodeId};
+use model::{AllocId, Allocation, ClientStatus, DesiredStatus, JobId};
 use std::time::Duration;
 
 /// Within this time, a plan may be made from a view that lacks a fault, and be committed.
 const NEWS_TIME: Duration = Duration::from_secs(12);
-/// An agent that speaks again within this time has only changed its session.
-const SESSION_GAP: Duration = Duration::from_millis(1500);
 
 impl World {
-    pub(super) fn judge_plan_as_client(&self, job: &JobId, view: &Catalog, before: &Catalog) -> Option<Violation> {
+    pub(in crate::cluster) fn judge_plan_as_client(
+        &self,
+        job: &JobId,
+        view: &Catalog,
+        before: &Catalog,
+    ) -> Option<Violation> {
         // The deadline of a drain is a person's wish.
         let is_due = |id: &AllocId| {
             let node = before.allocs().get(*id).and_then(|alloc| view.nodes().get(alloc.node_id));
             node.and_then(|node| node.drain).is_some_and(|drain| drain.is_due(self.wall))
         };
-        let served = self.serving(job, before, None);
+        let served = self.staying(job, before, None);
         // A plan cannot know of an instance that has begun to serve since its node's last report.
         let is_known = |id: &AllocId| view.allocs().get(*id).is_some_and(|alloc| alloc.is_healthy());
         if served.iter().any(is_due) || !served.iter().any(is_known) {
@@ -31,21 +34,15 @@ impl World {
     }
 
     /// What a node has kept while it was given up is stopped unless the servers take it back.
-    pub(super) fn judge_return_as_client(&self, number: usize, before: &Catalog) -> Option<Violation> {
+    pub(in crate::cluster) fn judge_return_as_client(&self, number: usize, before: &Catalog) -> Option<Violation> {
         let mut jobs = self.catalog.jobs().iter().map(|job| &job.id);
-        jobs.find_map(|job| self.judge_change(job, &self.serving(job, before, Some(number)), "a node's return"))
-    }
-
-    pub(super) fn judge_loss_of(&self, id: NodeId) -> Option<Violation> {
-        let machine = self.machines.iter().find(|machine| machine.id == id)?;
-        let speaks = machine.reaches_servers() && self.now.since(machine.spoke_at) < SESSION_GAP;
-        speaks.then(|| violation("a node that talks to the servers is not down", format!("{id} at {:?}", self.now)))
+        jobs.find_map(|job| self.judge_change(job, &self.staying(job, before, Some(number)), "a node's return"))
     }
 
     fn judge_change(&self, id: &JobId, served: &[AllocId], what: &str) -> Option<Violation> {
         let job = self.catalog.jobs().get(id).filter(|job| is_plain(job) && !job.stopped && job.groups[0].count > 0)?;
-        let is_news = self.harmed_at.get(id).is_some_and(|at| self.now.since(*at) < NEWS_TIME);
-        if served.is_empty() || is_news || !self.serving(id, &self.catalog, None).is_empty() {
+        let is_news = self.harmed_at.get(id).is_some_and(|at| self.now.since(self.leads_since.max(*at)) < NEWS_TIME);
+        if served.is_empty() || is_news || !self.staying(id, &self.catalog, None).is_empty() {
             return None;
         }
         let what = format!("{what} has stopped the last instance of {id} v{}: {}", job.version, self.history(id));
@@ -54,12 +51,14 @@ impl World {
 
     /// The instances that serve, and that their agents will not stop by this catalog. The agent of `returning` is taken not to
     /// have a session yet.
-    fn serving(&self, job: &JobId, catalog: &Catalog, returning: Option<usize>) -> Vec<AllocId> {
+    fn staying(&self, job: &JobId, catalog: &Catalog, returning: Option<usize>) -> Vec<AllocId> {
         let mut serving = Vec::new();
-        for (number, machine) in self.machines.iter().enumerate() {
+        for (number, machine) in self.network.machines.iter().enumerate() {
             let is_away = returning == Some(number) || is_given_up(machine, catalog);
             let of_job = machine.processes.values().filter(|one| one.alloc.job_id() == job && one.serves(self.now));
             let stays = |alloc: &&Allocation| match catalog.allocs().get(alloc.id) {
+                // An update in place may break it.
+                Some(known) if defect_of(&known.job).is_some() => false,
                 Some(known) if known.client == ClientStatus::Lost => is_away,
                 known => known.is_some_and(|known| known.desired == DesiredStatus::Run),
             };

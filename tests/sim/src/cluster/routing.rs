@@ -5,21 +5,17 @@ use model::{RoutingJournal, RoutingSnapshot};
 use wire::digest::RoutingDigester;
 
 use crate::Violation;
-use crate::world::CheckResult;
 
-/// Further agents would only repeat the same work.
-pub const AGENTS_WITH_ROUTING: usize = 10;
-
-/// What one server has recorded. It follows its catalog once in a tick, so no two servers have the same steps.
+/// What one server has recorded. It follows the catalog at its own times, so no two servers have the same steps.
 #[derive(Default)]
-pub struct Feed {
+pub(super) struct Feed {
     routing: Routing,
     journal: RoutingJournal,
 }
 
 /// What one agent has received.
 #[derive(Default)]
-pub struct Received {
+pub(super) struct Received {
     state: Option<RoutingSnapshot>,
     /// Whether the current session has sent or confirmed it.
     is_confirmed: bool,
@@ -32,8 +28,8 @@ impl Feed {
         }
     }
 
-    /// Brings an agent up to date as a session does, and checks the result.
-    pub fn send(&mut self, catalog: &Catalog, agent: &mut Received) -> CheckResult {
+    /// Brings an agent up to date as a session does. Checks the result if that is a new session.
+    pub fn send(&mut self, catalog: &Catalog, agent: &mut Received) -> Result<(), Violation> {
         self.follow(catalog);
         let newest = self.journal.state();
         let held = agent.state.as_ref().map(|state| state.generation);
@@ -46,17 +42,20 @@ impl Feed {
             (agent.is_confirmed || digest(&state) == digest(newest)).then_some(state)
         });
         agent.state = Some(updated.unwrap_or_else(|| newest.clone()));
-        agent.is_confirmed = true;
-        agent.check(catalog)
+        if std::mem::replace(&mut agent.is_confirmed, true) { Ok(()) } else { agent.check(catalog) }
     }
 }
 
 impl Received {
+    pub fn state(&self) -> Option<&RoutingSnapshot> {
+        self.state.as_ref()
+    }
+
     pub fn on_session_opened(&mut self) {
         self.is_confirmed = false;
     }
 
-    pub fn check(&self, catalog: &Catalog) -> CheckResult {
+    pub fn check(&self, catalog: &Catalog) -> Result<(), Violation> {
         let right = catalog.routing();
         if self.state.as_ref() == Some(&right) {
             return Ok(());

@@ -1,18 +1,22 @@
 //! The resources of the simulated nodes.
 
+use model::alloc::preparation::PREPARES_ATTRIBUTE;
+use model::alloc::reload::RELOADS_ATTRIBUTE;
 use model::{Device, DeviceName, DriverStatus, Epoch, HostVolume, Inventory, Node, NodeId, NodeResources, NodeStatus};
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::Ipv4Addr;
 
-pub(super) fn node_id(number: u64) -> NodeId {
-    NodeId::from_random(u128::from(number) + 1)
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+
+pub(super) fn node_id(number: usize) -> NodeId {
+    NodeId::from_random(number as u128 + 1)
 }
 
 pub(super) fn gpu() -> DeviceName {
     DeviceName { vendor: "nvidia".to_owned(), kind: "gpu".to_owned(), model: "a".to_owned() }
 }
 
-pub(super) fn node(number: u64, epoch: u64) -> Node {
+pub(super) fn node(number: usize, epoch: Epoch, resources: NodeResources) -> Node {
     let healthy = DriverStatus { detected: true, healthy: true, description: String::new() };
     let cards = Device { units: (0..2).map(|unit| format!("u{unit}")).collect(), attributes: BTreeMap::new() };
     let inventory = Inventory {
@@ -24,12 +28,13 @@ pub(super) fn node(number: u64, epoch: u64) -> Node {
     Node {
         id: node_id(number),
         name: format!("n{number}"),
-        address: IpAddr::from([10, 0, 0, number as u8 + 1]),
-        resources: NodeResources { cpu_mhz: 2080, memory_mb: 4000, disk_mb: 4000 },
+        address: Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + number as u32).into(),
+        resources,
         inventory,
-        drivers: BTreeMap::from([("exec".to_owned(), healthy)]),
+        drivers: ["exec", "docker"].map(|driver| (driver.to_owned(), healthy.clone())).into(),
+        attributes: [PREPARES_ATTRIBUTE, RELOADS_ATTRIBUTE].map(|name| (name.to_owned(), "true".to_owned())).into(),
         status: NodeStatus::Ready,
-        epoch: Epoch(epoch),
+        epoch,
         version: String::new(),
         ..fixtures::node()
     }

@@ -1,7 +1,12 @@
 //! Invariants: some must hold at every moment, some for every plan that takes effect, and some once
 //! everything is quiet.
 
-use super::jobs::{TEAM, is_broken, is_plain, never_listens};
+mod client;
+mod copies;
+mod liveness;
+
+use super::jobs::{TEAM, defect_of, is_plain};
+use super::tasks::Defect;
 use super::{STEP, World, violation};
 use crate::Violation;
 use catalog::Catalog;
@@ -9,24 +14,23 @@ use cluster_state::scheduling::capacity::Usage;
 use cluster_state::{Deployment, DeploymentUpdate, EvalStatus, Evaluation, Table};
 use model::{
     Allocation, ClientStatus, DeploymentStatus, DesiredStatus, Drain, Index, Job, JobId, JobKind, Node, NodeId,
-    TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
+    NodeStatus, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
 };
 use scheduler::ClockJump;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The changes that matter to drains.
+/// The changes that matter to the invariants of every moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Seen {
     allocs: Index,
     nodes: Index,
-    due: usize,
 }
 
 impl Seen {
-    pub(super) fn of(catalog: &Catalog, due: usize) -> Self {
-        Self { allocs: catalog.table_index(Table::Allocs), nodes: catalog.table_index(Table::Nodes), due }
+    fn of(catalog: &Catalog) -> Self {
+        Self { allocs: catalog.table_index(Table::Allocs), nodes: catalog.table_index(Table::Nodes) }
     }
 }
 
@@ -130,7 +134,7 @@ impl Step<'_> {
         let first = group.update.filter(|policy| policy.order == UpdateOrder::StartFirst);
         let by_default = self.after.jobs().get(id).is_some_and(|job| job.starts_first_by_default(group));
         let surge = first.map_or(by_default.into(), |policy| policy.max_parallel + group.migrate.max_parallel);
-        let surge = surge.max(canaries) as usize;
+        let surge = if by_default { surge + canaries } else { surge.max(canaries) } as usize;
         let before = additional(self.before, id, group);
         let after = additional(self.after, id, group);
         let disturbed = self.after.table_index(Table::Nodes) > self.view.index();
@@ -225,6 +229,8 @@ fn may_share(holders: &[&Allocation]) -> bool {
     match holders {
         [] | [_] => true,
         [a, b] if [a, b].iter().any(|alloc| is_plain(&alloc.job)) => true,
+        // The one stable allocation moves while a canary waits.
+        [a, _, _] if is_plain(&a.job) => holders.iter().any(|alloc| alloc.is_canary()),
         [a, b] => {
             let newer = if a.job.version > b.job.version { a } else { b };
             let policy = newer.task_group().and_then(|group| group.update);
@@ -232,7 +238,9 @@ fn may_share(holders: &[&Allocation]) -> bool {
             let surges = |policy: UpdatePolicy| policy.order == UpdateOrder::StartFirst || policy.canary > 0;
             let hands_over = (a.previous == Some(b.id) || b.previous == Some(a.id))
                 && policy.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
-            hands_over || (a.job.version != b.job.version && policy.is_some_and(surges))
+            // The old one may then be the first to get a third version, in place.
+            let mut policies = [a, b].into_iter().filter_map(|alloc| alloc.task_group()?.update);
+            hands_over || (a.job.version != b.job.version && policies.any(surges))
         }
         _ => false,
     }
@@ -242,6 +250,11 @@ impl World {
     /// Invariants that must hold at every moment.
     pub(super) fn check(&mut self) -> Result<(), Violation> {
         self.found.take().map_or(Ok(()), Err)?;
+        self.check_lost_nodes()?;
+        let allocs_and_nodes = Seen::of(&self.catalog);
+        if std::mem::replace(&mut self.checked, allocs_and_nodes) == allocs_and_nodes {
+            return Ok(());
+        }
         for node in self.catalog.nodes().iter() {
             let live: Vec<&Allocation> =
                 self.catalog.allocs().of_node(node.id).map(Arc::as_ref).filter(|alloc| alloc.is_live()).collect();
@@ -249,12 +262,15 @@ impl World {
                 violation("no node is over-committed", format!("{} of {}: {live:#?}", what, node.name))
             })?;
         }
-        super::copies::check(&self.catalog)?;
+        copies::check(&self.catalog)?;
         let reachable = |alloc: &&Arc<Allocation>| {
             let node = self.catalog.nodes().get(alloc.node_id);
+            // The canary of an abandoned version holds no slot, also if it comes back with its node.
+            let is_newest = self.catalog.jobs().get(alloc.job_id()).is_some_and(|job| job.version == alloc.job.version);
             alloc.is_live()
                 && alloc.desired == DesiredStatus::Run
                 && !alloc.has_returned()
+                && (is_newest || !alloc.is_canary())
                 && node.is_some_and(|node| node.status.is_reachable())
         };
         let mut slots = BTreeMap::<_, Vec<&Allocation>>::new();
@@ -300,10 +316,22 @@ impl World {
         if let Some(node) = catalog.nodes().iter().find(|node| node.drain.is_some()) {
             return Err(violation("drains end", format!("{node:?}")));
         }
+        if let Some(node) = catalog.nodes().iter().find(|node| node.status != NodeStatus::Ready) {
+            return Err(violation("after the last fault, every node is ready again", format!("{node:?}")));
+        }
+        for machine in &self.network.machines {
+            machine.routing.check(&catalog)?;
+        }
         let nodes = catalog.nodes().iter().filter(|node| node.is_schedulable()).count();
         let jobs: Vec<Arc<Job>> = self.catalog.jobs().iter().cloned().collect();
         for job in jobs {
-            let running = self.catalog.allocs().of_job(&job.id).filter(|alloc| alloc.is_live()).count();
+            // An ineligible node keeps what it has, also if it was away during its drain.
+            let is_extra = |alloc: &Allocation| {
+                let is_closed = catalog.nodes().get(alloc.node_id).is_some_and(|node| !node.is_schedulable());
+                job.kind.is_system() && !job.stopped && job.groups[0].count > 0 && is_closed
+            };
+            let live = || catalog.allocs().of_job(&job.id).filter(|alloc| alloc.is_live() && !is_extra(alloc));
+            let running = live().count();
             let wanted = match (job.stopped, job.kind) {
                 (true, _) => 0,
                 (_, JobKind::System) if job.groups[0].count > 0 => nodes,
@@ -315,18 +343,22 @@ impl World {
             // fails.
             let has_failed = latest.is_some_and(|latest| latest.status == DeploymentStatus::Failed);
             let waits = self.catalog.evals().of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
-            let waits = waits || has_failed || is_broken(&job);
+            let waits = waits || has_failed || defect_of(&job) == Some(Defect::NeverStarts);
             // Surplus instances go on serving in place of those that never listen.
-            let has_stand_ins =
-                catalog.allocs().of_job(&job.id).any(|alloc| alloc.is_live() && never_listens(&alloc.job));
+            let has_stand_ins = catalog
+                .allocs()
+                .of_job(&job.id)
+                .any(|alloc| alloc.is_live() && defect_of(&alloc.job) == Some(Defect::Hangs));
             if (running > wanted && !has_stand_ins) || (running < wanted && !waits) {
                 let what = format!("{} has {running} of {wanted} and nothing waits: {}", job.id, self.history(&job.id));
                 return Err(violation("jobs get what they ask for", what));
             }
-            let outdated = |alloc: &Arc<Allocation>| alloc.is_live() && alloc.job.version != job.version;
             let goes_on = latest.is_some_and(|latest| latest.is_active() && !job.stopped);
-            if !waits && (goes_on || self.catalog.allocs().of_job(&job.id).any(outdated)) {
-                return Err(violation("rollouts end", format!("{} has an old version running: {latest:#?}", job.id)));
+            if !waits && (goes_on || live().any(|alloc| alloc.job.version != job.version)) {
+                return Err(violation(
+                    "rollouts end",
+                    format!("{} has an old version running: {latest:?}{}", job.id, self.history(&job.id)),
+                ));
             }
         }
         Ok(())

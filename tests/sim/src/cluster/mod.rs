@@ -1,28 +1,37 @@
-//! Simulates a cluster in virtual time: failure detector, broker, workers, plans, the replicated state, and machines with
-//! their tasks. Whatever happens to them, a client that was served stays served, no resource is assigned twice, and every
-//! job ends with exactly its count.
+//! Simulates a cluster in virtual time: failure detector, broker, workers, plans, the replicated state, machines with their
+//! tasks, and clients. Whatever happens to them, a client that was served stays served, no resource is assigned twice, and
+//! every job ends with exactly its count.
 //!
 //! ```text
 //!  users ─────────────> catalog ──rows──> broker ──> workers ── plan from a view that may be old ──> the way to the log
-//!  machines ─ reports ──▲ ▲ ▲                                                                            │ late, lost, twice
+//!  machines ─ reports ──▲ ▲ ▲ └─ routing ─> avoidance <── clients                                        │ late, lost, twice
 //!     └─ links, probes ─> detector                                                                       │
 //!                           └────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Catalog, detector, broker, scheduler and the agent's choice of what to start and stop are the real ones. Machines lose
-//! power, their agents, the servers or their peers, alone or together. The servers' clocks jump by up to 25 minutes, which
-//! must neither end a rollout or a drain early nor hold anything up. When a leader crashes, its detector, broker and
-//! workers are lost; the next leader only knows the catalog. Meanwhile new versions are rolled out, nodes are drained, and
-//! important jobs preempt others.
+//! Catalog, routing, detector, broker and scheduler are the real ones, as are the agents' probers, their avoidance, and their
+//! choice of what to start and stop. Machines lose power, their agents, the servers or some of their peers, alone or
+//! together. The servers' clocks jump by up to 25 minutes, which must neither end a rollout or a drain early nor hold
+//! anything up. When a leader crashes, its detector, broker and workers are lost; the next leader only knows the catalog.
+//! Meanwhile new versions are rolled out, nodes are drained, and important jobs preempt others.
+//!
+//! [`run`] does all that at random. Tests of one kind of change or fault drive a [`World`] themselves.
 
-mod client;
-mod copies;
+mod agents;
 mod faults;
+mod ingress;
+mod invariants;
 mod jobs;
 mod leader;
 mod machines;
 mod nodes;
-mod oracles;
+mod routing;
+mod scenario;
+mod tasks;
+
+pub use jobs::Defects;
+pub use machines::Fault;
+pub use tasks::Defect;
 
 use crate::Violation;
 use broker::{Broker, Capacity, Class, Config, Delivery, Interest};
@@ -31,13 +40,15 @@ use cluster_state::{
     Applied, CertificateAuthority, Command, Envelope, EvalStatus, EvalTrigger, Evaluation, FEATURE_LEVEL, Limits,
     Namespace, NamespaceChange, Plan, Quota, QuotaChange, Refusal,
 };
+use ingress::Ingress;
+use invariants::{Deadlines, Seen};
 use jobs::TEAM;
-use liveness::FailureDetector;
-use machines::Machine;
-use model::{DeploymentId, EvalId, Index, JobId, NodeId, Timestamp};
-use oracles::{Deadlines, Seen};
+use liveness::{FailureDetector, Ring};
+use machines::Network;
+use model::{DeploymentId, Epoch, EvalId, Index, JobId, NodeId, NodeResources, Timestamp};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use routing::Feed;
 use scheduler::ClockJumpDetector;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -48,10 +59,58 @@ const STEP: Duration = Duration::from_millis(250);
 const FAULT_STEPS: u32 = 600;
 /// Time limit from the end of the last fault until nothing changes any more. Longer than every delay that was
 /// started before.
-const CALM_STEPS: u32 = 8000;
-const NODES: u64 = 6;
+const CALM_TIME: Duration = Duration::from_secs(4000);
+/// After so many steps without a change, only timers are left, and time passes faster.
+const QUIET_STEPS: u32 = 80;
+const LEAP: Duration = Duration::from_secs(20);
 /// How many past states workers may plan from.
 const VIEWS: usize = 6;
+
+/// What a world is like.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    pub feature_level: u32,
+    pub nodes: usize,
+    pub resources: NodeResources,
+    /// The chance in each step that an agent reports, and hears of its allocations.
+    pub promptness_percent: u32,
+    /// The longest time from a task's start until it listens.
+    pub startup_max: Duration,
+    pub has_clients: bool,
+    /// While there are faults, the chances in each step: that a task crashes, that machines fail or heal, and that users are
+    /// at work.
+    pub crash_rate: f64,
+    pub disturbance_percent: u32,
+    pub activity_percent: u32,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self {
+            feature_level: FEATURE_LEVEL,
+            nodes: 6,
+            resources: NodeResources { cpu_mhz: 2080, memory_mb: 4000, disk_mb: 4000 },
+            promptness_percent: 60,
+            startup_max: Duration::from_secs(12),
+            has_clients: true,
+            crash_rate: 0.002,
+            disturbance_percent: 4,
+            activity_percent: 100,
+        }
+    }
+}
+
+impl Setup {
+    /// In some runs faults last long, instances live long, or the cluster is small.
+    pub fn of(seed: u64) -> Self {
+        let busy = Self::default();
+        match seed % 4 {
+            0 | 1 => busy,
+            2 => Self { crash_rate: 0.0005, disturbance_percent: 2, activity_percent: 40, ..busy },
+            _ => Self { nodes: 3, crash_rate: 0.0005, disturbance_percent: 2, activity_percent: 40, ..busy },
+        }
+    }
+}
 
 /// The results of a run, equal for equal seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,6 +135,14 @@ pub struct Summary {
     pub forgotten: usize,
     /// Allocations that were given up, and came back with their nodes.
     pub returned: usize,
+    pub downs: usize,
+    pub probes: usize,
+}
+
+/// A time without servers.
+struct Outage {
+    until: Timestamp,
+    keeps_leader: bool,
 }
 
 struct Worker {
@@ -95,7 +162,14 @@ struct Proposal {
     follow_up: Option<Evaluation>,
 }
 
-struct World {
+pub struct World {
+    pub catalog: Catalog,
+    pub summary: Summary,
+    pub defects: Defects,
+    /// No node can prepare a replacement.
+    pub is_registry_down: bool,
+    pub has_lacked_room: bool,
+    setup: Setup,
     rng: ChaCha8Rng,
     /// The time. Nodes' clocks are right, and the broker's cannot be set.
     now: Timestamp,
@@ -107,12 +181,25 @@ struct World {
     /// When each rollout began.
     begun: BTreeMap<DeploymentId, Timestamp>,
     due: Deadlines,
-    catalog: Catalog,
     /// Past states, newest last.
     views: VecDeque<Catalog>,
     broker: Broker,
     detector: FailureDetector,
-    machines: Vec<Machine>,
+    /// When the detector has last held a mass failure, and when it has last not.
+    held_at: Timestamp,
+    unheld_at: Timestamp,
+    /// Since when the leader works without a break.
+    leads_since: Timestamp,
+    servers_away: Option<Outage>,
+    /// Who probes whom, and the index of the nodes that it was made from.
+    ring: (Index, Ring),
+    /// That of the leader, and that of the server that would follow it.
+    feeds: [Feed; 2],
+    network: Network,
+    /// For each machine, the session and the index of allocations from which it has its own.
+    assigned: Vec<(Epoch, Index)>,
+    ingresses: BTreeMap<usize, Ingress>,
+    clients_until: Timestamp,
     /// When a fault or a user has last taken a serving instance from each job.
     harmed_at: BTreeMap<JobId, Timestamp>,
     term: u64,
@@ -122,37 +209,43 @@ struct World {
     trouble: bool,
     /// A violation caused by a command.
     found: Option<Violation>,
-    /// The state at the last check of drains and rollouts.
-    looked: Seen,
+    /// The state at the last check of invariants.
+    checked: Seen,
     ids: u128,
-    summary: Summary,
 }
 
 /// Runs faults, then an undisturbed phase, then the final checks.
-pub fn run(seed: u64) -> Result<Summary, Violation> {
-    let mut world = World::new(seed);
+pub fn run(seed: u64, setup: Setup) -> Result<Summary, Violation> {
+    let mut world = World::new(seed, setup);
+    world.trouble = true;
+    world.sets_clocks = seed.is_multiple_of(3);
     for _ in 0..FAULT_STEPS {
         world.inject_faults();
-        world.step()?;
+        world.run_for(STEP)?;
     }
     world.end_faults();
     let mut quiet = 0;
-    for _ in 0..CALM_STEPS {
+    let end = world.now.plus(CALM_TIME);
+    while world.now < end {
         let before = world.catalog.index();
-        world.step()?;
+        world.run_for(STEP)?;
         quiet = if world.catalog.index() == before { quiet + 1 } else { 0 };
         let counts = world.broker.counts();
-        if quiet > 80 && counts.waiting + counts.delayed + counts.outstanding == 0 && !world.waits_for_time() {
+        if quiet <= QUIET_STEPS || counts.waiting + counts.outstanding > 0 {
+            continue;
+        }
+        if counts.delayed == 0 && !world.waits_for_time() {
             world.check_settled()?;
             return Ok(world.summary);
         }
+        world.leap();
     }
     let is_open = |eval: &&Arc<Evaluation>| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked);
     let open: Vec<_> = world.catalog.evals().iter().filter(is_open).collect();
     let active: Vec<_> = world.catalog.deployments().iter().filter(|deployment| deployment.is_active()).collect();
     let draining: Vec<_> =
         world.catalog.nodes().iter().filter(|node| node.drain.is_some()).map(|node| &node.name).collect();
-    let what = format!("at {:?} after {:?}: {open:?}; {active:?}; {draining:?} drain", world.wall, STEP * CALM_STEPS);
+    let what = format!("at {:?} after {CALM_TIME:?}: {open:?}; {active:?}; {draining:?} drain", world.wall);
     Err(violation("plans converge", what))
 }
 
@@ -161,13 +254,20 @@ fn violation(invariant: &'static str, what: String) -> Violation {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    /// A cluster whose nodes have joined.
+    pub fn new(seed: u64, setup: Setup) -> Self {
         let now = START;
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut world = Self {
-            rng: ChaCha8Rng::seed_from_u64(seed),
+            setup,
+            defects: Defects::default(),
+            is_registry_down: false,
+            has_lacked_room: false,
+            network: Network::new(setup.nodes, now, &mut rng),
+            rng,
             now,
             wall: now,
-            sets_clocks: seed.is_multiple_of(3),
+            sets_clocks: false,
             jumps: ClockJumpDetector::new(now, Duration::ZERO),
             begun: BTreeMap::new(),
             due: Deadlines::new(),
@@ -175,14 +275,22 @@ impl World {
             views: VecDeque::new(),
             broker: Broker::new(Config::DEFAULT, 1, Index(0)),
             detector: FailureDetector::new(liveness::Config::default(), Duration::ZERO),
-            machines: (0..NODES).map(Machine::new).collect(),
+            held_at: Timestamp::NEVER,
+            unheld_at: now,
+            leads_since: now,
+            servers_away: None,
+            ring: Default::default(),
+            feeds: Default::default(),
+            assigned: vec![(Epoch(0), Index(0)); setup.nodes],
+            ingresses: BTreeMap::new(),
+            clients_until: Timestamp(u64::MAX),
             harmed_at: BTreeMap::new(),
             term: 1,
             workers: Vec::new(),
             strays: Vec::new(),
-            trouble: true,
+            trouble: false,
             found: None,
-            looked: Seen::default(),
+            checked: Seen::default(),
             ids: 0,
             summary: Summary::default(),
         };
@@ -191,12 +299,21 @@ impl World {
         let founded =
             Command::Bootstrap { authority, alloc_range: range("10.64.0.0/11"), vip_range: range("10.43.0.0/16") };
         world.apply(founded).expect("an empty catalog is founded");
-        world.apply(Command::SetFeatureLevel { level: FEATURE_LEVEL }).expect("levels rise");
-        (0..world.machines.len()).for_each(|number| world.connect(number));
+        world.apply(Command::SetFeatureLevel { level: setup.feature_level }).expect("levels rise");
+        for number in 0..setup.nodes {
+            world.connect(number);
+        }
         world.set_quota(5);
         let team = Namespace { quota: Some(TEAM.to_owned()), ..Namespace::named(TEAM) };
         world.apply(Command::ChangeNamespace(NamespaceChange::Set(Box::new(team)))).expect("its quota is there");
         world
+    }
+
+    /// Lets time pass in which the agents only send heartbeats.
+    fn leap(&mut self) {
+        self.now = self.now.plus(LEAP);
+        self.wall = self.wall.plus(LEAP);
+        self.network.leap_to(self.now);
     }
 
     fn set_quota(&mut self, allocs: u64) {
@@ -215,9 +332,11 @@ impl World {
     }
 
     /// Commits a command, and tells the broker what has changed.
-    fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
+    pub fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
         let before = self.catalog.clone();
-        let envelope = Envelope { proposed_at: self.wall, feature_level: command.feature_level(), command };
+        // An old release marks its commands with its own level at most.
+        let feature_level = command.feature_level().min(before.feature_level());
+        let envelope = Envelope { proposed_at: self.wall, feature_level, command };
         let applied = self.catalog.apply(before.index().next(), &envelope);
         self.views.push_back(self.catalog.clone());
         if self.views.len() > VIEWS {
@@ -228,7 +347,7 @@ impl World {
             .namespaces()
             .quotas_freed_since(before.namespaces())
             .for_each(|(name, index)| self.broker.quota_changed(name, index));
-        self.found = self.found.take().or_else(|| oracles::quota_overrun(&before, &self.catalog));
+        self.record(invariants::quota_overrun(&before, &self.catalog));
         for change in self.catalog.changes_since(&before) {
             match &change {
                 Change::Evaluation(Row { after: Some(eval), .. }) => {
@@ -253,7 +372,12 @@ impl World {
         self.broker.observe(&Evaluation { wait_until, ..eval.clone() }, self.now, || interest(eval));
     }
 
-    fn eval(&mut self, job_id: &JobId, trigger: EvalTrigger) -> Evaluation {
+    /// Keeps the first violation for the next check.
+    fn record(&mut self, violation: Option<Violation>) {
+        self.found = self.found.take().or(violation);
+    }
+
+    fn eval_of(&mut self, job_id: &JobId, trigger: EvalTrigger) -> Evaluation {
         let priority = self.catalog.jobs().get(job_id).map_or(50, |job| job.priority);
         Evaluation::pending(EvalId::from_random(self.id()), job_id.clone(), priority, trigger, self.wall)
     }

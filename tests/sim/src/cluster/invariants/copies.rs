@@ -1,8 +1,8 @@
 //! Invariant: on connected nodes, a group never runs more copies than its count and update strategy allow, and no
 //! instance of a batch job runs twice at once.
 
-use super::violation;
 use crate::Violation;
+use crate::cluster::violation;
 use catalog::Catalog;
 use model::{Allocation, DesiredStatus, Job, TaskGroup, UpdateOrder};
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ fn check_batch_instances(catalog: &Catalog, job: &Job) -> Result<(), Violation> 
         }
     }
     match instances.into_values().find(|copies| copies.len() > 1) {
-        Some(copies) => Err(violation("a batch instance runs once", super::oracles::described(&copies))),
+        Some(copies) => Err(violation("a batch instance runs once", super::described(&copies))),
         None => Ok(()),
     }
 }
@@ -48,7 +48,7 @@ fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Vi
     if copies.len() <= (count + surge) as usize {
         return Ok(());
     }
-    let what = format!("{}: count {count}, surge {surge}: {}", job.id, super::oracles::described(&copies));
+    let what = format!("{}: count {count}, surge {surge}: {}", job.id, super::described(&copies));
     Err(violation("a group runs no more copies than it may", what))
 }
 
@@ -56,6 +56,6 @@ fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Vi
 fn surge(group: &TaskGroup) -> u32 {
     group.update.map_or(0, |policy| match policy.order {
         UpdateOrder::StartFirst => policy.max_parallel.max(policy.canary) + group.migrate.max_parallel,
-        UpdateOrder::StopFirst => policy.canary.max(u32::from(!group.services.is_empty())),
+        UpdateOrder::StopFirst => policy.canary + u32::from(!group.services.is_empty()),
     })
 }

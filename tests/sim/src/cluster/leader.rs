@@ -1,12 +1,12 @@
 //! The simulated leader: gives evaluations to workers, commits their plans, and advances rollouts and drains.
 
-use super::oracles::{self, Seen, Step};
+use super::invariants::{self, Step};
 use super::{Proposal, START, VIEWS, Worker, World};
-use crate::Violation;
 use broker::{Delivery, EvalOutcome};
 use catalog::Catalog;
-use cluster_state::{Applied, Command, EvalStatus, EvalTrigger, Evaluation, Plan, Refusal, Retention};
+use cluster_state::{Applied, Command, EvalStatus, EvalTrigger, Evaluation, Plan, Refusal, Retention, features};
 use liveness::NodeObservation;
+use model::alloc::preparation::PreparationState;
 use model::{
     DeploymentStatus, DesiredStatus, Drain, Eligibility, EvalId, Index, JobId, Node, NodeId, NodeStatus,
     NodeStatusChange, Timestamp,
@@ -20,42 +20,80 @@ use std::time::Duration;
 const WORKERS: usize = 4;
 
 impl World {
-    pub(super) fn step(&mut self) -> Result<(), Violation> {
-        (self.now, self.wall) = (self.now.plus(super::STEP), self.wall.plus(super::STEP));
-        self.broker.tick(self.now);
-        self.follow_up_failed();
-        self.watch_deployments();
-        self.watch_drains();
-        self.forget();
+    /// Lets a quarter of a second pass.
+    pub fn step(&mut self) {
+        self.now = self.now.plus(super::STEP);
+        self.wall = self.wall.plus(super::STEP);
+        self.bring_servers_back();
+        if self.servers_away.is_none() {
+            self.broker.tick(self.now);
+            self.follow_up_failed();
+            self.watch_deployments();
+            self.watch_drains();
+            self.evaluate_due_jobs();
+            self.prepare_replacements();
+            self.forget();
+        }
         self.run_machines();
-        self.judge_nodes();
-        self.deliver();
-        self.start_workers();
-        self.check()
+        if self.setup.has_clients && self.now < self.clients_until {
+            self.serve_clients();
+        }
+        if self.servers_away.is_none() {
+            self.judge_nodes();
+            self.deliver();
+            self.start_workers();
+        }
     }
 
     fn judge_nodes(&mut self) {
         let observe = |node: &Arc<Node>| {
-            let machine = self.machines.iter().find(|machine| machine.id == node.id);
-            let link = machine.and_then(|machine| machine.link(self.now));
+            let link = self.network.machine(node.id).link(self.now);
             NodeObservation::new(node, self.catalog.nodes().status_reason(node.id), link.as_ref())
         };
         let nodes: Vec<NodeObservation> = self.catalog.nodes().iter().map(observe).collect();
-        for NodeStatusChange { id: node_id, epoch, status, reason } in
-            self.detector.evaluate(self.now.since(START), &nodes)
-        {
-            if status == NodeStatus::Down {
-                self.found = self.found.take().or_else(|| self.judge_loss_of(node_id));
-            }
+        let clock = self.now.since(START);
+        let hold = self.detector.mass_failure(clock);
+        if hold.is_some() {
+            self.held_at = self.now;
+        } else {
+            self.unheld_at = self.now;
+        }
+        for verdict in self.detector.evaluate(clock, &nodes) {
+            self.record(self.judge_verdict(&verdict, hold));
+            let NodeStatusChange { id: node_id, epoch, status, reason } = verdict;
+            self.summary.downs += usize::from(status == NodeStatus::Down);
             let evals = self.evals_of(node_id);
             let _ = self.apply(Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals });
+        }
+    }
+
+    /// Asks the nodes to fetch what the replacements need.
+    fn prepare_replacements(&mut self) {
+        let pending = self.catalog.allocs().preparing();
+        let pending = pending.filter_map(|alloc| Some((Arc::clone(alloc), alloc.pending_replacement()?.clone())));
+        for (old, target) in pending.collect::<Vec<_>>() {
+            let is_usable = self.catalog.nodes().get(target.node_id).is_some_and(|node| node.is_schedulable());
+            let state = if !is_usable {
+                PreparationState::Abandoned
+            } else if !self.is_in_session(self.network.number_of(target.node_id)) || self.chance(60) {
+                continue;
+            } else if self.is_registry_down {
+                PreparationState::Failed
+            } else {
+                PreparationState::Ready
+            };
+            let is_draining = self.catalog.nodes().get(old.node_id).is_some_and(|node| node.drain.is_some());
+            let trigger = if is_draining { EvalTrigger::NodeDrain } else { EvalTrigger::DeploymentWatcher };
+            let evals = vec![self.eval_of(old.job_id(), trigger)];
+            let _ =
+                self.apply(Command::SetPreparation { alloc_id: old.id, target, state, error: String::new(), evals });
         }
     }
 
     fn follow_up_failed(&mut self) {
         let failed: Vec<EvalId> = self.broker.failed().collect();
         for eval in failed.into_iter().filter_map(|id| self.catalog.evals().get(id).cloned()).collect::<Vec<_>>() {
-            let again = self.eval(&eval.job_id, EvalTrigger::FailedFollowUp);
+            let again = self.eval_of(&eval.job_id, EvalTrigger::FailedFollowUp);
             let ended = Evaluation { status: EvalStatus::Failed, ..Evaluation::clone(&eval) };
             self.apply(Command::UpsertEvals(vec![ended, again])).expect("evaluations are taken in");
         }
@@ -91,24 +129,31 @@ impl World {
         let plan = self.plan_from(view.index(), &view, &eval);
         let follow_up = plan
             .follow_up_at
-            .map(|wait_until| Evaluation { wait_until, ..self.eval(&eval.job_id, EvalTrigger::AllocUpdate) });
+            .map(|wait_until| Evaluation { wait_until, ..self.eval_of(&eval.job_id, EvalTrigger::AllocUpdate) });
         let takes = Duration::from_millis(self.rng.random_range(0..if self.trouble { 3000 } else { 300 }));
         Some(Proposal { arrives_at: self.now.plus(takes), view, planned_for, plan, follow_up })
     }
 
     /// Plans an evaluation. `seen` is the newest log index that `view` includes.
     pub(super) fn plan_from(&mut self, seen: Index, view: &Catalog, eval: &Evaluation) -> Plan {
-        let state = ClusterState::of(seen, view.nodes().iter(), view.allocs().iter().filter(|alloc| alloc.is_live()));
+        let live = view.allocs().iter().filter(|alloc| alloc.is_live());
+        let mut state = ClusterState::of(seen, view.nodes().iter(), live);
+        let held = view.nodes().status_reasons().filter(|(_, reason)| liveness::is_held(reason));
+        state.mass_failure_nodes = held.map(|(id, _)| id).collect();
+        let job = view.jobs().get(&eval.job_id).map(Arc::as_ref);
         let allocs = view.allocs().of_job(&eval.job_id).map(Arc::as_ref).collect();
         let deployment = view.deployments().latest(&eval.job_id).map(Arc::as_ref);
         let allowance = view.namespaces().quota_budget(eval.job_id.namespace());
         let cluster = ClusterView {
             quota: allowance,
             clock_jump: self.ahead(),
+            starts_first_by_default: view.feature_level() >= features::GATE_BY_DEFAULT,
+            sticky_claims: job.map(|job| view.volumes().sticky_claims_for(job).collect()).unwrap_or_default(),
             ..ClusterView::new(&state, view.jobs().versions(&eval.job_id), allocs, deployment)
         };
-        let job = view.jobs().get(&eval.job_id).map(Arc::as_ref);
-        scheduler::plan(&cluster, eval, job, self.time_of(eval), self.rng.random())
+        let plan = scheduler::plan(&cluster, eval, job, self.time_of(eval), self.rng.random());
+        self.has_lacked_room |= !plan.failures.is_empty();
+        plan
     }
 
     /// By how much the leader knows its clock to have jumped.
@@ -186,12 +231,15 @@ impl World {
     ) -> Result<Applied, Refusal> {
         let before = self.catalog.clone();
         let applied = self.apply(command)?;
-        self.found = self.found.take().or_else(|| self.judge_plan_as_client(job_id, view, &before));
+        if let Some(deployment) = self.catalog.deployments().latest(job_id) {
+            self.begun.entry(deployment.id).or_insert(planned_for.min(self.now));
+        }
+        self.record(self.judge_plan_as_client(job_id, view, &before));
         let step = Step { view, before: &before, after: &self.catalog, planned_for, due: &self.due };
         self.summary.preempted += step.preempted(job_id);
         match step.judge(job_id) {
             Ok(disrupts) => self.summary.disruptions += usize::from(disrupts),
-            Err(violation) => self.found = self.found.take().or(Some(violation)),
+            Err(violation) => self.record(Some(violation)),
         }
 
         // The jobs that have lost allocations to this one look for room elsewhere.
@@ -199,7 +247,7 @@ impl World {
         let others = before.allocs().iter().filter(|old| old.desired == DesiredStatus::Run && old.job_id() != job_id);
         let preempted: Vec<&JobId> = others.filter(|old| is_stopped(old.id)).map(|old| old.job_id()).collect();
         if !preempted.is_empty() {
-            let evals = preempted.into_iter().map(|job| self.eval(job, EvalTrigger::Preemption)).collect();
+            let evals = preempted.into_iter().map(|job| self.eval_of(job, EvalTrigger::Preemption)).collect();
             self.apply(Command::UpsertEvals(evals)).expect("evaluations are taken in");
         }
         Ok(applied)
@@ -241,23 +289,35 @@ impl World {
                 Some(DeploymentStatus::Failed) => self.summary.failed_rollouts += 1,
                 _ => {}
             }
-            self.found = self.found.take().or_else(|| oracles::fails_early(&deployment, &update, lasted));
-            let eval = self.eval(&deployment.job_id, EvalTrigger::DeploymentWatcher);
+            self.record(invariants::fails_early(&deployment, &update, lasted));
+            let eval = self.eval_of(&deployment.job_id, EvalTrigger::DeploymentWatcher);
             let _ = self.apply(Command::UpdateDeployment { update, eval });
         }
     }
 
-    /// Ends the drains of empty nodes. For other draining nodes, evaluates their jobs when something has changed.
+    /// As often as the servers look for them.
+    fn evaluate_due_jobs(&mut self) {
+        if !u128::from(self.now.0).is_multiple_of(Duration::from_millis(500).as_nanos()) {
+            return;
+        }
+        let ahead = self.ahead();
+        let due = broker::due_jobs(&self.catalog, self.wall, ahead);
+        let due: Vec<(JobId, EvalTrigger)> = due.map(|(job, trigger)| (job.id.clone(), trigger)).collect();
+        if !due.is_empty() {
+            let eval = |(job, trigger)| Evaluation { wait_until: self.wall, ..self.eval_of(&job, trigger) };
+            let evals = due.into_iter().map(eval).collect();
+            self.apply(Command::UpsertEvals(evals)).expect("evaluations are taken in");
+        }
+    }
+
+    /// Ends the drains of empty nodes.
     fn watch_drains(&mut self) {
         let draining: Vec<(NodeId, Drain)> =
             self.catalog.nodes().iter().filter_map(|node| Some((node.id, node.drain?))).collect();
         let ahead = self.ahead();
         if self.wall == self.now {
-            self.found = self.found.take().or_else(|| oracles::ends_late(&self.due, &draining, ahead, self.now));
+            self.record(invariants::ends_late(&self.due, &draining, ahead, self.now));
         }
-        let due = draining.iter().filter(|(_, drain)| ahead.is_due(drain, self.wall)).count();
-        let seen = Seen::of(&self.catalog, due);
-        let has_changed = std::mem::replace(&mut self.looked, seen) != seen;
         for (node_id, drain) in draining {
             if !self.catalog.allocs().of_node(node_id).any(|alloc| alloc.is_live() && drain.moves(alloc)) {
                 let eligibility = Eligibility::Ineligible;
@@ -265,9 +325,6 @@ impl World {
                 let evals = Vec::new();
                 let _ = self.apply(Command::SetNodeDrain { node_id, drain: None, eligibility, meta, evals });
                 self.summary.drained += 1;
-            } else if has_changed {
-                let evals = self.evals_of(node_id);
-                let _ = self.apply(Command::UpsertEvals(evals));
             }
         }
     }
