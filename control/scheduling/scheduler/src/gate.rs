@@ -7,6 +7,10 @@
 //!
 //! An allocation without a slot is *surplus*: its group was scaled down or renamed, or its system job has left its node.
 //! As long as it serves, it stands in for a slot that does not.
+//!
+//! A *fallback* serves some clients, but nothing may rely on it: a canary of an earlier version, or an allocation on a node
+//! that its peers cannot reach. It counts for no limit and passes freely, unless nothing of its group is confirmed
+//! to serve and it is the last one on its node.
 
 use crate::deployment::watcher::healthy_since;
 use crate::feasibility::may_run;
@@ -91,6 +95,8 @@ pub struct Gate<'a> {
     slots: BTreeMap<SlotKey<'a>, Vec<(&'a Allocation, Availability)>>,
     slot_of: BTreeMap<AllocId, SlotKey<'a>>,
     surplus: BTreeMap<AllocId, Surplus<'a>>,
+    /// By group and node.
+    fallbacks: BTreeMap<(&'a str, NodeId), BTreeSet<AllocId>>,
     /// The groups with surplus allocations and an empty slot, which may have no room while those run.
     crowded: BTreeSet<&'a str>,
     /// The groups in which an allocation has been recovering from a permitted restart since before this plan.
@@ -113,6 +119,7 @@ impl<'a> Gate<'a> {
             slots: BTreeMap::new(),
             slot_of: BTreeMap::new(),
             surplus: BTreeMap::new(),
+            fallbacks: BTreeMap::new(),
             crowded: BTreeSet::new(),
             recovering: BTreeMap::new(),
             now,
@@ -121,7 +128,12 @@ impl<'a> Gate<'a> {
             return gate;
         }
 
-        // Canaries are additional, so they neither count nor need a permit.
+        for alloc in allocs.iter().filter(|alloc| node(alloc.node_id).is_some_and(|node| is_fallback(job, alloc, node)))
+        {
+            gate.fallbacks.entry((&alloc.group, alloc.node_id)).or_default().insert(alloc.id);
+        }
+
+        // Canaries are additional, so they have no place in a slot.
         let is_system = job.kind.is_system();
         for alloc in allocs.iter().filter(|alloc| alloc.is_live() && (is_system || !alloc.is_canary())) {
             let Some((group, _)) = heir_of(job, alloc, slots) else { continue };
@@ -138,7 +150,7 @@ impl<'a> Gate<'a> {
             let state = match availability(alloc, group, now) {
                 _ if reachable.is_none() && !(is_surplus && job.may_run_twice(group)) => Availability::Unhealthy,
                 state if state.serves() && confirming.is_none() => Availability::Unconfirmed,
-                // By default, only what the change itself has started needs time to prove itself.
+                // By default, the first allocations of a job need no time to prove themselves before it is changed.
                 Availability::Proving(_) if is_bystander(job, group, alloc) => Availability::Available,
                 state => state,
             };
@@ -227,9 +239,10 @@ impl<'a> Gate<'a> {
         let Some(group) = group.filter(|group| self.job.gates(group)) else { return Ok(()) };
 
         // Let through what costs the clients nothing. A system job has no other node to move to.
+        let is_last_fallback = self.is_last_fallback(alloc);
         let is_needed = match surplus {
             Some(surplus) => self.stands_in(surplus),
-            None => self.is_only_one_serving(alloc, disruption),
+            None => is_last_fallback || self.is_only_one_serving(alloc, disruption),
         };
         if !is_needed || (disruption == Disruption::Move && self.job.kind.is_system()) {
             return Ok(());
@@ -245,7 +258,8 @@ impl<'a> Gate<'a> {
             return Err(self.closed(Some(&group.name), Limit::StartFirst));
         }
         let is_scaled_down = surplus.is_some() && group.name == alloc.group && !self.job.kind.is_system();
-        if is_scaled_down && !self.crowded.contains(group.name.as_str()) {
+        let is_stand_in = is_scaled_down || (is_last_fallback && alloc.is_canary());
+        if is_stand_in && !self.crowded.contains(group.name.as_str()) {
             return Err(self.closed(Some(&group.name), Limit::ScaleDown));
         }
 
@@ -264,7 +278,8 @@ impl<'a> Gate<'a> {
         };
         // A slot that counts as unavailable already must not hold up its own change.
         let best = self.members(alloc).iter().map(|(_, state)| *state).max();
-        let counted = u32::from(matches!(best, Some(Availability::Unconfirmed | Availability::Proving(_))));
+        let counted =
+            u32::from(is_last_fallback || matches!(best, Some(Availability::Unconfirmed | Availability::Proving(_))));
         if let Some(max) = max_parallel.filter(|max| self.unavailable(&group.name) >= max.saturating_add(counted)) {
             return Err(self.closed(Some(&group.name), Limit::MaxParallel(max)));
         }
@@ -290,6 +305,9 @@ impl<'a> Gate<'a> {
         if let Some(surplus) = self.surplus.get_mut(&id) {
             surplus.state = state;
         }
+        for fallbacks in self.fallbacks.values_mut() {
+            fallbacks.remove(&id);
+        }
     }
 
     /// The allocations in the slot of this one.
@@ -307,6 +325,13 @@ impl<'a> Gate<'a> {
             _ => false,
         };
         self.members(alloc).iter().any(serves) && !self.members(alloc).iter().any(takes_over)
+    }
+
+    fn is_last_fallback(&self, alloc: &Allocation) -> bool {
+        let group = alloc.group.as_str();
+        self.fallbacks.get(&(group, alloc.node_id)).is_some_and(|fallbacks| fallbacks.iter().eq([&alloc.id]))
+            && self.wanted.get(group).is_some_and(|wanted| *wanted > 0)
+            && !self.states(Some(group)).any(|(_, state)| state > Availability::Unconfirmed)
     }
 
     /// Whether its heir would have too few available allocations without this one.
@@ -367,8 +392,21 @@ impl Availability {
     }
 }
 
+fn is_fallback(job: &Job, alloc: &Allocation, node: &Node) -> bool {
+    let is_doubtful = if alloc.is_canary() {
+        alloc.job.version != job.version && node.status != NodeStatus::Down
+    } else {
+        node.status == NodeStatus::Disconnected
+    };
+    is_doubtful
+        && alloc.desired == DesiredStatus::Run
+        && alloc.is_healthy()
+        && job.group(&alloc.group).is_some_and(|group| job.may_run_twice(group))
+}
+
 fn is_bystander(job: &Job, group: &TaskGroup, alloc: &Allocation) -> bool {
-    alloc.job.version != job.version && alloc.restart_permit.is_none() && !job.states_limit(group)
+    let is_undisturbed = alloc.restart_permit.is_none() && alloc.previous.is_none();
+    alloc.job.version != job.version && is_undisturbed && !job.states_limit(group)
 }
 
 /// The group of the newest version that does the allocation's work, and the slot there. That is its own group, or one that

@@ -39,7 +39,7 @@
 //! changes JOB     what a dry run says of each group
 //! watch JOB       takes the step that is due in the job's deployment and shows how the deployment stands
 //! promote JOB     promotes its canaries        pause|resume|fail JOB        scale JOB COUNT
-//! autoscale JOB COUNT     as the autoscaler does, without a version        gc
+//! autoscale JOB COUNT     as the autoscaler does, without a version        gc [now]
 //! drain NODE SECONDSs|never|force|off [but system]     a node's drain
 //! retry JOB       plans with what has failed to be placed again, whatever the reschedule policy says
 //! allocs          what is live and where        why ALLOC       what was kept of its placement
@@ -250,8 +250,9 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         ["resume", name] => return step(cluster, name, |update| update.status = Some(DeploymentStatus::Running)),
         ["scale", name, count] => return scale(cluster, name, count.parse().unwrap()),
         ["autoscale", name, count] => autoscale(cluster, name, count.parse().unwrap()),
-        ["gc"] => {
-            let garbage = cluster.catalog.garbage(Timestamp(u64::MAX / 2), cluster_state::Retention::NONE, 100);
+        ["gc"] | ["gc", "now"] => {
+            let time = if line.ends_with("now") { cluster.now } else { Timestamp(u64::MAX / 2) };
+            let garbage = cluster.catalog.garbage(time, cluster_state::Retention::NONE, 100);
             cluster.apply(Command::CollectGarbage(Box::new(garbage))).unwrap();
         }
         ["fail", name] => return step(cluster, name, |update| update.status = Some(DeploymentStatus::Failed)),

@@ -58,8 +58,10 @@ impl World {
         } else {
             self.unheld_at = self.now;
         }
-        for verdict in self.detector.evaluate(clock, &nodes) {
-            self.record(self.judge_verdict(&verdict, hold));
+        let verdicts = self.detector.evaluate(clock, &nodes);
+        // One verdict changes who probes whom, so all are judged before any is applied.
+        self.record(verdicts.iter().find_map(|verdict| self.judge_verdict(verdict, hold)));
+        for verdict in verdicts {
             let NodeStatusChange { id: node_id, epoch, status, reason } = verdict;
             self.summary.downs += usize::from(status == NodeStatus::Down);
             let evals = self.evals_of(node_id);

@@ -51,6 +51,7 @@ const RECOVERY_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The stop reason of updated allocations. Servers of other releases compare the stored text, so it must never change.
 const REPLACED: &str = "a newer version of the job replaces it";
 const DEPLOYMENT_FAILED: &str = "its deployment failed";
+const NEVER_PROMOTED: &str = "its version was never promoted";
 const DRAINED: &str = "its node is draining";
 const MOVED: &str = "moved to a better node by rebalancing";
 
@@ -109,6 +110,8 @@ struct GroupSlots<'a> {
     slots: Vec<Slot<'a>>,
     /// The allocations beyond the count that the gate has kept.
     stand_ins: Vec<&'a Allocation>,
+    /// The canaries of earlier versions that the gate has kept.
+    old_canaries: Vec<&'a Allocation>,
 }
 
 /// What the steps that move and restart a group's allocations work with.
@@ -338,6 +341,7 @@ impl<'a> Reconciler<'_, 'a> {
         self.reconcile_reconnected(group, &mut of_group);
 
         let mut stand_ins = Vec::new();
+        let mut old_canaries = Vec::new();
         for alloc in of_group {
             // Leave out the allocations that get no slot. One that is replaced while disconnected is not stopped,
             // unless its slot is gone: its node may return.
@@ -345,7 +349,9 @@ impl<'a> Reconciler<'_, 'a> {
                 continue;
             }
             if alloc.is_canary() && alloc.job.version != self.job.version {
-                self.stop_when_possible(alloc, "its version was never promoted");
+                if !self.try_stop(alloc, NEVER_PROMOTED) {
+                    old_canaries.push(alloc);
+                }
                 continue;
             }
             let change = self.change_of(&feasibility, alloc);
@@ -390,7 +396,7 @@ impl<'a> Reconciler<'_, 'a> {
         for alloc in slots.iter().filter_map(|slot| slot.current) {
             self.update_in_place(alloc);
         }
-        GroupSlots { slots, stand_ins }
+        GroupSlots { slots, stand_ins, old_canaries }
     }
 
     fn reconcile_group(
@@ -440,6 +446,10 @@ impl<'a> Reconciler<'_, 'a> {
         }
         self.migrate(&mut plan);
         self.restart_in_slots(&mut plan);
+        if self.lacks_room(group) {
+            self.gate.mark_crowded(&group.name);
+            slots_of.old_canaries.iter().for_each(|canary| self.stop_when_possible(canary, NEVER_PROMOTED));
+        }
 
         request.attach_metrics(&mut self.plan.placements[first_placement..]);
     }
@@ -565,7 +575,7 @@ impl<'a> Reconciler<'_, 'a> {
                 continue;
             }
             // The new version is placed beside the stable one by a later plan.
-            let precedes_new = of_added.is_some() && (to_wake.is_some() || matches!(update.stage, Stage::Canaries(_)));
+            let precedes_new = (of_added.is_some() && to_wake.is_some()) || matches!(update.stage, Stage::Canaries(_));
             let job = of_added.unwrap_or_else(|| self.job_to_refill(slot, last, update));
 
             let empty = match self.history.refill(slot, last, &job) {
@@ -585,7 +595,8 @@ impl<'a> Reconciler<'_, 'a> {
             slots_of.slots[slot as usize].busy = placed;
             if !placed {
                 self.preempt_or_wait(group, &empty, &job, empty.pinned_node);
-            } else if precedes_new && (to_wake.is_some() || group.scales_to_zero()) {
+            } else if precedes_new {
+                // The older version may never become healthy, and then nothing else causes that plan.
                 self.follow_up_at(self.now.plus(Duration::from_secs(1)));
             }
         }

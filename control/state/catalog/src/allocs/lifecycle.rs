@@ -37,8 +37,9 @@ impl Catalog {
 
         if !alloc.has_served && self.rules().marks_starting_instances {
             // It may have served before the feature level rose.
-            let served_before = before.as_ref().is_some_and(|before| !alloc.has_unconfirmed_update && before.serves());
-            alloc.has_served = served_before || alloc.serves();
+            let serves = |alloc: &Allocation| alloc.serves() && alloc.awaited_port().is_none();
+            let served_before = before.as_ref().is_some_and(|before| !alloc.has_unconfirmed_update && serves(before));
+            alloc.has_served = served_before || serves(&alloc);
         }
 
         self.insert_alloc(Arc::new(alloc));

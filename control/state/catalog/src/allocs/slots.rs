@@ -44,7 +44,11 @@ impl SlotHolders {
         // Allocations on unreachable nodes do not prevent a replacement elsewhere.
         let reachable = |id| catalog.nodes.get(id).is_some_and(|node| node.status.is_reachable());
         let live = catalog.allocs.of_job(&plan.job_id).filter(|alloc| alloc.is_live());
-        let running = live.filter(|alloc| reachable(alloc.node_id));
+        // Nor does the canary of an earlier version, which stays only while nothing else serves.
+        let version = catalog.jobs.get(&plan.job_id).map(|job| job.version);
+        let is_old_canary =
+            |alloc: &Allocation| gates_by_default && alloc.is_canary() && Some(alloc.job.version) != version;
+        let running = live.filter(|alloc| reachable(alloc.node_id) && !is_old_canary(alloc));
         let is_sequential = catalog.feature_level >= features::SEQUENTIAL_BATCH;
         for alloc in running {
             if alloc.desired == DesiredStatus::Run || (is_sequential && alloc.job.kind == JobKind::Batch) {

@@ -134,11 +134,15 @@ impl Step<'_> {
         let first = group.update.filter(|policy| policy.order == UpdateOrder::StartFirst);
         let by_default = self.after.jobs().get(id).is_some_and(|job| job.starts_first_by_default(group));
         let surge = first.map_or(by_default.into(), |policy| policy.max_parallel + group.migrate.max_parallel);
-        let surge = if by_default { surge + canaries } else { surge.max(canaries) } as usize;
+        // Canaries do not wait for what an earlier version has left in the slots, so they are counted apart.
+        let version = self.after.jobs().get(id).map(|job| job.version);
+        let is_canary = |alloc: &&Allocation| alloc.is_canary() && Some(alloc.job.version) == version;
+        let canaries_of = |catalog| running(catalog, id, group).filter(is_canary).filter(|alloc| !alloc.has_returned());
+        let keeps_canaries = canaries_of(self.after).count() <= canaries_of(self.before).count().max(canaries as usize);
         let before = additional(self.before, id, group);
         let after = additional(self.after, id, group);
         let disturbed = self.after.table_index(Table::Nodes) > self.view.index();
-        if disturbed || after <= surge.max(before) {
+        if disturbed || (keeps_canaries && after <= before.max(surge as usize)) {
             return Ok(());
         }
         let all: Vec<&Allocation> = running(self.after, id, group).collect();
@@ -183,7 +187,7 @@ fn running<'c>(catalog: &'c Catalog, id: &JobId, group: &TaskGroup) -> impl Iter
 
 /// How many allocations run beside another one in the same slot. Those that have come back with their nodes do not count.
 fn additional(catalog: &Catalog, id: &JobId, group: &TaskGroup) -> usize {
-    let placed = || running(catalog, id, group).filter(|alloc| !alloc.has_returned());
+    let placed = || running(catalog, id, group).filter(|alloc| !alloc.has_returned() && !alloc.is_canary());
     placed().count() - placed().map(|alloc| alloc.slot).collect::<BTreeSet<u32>>().len()
 }
 
