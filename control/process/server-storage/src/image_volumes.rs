@@ -23,7 +23,10 @@ pub async fn run(replica: Arc<Replica>, tunnels: Arc<Tunnels>) {
             let catalog = replica.snapshot();
             let claims = catalog.volumes().sticky_claims();
             let claims = claims.filter(|claim| claim.node_id == node.id && claim.volume == IMAGE_VOLUMES);
-            let call = VolumeCall::KeepImageVolumes(claims.map(|claim| claim.alloc_id.to_string()).collect());
+            // System jobs have no claims. Their last allocation on the node stays instead.
+            let of_system = catalog.allocs().of_node(node.id).filter(|alloc| alloc.job.kind.is_system());
+            let kept = claims.map(|claim| claim.alloc_id).chain(of_system.filter_map(|alloc| alloc.image_volumes()));
+            let call = VolumeCall::KeepImageVolumes(kept.map(|id| id.to_string()).collect());
             if let Err(error) = tunnels.call::<()>(node.id, volume_calls::PATH, &call, CALL_TIMEOUT).await {
                 tracing::warn!(node = node.name, error = error.text(), "failed to expire the volumes of images");
             }

@@ -142,6 +142,7 @@ impl Catalog {
             || !stored.tags.is_empty()
             || !self.is_job_finished(job)
             || self.jobs.children(&job.id).next().is_some()
+            || self.allocs.of_job(&job.id).any(|alloc| self.has_system_data(alloc))
         {
             return false;
         }
@@ -189,6 +190,15 @@ impl Catalog {
             && is_older(alloc.modified_at, now, threshold)
             && !slots.of(self, alloc.job_id()).contains(&alloc.id)
             && !self.is_in_reschedule_history(alloc, now)
+            && !self.is_missed(alloc, now)
+    }
+
+    /// Whether only this allocation tells of the data in a system job's image `VOLUME` on a node. Such jobs have no claims.
+    fn has_system_data(&self, alloc: &Allocation) -> bool {
+        self.rules().gates_by_default
+            && alloc.job.kind == JobKind::System
+            && alloc.has_written_image_volumes()
+            && self.nodes.contains(alloc.node_id)
     }
 
     /// The maximum number of allocations that [`Self::is_in_reschedule_history`] keeps for a job.
@@ -230,7 +240,7 @@ impl Catalog {
     fn is_collectable_node(&self, node: &Node, now: Timestamp, retention: Retention) -> bool {
         node.status == NodeStatus::Down
             && is_older(node.status_changed_at, now, retention.node)
-            && !self.allocs.of_node(node.id).any(|alloc| alloc.is_live())
+            && !self.allocs.of_node(node.id).any(|alloc| alloc.is_live() || self.is_missed(alloc, now))
     }
 
     fn eval_retention(&self, job_id: &JobId, retention: Retention) -> Duration {
@@ -258,7 +268,8 @@ impl SlotHistory {
 /// completed. That one may have outlived its replacement on an unreachable node, and the scheduler finds it by
 /// following `previous`.
 fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
-    let Some(job) = catalog.jobs.get(id).filter(|job| !job.stopped) else { return BTreeSet::new() };
+    let has_data = || catalog.allocs.of_job(id).any(|alloc| catalog.has_system_data(alloc));
+    let Some(job) = catalog.jobs.get(id).filter(|job| !job.stopped || has_data()) else { return BTreeSet::new() };
     let is_system = job.kind.is_system();
     // Nodes come and go while a system job stays. A node that returns after it was collected counts as new.
     let follows_nodes = job.kind == JobKind::System;

@@ -490,13 +490,13 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
     let blocked = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![blocked.clone()]));
     let old_view = log.state.index();
-    let empty = log.new_eval("web");
-    log.must(Command::UpsertEvals(vec![empty.clone()]));
 
     let failures = [("g".to_owned(), Default::default())].into();
     let plan = Plan { snapshot_index: old_view, failures, ..plan_of(&blocked, Vec::new(), Vec::new()) };
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
-    let plan = Plan { snapshot_index: old_view.next(), ..plan_of(&empty, Vec::new(), Vec::new()) };
+    let empty = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![empty.clone()]));
+    let plan = Plan { snapshot_index: old_view, ..plan_of(&empty, Vec::new(), Vec::new()) };
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
     let status = |id| log.state.evals().get(id).unwrap().status;
     assert_eq!([blocked.id, empty.id].map(status), [EvalStatus::Blocked, EvalStatus::Pending]);

@@ -3,7 +3,11 @@
 
 use crate::{ApplyContext, Catalog};
 use cluster_state::{Command, Refusal};
-use model::{AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, Node, NodeStatus, VolumeKind};
+use model::{AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, Node, NodeStatus, Timestamp, VolumeKind};
+use std::time::Duration;
+
+/// How long garbage collection spares an allocation that may be serving out of reach, and its node.
+const MISSED_FOR: Duration = Duration::from_secs(24 * 3600);
 
 impl Catalog {
     /// The command that registers a node with these reports, which are `None` if its agent has lost its records.
@@ -44,6 +48,18 @@ impl Catalog {
             self.put_alloc(at, returned);
         }
         Ok(())
+    }
+
+    /// Whether a lost allocation may still be all that serves in its slot. Its node would stop it unless it can be taken back.
+    pub(crate) fn is_missed(&self, lost: &Allocation, now: Timestamp) -> bool {
+        let is_away = |node: &Node| node.status == NodeStatus::Down && now.since(node.status_changed_at) < MISSED_FOR;
+        let serves_slot = |other: &Allocation| other.slot == lost.slot && other.is_healthy();
+        self.rules().gates_by_default
+            && self.nodes.get(lost.node_id).is_some_and(|node| is_away(node))
+            && !lost.job.kind.is_system()
+            && lost.task_group().is_some_and(|group| group.all_services().next().is_some())
+            && self.may_return(lost)
+            && !self.allocs.of_job(lost.job_id()).any(|other| other.group == lost.group && serves_slot(other))
     }
 
     /// Whether another allocation has taken the place of a lost one.
