@@ -6,7 +6,7 @@
 use cluster_state::scheduling::claims::{Claims, claims_of};
 use cluster_state::scheduling::inventory::InventoryUsage;
 use model::job::data::IMAGE_VOLUMES;
-use model::{Allocation, DesiredStatus, TaskGroup};
+use model::{Allocation, DesiredStatus, Task};
 use std::fmt;
 
 /// Why two allocations exclude each other.
@@ -22,7 +22,7 @@ pub enum Conflict {
 pub fn is_exclusive(alloc: &Allocation) -> bool {
     alloc.job.kind.is_batch()
         || alloc.task_group().is_some_and(|group| !group.volumes.is_empty())
-        || !alloc.written_data().is_empty()
+        || !written_places(alloc).is_empty()
         || alloc.image_volumes().is_some_and(|directory| directory != alloc.id)
 }
 
@@ -43,7 +43,7 @@ pub fn conflict(running: &Allocation, new: &Allocation) -> Option<Conflict> {
             return Some(Conflict::Volume(volume));
         }
     }
-    if is_same_instance
+    if (is_same_instance || is_heir)
         && running.desired == DesiredStatus::Stop
         && let Some(volume) = written_by_both(running, new)
     {
@@ -57,13 +57,16 @@ pub fn conflict(running: &Allocation, new: &Allocation) -> Option<Conflict> {
 
 /// An access mode that lets several instances write is no reason for an instance to overlap with its own successor.
 fn written_by_both(running: &Allocation, new: &Allocation) -> Option<String> {
-    let held: Vec<String> = written_host_volumes(running).collect();
-    written_host_volumes(new).find(|volume| held.contains(volume))
+    let held = written_places(running);
+    written_places(new).into_iter().find(|place| held.contains(place))
 }
 
-fn written_host_volumes(alloc: &Allocation) -> impl Iterator<Item = String> {
-    let volumes = alloc.task_group().into_iter().flat_map(TaskGroup::host_volumes);
-    volumes.filter(|volume| volume.writes()).map(|volume| volume.source_of(alloc.slot))
+/// The host volumes, named volumes and paths of the node that it can write to, whatever the type of its job.
+fn written_places(alloc: &Allocation) -> Vec<String> {
+    let Some(group) = alloc.task_group() else { return Vec::new() };
+    let volumes = group.host_volumes().filter(|volume| volume.writes()).map(|volume| volume.source_of(alloc.slot));
+    let paths = group.tasks.iter().flat_map(Task::written_host_paths).map(str::to_owned);
+    volumes.chain(group.written_data(alloc.slot)).chain(paths).collect()
 }
 
 fn host_volume_conflict(running: &Allocation, new: &Allocation) -> Option<String> {
@@ -137,6 +140,25 @@ mod tests {
         let canary = Allocation { id: allocation(2).id, ..running.clone() };
         assert_eq!(conflict(&running, &canary), Some(Conflict::Volume("data".to_owned())));
         assert_eq!(conflict(&running, &Allocation { slot: 1, ..canary }), None);
+    }
+
+    #[test]
+    fn a_container_ends_before_its_successor_gets_its_path_or_named_volume() {
+        use model::{ConfigValue, PluginConfig, TaskDriver};
+        for (kind, source, expected) in
+            [(JobKind::Service, "/srv/db", "/srv/db"), (JobKind::System, "db", "container:db")]
+        {
+            let volumes = ConfigValue::List(vec![ConfigValue::Text(format!("{source}:/data"))]);
+            let config = [("volumes", volumes), ("volume_driver", ConfigValue::Text("local".to_owned()))];
+            let config = config.map(|(key, value)| (key.to_owned(), value)).into();
+            let mut new = allocation(1);
+            let job = Arc::make_mut(&mut new.job);
+            job.kind = kind;
+            job.groups[0].tasks[0].driver = TaskDriver::Plugin(PluginConfig { driver: model::Plugin::Docker, config });
+            let stopping = Allocation { id: allocation(2).id, desired: DesiredStatus::Stop, ..new.clone() };
+            assert!(is_exclusive(&new));
+            assert_eq!(conflict(&stopping, &new), Some(Conflict::Volume(expected.to_owned())));
+        }
     }
 
     #[test]

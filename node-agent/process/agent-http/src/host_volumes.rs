@@ -19,7 +19,7 @@ pub(super) async fn put(State(agent): State<ApiState>, Path(id): Path<String>, b
 
 pub(super) async fn delete(State(agent): State<ApiState>, Path(id): Path<String>, body: Bytes) -> HttpResult {
     let (id, volume) = parse(&id, &body)?;
-    json(&detached(async move { agent.host_volumes.delete(id, &volume.name).await }).await?)
+    json(&detached(agent.volume_data.clone().delete(id, volume.name)).await?)
 }
 
 pub(super) async fn call(State(agent): State<ApiState>, body: Bytes) -> HttpResult {

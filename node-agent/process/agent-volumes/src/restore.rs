@@ -324,20 +324,6 @@ impl VolumeData {
         }
     }
 
-    /// Fails if a container writes to the volume by its path. Its successor would not wait, and could start on another node.
-    async fn users_to_stop(&self, volume: &LocalVolume) -> Result<Vec<AllocId>> {
-        let writers = self.writers(std::slice::from_ref(volume)).await.allocs();
-        let allocs = self.allocs.list().await;
-        let mut by_path = allocs.iter().map(|one| &one.alloc).filter(|alloc| writers.contains(&alloc.id));
-        match by_path.find(|alloc| !alloc.host_volume_names().any(|name| name == volume.name)) {
-            Some(alloc) => Err(VolumeError::Refused(format!(
-                "job {:?} writes to the volume by its path on the node; stop it, restore, and run it again",
-                alloc.job_id().name()
-            ))),
-            None => Ok(self.holds.users(&self.allocs, &volume.name).await),
-        }
-    }
-
     /// Finishes what the volume's record says has begun. Returns whether the volume is still waiting for its first restore.
     async fn settle(&self, volume: &LocalVolume) -> Result<bool> {
         let records = self.records.clone();

@@ -1,16 +1,18 @@
 //! The tasks that write to a volume: who they are, whether any has started since, and commands inside them.
 
 use crate::local::LocalVolume;
-use crate::{Result, VolumeData, VolumeError};
+use crate::{Result, VolumeData, VolumeError, blocking};
 use agent_allocs::AllocSnapshot;
 use agent_allocs::host_volumes::Record;
 use agent_core::util::task_exec::{self, ExecResult};
 use cgroups::Cgroup;
 use drivers::TaskHandle;
-use model::{AllocId, Allocation, BackupPolicy, Task, TaskDriver, TaskPhase, Timestamp};
+use model::{AllocId, BackupPolicy, HostVolumeId, Task, TaskDriver, TaskPhase, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use usertext::one_line;
 
@@ -18,6 +20,8 @@ use usertext::one_line;
 pub(crate) const REPORT_DELAY: Duration = Duration::from_millis(250);
 /// How long `after` waits for a task that restarts.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
+/// Another job's path may be on a share that hangs, which must not hold up a backup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Writer {
@@ -76,9 +80,14 @@ impl VolumeData {
             |one: &AllocSnapshot| one.report.task_states.values().all(|task| task.phase != TaskPhase::Running);
         allocs
             .extend(volumes.iter().filter_map(|volume| self.holds.last_removed_writer(&volume.name)).filter(has_ended));
+        let paths_written = paths_reaching(&allocs, volumes).await;
         for AllocSnapshot { alloc, report } in allocs {
+            let writes = |task: &&Task| {
+                alloc.host_volumes_written_by(task).any(|name| volumes.iter().any(|volume| volume.name == name))
+                    || task.written_host_paths().into_iter().any(|path| paths_written.contains(path))
+            };
             let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
-            for task in tasks.filter(|task| volumes.iter().any(|volume| writes_to(&alloc, task, volume))) {
+            for task in tasks.filter(writes) {
                 let Some(state) =
                     report.task_states.get(&task.name).filter(|state| state.started_at != Timestamp::NEVER)
                 else {
@@ -94,6 +103,29 @@ impl VolumeData {
             }
         }
         Writers(writers)
+    }
+
+    /// The allocations that have to end before the volume's data is replaced, or leaves the node. Fails if a container writes
+    /// to it by its path: the servers do not know that, and its successor would not wait.
+    pub(crate) async fn users_to_stop(&self, volume: &LocalVolume) -> Result<Vec<AllocId>> {
+        let writers = self.writers(std::slice::from_ref(volume)).await.allocs();
+        let allocs = self.allocs.list().await;
+        let mut by_path = allocs.iter().map(|one| &one.alloc).filter(|alloc| writers.contains(&alloc.id));
+        match by_path.find(|alloc| !alloc.host_volume_names().any(|name| name == volume.name)) {
+            Some(alloc) => Err(VolumeError::Refused(format!(
+                "job {:?} writes to the volume by its path on the node; stop it first",
+                alloc.job_id().name()
+            ))),
+            None => Ok(self.holds.users(&self.allocs, &volume.name).await),
+        }
+    }
+
+    /// The servers have checked the allocations that ask for the volume by its name.
+    pub async fn delete(self: Arc<Self>, id: HostVolumeId, name: String) -> Result<()> {
+        if let Some(volume) = self.local_volumes().iter().find(|volume| volume.id == Some(id)) {
+            self.users_to_stop(volume).await?;
+        }
+        Ok(self.host_volumes.delete(id, &name).await?)
     }
 
     pub(crate) async fn has_writer_started_since(&self, volumes: &[LocalVolume], earlier: &Writers) -> bool {
@@ -215,9 +247,41 @@ impl VolumeData {
     }
 }
 
-/// A container may also reach the volume by its path on the node.
-fn writes_to(alloc: &Allocation, task: &Task, volume: &LocalVolume) -> bool {
-    let overlaps = |path: &str| Path::new(path).starts_with(&volume.path) || volume.path.starts_with(path);
-    alloc.host_volumes_written_by(task).any(|name| name == volume.name)
-        || task.written_host_paths().into_iter().any(overlaps)
+/// The paths of the node by which containers can write to any of the volumes.
+async fn paths_reaching(allocs: &[AllocSnapshot], volumes: &[LocalVolume]) -> BTreeSet<String> {
+    let tasks = allocs.iter().filter_map(|one| one.alloc.task_group()).flat_map(|group| &group.tasks);
+    let paths: BTreeSet<&str> = tasks.flat_map(Task::written_host_paths).collect();
+    let pairs = paths.into_iter().flat_map(|path| volumes.iter().map(move |volume| (path, &volume.path)));
+    let lookups = pairs.map(|(path, volume)| async move {
+        if Path::new(path).starts_with(volume) || volume.starts_with(path) {
+            return Some(path.to_owned());
+        }
+        let (mounted, volume) = (PathBuf::from(path), volume.clone());
+        let lookup = blocking(move || Ok(contains(&volume, &mounted) || contains(&mounted, &volume)));
+        matches!(tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await, Ok(Ok(true))).then(|| path.to_owned())
+    });
+    futures::future::join_all(lookups).await.into_iter().flatten().collect()
+}
+
+/// Whether `inner` is the directory `outer` or lies below it, also through links and bind mounts. Blocks.
+fn contains(outer: &Path, inner: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    let Some((outer, inner)) = identity(outer).zip(inner.canonicalize().ok()) else { return false };
+    inner.ancestors().any(|ancestor| identity(ancestor) == Some(outer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_reaches_the_volume_that_it_points_into() {
+        let root = tempfile::tempdir().unwrap();
+        let [volume, other, link] = ["volume", "other", "link"].map(|name| root.path().join(name));
+        std::fs::create_dir_all(volume.join("inner")).unwrap();
+        std::fs::create_dir(&other).unwrap();
+        std::os::unix::fs::symlink(volume.join("inner"), &link).unwrap();
+        assert!(contains(&volume, &link));
+        assert!(!contains(&other, &link) && !contains(&link, &volume));
+    }
 }

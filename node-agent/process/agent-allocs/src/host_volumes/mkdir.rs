@@ -1,6 +1,7 @@
 //! The built-in plugin `mkdir`, whose volumes are plain directories.
 
 use super::{HostVolumeError, Result, create_private_dir, ignore_missing, io_error};
+use crate::csi::mounted_below;
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -44,7 +45,12 @@ pub(super) fn create(dir: &Path, Options { mode, uid, gid }: Options) -> Result<
     Ok(dir.to_owned())
 }
 
-/// Does not follow the links that tasks have left in the directory.
+/// Does not follow the links that tasks have left in the directory, and fails if another disk is mounted below it.
 pub(super) fn delete(dir: &Path) -> Result<()> {
+    let mounted = mounted_below(dir).map_err(io_error("list the mounts in", dir))?;
+    if let Some(point) = mounted.iter().find(|point| *point != dir) {
+        let reason = format!("another file system is mounted at {}; unmount it", point.display());
+        return Err(io_error("remove", dir)(std::io::Error::other(reason)));
+    }
     ignore_missing(fs::remove_dir_all(dir)).map_err(io_error("remove", dir))
 }

@@ -65,6 +65,7 @@ impl VolumeData {
         if let Some(reason) = self.holds.reason(&volume.name) {
             return Err(VolumeError::Refused(reason));
         }
+        Handle::current().block_on(self.users_to_stop(&volume))?;
 
         let identity = OneTimeIdentity::generate().map_err(tls_error)?;
         let offer = MoveOffer {
@@ -182,7 +183,7 @@ impl Outgoing {
 
         // The node goes by what really runs, whatever the servers believe.
         self.unless_ended(|_| data.holds.hold(&self.volume.name, "it is moving to another node"))?;
-        while !runtime.block_on(data.holds.users(&data.allocs, &self.volume.name)).is_empty() {
+        while !runtime.block_on(data.users_to_stop(&self.volume)).map_err(io::Error::other)?.is_empty() {
             self.unless_ended(|_| ())?;
             std::thread::sleep(POLL_INTERVAL);
         }

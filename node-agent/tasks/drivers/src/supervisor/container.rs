@@ -31,7 +31,7 @@ use std::future::Future;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -263,13 +263,13 @@ async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Resu
 /// Backs the `declared` volumes at which nothing is mounted by directories of the node. Unlike a bind mount, such a volume is
 /// filled from the image. Removing it with the container leaves the directory.
 fn keep_image_volumes(container: &mut ContainerSpec, declared: &[String], kept: &ImageVolumes) -> std::io::Result<()> {
-    for target in declared {
-        let listed = container.volumes.iter().map(|volume| &volume.target);
-        let mut mounted = container.mounts.iter().map(|mount| &mount.target).chain(listed);
-        if mounted.any(|other| Path::new(other) == Path::new(target)) {
-            continue;
-        }
-        let Some(path) = kept.path_for(Path::new(target))? else { continue };
+    let listed = container.volumes.iter().map(|volume| &volume.target);
+    let mounted: Vec<PathBuf> =
+        container.mounts.iter().map(|mount| &mount.target).chain(listed).map(PathBuf::from).collect();
+    let targets: Vec<PathBuf> = declared.iter().map(PathBuf::from).filter(|target| !mounted.contains(target)).collect();
+    kept.check_not_moved(&targets)?;
+    for target in targets {
+        let Some(path) = kept.path_for(&target)? else { continue };
         // Other users of the node must not reach the set-user-id programs that a container may write.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
         fs::create_dir_all(&path)?;
@@ -280,7 +280,7 @@ fn keep_image_volumes(container: &mut ContainerSpec, declared: &[String], kept: 
             ..VolumeOptions::default()
         };
         let kind = MountKind::Volume { name: String::new(), options };
-        container.mounts.push(Mount { kind, target: target.clone(), read_only: false });
+        container.mounts.push(Mount { kind, target: target.display().to_string(), read_only: false });
     }
     Ok(())
 }

@@ -47,6 +47,30 @@ impl ImageVolumes {
         Ok(Some(self.0.join(name).join(DATA)))
     }
 
+    /// Fails if the container would start on an empty volume above or below a path that has data, and is no longer among
+    /// the `targets` that are to be kept. Such an image has moved its `VOLUME`, and would look as if it had lost the data.
+    pub(crate) fn check_not_moved(&self, targets: &[PathBuf]) -> io::Result<()> {
+        let mut written = Vec::new();
+        for volume in self.volumes()? {
+            if is_written(&volume)? {
+                let name = volume.file_name().unwrap_or_default().to_string_lossy().replace('%', "/");
+                written.push((PathBuf::from(name), volume));
+            }
+        }
+        let is_new = |target: &&PathBuf| written.iter().all(|(path, _)| path != *target);
+        for (old, volume) in written.iter().filter(|(path, _)| !targets.contains(path)) {
+            if let Some(new) = targets.iter().filter(is_new).find(|new| new.starts_with(old) || old.starts_with(new)) {
+                return Err(io::Error::other(format!(
+                    "the image has moved its VOLUME from {} to {}; go back to the previous image, or move the directory {} away on the node",
+                    old.display(),
+                    new.display(),
+                    volume.display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Makes orphans of the data beside this directory that belongs to none of the group's `tasks`. Blocks.
     pub fn collect_orphans(&self, tasks: &[String]) -> io::Result<()> {
         for other in Self(self.0.with_file_name("")).volumes()? {
@@ -158,6 +182,11 @@ mod tests {
         assert_eq!(volumes.examine().unwrap(), ImageData::Written);
         volumes.remove_unwritten().unwrap();
         assert_eq!([config.exists(), data.join("inner/rows").exists()], [false, true]);
+
+        let check =
+            |targets: &[&str]| volumes.check_not_moved(&Vec::from_iter(targets.iter().map(PathBuf::from))).is_ok();
+        assert!(check(&["/var/lib/app"]) && check(&["/var/lib", "/var/lib/app"]) && check(&["/srv"]));
+        assert!(!check(&["/var/lib"]) && !check(&["/var/lib/app/18"]));
 
         let renamed = ImageVolumes(directory.path().join("renamed"));
         for (tasks, is_inherited) in [(["task", "renamed"], false), (["other", "renamed"], true)] {

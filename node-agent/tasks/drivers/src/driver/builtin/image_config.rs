@@ -35,9 +35,11 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
 
     // Its volumes are writable even if the root is not.
     let mut targets: BTreeSet<_> = image.mounts.iter().map(|mount| mount.target.clone()).collect();
+    let mut kept_targets = Vec::new();
     for volume in &config.volumes {
         let target = mount_point(volume).ok_or_else(|| invalid(format!("invalid volume `{volume}`")))?;
         if targets.insert(target.clone()) {
+            kept_targets.push(target.clone());
             let path = spec.image_volumes.clone().map_or(Ok(None), |kept| ImageVolumes(kept).path_for(&target));
             let path = path.map_err(|error| invalid(format!("failed to take over volume `{volume}`: {error}")))?;
             image.mounts.push(ImageMount {
@@ -46,6 +48,9 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
                 read_only: false,
             });
         }
+    }
+    if let Some(kept) = spec.image_volumes.clone() {
+        ImageVolumes(kept).check_not_moved(&kept_targets).map_err(|error| invalid(error.to_string()))?;
     }
 
     // An init process can forward only the standard signals.
