@@ -185,7 +185,7 @@ pub static SECTIONS: &[Section] = sections! {
             "Lists dynamic and static host volumes with their use, claims, backups and moves. Takes `?volume`, \
              `?node_id` and `?ask_nodes=false`.";
         GET "/v1/volumes/claims" => volumes::claims::list, Namespace(ReadHostVolume),
-            "Lists the claims on sticky host volumes.";
+            "Lists the claims on volumes. With `?job_id` and `?system=true`, also a system job's volumes.";
         DELETE "/v1/volumes/claim/{id}" => volumes::claims::delete, Namespace(DeleteHostVolume), "Releases a claim.";
         GET "/v1/volumes/backups" => volumes::backups::list, Namespace(BackUpHostVolume),
             "Lists the backups of `?volume`. Takes `?node` and `?store`.";
