@@ -106,7 +106,9 @@ pub fn cargo() -> Command {
 
 /// The output of `cargo metadata`.
 pub fn metadata() -> Result<serde_json::Value> {
-    let output = cargo().args(["metadata", "--format-version", "1", "--locked"]).output().context("cargo metadata")?;
+    // What libraries need on other platforms, such as in a browser, is not part of meshctl.
+    let arguments = ["metadata", "--format-version", "1", "--locked", "--filter-platform", Arch::HOST.triple()];
+    let output = cargo().args(arguments).output().context("cargo metadata")?;
     serde_json::from_slice(&output.stdout).context("cargo metadata printed no JSON (is Cargo.lock up to date?)")
 }
 

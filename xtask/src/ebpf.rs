@@ -201,6 +201,8 @@ fn bpf_cargo(subcommand: &str) -> Result<Command> {
         .current_dir(root().join(PROGRAMS))
         .args([subcommand, "--quiet", "--locked", "--release", "--target", "bpfel-unknown-none", "--target-dir"])
         .arg(root().join("target/bpf/build"))
+        // `abi` and `packet` have the `rust-version` of the main workspace, which Debian's compiler is behind.
+        .arg("--ignore-rust-version")
         .env("RUSTC", "/usr/bin/rustc")
         .env("RUSTC_BOOTSTRAP", "1")
         .env("CARGO_INCREMENTAL", "0")

@@ -10,7 +10,7 @@ mod tools;
 
 pub use packages::{Package, ensure_installed, exists, search_path};
 pub use privileges::as_root;
-pub use tools::{cargo_fuzz, cargo_tool, conda_file, conda_tool, python_tool};
+pub use tools::{cargo_fuzz, cargo_tool, conda_file, conda_tool, python, python_tool};
 
 use crate::build::run as call;
 use anyhow::{Result, ensure};
@@ -18,11 +18,8 @@ use machine::Plan;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Debian's compiler. Unlike rustup's, it has a `core` for BPF.
-pub const DEBIAN_RUSTC: Package = Package::new("rustc-web", "/usr/bin/rustc", "Debian's Rust compiler");
-
 const EBPF: [Package; 7] = [
-    DEBIAN_RUSTC,
+    Package::new("rustc-web", "/usr/bin/rustc", "Debian's Rust compiler, which unlike rustup's builds for BPF"),
     Package::new("libstd-rust-web-dev-bpf", "/usr/lib/rustlib/bpfel-unknown-none", "its core library for BPF"),
     Package::new("llvm-22-dev", "/usr/lib/llvm-22/bin/llvm-objcopy", "bpf-linker links with that compiler's LLVM"),
     Package::new("libpolly-22-dev", "/usr/lib/llvm-22/lib/libPolly.a", "part of that LLVM"),

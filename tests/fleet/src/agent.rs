@@ -155,7 +155,7 @@ impl Agent {
         let servers = &self.fleet.servers;
         let mut leader = Some(servers[0]);
         let mut failures = 0;
-        for epoch in 1.. {
+        for epoch in 1..=usize::MAX {
             let server = leader.take().unwrap_or(servers[(self.number + epoch) % servers.len()]);
             match self.session(server, Epoch(epoch as u64), &mut failures).await {
                 Ok(Some(named)) => leader = Some(named),

@@ -1,7 +1,5 @@
 //! Builds container images for tests and benchmarks, from programs of this machine. No public registry is needed.
 
-#![expect(clippy::unwrap_used, reason = "only tests use this, and a panic names the line")]
-
 mod image;
 mod layer;
 pub mod programs;

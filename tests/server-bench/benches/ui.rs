@@ -8,8 +8,6 @@
 //! The parts are `one-job` (10,000 allocations of one job) and `many-jobs` (2,000 jobs of 5), on 500 nodes. Each job
 //! has a service with a route.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
-
 #[path = "shared/cluster.rs"]
 mod cluster;
 #[path = "../../../control/process/server/tests/support/mod.rs"]

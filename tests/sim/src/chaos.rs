@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use consensus::MembershipChange;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::Focus;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use catalog::LockTimers;
 use cluster_state::store::lock::LockChange;
 use consensus::{Core, CoreConfig, Effect, LogStore, MemoryStore, Write, genesis};
-use rand::Rng;
+use rand::RngExt;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::Mutation;

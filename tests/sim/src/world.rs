@@ -7,7 +7,7 @@ use cluster_state::store::lock::LockChange;
 use cluster_state::{Command, FEATURE_LEVEL};
 use consensus::{CommittedEntry, Effect, GroupState, MembershipChange};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::clients::locks::LockClients;

@@ -146,7 +146,6 @@ impl Display for TimedOut {
 impl std::error::Error for TimedOut {}
 
 #[track_caller]
-#[expect(clippy::panic, reason = "a panic is how a test fails")]
 fn fail_test(timed_out: &TimedOut) -> ! {
     panic!("{timed_out}")
 }

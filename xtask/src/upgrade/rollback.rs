@@ -92,8 +92,8 @@ impl Upgrade {
         for server in 1..SERVERS {
             self.cluster.join_server(server, &[])?;
         }
-        for node in 0..NODES {
-            self.cluster.nodes[node].agent.take().context("the agent does not run")?.stop()?;
+        for node in &mut self.cluster.nodes[..NODES] {
+            node.agent.take().context("the agent does not run")?.stop()?;
         }
         self.cluster.start_agents()?;
         instances::wait_for_backends(&self.cluster, "web", workload::INSTANCES)?;

@@ -46,48 +46,76 @@ macro_rules! uuid_id {
     };
 }
 
-uuid_id!(/// A machine with an agent; chosen by the agent at its first start and kept in its data directory.
+uuid_id!(
+    /// A machine with an agent; chosen by the agent at its first start and kept in its data directory.
     #[derive(PartialOrd, Ord)]
-    NodeId);
-uuid_id!(/// One placed instance of a task group. The second half encodes the plan and then the node,
+    NodeId
+);
+uuid_id!(
+    /// One placed instance of a task group. The second half encodes the plan and then the node,
     /// and is compared first. So the allocations of one plan are adjacent in ordered maps, and within them those of
     /// one node.
-    AllocId);
-uuid_id!(/// A request to reconcile a job.
+    AllocId
+);
+uuid_id!(
+    /// A request to reconcile a job.
     #[derive(PartialOrd, Ord)]
-    EvalId);
-uuid_id!(/// The rolling update of a job to one version.
+    EvalId
+);
+uuid_id!(
+    /// The rolling update of a job to one version.
     #[derive(PartialOrd, Ord)]
-    DeploymentId);
-uuid_id!(/// Holds locks on keys; see `lock`.
+    DeploymentId
+);
+uuid_id!(
+    /// Holds locks on keys; see `lock`.
     #[derive(PartialOrd, Ord)]
-    LockSessionId);
-uuid_id!(/// The public identifier of an ACL token.
+    LockSessionId
+);
+uuid_id!(
+    /// The public identifier of an ACL token.
     #[derive(PartialOrd, Ord)]
-    AccessorId);
-uuid_id!(/// A link between two clusters; the same on both sides.
+    AccessorId
+);
+uuid_id!(
+    /// A link between two clusters; the same on both sides.
     #[derive(PartialOrd, Ord)]
-    LinkId);
-uuid_id!(/// A `UserEvent`.
-    EventId);
-uuid_id!(/// A [`crate::PreparedQuery`].
+    LinkId
+);
+uuid_id!(
+    /// A `UserEvent`.
+    EventId
+);
+uuid_id!(
+    /// A [`crate::PreparedQuery`].
     #[derive(PartialOrd, Ord)]
-    QueryId);
-uuid_id!(/// A `DynamicVolume`.
+    QueryId
+);
+uuid_id!(
+    /// A `DynamicVolume`.
     #[derive(PartialOrd, Ord)]
-    HostVolumeId);
-uuid_id!(/// An ACL role.
+    HostVolumeId
+);
+uuid_id!(
+    /// An ACL role.
     #[derive(PartialOrd, Ord)]
-    RoleId);
-uuid_id!(/// A `BindingRule`.
+    RoleId
+);
+uuid_id!(
+    /// A `BindingRule`.
     #[derive(PartialOrd, Ord)]
-    BindingRuleId);
-uuid_id!(/// One of Consul's ACL policies. Nomad's have only names.
+    BindingRuleId
+);
+uuid_id!(
+    /// One of Consul's ACL policies. Nomad's have only names.
     #[derive(PartialOrd, Ord)]
-    PolicyId);
-uuid_id!(/// An intention, for Consul's routes that do not name its two services.
+    PolicyId
+);
+uuid_id!(
+    /// An intention, for Consul's routes that do not name its two services.
     #[derive(PartialOrd, Ord)]
-    IntentionId);
+    IntentionId
+);
 
 impl AllocId {
     /// Mixes the node into an id whose second half identifies a plan, so that the plan's allocations sort by node.
@@ -138,14 +166,22 @@ macro_rules! counter {
     };
 }
 
-counter!(/// The Raft log index at which the catalog changed; what `X-Nomad-Index` carries.
-    Index);
-counter!(/// Grows with every pushed state; a receiver refuses a smaller one than it holds.
-    Generation);
-counter!(/// Grows with every registration of a node; messages of an older epoch are refused.
-    Epoch);
-counter!(/// A server's Raft id; never 0.
-    ServerId);
+counter!(
+    /// The Raft log index at which the catalog changed; what `X-Nomad-Index` carries.
+    Index
+);
+counter!(
+    /// Grows with every pushed state; a receiver refuses a smaller one than it holds.
+    Generation
+);
+counter!(
+    /// Grows with every registration of a node; messages of an older epoch are refused.
+    Epoch
+);
+counter!(
+    /// A server's Raft id; never 0.
+    ServerId
+);
 
 /// A job's name within its namespace. The same name in two namespaces means two jobs.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

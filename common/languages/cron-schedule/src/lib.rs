@@ -8,7 +8,7 @@
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
-use jiff::{Timestamp as Instant, Zoned};
+use jiff::{Timestamp as Instant, ZonedDateTime};
 use model::{BackupPolicy, Job, Periodic, Timestamp};
 use std::collections::BTreeSet;
 
@@ -122,9 +122,9 @@ impl CronSchedule {
         cron.find_next_occurrence(&self.zoned(after)?, false).ok().map(|time| to_timestamp(&time))
     }
 
-    fn zoned(&self, time: Timestamp) -> Option<Zoned> {
+    fn zoned(&self, time: Timestamp) -> Option<ZonedDateTime> {
         let nanos = i128::from(time.0);
-        Instant::from_nanosecond(nanos).ok().map(|instant| instant.to_zoned(self.zone.clone()))
+        Instant::from_nanosecond(nanos).ok().map(|instant| instant.to_zoned_datetime(self.zone.clone()))
     }
 }
 
@@ -157,7 +157,7 @@ fn parse_cron(text: &str) -> Result<Cron, ScheduleError> {
     Ok(cron)
 }
 
-fn to_timestamp(time: &Zoned) -> Timestamp {
+fn to_timestamp(time: &ZonedDateTime) -> Timestamp {
     Timestamp(u64::try_from(time.timestamp().as_nanosecond()).unwrap_or_default())
 }
 

@@ -3,7 +3,7 @@
 //! Each side makes a key for the occasion. The leader tells each the digest of the other's certificate, so no other node
 //! can take part, and a rotation of the CA does not matter.
 
-use crate::cluster::credentials::provider;
+use crate::external::provider;
 use crate::handshake_signatures::verify_handshake_signatures;
 use crate::sha256;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};

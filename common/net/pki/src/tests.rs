@@ -263,7 +263,7 @@ async fn a_peer_is_refused_when_ca_id_or_time_is_wrong() {
 async fn tls_1_2_is_refused() {
     let ca = authority();
     let address = listen(server(&ca, 1).server_config().unwrap()).await;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crate::external::provider();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca.certificate_der().clone()).unwrap();
     let old = rustls::ClientConfig::builder_with_provider(provider)

@@ -3,7 +3,7 @@
 //! The library writes OpenMetrics, in which counters get a suffix, `le="1"` is `le="1.0"` and `untyped` is `unknown`.
 //! Dashboards and alerts select series by name and label, so this module undoes these differences.
 
-use crate::{Family, Kind, Labels, Value};
+use crate::{Family, Kind, Value};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
@@ -36,7 +36,7 @@ impl Collector for Scrape {
                 if labels.is_empty() {
                     encode_value(&mut metric, value)?;
                 } else {
-                    encode_value(&mut metric.encode_family(&escape(labels))?, value)?;
+                    encode_value(&mut metric.encode_family(labels)?, value)?;
                 }
             }
         }
@@ -61,17 +61,9 @@ fn encode_value(metric: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
         }
         Value::Number(number) => metric.encode_gauge(number),
         Value::Histogram(histogram) => {
-            // The library takes `f64::MAX` for `+Inf`.
-            let buckets: Vec<_> = histogram.buckets.iter().map(|(bound, n)| (bound.min(f64::MAX), *n)).collect();
-            metric.encode_histogram::<NoLabelSet>(histogram.sum, histogram.count(), &buckets, None)
+            metric.encode_histogram::<NoLabelSet>(histogram.sum, histogram.count(), &histogram.buckets, None)
         }
     }
-}
-
-/// The library writes label values as they are, and users choose many of them.
-fn escape(labels: &Labels) -> Labels {
-    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    labels.iter().map(|(name, value)| (*name, escape(value))).collect()
 }
 
 fn from_open_metrics(line: &str) -> Cow<'_, str> {

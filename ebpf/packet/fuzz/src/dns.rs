@@ -18,7 +18,7 @@ pub fn check(frame: &[u8], ip: &Ipv4) {
     let Some(query) = Query::parse(frame, ip) else { return };
     let request = &frame[MESSAGE..L3 + ip.total_len as usize];
     let question = &request[HEADER..request.len() - EDNS * usize::from(request[HEADER - 1])];
-    let words = SOA.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().expect("eight bytes")));
+    let words = SOA.as_chunks::<8>().0.iter().map(|word| u64::from_ne_bytes(*word));
     let mut zone = DnsZone { ipv6_prefix: Ip6::MAPPED, soa: [0; 7] };
     zone.soa.iter_mut().zip(words).for_each(|(to, word)| *to = word);
     for (count, families) in [(0, 0), (1, DNS_IPV4), (DNS_ADDRESSES_MAX as u8, DNS_IPV4 | DNS_IPV6)] {

@@ -109,8 +109,8 @@ impl Process {
     }
 
     fn adopt_sockets(&mut self, addresses: &[SocketAddr], handover: &Handover) -> io::Result<()> {
-        for (address, pair) in addresses.iter().zip(handover.sockets.chunks_exact(2)) {
-            let sockets = Sockets { udp: pair[0].try_clone()?.into(), tcp: pair[1].try_clone()?.into() };
+        for (address, [udp, tcp]) in addresses.iter().zip(handover.sockets.as_chunks().0) {
+            let sockets = Sockets { udp: udp.try_clone()?.into(), tcp: tcp.try_clone()?.into() };
             self.serving.insert(*address, sockets.serve(self.responder.clone(), threads(), &mut self.tasks)?);
         }
         Ok(())

@@ -319,32 +319,32 @@ impl Bench {
             seed: 0x5eed,
             ..Uplink::default()
         };
-        self.array(maps::UPLINK)?.set(0, uplink, 0)?;
+        self.array(maps::UPLINK)?.set(0, &uplink, 0)?;
         let node = Node { addr: addr(PEER), dmac: [4; 6], flags: 0 };
-        self.array(maps::NODES)?.set(1, node, 0)?;
-        self.array(maps::TUNNELS)?.set(1, packet::tunnel_to(&uplink, &node), 0)?;
+        self.array(maps::NODES)?.set(1, &node, 0)?;
+        self.array(maps::TUNNELS)?.set(1, &packet::tunnel_to(&uplink, &node), 0)?;
         let near = addr(PEER).get() & (maps::NODE_CACHE_MAX - 1);
-        self.array(maps::NODE_CACHE)?.set(near, CachedNode { addr: addr(PEER), index: 1 }, 0)?;
+        self.array(maps::NODE_CACHE)?.set(near, &CachedNode { addr: addr(PEER), index: 1 }, 0)?;
         let ifindex = 1;
         let mac = [6; 6];
         let host_mac = [8; 6];
         let near = CachedEndpoint { addr: addr(LOCAL), ifindex, mac, host_mac };
-        self.array(maps::ENDPOINT_CACHE)?.set(u32::from(LOCAL[3]), near, 0)?;
+        self.array(maps::ENDPOINT_CACHE)?.set(u32::from(LOCAL[3]), &near, 0)?;
         for (id, to, node, port, proto) in
             [(1_u32, REMOTE, 1, 80, TCP), (2, LOCAL, 0, 81, TCP), (3, REMOTE, 1, 80, UDP)]
         {
             let flags = if node == 0 { abi::BACKEND_LOCAL } else { 0 };
             let backend = Backend { addr: addr(to), port: Be16::new(8080), proto, flags, node, service: id };
-            self.array(maps::BACKENDS)?.set(id, backend, 0)?;
+            self.array(maps::BACKENDS)?.set(id, &backend, 0)?;
             let key = VipKey { addr: addr(VIP), port: Be16::new(port), proto, pad: 0 };
             self.add_frontend(key, VipValue { frontend: id as u16, flags: 0, ring: id })?;
             // The largest ring, so that the result includes its cache misses.
             let base = id * 70_000;
             let class = 6;
-            self.array(maps::RING_HEADS)?.set(id, RingHead::new(base, class, 1).word(), 0)?;
+            self.array(maps::RING_HEADS)?.set(id, &RingHead::new(base, class, 1).word(), 0)?;
             let mut slots = self.array(maps::RING_SLOTS)?;
             (base / 2..(base + abi::slab_size(class)).div_ceil(2))
-                .try_for_each(|pair| slots.set(pair, abi::Slots { ids: [id; 2] }, 0))?;
+                .try_for_each(|pair| slots.set(pair, &abi::Slots { ids: [id; 2] }, 0))?;
         }
         Ok(())
     }
@@ -356,11 +356,11 @@ impl Bench {
         let addresses = [Be32::from_bytes(LOCAL); abi::DNS_ADDRESSES_MAX];
         let answer = DnsAnswer { addresses, count: 3, families: abi::DNS_IPV4, ..DnsAnswer::default() };
         let answers = self.object.map_mut(maps::DNS_ANSWERS).ok_or("a map is missing")?;
-        HashMap::try_from(answers)?.insert(DnsName { words: words.map(u32::from_ne_bytes) }, answer, 0)?;
+        HashMap::try_from(answers)?.insert(&DnsName { words: words.map(u32::from_ne_bytes) }, &answer, 0)?;
         let [client, node] = [CLIENT, NODE].map(Be32::from_bytes);
         let mut leases = self.array::<[u64; 3]>("dns_leases")?;
         let slot = packet::FlowHash::of_client(client).bucket() % leases.len();
-        Ok(leases.set(slot, [u64::from(client.raw()) << 32 | u64::from(node.raw()), u64::MAX, 0], 0)?)
+        Ok(leases.set(slot, &[u64::from(client.raw()) << 32 | u64::from(node.raw()), u64::MAX, 0], 0)?)
     }
 
     fn add_frontend(&mut self, key: VipKey, value: VipValue) -> Result<()> {
@@ -369,7 +369,7 @@ impl Bench {
         let mut bucket = vips.get(&first, 0)?;
         let free = bucket.keys.iter().position(|key| *key == 0).ok_or("a bucket is full")?;
         (bucket.keys[free], bucket.values[free]) = (key.word(), value.word());
-        Ok(vips.set(first, bucket, 0)?)
+        Ok(vips.set(first, &bucket, 0)?)
     }
 
     fn measure(&mut self, case: &Case) -> Result<Cost> {
@@ -434,7 +434,7 @@ impl Bench {
         let mut headers = [0; 120];
         headers[..116].copy_from_slice(&(case.headers)());
         let plan = Plan { flows: case.flows - 1, moves: case.moves, pair: pair.into(), pad: 0, headers };
-        Ok(self.array("bench_plan")?.set(0, plan, 0)?)
+        Ok(self.array("bench_plan")?.set(0, &plan, 0)?)
     }
 
     /// The fastest of several runs, in nanoseconds per packet, because other load can only add time.
@@ -547,7 +547,11 @@ fn dns_query() -> [u8; 116] {
 }
 
 fn checksum(bytes: &[u8], start: u32) -> [u8; 2] {
-    let sum = bytes.chunks_exact(2).fold(start, |sum, pair| sum + u32::from(u16::from_be_bytes([pair[0], pair[1]])));
+    let sum = bytes
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .fold(start, |sum, pair| sum + u32::from(u16::from_be_bytes([pair[0], pair[1]])));
     let sum = (sum & 0xffff) + (sum >> 16);
     (!((sum + (sum >> 16)) as u16)).to_be_bytes()
 }

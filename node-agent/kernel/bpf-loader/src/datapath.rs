@@ -340,7 +340,7 @@ impl Datapath {
     }
 
     pub fn set_generation(&mut self, generation: u64) -> Result<(), KernelError> {
-        self.maps.generation.set(0, generation, 0).map_err(crate::error::on_map(maps::GENERATION))
+        self.maps.generation.set(0, &generation, 0).map_err(crate::error::on_map(maps::GENERATION))
     }
 
     pub fn load_fences(&self) -> Result<dataplane::Fences, KernelError> {
@@ -661,8 +661,8 @@ mod tests {
     fn the_object_for_arm64_has_barriers_and_passes_the_verifier() {
         static ARM64: &crate::Aligned<[u8]> = &crate::Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
         // BPF_STX | BPF_ATOMIC | BPF_DW, with BPF_XCHG as the operation.
-        let is_exchange = |instruction: &[u8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
-        assert!(ARM64.0.chunks_exact(8).any(is_exchange));
+        let is_exchange = |instruction: &[u8; 8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
+        assert!(ARM64.0.as_chunks::<8>().0.iter().any(is_exchange));
         let report = trial::of_object(ARM64.0.to_vec(), trial::Options::Off);
         assert!(
             report.failures.is_empty() && report.loaded > program_names(&[UplinkMode::Native, UplinkMode::Tc]).count(),

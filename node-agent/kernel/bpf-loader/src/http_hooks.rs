@@ -25,7 +25,7 @@ use aya::{
         tc::{SchedClassifierLink, TcHandle},
     },
 };
-use nix::net::if_::{if_indextoname, if_nameindex, if_nametoindex};
+use nix::net::if_::{if_nameindex, if_nametoindex};
 use packet::http::Phase;
 
 use crate::{
@@ -108,7 +108,7 @@ impl HttpHooks {
         let directory = pin_root.join(node_id).join(DIRECTORY);
         let links = directory.join(LINKS);
         fs::create_dir_all(&links).map_err(|source| KernelError::Path { path: links.clone(), source })?;
-        let cpus = aya::util::nr_cpus().unwrap_or(1).clamp(1, CPUS_MAX);
+        let cpus = aya::util::nr_cpus().map_or(1, |cpus| cpus.get() as usize).min(CPUS_MAX);
         let mut loader = EbpfLoader::new();
         loader.map_max_entries(http::CONNECTIONS, (cpus * http::CONNECTIONS_PER_CPU) as u32);
         for map in [http::LISTENERS, http::COUNTERS, http::CONNECTIONS, http::PROGRAMS] {
@@ -142,13 +142,13 @@ impl HttpHooks {
             Err(_) => {
                 let failed = |source| KernelError::Read { map: http::COUNTERS, source };
                 let cpus = aya::util::nr_cpus().map_err(|(_, source)| failed(source))?;
-                let zeroes = PerCpuValues::try_from(vec![Counters::default(); cpus]).map_err(failed)?;
-                self.counters.insert(key, zeroes, 0).map_err(error::on_map(http::COUNTERS))?;
+                let zeroes = PerCpuValues::try_from(vec![Counters::default(); cpus.get() as usize]).map_err(failed)?;
+                self.counters.insert(&key, zeroes, 0).map_err(error::on_map(http::COUNTERS))?;
                 // It only has to differ from the ids of earlier listeners at this address, whichever agent chose them.
                 SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u32
             }
         };
-        self.listeners.insert(key, Listener { id, ..listener }, 0).map_err(error::on_map(http::LISTENERS))
+        self.listeners.insert(&key, &Listener { id, ..listener }, 0).map_err(error::on_map(http::LISTENERS))
     }
 
     pub fn remove(&mut self, instance: SocketAddrV4) {
@@ -253,8 +253,8 @@ impl HttpHooks {
             let Some(index) = index.filter(|index| wanted.iter().all(|wanted| wanted.host_index != *index)) else {
                 continue;
             };
-            if let (Some(handle), Ok(interface)) = (self.filter_handle, if_indextoname(index)) {
-                remove_filters(&interface.to_string_lossy(), handle);
+            if let Some(handle) = self.filter_handle {
+                remove_filters(index, handle);
             }
             pins::remove(&entry.path())?;
         }
@@ -266,14 +266,14 @@ impl HttpHooks {
 pub fn remove_http_filters(node_id: &str, features: Features) {
     let Some(interfaces) = if_nameindex().ok().filter(|_| !features.tcx) else { return };
     for interface in &interfaces {
-        remove_filters(&interface.name().to_string_lossy(), clsact::handle(node_id));
+        remove_filters(interface.index(), clsact::handle(node_id));
     }
 }
 
-fn remove_filters(interface: &str, handle: TcHandle) {
+fn remove_filters(ifindex: u32, handle: TcHandle) {
     for (_, _, Position { direction, priority }) in PROGRAMS {
         // Dropping the link removes the filter, if there is one.
-        drop(SchedClassifierLink::attached(interface, direction, priority, handle, None));
+        drop(SchedClassifierLink::attached(ifindex, direction.into(), priority, handle, None));
     }
 }
 

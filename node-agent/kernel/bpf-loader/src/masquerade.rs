@@ -121,7 +121,7 @@ impl MasqueradePrograms {
             for port in &source.reserved_ports {
                 settings.reserved[usize::from(port / 8)] |= 1 << (port % 8);
             }
-            map.set(0, settings, 0)
+            map.set(0, &settings, 0)
         };
         write().map_err(on_map(layout::SETTINGS))
     }
@@ -175,10 +175,15 @@ pub(crate) fn detach(directory: &Path, node_id: &str) -> Result<(), KernelError>
     let has_filters = directory.exists() && !directory.join(layout::INBOUND_PROGRAM).exists();
     if has_filters && let Ok(interfaces) = if_nameindex() {
         for interface in &interfaces {
-            let name = interface.name().to_string_lossy();
             for (_, direction) in PROGRAMS {
                 // Dropping the link removes the filter, if there is one.
-                drop(SchedClassifierLink::attached(&name, direction, PRIORITY, clsact::handle(node_id), None));
+                drop(SchedClassifierLink::attached(
+                    interface.index(),
+                    direction.into(),
+                    PRIORITY,
+                    clsact::handle(node_id),
+                    None,
+                ));
             }
         }
     }

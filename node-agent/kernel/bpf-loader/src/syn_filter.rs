@@ -64,8 +64,7 @@ pub struct Syn {
 
 impl SynFilter {
     pub fn load() -> Result<(Self, SynQueue), KernelError> {
-        // The program needs no types of the kernel, and reading those would take megabytes.
-        let mut object = loading::object("syn", EbpfLoader::new().btf(None), &OBJECT.0)?;
+        let mut object = loading::object("syn", &mut EbpfLoader::new(), &OBJECT.0)?;
         loading::program::<&mut SocketFilter>(&mut object, SYN_FILTER)?;
         let map = object.take_map(HELD_SYNS).ok_or(KernelError::Missing { what: "map", name: HELD_SYNS })?;
         let queue = RingBuf::try_from(map).map_err(error::on_map(HELD_SYNS))?;

@@ -5,16 +5,16 @@
 
 use crate::address::address_of;
 use crate::alloc::veth::{Attached, Attachment};
+use crate::dump;
 use crate::error::Error;
 use crate::node::LOOPBACK;
 use crate::route::{output_interface, route_address};
 use crate::{Mac, Neighbour, Network, NextHop, NodeIpv6, OverlayLink, WireguardLinks, link_mac, link_mtu, link_name};
-use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv6Net};
+use rtnetlink::LinkUnspec;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
-use rtnetlink::{LinkUnspec, RouteMessageBuilder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -79,20 +79,17 @@ impl Network {
     pub async fn kernel_state(&self) -> Result<KernelState, Error> {
         let mut state = KernelState { neighbours: self.neighbours().await?, ..KernelState::default() };
 
-        let mut links = self.handle.link().get().execute();
-        while let Some(link) = links.try_next().await.map_err(Error::netlink("list the interfaces"))? {
+        for link in dump::links(&self.handle).await? {
             state.links.insert(link.header.index, FoundLink::of(&link));
         }
 
-        let mut addresses = self.handle.address().get().execute();
-        while let Some(found) = addresses.try_next().await.map_err(Error::netlink("list the addresses"))? {
+        for found in dump::addresses(&self.handle).await? {
             state.addresses.extend(address_of(&found).map(|address| (found.header.index, address)));
         }
 
-        let ipv6 = crate::has_ipv6().then(|| RouteMessageBuilder::<Ipv6Addr>::new().build());
-        for query in std::iter::once(RouteMessageBuilder::<Ipv4Addr>::new().build()).chain(ipv6) {
-            let mut routes = self.handle.route().get(query).execute();
-            while let Some(message) = routes.try_next().await.map_err(Error::netlink("list the routes"))? {
+        let ipv6 = crate::has_ipv6().then_some(AddressFamily::Inet6);
+        for family in std::iter::once(AddressFamily::Inet).chain(ipv6) {
+            for message in dump::routes(&self.handle, family).await? {
                 if let Some(route) = Route::of(&message) {
                     state.routes.entry(route.to).or_default().push(route);
                 }
@@ -104,7 +101,7 @@ impl Network {
     /// Gives an interface its settings back. Does nothing if it is gone.
     pub async fn restore_link(&self, expected: &ExpectedLink, state: &KernelState) -> Result<(), Error> {
         let Some(found) = state.links.get(&expected.ifindex) else { return Ok(()) };
-        let link = || LinkUnspec::new_with_index(expected.ifindex);
+        let link = || LinkUnspec::new_with_ifindex(expected.ifindex);
         let mut changes = Vec::new();
         if found.name != expected.name {
             // Before Linux 6.2, only an interface that is down can be renamed.
@@ -235,7 +232,7 @@ impl KernelState {
             (found.has_controller, "was added to a bridge"),
             (found.mtu != Some(expected.mtu), "had its MTU changed"),
             (expected.mac.is_some() && found.mac != expected.mac, "had its MAC address changed"),
-            (found.flags.contains(LinkFlags::Noarp) == expected.uses_arp, "had ARP switched"),
+            (found.flags.contains(LinkFlags::NoArp) == expected.uses_arp, "had ARP switched"),
         ];
         differences.into_iter().find_map(|(differs, what)| differs.then_some(what))
     }

@@ -87,7 +87,7 @@ impl Error {
 
 /// Whether the kernel returned this error number.
 pub(crate) fn is_errno(error: &rtnetlink::Error, errno: nix::errno::Errno) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -(errno as i32))
+    matches!(error, rtnetlink::Error::NetlinkError(message) if message.to_io().raw_os_error() == Some(errno as i32))
 }
 
 /// Treats "already exists" as success.

@@ -52,7 +52,7 @@ impl Network {
             add_address(&self.handle, link.entry_ifindex, address).await?;
         }
         self.remove_former_ipv6(link, addresses).await?;
-        let into = || RouteMessageBuilder::<Ipv6Addr>::new().output_interface(link.entry_ifindex);
+        let into = || RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(link.entry_ifindex);
         let overlay = into()
             .destination_prefix(addresses.network.addr(), addresses.network.prefix_len())
             .pref_source(addresses.overlay);
@@ -89,7 +89,8 @@ pub(crate) async fn set_up_host_side(
     address: Ipv6Addr,
     mac: Mac,
 ) -> Result<(), Error> {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).output_interface(ifindex);
+    let route =
+        RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(address, 128).output_interface(ifindex);
     add_route(handle, route.build()).await?;
     set_neighbour(handle, ifindex, IpAddr::V6(address), mac).await?;
     forward_ipv6_from(name)
@@ -103,7 +104,7 @@ pub(crate) async fn set_up_peer(
     gateway_mac: Mac,
 ) -> Result<(), Error> {
     add_address(handle, ifindex, addresses.address).await?;
-    let route = RouteMessageBuilder::<Ipv6Addr>::new()
+    let route = RouteMessageBuilder::<Ipv6Addr>::new_static()
         .destination_prefix(Ipv6Addr::UNSPECIFIED, 0)
         .gateway(addresses.gateway)
         .output_interface(ifindex)
@@ -113,14 +114,14 @@ pub(crate) async fn set_up_peer(
 }
 
 async fn add_address(handle: &Handle, ifindex: u32, address: Ipv6Addr) -> Result<(), Error> {
-    let mut add = handle.address().add(ifindex, IpAddr::V6(address), 128);
+    let mut add = handle.address().add_ip(ifindex, IpAddr::V6(address), 128);
     // Without duplicate detection, because routes need the address as their source immediately.
-    add.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+    add.message_mut().header.flags |= AddressHeaderFlags::NoDad;
     unless_exists(add.execute().await).map_err(Error::netlink(format!("add the address {address}")))
 }
 
 async fn add_route(handle: &Handle, route: RouteMessage) -> Result<(), Error> {
-    let added = handle.route().add(route).replace().execute().await;
+    let added = handle.route().replace(route).execute().await;
     added.map_err(Error::netlink("add an IPv6 route"))
 }
 

@@ -15,6 +15,7 @@
 mod address;
 mod alloc;
 mod drift;
+mod dump;
 mod error;
 mod firewall;
 mod ipv6;
@@ -88,7 +89,7 @@ impl Network {
     /// Opens rtnetlink in the calling thread's network namespace.
     pub fn open(node_id: NodeId) -> Result<Self, Error> {
         let (mut connection, handle, _) = rtnetlink::new_connection().map_err(Error::Open)?;
-        let port = connection.socket_mut().socket_mut().bind_auto().map_err(Error::Open)?.port_number();
+        let port = connection.socket_mut().socket_ref().bind_auto().map_err(Error::Open)?.port_number();
         tokio::spawn(connection);
         Ok(Self {
             handle,

@@ -1,6 +1,6 @@
 //! Messages of the netlink families that rtnetlink does not cover: nf_tables and generic netlink.
 
-use rtnetlink::packet_core::{Emitable, NetlinkBuffer, NetlinkHeader};
+use rtnetlink::packet_core::{NetlinkBuffer, NlaBuffer, NlasIterator};
 use rtnetlink::sys::{Socket, SocketAddr};
 use std::io;
 
@@ -46,8 +46,13 @@ impl Attributes {
     }
 }
 
+/// Decodes a sequence of attributes. A malformed sequence has none.
+pub fn attributes_in(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<'_>> {
+    NlasIterator::new(bytes).into_iter().flatten()
+}
+
 /// Sends a request for a dump or an acknowledgement, and returns all response messages of one type.
-pub fn dump<T>(protocol: isize, request: &[u8], wanted: u16, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+pub fn dump<T>(protocol: i32, request: &[u8], wanted: u16, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
     let mut found = Vec::new();
     has_any(protocol, request, wanted, |payload| {
         found.extend(read(payload));
@@ -57,7 +62,7 @@ pub fn dump<T>(protocol: isize, request: &[u8], wanted: u16, read: impl Fn(&[u8]
 }
 
 /// As [`dump`], but reads only until `visit` returns true, and returns whether it has.
-pub fn has_any(protocol: isize, request: &[u8], wanted: u16, mut visit: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
+pub fn has_any(protocol: i32, request: &[u8], wanted: u16, mut visit: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
     let socket = connect(protocol)?;
     socket.send(request, 0)?;
     let mut is_found = false;
@@ -77,20 +82,22 @@ pub fn has_any(protocol: isize, request: &[u8], wanted: u16, mut visit: impl FnM
     Ok(is_found)
 }
 
-pub fn connect(protocol: isize) -> io::Result<Socket> {
-    let mut socket = Socket::new(protocol)?;
+pub fn connect(protocol: i32) -> io::Result<Socket> {
+    let socket = Socket::new(protocol)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
 }
 
 pub fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, attributes: &Attributes) -> Vec<u8> {
-    let mut header = NetlinkHeader::default();
     let length = HEADER + FAMILY_HEADER + attributes.0.len();
-    (header.length, header.message_type, header.flags) = (length as u32, kind, flags);
-    header.sequence_number = sequence;
-    let mut bytes = vec![0; HEADER];
-    header.emit(&mut bytes);
+    let mut bytes = Vec::with_capacity(length);
+    bytes.extend((length as u32).to_ne_bytes());
+    bytes.extend(kind.to_ne_bytes());
+    bytes.extend(flags.to_ne_bytes());
+    bytes.extend(sequence.to_ne_bytes());
+    // The kernel fills in the sender's port.
+    bytes.resize(HEADER, 0);
     let [high, low] = resource.to_be_bytes();
     bytes.extend([family, 0, high, low]);
     bytes.extend(&attributes.0);
@@ -107,7 +114,7 @@ pub fn each_numbered_message(
     mut visit: impl FnMut(u16, u32, &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     while datagram.len() >= HEADER {
-        let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
+        let message = NetlinkBuffer::new(datagram).map_err(io::Error::other)?;
         visit(message.message_type(), message.sequence_number(), message.payload())?;
         let length = (message.length() as usize).next_multiple_of(4);
         datagram = datagram.get(length..).unwrap_or_default();

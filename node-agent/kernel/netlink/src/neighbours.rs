@@ -4,16 +4,15 @@
 use crate::error::{Error, is_errno};
 use crate::node::sysctl;
 use crate::route::{output_interface, route_address};
-use crate::{Mac, Network};
+use crate::{Mac, Network, dump};
 use futures::TryStreamExt;
 use nix::errno::Errno;
 use ordered::CollectMap;
-use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::{Handle, NeighbourMessageBuilder, RouteMessageBuilder};
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -24,6 +23,14 @@ pub struct NextHop {
     pub ifindex: u32,
     /// The gateway, or the destination itself on a shared link.
     pub address: IpAddr,
+}
+
+impl NextHop {
+    /// The request that makes the kernel resolve it.
+    fn resolution(self) -> NeighbourMessageBuilder {
+        let neighbour = NeighbourMessageBuilder::new().ifindex(self.ifindex).destination(self.address);
+        neighbour.state(NeighbourState::empty()).flags(NeighbourFlags::Use)
+    }
 }
 
 /// The kernel's knowledge of a next hop.
@@ -52,7 +59,7 @@ impl Network {
             IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).build(),
             IpAddr::V6(address) => RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build(),
         };
-        let found = self.handle.route().get(query).execute().try_next().await;
+        let found = async { self.handle.route().lookup(query)?.execute().try_next().await }.await;
         let route = found.map_err(Error::netlink(format!("look up the route to {address}")))?;
         route.and_then(|route| next_hop_of(&route, address)).ok_or(Error::NoRoute(address))
     }
@@ -60,11 +67,9 @@ impl Network {
     /// Makes the kernel resolve the neighbour now, and keep it resolved. Before Linux 5.16 it is resolved
     /// only once.
     pub async fn resolve(&self, hop: NextHop) -> Result<(), Error> {
-        let add = self.handle.neighbours().add(hop.ifindex, hop.address).state(NeighbourState::None).replace();
-        // Older kernels ignore the attribute: this flag makes them resolve the neighbour at all.
-        let mut managed = add.flags(NeighbourFlags::Use);
-        managed.message_mut().attributes.push(NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed));
-        match managed.execute().await {
+        // Older kernels ignore the attribute, and resolve the neighbour once.
+        let managed = hop.resolution().append_attribute(NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed));
+        match self.handle.neighbour().replace(managed.build()).execute().await {
             Ok(()) => Ok(()),
             Err(_) => self.resolve_once(hop).await,
         }
@@ -72,22 +77,13 @@ impl Network {
 
     /// Makes the kernel resolve the neighbour as if there were a packet for it, with normal expiry.
     pub async fn resolve_once(&self, hop: NextHop) -> Result<(), Error> {
-        let add = self.handle.neighbours().add(hop.ifindex, hop.address).state(NeighbourState::None).replace();
-        let requested = add.flags(NeighbourFlags::Use).execute().await;
+        let requested = self.handle.neighbour().replace(hop.resolution().build()).execute().await;
         requested.map_err(Error::netlink(format!("resolve the neighbour {}", hop.address)))
     }
 
     /// Makes the kernel forget the neighbour until it is needed again. Does nothing if it is already gone.
     pub async fn release(&self, hop: NextHop) -> Result<(), Error> {
-        let mut message = NeighbourMessage::default();
-        message.header.ifindex = hop.ifindex;
-        let (family, address) = match hop.address {
-            IpAddr::V4(address) => (AddressFamily::Inet, NeighbourAddress::Inet(address)),
-            IpAddr::V6(address) => (AddressFamily::Inet6, NeighbourAddress::Inet6(address)),
-        };
-        message.header.family = family;
-        message.attributes.push(NeighbourAttribute::Destination(address));
-        match self.handle.neighbours().del(message).execute().await {
+        match self.handle.neighbour().del_neigh(hop.ifindex, hop.address).execute().await {
             Err(error) if is_errno(&error, Errno::ENOENT) || is_errno(&error, Errno::ENODEV) => Ok(()),
             other => other.map_err(Error::netlink(format!("delete the neighbour {}", hop.address))),
         }
@@ -95,8 +91,7 @@ impl Network {
 
     /// All neighbours, except those that are being resolved.
     pub async fn neighbours(&self) -> Result<BTreeMap<NextHop, Neighbour>, Error> {
-        let all = self.handle.neighbours().get().execute();
-        let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the neighbours"))?;
+        let all = dump::neighbours(&self.handle).await?;
         Ok(all.iter().filter_map(|message| Some((hop_of(message)?, neighbour_state(message)?))).collect_map())
     }
 
@@ -135,16 +130,17 @@ fn hop_of(message: &NeighbourMessage) -> Option<NextHop> {
 }
 
 fn neighbour_state(message: &NeighbourMessage) -> Option<Neighbour> {
-    use NeighbourState::{Delay, Failed, Permanent, Probe, Reachable, Stale};
     let mac = message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::LinkLayerAddress(mac) => Mac::try_from(mac.as_slice()).ok(),
         _ => None,
     });
     match message.header.state {
         // In these states the kernel itself uses the address.
-        Reachable | Stale | Delay | Probe => mac.map(Neighbour::Resolved),
-        Permanent => mac.map(Neighbour::Permanent),
-        Failed => Some(Neighbour::Failed),
+        NeighbourState::Reachable | NeighbourState::Stale | NeighbourState::Delay | NeighbourState::Probe => {
+            mac.map(Neighbour::Resolved)
+        }
+        NeighbourState::Permanent => mac.map(Neighbour::Permanent),
+        NeighbourState::Failed => Some(Neighbour::Failed),
         _ => None,
     }
 }
@@ -161,8 +157,9 @@ fn thresholds(count: usize) -> [(&'static str, usize); 3] {
 }
 
 pub(crate) async fn set_neighbour(handle: &Handle, ifindex: u32, address: IpAddr, mac: Mac) -> Result<(), Error> {
-    let neighbour = handle.neighbours().add(ifindex, address).link_layer_address(&mac).replace();
-    neighbour.execute().await.map_err(Error::netlink(format!("set the neighbour {address}")))
+    let neighbour = NeighbourMessageBuilder::new().ifindex(ifindex).destination(address).link_layer_address(&mac);
+    let replaced = handle.neighbour().replace(neighbour.build()).execute().await;
+    replaced.map_err(Error::netlink(format!("set the neighbour {address}")))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The node's own network namespace: overlay address, uplink and kernel parameters.
 
 use crate::address::{address_of, is_from_pool, v4};
+use crate::dump;
 use crate::error::{Error, unless_exists};
 use crate::{Mac, Network, link_mac, link_mtu};
-use futures::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::LinkLayerType;
@@ -31,7 +31,7 @@ impl Network {
     pub async fn add_overlay_address(&self, address: IpAddr) -> Result<(), Error> {
         v4(address)?;
         set_loopback_up(&self.handle).await?;
-        let mut add = self.handle.address().add(LOOPBACK, address, 32);
+        let mut add = self.handle.address().add_ip(LOOPBACK, address, 32);
         add.message_mut().attributes.push(AddressAttribute::Label(self.overlay_label()));
         unless_exists(add.execute().await).map_err(Error::netlink(format!("add the overlay address {address} to lo")))
     }
@@ -87,8 +87,8 @@ impl Network {
     }
 
     pub(crate) async fn address_messages(&self, ifindex: u32) -> Result<Vec<AddressMessage>, Error> {
-        let found = self.handle.address().get().set_link_index_filter(ifindex).execute();
-        found.try_collect().await.map_err(Error::netlink("list an interface's addresses"))
+        let all = dump::addresses(&self.handle).await?;
+        Ok(all.into_iter().filter(|address| address.header.index == ifindex).collect())
     }
 }
 
@@ -108,7 +108,7 @@ fn ends_with(address: IpAddr, end: IpAddr) -> bool {
 }
 
 pub(crate) async fn set_loopback_up(handle: &Handle) -> Result<(), Error> {
-    let up = LinkUnspec::new_with_index(LOOPBACK).up().build();
+    let up = LinkUnspec::new_with_ifindex(LOOPBACK).up().build();
     handle.link().set(up).execute().await.map_err(Error::netlink("set lo up"))
 }
 

@@ -3,11 +3,12 @@
 
 use crate::Network;
 use crate::address::{ADDRESS_METRIC, address_of, is_from_pool};
+use crate::dump;
 use crate::error::Error;
 use crate::node::LOOPBACK;
-use futures::TryStreamExt;
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressCacheInfo, AddressFlags};
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -43,17 +44,15 @@ impl Network {
     pub async fn set_pool_addresses(&self, ifindex: u32, wanted: &UplinkAddresses) -> Result<(), Error> {
         self.retain_pool_addresses(|at, address| at == ifindex && wanted.contains_key(&address)).await?;
         for (address, lifetime) in wanted {
-            let mut times = CacheInfo::default();
+            let mut times = AddressCacheInfo::default();
             times.ifa_valid = lifetime.and_then(|lifetime| lifetime.as_secs().try_into().ok()).unwrap_or(FOREVER);
             // A deprecated IPv6 address is never chosen as the source of the node's own connections.
             times.ifa_preferred = if address.is_ipv4() { times.ifa_valid } else { 0 };
-            let flags = if address.is_ipv4() { AddressFlags::empty() } else { AddressFlags::Nodad };
+            let flags = if address.is_ipv4() { AddressFlags::empty() } else { AddressFlags::NoDad };
 
-            let mut add = self.handle.address().add(ifindex, *address, prefix_len(*address)).replace();
-            let attributes = &mut add.message_mut().attributes;
-            attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
-            attributes.extend([
-                AddressAttribute::Flags(flags | AddressFlags::Noprefixroute),
+            let mut add = self.handle.address().replace_ip(ifindex, *address, prefix_len(*address));
+            add.message_mut().attributes.extend([
+                AddressAttribute::Flags(flags | AddressFlags::NoPrefixRoute),
                 AddressAttribute::RoutePriority(ADDRESS_METRIC),
                 AddressAttribute::CacheInfo(times),
             ]);
@@ -68,9 +67,8 @@ impl Network {
 
     async fn pool_route_messages(&self) -> Result<BTreeMap<PoolRoute, RouteMessage>, Error> {
         let mut present = BTreeMap::new();
-        for query in [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()] {
-            let mut all = self.handle.route().get(query).execute();
-            while let Some(route) = all.try_next().await.map_err(Error::netlink("list the routes"))? {
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            for route in dump::routes(&self.handle, family).await? {
                 present.extend(PoolRoute::of(&route).map(|own| (own, route)));
             }
         }
@@ -99,8 +97,7 @@ impl Network {
     }
 
     async fn retain_pool_addresses(&self, keeps: impl Fn(u32, IpAddr) -> bool) -> Result<(), Error> {
-        let all = self.handle.address().get().execute().try_collect().await;
-        let all: Vec<AddressMessage> = all.map_err(Error::netlink("list the addresses"))?;
+        let all = dump::addresses(&self.handle).await?;
         for found in all.into_iter().filter(is_from_pool) {
             if let Some(address) = address_of(&found).filter(|address| !keeps(found.header.index, *address)) {
                 let removed = self.handle.address().del(found).execute().await;
@@ -148,9 +145,11 @@ impl PoolRoute {
             }
         }
         match self.address() {
-            IpAddr::V4(to) => complete(RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to, 32), self).build(),
+            IpAddr::V4(to) => {
+                complete(RouteMessageBuilder::<Ipv4Addr>::new_static().destination_prefix(to, 32), self).build()
+            }
             IpAddr::V6(to) => {
-                complete(RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(to, 128), self).build()
+                complete(RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(to, 128), self).build()
             }
         }
     }

@@ -5,8 +5,8 @@ use crate::Network;
 use crate::error::Error;
 use crate::message::each_message;
 use nix::errno::Errno;
+use nix::libc::NETLINK_ROUTE;
 use rtnetlink::packet_core::NetlinkBuffer;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 use std::collections::BTreeSet;
 use std::io;
@@ -60,10 +60,10 @@ pub struct Changes {
 impl Network {
     /// Starts watching for changes. Must be called in the node's network namespace.
     pub fn watch(&self) -> Result<Watch, Error> {
-        let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(Error::Open)?;
-        socket.socket_mut().bind_auto().map_err(Error::Open)?;
+        let socket = TokioSocket::new(NETLINK_ROUTE).map_err(Error::Open)?;
+        socket.socket_ref().bind_auto().map_err(Error::Open)?;
         for group in GROUPS {
-            socket.socket_mut().add_membership(group).map_err(Error::Open)?;
+            socket.socket_ref().add_membership(group).map_err(Error::Open)?;
         }
         Ok(Watch { socket, own_port: self.port })
     }
@@ -74,9 +74,9 @@ impl Watch {
     pub async fn changed(&mut self) -> io::Result<Changes> {
         loop {
             let mut changes = Changes::default();
-            let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+            let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
             let received = self.socket.recv(&mut datagram).await;
-            changes.record_datagram(received, &datagram, self.own_port)?;
+            changes.record_datagram(received.map(|length| &datagram[..length]), self.own_port)?;
             self.add_pending(&mut changes)?;
             if changes != Changes::default() {
                 return Ok(changes);
@@ -91,12 +91,11 @@ impl Watch {
     }
 
     fn add_pending(&mut self, changes: &mut Changes) -> io::Result<()> {
-        let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
         for _ in 0..READS_MAX {
-            datagram.clear();
             match self.socket.socket_ref().recv(&mut datagram, 0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                received => changes.record_datagram(received.map(drop), &datagram, self.own_port)?,
+                received => changes.record_datagram(received.map(|length| &datagram[..length]), self.own_port)?,
             }
         }
         Ok(())
@@ -116,11 +115,11 @@ impl Changes {
         }
     }
 
-    fn record_datagram(&mut self, received: io::Result<()>, datagram: &[u8], own_port: u32) -> io::Result<()> {
+    fn record_datagram(&mut self, received: io::Result<&[u8]>, own_port: u32) -> io::Result<()> {
         let is_complete = match received {
             // Our own routes are no damage, and the search for that reads the routes to all nodes.
-            Ok(()) if is_route_change_by(datagram, own_port) => true,
-            Ok(()) => {
+            Ok(datagram) if is_route_change_by(datagram, own_port) => true,
+            Ok(datagram) => {
                 let recorded = each_message(datagram, |kind, payload| {
                     self.record(kind, payload);
                     Ok(())
@@ -164,7 +163,7 @@ impl Changes {
 
 /// Whether the datagram is a single notification of a route that the socket with this port has added or removed.
 fn is_route_change_by(datagram: &[u8], port: u32) -> bool {
-    NetlinkBuffer::new_checked(datagram).is_ok_and(|message| {
+    NetlinkBuffer::new(datagram).is_ok_and(|message| {
         matches!(message.message_type(), NEW_ROUTE | DEL_ROUTE)
             && message.port_number() == port
             && message.length() as usize == datagram.len()

@@ -294,7 +294,7 @@ impl AnswerBuilder<'_> {
             _ => {}
         }
         if self.wants(RecordType::TXT) {
-            let texts = self.zone.meta_of(&node).map(|(key, value)| RData::TXT(text(key, value)));
+            let texts = self.zone.meta_of(&node).filter_map(|(key, value)| text(key, value)).map(RData::TXT);
             let records: Vec<Record> = texts.map(|data| self.record(data, ttl)).collect();
             self.answer.answers.extend(records);
         }
@@ -471,16 +471,12 @@ fn address_data(address: IpAddr) -> RData {
 }
 
 /// A value of a node's metadata: `key=value` (RFC 1464), or the value alone if the key begins with `rfc1035-`, as in
-/// Consul.
-fn text(key: &str, value: &str) -> TXT {
+/// Consul. `None` if it exceeds the 64 KB that a record can hold.
+fn text(key: &str, value: &str) -> Option<TXT> {
     /// Longest string within a record.
     const PART_MAX: usize = 255;
     let is_plain = key.get(..8).is_some_and(|begin| begin.eq_ignore_ascii_case("rfc1035-"));
     let text =
         if is_plain { value.to_owned() } else { format!("{}={value}", key.replace('`', "``").replace('=', "`=")) };
-    if text.is_empty() {
-        TXT::from_bytes(vec![&[]])
-    } else {
-        TXT::from_bytes(text.as_bytes().chunks(PART_MAX).collect())
-    }
+    if text.is_empty() { TXT::try_from(text).ok() } else { TXT::try_new(text.as_bytes().chunks(PART_MAX)).ok() }
 }

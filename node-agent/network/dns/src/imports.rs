@@ -70,7 +70,7 @@ impl Zone {
 
     /// `None` also on a node without a data path, where virtual addresses lead nowhere.
     fn import(&self, service: &str, remote: &Remote) -> Option<(&Import, ImportScope)> {
-        let federation = Some(&self.routing.federation).filter(|_| self.has_vips)?;
+        let federation = self.has_vips.then_some(&self.routing.federation)?;
         let target = match remote {
             Remote::Named(name) => federation.target_named(service, name)?,
             Remote::Peer(region) => federation.target_in_region(service, region)?,

@@ -93,7 +93,7 @@ pub fn arp_target(frame: &[u8]) -> Option<IpAddr> {
 pub fn advertised(message: &[u8]) -> Option<(IpAddr, Mac)> {
     let ([kind, ..], rest) = message.split_first_chunk::<8>()?;
     let (target, options) = rest.split_first_chunk::<16>().filter(|_| *kind == ADVERTISEMENT)?;
-    let mac = options.chunks_exact(8).find_map(|option| option.strip_prefix(&TARGET_MAC_OPTION))?;
+    let mac = options.as_chunks::<8>().0.iter().find_map(|option| option.strip_prefix(&TARGET_MAC_OPTION))?;
     Some((IpAddr::from(*target), mac.try_into().ok()?))
 }
 
@@ -115,7 +115,8 @@ fn icmpv6(own: Mac, source: Ipv6Addr, group: Ipv6Addr, mut message: Vec<u8>) -> 
 }
 
 fn checksum(bytes: &[u8]) -> u16 {
-    let mut sum: u32 = bytes.chunks_exact(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
+    let mut sum: u32 =
+        bytes.as_chunks::<2>().0.iter().map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

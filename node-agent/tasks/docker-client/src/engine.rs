@@ -109,7 +109,7 @@ impl Engine {
 
     pub async fn start(&self, id: &str) -> Result<(), EngineError> {
         let started = self.docker.start_container(id, None::<StartContainerOptions>).await;
-        started.map_err(EngineError::from_engine("start the container"))
+        started.map(drop).map_err(EngineError::from_engine("start the container"))
     }
 
     /// Attaches to a container's output, and with `interactive` to its input. Attach before starting the

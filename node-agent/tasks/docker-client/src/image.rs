@@ -12,7 +12,8 @@ use crate::spec::{Auth, ContainerSpec, Pull};
 use bollard::auth::DockerCredentials;
 use bollard::models::ImageInspect;
 use bollard::query_parameters::{
-    CreateImageOptionsBuilder, ImportImageOptions, ListContainersOptionsBuilder, RemoveImageOptions,
+    CreateImageOptionsBuilder, ImportImageOptions, InspectImageOptions, ListContainersOptionsBuilder,
+    RemoveImageOptions,
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -118,7 +119,7 @@ impl Engine {
 
     /// The image with this name, if the engine has it.
     pub async fn image(&self, name: &str) -> Result<Option<Image>, EngineError> {
-        match self.docker.inspect_image(name).await {
+        match self.docker.inspect_image(name, None::<InspectImageOptions>).await {
             Ok(found) => Ok(Some(image(found))),
             Err(bollard::errors::Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
             Err(error) => Err(EngineError::from_engine("inspect the image")(error)),

@@ -1,7 +1,7 @@
 pub(crate) mod generated;
 
 use crate::*;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;

@@ -178,7 +178,7 @@ fn read_or_zero(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     #[test]
     fn a_file_reads_as_it_was_when_it_was_last_saved() {

@@ -1,5 +1,5 @@
 use crate::*;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::fs::{FileType, Mode, XattrFlags};
 use std::ffi::OsStr;

@@ -31,7 +31,7 @@ pub fn plain(testbed: &Testbed, settings: &Settings) -> Result<Row> {
 pub fn tls(testbed: &Testbed, settings: &Settings) -> Result<Row> {
     let mut roots = RootCertStore::empty();
     roots.add(testbed.certificate.clone())?;
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = ClientConfig::builder_with_provider(pki::external::provider());
     let config =
         Arc::new(config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth());
     measure(testbed, settings, "memory of an idle keep-alive connection with TLS", TLS_CONNECTIONS, |ports| {

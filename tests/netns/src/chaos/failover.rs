@@ -3,7 +3,7 @@
 use super::Options;
 use crate::failover::{FailoverLab, Path, SCENARIOS, Variant, promise};
 use anyhow::{Result, ensure};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::time::Instant;
 

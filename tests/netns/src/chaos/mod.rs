@@ -23,7 +23,7 @@ use anyhow::{Context, Result, ensure};
 use clients::Clients;
 use growth::Growth;
 use operation::Operation;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use schedule::Schedule;
 use std::thread::sleep;

@@ -6,7 +6,7 @@ use crate::{Machine, Process, pids_with_argument, wait_for};
 use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rand::Rng;
+use rand::RngExt;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Chooses the operations of each round, so that every pair of them soon has overlapped.
 
 use super::operation::Operation;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    pub fn next_round(&mut self, random: &mut impl Rng) -> Vec<Operation> {
+    pub fn next_round(&mut self, random: &mut impl RngExt) -> Vec<Operation> {
         let is_calm = self.rounds.is_multiple_of(CALM_ROUND_INTERVAL);
         self.rounds += 1;
         let mut candidates = Operation::ALL.to_vec();

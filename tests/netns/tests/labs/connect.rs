@@ -179,8 +179,8 @@ fn services_reach_their_upstreams_encrypted_and_as_intentions_allow() -> Result<
         wait_for("more to come back over the old connection", TIMEOUT, || Ok((lines()? > before + 3).then_some(())))
     };
     grows()?;
-    for index in 0..2 {
-        cluster.nodes[index].agent.take().context("it runs")?.kill()?;
+    for node in &mut cluster.nodes[..2] {
+        node.agent.take().context("it runs")?.kill()?;
     }
     grows()?;
     for index in 0..2 {

@@ -85,7 +85,7 @@ impl Fleet {
             let mut received = agent.received.clone();
             while self.allocs().len() < wanted {
                 let news = tokio::time::timeout(std::time::Duration::from_millis(100), received.changed()).await;
-                news.map_or(Ok(()), |news| news).unwrap();
+                news.unwrap_or(Ok(())).unwrap();
             }
         }
         self.allocs().difference(&before).copied().collect()

@@ -4,8 +4,6 @@
 //! `cargo xtask bench control writes` runs only that part; see [`PARTS`] for the others. What a lost leader or its
 //! disk costs takes real processes: `cargo xtask chaos servers` measures that.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
-
 mod access;
 mod agents;
 #[path = "../shared/cluster.rs"]

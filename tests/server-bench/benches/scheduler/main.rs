@@ -5,8 +5,6 @@
 //! The second program of `cargo xtask bench scheduler`. Its parts are large, small, steady, failure, replay and
 //! millions.
 
-#![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
-
 #[path = "../shared/cluster.rs"]
 mod cluster;
 mod replay;

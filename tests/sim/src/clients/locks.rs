@@ -7,7 +7,7 @@ use std::time::Duration;
 use catalog::Catalog;
 use cluster_state::store::lock::{LockChange, LockSession, LockedWrite, SessionBehavior, TTL_MIN};
 use model::{Index, LockSessionId};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::Violation;
 
@@ -46,7 +46,7 @@ struct LockRequest {
 impl LockClients {
     /// The next request of some client, under this number. Clients also vanish, or destroy their session; then they begin
     /// again.
-    pub fn request(&mut self, number: u64, now: u64, rng: &mut impl Rng) -> LockChange {
+    pub fn request(&mut self, number: u64, now: u64, rng: &mut impl RngExt) -> LockChange {
         let at = rng.random_range(0..self.all.len());
         let locker = &mut self.all[at];
         let choice = rng.random_range(0..20);

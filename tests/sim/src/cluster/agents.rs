@@ -11,7 +11,7 @@ use cluster_state::{Command, EvalTrigger, Table};
 use liveness::Report;
 use model::alloc::assignments::{Action, Existing, decide};
 use model::{AllocUpdate, Allocation, ClientStatus, DesiredStatus, NodeStatus};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// The leader closes a session that has been silent for so long.

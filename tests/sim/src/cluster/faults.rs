@@ -10,7 +10,7 @@ use catalog::Catalog;
 use cluster_state::{Command, Envelope, EvalTrigger, Evaluation};
 use liveness::FailureDetector;
 use model::{Drain, Eligibility, JobId, NodeId, Timestamp};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand::seq::index::{IndexVec, sample};
 use scheduler::ClockJumpDetector;

@@ -6,7 +6,7 @@ use crate::Violation;
 use avoidance::{Action, Cause, Detector, InstanceKey, LocalHealth, Message, PortState, TICK};
 use dataplane::sites::is_serving;
 use model::{AllocId, DesiredStatus, Generation, Instance, Node, RoutingSnapshot, Timestamp};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use model::{
     DeploymentStatus, DesiredStatus, Drain, Eligibility, EvalId, Index, JobId, Node, NodeId, NodeStatus,
     NodeStatusChange, Timestamp,
 };
-use rand::Rng;
+use rand::RngExt;
 use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use super::routing::Received;
 use super::tasks::Process;
 use liveness::{AgentLink, LinkState, Prober, Report, Ring};
 use model::{AllocId, Epoch, NodeId, Timestamp};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -46,7 +46,7 @@ use jobs::TEAM;
 use liveness::{FailureDetector, Ring};
 use machines::Network;
 use model::{DeploymentId, Epoch, EvalId, Index, JobId, NodeId, NodeResources, Timestamp};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use routing::Feed;
 use scheduler::ClockJumpDetector;

@@ -42,7 +42,7 @@ impl World {
     /// Makes some allocations hang for good.
     pub fn sicken(&mut self, count: usize) {
         let ids: Vec<AllocId> = self.running().map(|alloc| alloc.id).collect();
-        let chosen: Vec<&AllocId> = ids.choose_multiple(&mut self.rng, count).collect();
+        let chosen: Vec<&AllocId> = ids.sample(&mut self.rng, count).collect();
         for process in self.network.machines.iter_mut().flat_map(|machine| machine.processes.values_mut()) {
             process.is_sick |= chosen.contains(&&process.alloc.id);
         }

@@ -12,7 +12,7 @@ use cluster_state::{
 use exports::{Exporter, Importer};
 use model::federation::import::imports_of;
 use model::{ConfigEntry, ExternalService, Index, LinkId, Timestamp};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 

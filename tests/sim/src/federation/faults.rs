@@ -2,7 +2,7 @@
 
 use super::world::World;
 use super::{FAULTS_BEGIN, FAULTS_END};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 

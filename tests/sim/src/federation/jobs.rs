@@ -13,7 +13,7 @@ use model::{
     ExecConfig, Job, JobId, JobRegion, Multiregion, OnFailure, RegionalRollout, RolloutId, RolloutPhase,
     TakeoverPolicy, Task, TaskDriver, TaskGroup, UpdatePolicy,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use region::{BROKEN, Region};
 use std::collections::BTreeMap;

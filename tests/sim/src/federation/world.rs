@@ -3,7 +3,7 @@
 use super::FAULTS_END;
 use gossip::{Advertisement, DirectLink, Directory, Packet, Region, ServerName, Swim};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

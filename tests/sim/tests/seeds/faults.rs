@@ -1,5 +1,4 @@
 //! The real consensus code under faults: no invariant is violated, and the group recovers.
-#![expect(clippy::panic, clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use sim::failover::{self, Loss};
 use sim::runs::{run, run_many, seeds};

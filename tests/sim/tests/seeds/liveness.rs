@@ -1,6 +1,5 @@
 //! Failure detection when the servers work: with thousands of nodes, when most are lost at once, and between regions.
 //! `cluster` has the rest.
-#![expect(clippy::panic, reason = "a test stops at the first surprise")]
 
 use model::NodeStatus;
 use sim::Violation;

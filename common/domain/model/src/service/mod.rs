@@ -138,7 +138,7 @@ impl TaggedAddress {
         let (address, port) = text.rsplit_once(':')?;
         let address = address.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(address);
         let is_usable = !address.is_empty() && !address.contains(char::is_whitespace);
-        Some(Self { address: address.to_owned(), port: port.parse().ok()? }).filter(|_| is_usable)
+        is_usable.then_some(Self { address: address.to_owned(), port: port.parse().ok()? })
     }
 }
 

@@ -56,7 +56,7 @@ impl Instance {
     pub async fn watch(&self, notices: &watch::Sender<Option<Notices>>) -> Infallible {
         if self.termination_hook.is_none() && !self.spot_notices {
             notices.send_replace(Some(Notices::default()));
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let mut last_error = None;
         loop {
@@ -112,7 +112,7 @@ impl Instance {
 
     /// Keeps the termination hook from timing out.
     pub async fn delay_termination(&self) -> Infallible {
-        let Some(hook) = &self.termination_hook else { return std::future::pending().await };
+        let Some(hook) = &self.termination_hook else { std::future::pending::<!>().await };
         loop {
             if let Err(error) = self.call(HEARTBEAT, hook).await {
                 tracing::warn!(hook, %error, "failed to send a heartbeat for the termination hook");

@@ -1,6 +1,7 @@
 //! A machine's certificate, its key and the CAs that it trusts, and the rustls configurations made of them.
 
 use crate::cluster::peer::{PeerError, is_issued_by, peer_role};
+use crate::external::provider;
 use model::Role;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -151,10 +152,6 @@ impl Credentials {
 /// For the Join call: verifies the server with the CA from [`crate::fetch_ca`], and presents no certificate.
 pub fn anonymous_client_config(ca: &CertificateDer<'static>) -> Result<Arc<ClientConfig>, CredentialsError> {
     Ok(finish_client(client_builder(std::slice::from_ref(ca))?.with_no_client_auth()))
-}
-
-pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 pub(crate) fn root_store(roots: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, CredentialsError> {

@@ -4,9 +4,10 @@
 use crate::cluster::ca::CLOCK_SKEW;
 use crate::cluster::credentials::{
     Credentials, CredentialsError, MtlsConfigs, client_builder_with, client_verifier, finish_client, finish_server,
-    provider, server_builder, server_verifier,
+    server_builder, server_verifier,
 };
 use crate::cluster::peer::{PeerError, is_valid_at, validity};
+use crate::external::provider;
 use crate::handshake_signatures::verify_handshake_signatures;
 use parking_lot::RwLock;
 use rustls::client::ResolvesClientCert;

@@ -5,9 +5,10 @@
 
 use crate::cluster::ca::{CLOCK_SKEW, CertificateAuthority, SignError, service_params};
 use crate::cluster::credentials::{
-    Credentials, CredentialsError, MtlsConfigs, certificates_from_pem, provider, root_store, server_builder,
+    Credentials, CredentialsError, MtlsConfigs, certificates_from_pem, root_store, server_builder,
 };
 use crate::cluster::peer::{PeerError, uris};
+use crate::external::provider;
 use crate::handshake_signatures::verify_handshake_signatures;
 use model::ServiceIdentity;
 use ordered::SharedSort;
@@ -69,7 +70,7 @@ impl Credentials {
         // The service mesh protects records itself.
         server.enable_secret_extraction = true;
         // Servers follow the client's order, and AES-128 is faster than AES-256.
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = Arc::unwrap_or_clone(provider());
         provider.cipher_suites.shared_sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let mut client = ClientConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -1,6 +1,6 @@
 //! TLS 1.3 to servers that are verified by the digest of a certificate instead of a trusted CA.
 
-use crate::cluster::credentials::provider;
+use crate::external::provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::verify_tls13_signature;
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};

@@ -313,7 +313,7 @@ mod tests {
         let mut subscription =
             Subscription { reader: events.read_from(0), filter, heartbeat_at: Instant::now() + HEARTBEAT_INTERVAL };
         let writing = async {
-            for index in 1.. {
+            for index in 1..=u64::MAX {
                 events.record(&at(index - 1), &at(index), 0);
                 tokio::time::sleep(HEARTBEAT_INTERVAL / 4).await;
             }

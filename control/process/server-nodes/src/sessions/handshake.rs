@@ -1,5 +1,6 @@
 //! The start of a session: the agent sends a hello, and the node is registered with its allocations. After an election,
 //! a node that has not changed keeps its registration, so that thousands of hellos write nothing to the log.
+#![expect(clippy::result_large_err, reason = "the error is the refusal that the agent is sent, at most once a session")]
 
 use super::SessionContext;
 use super::reports::{decode, report};

@@ -129,7 +129,7 @@ impl PushedImages {
 
     pub fn maintain(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            for round in 0_u64.. {
+            for round in 0..=u64::MAX {
                 tokio::time::sleep(MAINTENANCE_INTERVAL).await;
                 let catalog = self.replica.snapshot();
                 let namespaces: Vec<String> =

@@ -93,6 +93,6 @@ impl Reconciler<'_, '_> {
         let stable = stable.filter(|job| slot >= group.count || has_slot(job));
 
         // Without a stable version for the slot, a paused deployment uses its own. Otherwise the caller decides.
-        stable.or(Some(&self.job).filter(|_| update.stage == Stage::Paused)).cloned()
+        stable.or((update.stage == Stage::Paused).then_some(&self.job)).cloned()
     }
 }

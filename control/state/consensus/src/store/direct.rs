@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::fcntl::OFlag;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 /// Alignment of memory that any disk accepts for direct writes.
 const PAGE: usize = 4096;
@@ -37,25 +37,25 @@ impl DirectFile {
 }
 
 impl StorageBackend for DirectFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.cached.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.cached.read_exact_at(out, offset)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.cached.read_exact_at(out, offset)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.cached.set_len(len)?;
-        self.cached.sync_data()
+        Ok(self.cached.sync_data()?)
     }
 
     /// Every change was synced when it was made.
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if let Some(direct) = &self.direct
             && !self.is_refused.load(Ordering::Relaxed)
         {
@@ -63,10 +63,10 @@ impl StorageBackend for DirectFile {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     self.is_refused.store(true, Ordering::Relaxed)
                 }
-                result => return result,
+                result => return Ok(result?),
             }
         }
-        self.cached.write_all_at(data, offset)
+        Ok(self.cached.write_all_at(data, offset)?)
     }
 }
 

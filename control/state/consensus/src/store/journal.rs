@@ -19,8 +19,8 @@ use std::path::Path;
 
 use protobuf_raft::Message;
 use raft::eraftpb::{Entry, HardState, Snapshot};
-use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::direct::DirectFile;
 use super::{LogBase, SnapshotWrite, Write, crc, files};
@@ -72,6 +72,12 @@ pub(super) enum JournalError {
     Damaged(&'static str),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+impl From<BackendError> for JournalError {
+    fn from(error: BackendError) -> Self {
+        Self::Io(error.into())
+    }
 }
 
 /// What the complete records of a segment hold.

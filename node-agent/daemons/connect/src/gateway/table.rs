@@ -212,7 +212,7 @@ impl RemoteEndpoint {
     /// What to ask the region for, for a connection to this port.
     pub fn call(&self, port: u16) -> Forward {
         let Remote { service, datacenter, .. } = &self.remote;
-        let port = self.remote.port.or(Some(port).filter(|_| self.destination.has_every_port()));
+        let port = self.remote.port.or(self.destination.has_every_port().then_some(port));
         Forward {
             service: service.clone(),
             datacenter: datacenter.clone(),

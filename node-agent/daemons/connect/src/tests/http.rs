@@ -57,7 +57,7 @@ async fn echo_heads(stream: impl AsyncRead + AsyncWrite + Unpin, number: usize) 
 
 pub fn serve(listener: TcpListener) {
     tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..=usize::MAX {
             tokio::spawn(echo_heads(listener.accept().await.unwrap().0, number));
         }
     });

@@ -64,7 +64,7 @@ impl Output {
         self.buffer.acquire();
         let end = self.buffer.len() - RESERVED_BYTES;
         let data_bytes_max = self.data_bytes_max();
-        let mut slots = self.buffer[self.sealed.end..end].chunks_exact_mut(SLOT_BYTES);
+        let mut slots = self.buffer[self.sealed.end..end].as_chunks_mut::<SLOT_BYTES>().0.iter_mut();
         let count = slots.len().min(SLOTS_PER_READ);
         let mut parts: [IoSliceMut<'_>; SLOTS_PER_READ] = std::array::from_fn(|_| match slots.next() {
             Some(slot) => IoSliceMut::new(&mut slot[HEADER_BYTES..][..data_bytes_max]),

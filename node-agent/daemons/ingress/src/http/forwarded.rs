@@ -235,7 +235,7 @@ fn write_address(address: IpAddr, to: &mut Vec<u8>) {
 fn port_of(host: &str) -> Option<&str> {
     let digits = host.bytes().rev().take_while(u8::is_ascii_digit).count();
     let (name, port) = host.split_at(host.len() - digits);
-    Some(port).filter(|_| digits > 0 && name.ends_with(':'))
+    (digits > 0 && name.ends_with(':')).then_some(port)
 }
 
 #[cfg(test)]

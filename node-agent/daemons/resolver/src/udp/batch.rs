@@ -88,7 +88,7 @@ impl Inbox {
     /// Returns the number of datagrams. Does not wait for any.
     pub fn receive(&mut self, socket: &UdpSocket) -> nix::Result<usize> {
         self.received.clear();
-        let mut slots = self.buffer.chunks_exact_mut(DATAGRAM_MAX);
+        let mut slots = self.buffer.as_chunks_mut::<DATAGRAM_MAX>().0.iter_mut().map(|slot| slot.as_mut_slice());
         let mut parts: [_; BATCH_MAX] = std::array::from_fn(|_| [IoSliceMut::new(slots.next().unwrap_or_default())]);
         let messages = recvmmsg(socket.as_raw_fd(), &mut self.headers, &mut parts, MsgFlags::MSG_DONTWAIT, None)?;
         for (start, message) in (0..).step_by(DATAGRAM_MAX).zip(messages) {

@@ -9,7 +9,7 @@ use std::{
 use abi::{programs as name, traffic::Counting};
 use aya::programs::{
     CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, CgroupSockAddr, ProgramError, SchedClassifier, SkLookup, SockOps,
-    TcAttachType, Xdp, XdpMode, links::FdLink, tc::TcAttachOptions,
+    TcAttachType, Xdp, XdpMode, links::FdLink, tc::TcAttach,
 };
 use nix::{
     errno::Errno,
@@ -137,8 +137,8 @@ impl Datapath {
         let interface = if_indextoname(ifindex).map_err(|_| KernelError::NoInterface(ifindex))?;
         let interface = interface.to_string_lossy().into_owned();
         let failed = |e| error::attach(name, &interface, e);
-        let options = TcAttachOptions::TcxOrder(aya::programs::LinkOrder::default());
-        let link = program.attach_with_options(&interface, direction, options).map_err(failed)?;
+        let last = TcAttach::Tcx { attach_type: direction, order: aya::programs::LinkOrder::last() };
+        let link = program.attach(ifindex, last).map_err(failed)?;
         let link = program.take_link(link).map_err(failed)?;
         pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name))?, path)
     }
@@ -224,7 +224,7 @@ pub(super) fn attach_xdp(
     mode: XdpMode,
 ) -> Result<FdLink, KernelError> {
     let failed = |e| error::attach(name::XDP_UPLINK, interface, e);
-    let link = program.attach_to_if_index(ifindex, mode).map_err(failed)?;
+    let link = program.attach(ifindex, mode).map_err(failed)?;
     let link = program.take_link(link).map_err(failed)?;
     link.try_into().map_err(|_| KernelError::NoLink(name::XDP_UPLINK))
 }

@@ -6,7 +6,7 @@ use std::{fs, mem::ManuallyDrop, path::Path};
 
 use aya::programs::{
     SchedClassifier, TcAttachType,
-    tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle, qdisc_add_clsact},
+    tc::{NlOptions, SchedClassifierLink, TcAttach, TcHandle, qdisc_add_clsact},
 };
 use nix::net::if_::if_indextoname;
 
@@ -40,8 +40,8 @@ impl Hook {
         Ok(name.to_string_lossy().into_owned())
     }
 
-    fn link(&self, interface: &str, handle: TcHandle) -> std::io::Result<SchedClassifierLink> {
-        SchedClassifierLink::attached(interface, self.direction, PRIORITY, handle, None)
+    fn link(&self, handle: TcHandle) -> std::io::Result<SchedClassifierLink> {
+        SchedClassifierLink::attached(self.ifindex, self.direction.into(), PRIORITY, handle, None)
     }
 }
 
@@ -63,12 +63,12 @@ pub(crate) fn attach(
     let interface = hook.interface()?;
     let handle = handle(node_id);
     // An existing qdisc is fine; if it cannot be created, attaching the filter reports the error.
-    let _ = qdisc_add_clsact(&interface);
+    let _ = qdisc_add_clsact(hook.ifindex);
     let failed = |e| error::attach(name, &interface, e);
-    let existing = hook.link(&interface, handle).map_err(|e| failed(e.into()))?;
+    let existing = hook.link(handle).map_err(|e| failed(e.into()))?;
     let link = program.attach_to_link(existing).or_else(|_| {
         let options = NlOptions { priority: PRIORITY, handle, classid: None };
-        program.attach_with_options(&interface, hook.direction, TcAttachOptions::Netlink(options))
+        program.attach(hook.ifindex, TcAttach::Netlink { parent: hook.direction.into(), options })
     });
     let link = link.and_then(|link| program.take_link(link)).map_err(failed)?;
     // Dropping the link would remove the filter.
@@ -80,11 +80,8 @@ pub(crate) fn attach(
 /// Removes the filter of a pin. If its interface is gone, so is the filter.
 pub(crate) fn detach(pin: &Path, node_id: &str) -> Result<(), KernelError> {
     let Some(hook) = Hook::of_pin(pin).filter(|_| pin.exists()) else { return Ok(()) };
-    if let Ok(interface) = hook.interface()
-        && let Ok(link) = hook.link(&interface, handle(node_id))
-    {
-        drop(link);
-    }
+    // Dropping the link removes the filter, if there is one.
+    drop(hook.link(handle(node_id)));
     pins::remove(pin)
 }
 

@@ -85,7 +85,7 @@ pub(crate) fn more_peers() -> u32 {
 }
 
 fn cpus() -> u32 {
-    aya::util::nr_cpus().map_or(1, |cpus| cpus.max(1) as u32)
+    aya::util::nr_cpus().map_or(1, |cpus| cpus.get())
 }
 
 /// Why the data path cannot run on this machine. Nothing was changed.

@@ -37,7 +37,7 @@ impl Features {
     /// report the problem.
     pub fn probe() -> Self {
         Self {
-            tcx: SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok(),
+            tcx: SchedClassifier::query_tcx(c"lo", TcAttachType::Ingress).is_ok(),
             multi_buffer: has_multi_buffer(),
             set_retval: has_helper(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval),
         }

@@ -17,7 +17,7 @@ use aya::{
     maps::HashMap,
     programs::{ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode, tc::SchedClassifierLink},
 };
-use nix::net::if_::{if_indextoname, if_nametoindex};
+use nix::net::if_::if_nametoindex;
 
 use super::{
     Datapath,
@@ -178,7 +178,7 @@ impl Datapath {
         let pin = directory.join(hook.pin());
         if direction == TcAttachType::Ingress {
             self.load_mode(UplinkMode::Tc)?;
-            if !pin.exists() && ingress_program(interface).is_some() {
+            if !pin.exists() && ingress_program(ifindex).is_some() {
                 let source = io::Error::other("another node's program is attached there");
                 return Err(error::attach(name, interface, ProgramError::IOError(source)));
             }
@@ -215,7 +215,7 @@ impl Datapath {
             map.remove(gone).map_err(on_map(MAP))?;
         }
         for (address, ifindex) in wanted {
-            map.insert(address, ifindex, 0).map_err(on_map(MAP))?;
+            map.insert(&address, &ifindex, 0).map_err(on_map(MAP))?;
         }
         Ok(())
     }
@@ -242,16 +242,10 @@ pub(super) fn detach_others(pins: &Pins, node_id: &str, keep: &[Hook]) -> Result
         };
         if !pin.is_symlink() {
             pins::detach(&pin)?;
-        } else if let Ok(interface) = if_indextoname(ifindex) {
+        } else {
             // Dropping the link removes the filter, if there is one.
             let priority = position(direction).priority;
-            drop(SchedClassifierLink::attached(
-                &interface.to_string_lossy(),
-                direction,
-                priority,
-                clsact::handle(node_id),
-                None,
-            ));
+            drop(SchedClassifierLink::attached(ifindex, direction.into(), priority, clsact::handle(node_id), None));
         }
         pins::remove(&pin)?;
     }
@@ -267,8 +261,8 @@ pub(super) fn has_filter(pins: &Pins, ifindex: u32, priority: u16) -> bool {
 }
 
 /// The program that a node in TC mode has at the ingress of this interface. Always `None` without tcx.
-pub(super) fn ingress_program(interface: &str) -> Option<SchedClassifier> {
-    let (_, attached) = SchedClassifier::query_tcx(interface, TcAttachType::Ingress).ok()?;
+pub(super) fn ingress_program(ifindex: u32) -> Option<SchedClassifier> {
+    let (_, attached) = SchedClassifier::query_tcx(ifindex, TcAttachType::Ingress).ok()?;
     let mut attached = attached.into_iter();
     let found = attached.find(|info| matches!(info.name_as_str(), Some(name::TC_INGRESS | name::TC_L3_INGRESS)))?;
     SchedClassifier::from_program_info(found, name::TC_INGRESS.into()).ok()

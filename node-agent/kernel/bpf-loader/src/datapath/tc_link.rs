@@ -6,7 +6,7 @@ use aya::{
     Ebpf,
     programs::{
         LinkOrder, SchedClassifier, TcAttachType,
-        tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle, qdisc_add_clsact},
+        tc::{NlOptions, SchedClassifierLink, TcAttach, TcHandle, qdisc_add_clsact},
     },
 };
 use nix::net::if_::if_indextoname;
@@ -59,23 +59,23 @@ pub(crate) fn attach(
         if pins::replace_at(pin, ifindex, program.fd().map_err(failed)?)? {
             return Ok(());
         }
-        let leader = interfaces::ingress_program(interface).filter(|_| direction == TcAttachType::Ingress);
+        let leader = interfaces::ingress_program(ifindex).filter(|_| direction == TcAttachType::Ingress);
         let order = match &leader {
             _ if priority >= clsact::PRIORITY => LinkOrder::last(),
             Some(leader) => LinkOrder::after_program(leader).map_err(failed)?,
             None => LinkOrder::first(),
         };
-        let link =
-            program.attach_with_options(interface, direction, TcAttachOptions::TcxOrder(order)).map_err(failed)?;
+        let link = program.attach(ifindex, TcAttach::Tcx { attach_type: direction, order }).map_err(failed)?;
         let link = program.take_link(link).map_err(failed)?;
         return pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name))?, pin);
     };
     // An existing qdisc is fine; if it cannot be created, attaching the filter reports the error.
-    let _ = qdisc_add_clsact(interface);
-    let existing = SchedClassifierLink::attached(interface, direction, priority, handle, None);
+    let _ = qdisc_add_clsact(ifindex);
+    let parent = TcHandle::from(direction);
+    let existing = SchedClassifierLink::attached(ifindex, parent, priority, handle, None);
     let link = program.attach_to_link(existing.map_err(|source| failed(source.into()))?).or_else(|_| {
-        let options = TcAttachOptions::Netlink(NlOptions { priority, handle, classid: None });
-        program.attach_with_options(interface, direction, options)
+        let options = NlOptions { priority, handle, classid: None };
+        program.attach(ifindex, TcAttach::Netlink { parent, options })
     });
     // Dropping the link would remove the filter, which ends with its interface.
     let _ = ManuallyDrop::new(link.and_then(|link| program.take_link(link)).map_err(failed)?);

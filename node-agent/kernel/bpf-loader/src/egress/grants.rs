@@ -35,12 +35,13 @@ impl EgressGrants {
     pub fn grant(&mut self, to: SocketAddr, seconds: u32) -> Result<(), KernelError> {
         let key = key(self.source, to);
         let expiry = sys::seconds().saturating_add(seconds);
-        if self.expiries.get(&key, 0).is_ok_and(|known| known >= expiry) || self.expiries.insert(key, expiry, 0).is_ok()
+        if self.expiries.get(&key, 0).is_ok_and(|known| known >= expiry)
+            || self.expiries.insert(&key, &expiry, 0).is_ok()
         {
             return Ok(());
         }
         self.evict();
-        self.expiries.insert(key, expiry, 0).map_err(on_map(GRANTS))
+        self.expiries.insert(&key, &expiry, 0).map_err(on_map(GRANTS))
     }
 
     /// For how many seconds new flows to the address are still allowed.

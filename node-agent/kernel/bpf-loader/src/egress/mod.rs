@@ -97,7 +97,7 @@ impl EgressFilters {
 
     pub fn add_rule(&mut self, entry: &Entry) -> Result<(), KernelError> {
         let key = Key::new(entry.prefix_len, entry.key);
-        self.rules.insert(&key, entry.verdict(), 0).map_err(on_map(maps::EGRESS_RULES))
+        self.rules.insert(&key, &entry.verdict(), 0).map_err(on_map(maps::EGRESS_RULES))
     }
 
     pub fn remove_rule(&mut self, entry: &Entry) -> Result<(), KernelError> {
@@ -158,7 +158,7 @@ impl EgressFilters {
         let own = key(alloc.address, SocketAddr::new(address, 0));
         let write = || -> Result<(), MapError> {
             let map = MapData::from_pin(self.directory_of(alloc).join(egress::ADDRESSES))?;
-            Array::<_, EgressKey>::try_from(Map::Array(map))?.set(own.family.into(), own, 0)
+            Array::<_, EgressKey>::try_from(Map::Array(map))?.set(own.family.into(), &own, 0)
         };
         write().map_err(on_map(egress::ADDRESSES))
     }

@@ -41,7 +41,7 @@ pub(crate) fn migrate(old: &Path, new: &Path) -> Result<(), KernelError> {
     let mut result = Ok(());
     let copy = |key: AffinityKey, value: Affinity| {
         if result.is_ok() {
-            result = to.insert(key, value, 0);
+            result = to.insert(&key, &value, 0);
         }
     };
     sys::each_entry(from.fd(), usize::MAX, copy).map_err(read_error)?;

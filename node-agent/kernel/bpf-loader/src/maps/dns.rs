@@ -45,7 +45,7 @@ impl DnsTable {
         let mut words = zone.soa.map(|_| [0; 8]);
         words.as_flattened_mut().iter_mut().zip(soa).for_each(|(to, from)| *to = *from);
         zone.soa = words.map(u64::from_ne_bytes);
-        self.zone.set(0, zone, 0).map_err(on_map(name::DNS_ZONE))
+        self.zone.set(0, &zone, 0).map_err(on_map(name::DNS_ZONE))
     }
 
     /// Updates the answers for some names, and returns how many of them did not fit.
@@ -73,7 +73,7 @@ impl DnsTable {
         if current == answer {
             return Ok(true);
         }
-        let inserted = answer.map(|answer| self.answers.insert(name, answer, 0));
+        let inserted = answer.map(|answer| self.answers.insert(&name, &answer, 0));
         if let Some(Ok(())) = inserted {
             self.len += u32::from(current.is_none());
             return Ok(true);

@@ -35,9 +35,9 @@ impl MeshMaps {
 
     pub fn write(&mut self, write: &MeshWrite) -> Result<(), KernelError> {
         match *write {
-            MeshWrite::SetPort(at, port) => self.ports.insert(&key(at), port, 0).map_err(on_map(name::MESH_PORTS)),
+            MeshWrite::SetPort(at, port) => self.ports.insert(&key(at), &port, 0).map_err(on_map(name::MESH_PORTS)),
             MeshWrite::RemovePort(at) => removed(name::MESH_PORTS, self.ports.remove(&key(at))),
-            MeshWrite::SetRule(at, rule) => self.rules.insert(&key(at), rule, 0).map_err(on_map(name::MESH_RULES)),
+            MeshWrite::SetRule(at, rule) => self.rules.insert(&key(at), &rule, 0).map_err(on_map(name::MESH_RULES)),
             MeshWrite::RemoveRule(at) => removed(name::MESH_RULES, self.rules.remove(&key(at))),
         }
     }
@@ -54,7 +54,7 @@ impl MeshMaps {
     }
 
     pub fn add_netns(&mut self, cookie: u64, source: Be32) -> Result<(), KernelError> {
-        self.netns.insert(cookie, source, 0).map_err(on_map(name::MESH_NETNS))
+        self.netns.insert(&cookie, &source, 0).map_err(on_map(name::MESH_NETNS))
     }
 
     pub fn remove_netns(&mut self, cookie: u64) -> Result<(), KernelError> {

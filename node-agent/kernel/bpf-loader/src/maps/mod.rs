@@ -163,7 +163,7 @@ impl Maps {
             Write::SetHead { ring, head } => self.heads.set(*ring, head.word()),
             Write::SetPolicy(frontend, policy) => self.policies.set(*frontend, *policy),
             Write::SetSource(source, len) => {
-                self.sources.insert(&range(*source, *len), 1, 0).map_err(on_map(name::SOURCES))
+                self.sources.insert(&range(*source, *len), &1, 0).map_err(on_map(name::SOURCES))
             }
             Write::RemoveSource(source, len) => removed(name::SOURCES, self.sources.remove(&range(*source, *len))),
             Write::SetWorkload(addr, len, identity) => {
@@ -175,7 +175,7 @@ impl Maps {
             }
             Write::SetIntention(attempt, len, allowed) => {
                 let key = Key::new((*len).into(), *attempt);
-                self.intentions.insert(&key, u32::from(*allowed), 0).map_err(on_map(name::INTENTIONS))
+                self.intentions.insert(&key, &u32::from(*allowed), 0).map_err(on_map(name::INTENTIONS))
             }
             Write::RemoveIntention(attempt, len) => {
                 removed(name::INTENTIONS, self.intentions.remove(&Key::new((*len).into(), *attempt)))
@@ -189,7 +189,7 @@ impl Maps {
         let vlans = if self.has_vlans() { UPLINK_VLANS } else { 0 };
         let mesh = self.uplink()?.flags & UPLINK_MESH;
         let uplink = Uplink { flags: uplink.flags & !LOADER_FLAGS | vlans | mesh, ..uplink };
-        self.uplink.set(0, uplink, 0).map_err(on_map(name::UPLINK))?;
+        self.uplink.set(0, &uplink, 0).map_err(on_map(name::UPLINK))?;
         self.prepare_tunnels(&uplink)
     }
 
@@ -201,7 +201,7 @@ impl Maps {
         if flags == uplink.flags {
             return Ok(());
         }
-        self.uplink.set(0, Uplink { flags, ..uplink }, 0).map_err(on_map(name::UPLINK))
+        self.uplink.set(0, &Uplink { flags, ..uplink }, 0).map_err(on_map(name::UPLINK))
     }
 
     pub fn uplink(&self) -> Result<Uplink, KernelError> {
@@ -243,7 +243,7 @@ impl Maps {
     // Addresses with the same low byte share a fast slot, which contains the newest one. The others are
     // found in the hash table.
     fn set_endpoint(&mut self, addr: Be32, to: Endpoint) -> Result<(), KernelError> {
-        self.endpoints.insert(addr, to, 0).map_err(on_map(name::ENDPOINTS))?;
+        self.endpoints.insert(&addr, &to, 0).map_err(on_map(name::ENDPOINTS))?;
         let Endpoint { ifindex, mac, host_mac } = to;
         self.endpoint_cache.set(addr.get() & 0xff, CachedEndpoint { addr, ifindex, mac, host_mac })
     }
@@ -258,7 +258,7 @@ impl Maps {
 
     // Like the endpoints, with a fast slot for the newest node.
     fn set_node_by_addr(&mut self, addr: Be32, index: u32) -> Result<(), KernelError> {
-        self.node_by_addr.insert(addr, index, 0).map_err(on_map(name::NODE_BY_ADDR))?;
+        self.node_by_addr.insert(&addr, &index, 0).map_err(on_map(name::NODE_BY_ADDR))?;
         self.node_cache.set(addr.get() & (name::NODE_CACHE_MAX - 1), CachedNode { addr, index })
     }
 
@@ -346,7 +346,7 @@ impl Maps {
     }
 
     pub fn allow_netns(&mut self, cookie: u64, source: Be32) -> Result<(), KernelError> {
-        self.socket_lb_netns.insert(cookie, source, 0).map_err(on_map(name::SOCKET_LB_NETNS))
+        self.socket_lb_netns.insert(&cookie, &source, 0).map_err(on_map(name::SOCKET_LB_NETNS))
     }
 
     pub fn allow_netns_in_mesh(&mut self, cookie: u64, source: Be32) -> Result<(), KernelError> {
@@ -468,7 +468,7 @@ impl Maps {
 impl Maps {
     /// Sets which packets cause events.
     pub fn event_filter(&mut self, wanted: EventFilter) -> Result<(), KernelError> {
-        self.event_filter.set(0, wanted, 0).map_err(on_map(name::EVENT_FILTER))
+        self.event_filter.set(0, &wanted, 0).map_err(on_map(name::EVENT_FILTER))
     }
 
     /// Events since the last call, at most as many as the buffer holds.

@@ -123,8 +123,8 @@ impl TrafficTable {
             highest = highest.max(known + (known_length - 1));
         }
         let length = highest.saturating_sub(lowest).saturating_add(1);
-        self.vip_span.set(0, lowest, 0).map_err(on_map(name::VIP_SPAN))?;
-        self.vip_span.set(1, length, 0).map_err(on_map(name::VIP_SPAN))
+        self.vip_span.set(0, &lowest, 0).map_err(on_map(name::VIP_SPAN))?;
+        self.vip_span.set(1, &length, 0).map_err(on_map(name::VIP_SPAN))
     }
 
     /// Removes and returns those connections, with their numbers.

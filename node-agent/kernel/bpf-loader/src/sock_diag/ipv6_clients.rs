@@ -50,7 +50,7 @@ fn connections(list: &str) -> impl Iterator<Item = [SocketAddrV6; 2]> + '_ {
 fn parse_endpoint(text: &str) -> Option<SocketAddrV6> {
     let (address, port) = text.split_once(':')?;
     let mut octets = [0; 16];
-    for (at, chunk) in octets.chunks_exact_mut(4).enumerate() {
+    for (at, chunk) in octets.as_chunks_mut::<4>().0.iter_mut().enumerate() {
         let word = u32::from_str_radix(address.get(at * 8..at * 8 + 8)?, 16).ok()?;
         chunk.copy_from_slice(&word.to_ne_bytes());
     }

@@ -159,7 +159,7 @@ pub(crate) fn ipv4_keys(family: u8, address: &[u8; 16]) -> [Ipv4Addr; 2] {
 /// Backends in a socket's storage.
 fn backends(value: &[u8]) -> impl Iterator<Item = SocketAddrV4> + '_ {
     const { assert!(std::mem::offset_of!(Peers, peers) == 0) };
-    let peers = value.chunks_exact(size_of::<Peer>()).take(4);
+    let peers = value.as_chunks::<{ size_of::<Peer>() }>().0.iter().take(4);
     peers.filter_map(|peer| {
         let address: [u8; 4] = *peer.get(std::mem::offset_of!(Peer, backend)..)?.first_chunk()?;
         let port: [u8; 2] = *peer.get(std::mem::offset_of!(Peer, backend_port)..)?.first_chunk()?;

@@ -141,7 +141,7 @@ fn ipv4_keys(ip: IpAddr) -> [Be32; 2] {
 /// The reverse NAT entries in a socket's storage.
 fn peers(storage: &[u8]) -> impl Iterator<Item = Peer> + '_ {
     const { assert!(offset_of!(Peers, peers) == 0) };
-    storage.chunks_exact(size_of::<Peer>()).take(4).filter_map(|peer| {
+    storage.as_chunks::<{ size_of::<Peer>() }>().0.iter().take(4).filter_map(|peer| {
         Some(Peer {
             original_dst: Be32::from_bytes(chunk(peer, offset_of!(Peer, original_dst))?),
             backend: Be32::from_bytes(chunk(peer, offset_of!(Peer, backend))?),

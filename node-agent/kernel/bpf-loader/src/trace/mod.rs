@@ -208,7 +208,7 @@ impl LiveState {
     fn copy_into(&self, object: &mut Ebpf, query: &TraceQuery) -> Result<(), KernelError> {
         if let Some((key, value)) = self.affinity {
             let mut affinities: HashMap<_, AffinityKey, Affinity> = map_mut(object, maps::AFFINITIES)?;
-            affinities.insert(key, value, 0).map_err(on_map(maps::AFFINITIES))?;
+            affinities.insert(&key, &value, 0).map_err(on_map(maps::AFFINITIES))?;
         }
         if query.is_syn {
             return Ok(()); // for a SYN the program reads nothing else
@@ -218,11 +218,11 @@ impl LiveState {
             let bucket =
                 CacheBucket { ways: [entry, CacheEntry::default(), CacheEntry::default(), CacheEntry::default()] };
             let (index, _) = self.cache_hash.buckets(BUCKETS - 1);
-            entries.set(index, bucket, 0).map_err(on_map(maps::ENTRY_FLOWS))?;
+            entries.set(index, &bucket, 0).map_err(on_map(maps::ENTRY_FLOWS))?;
         }
         if let Some((key, flow)) = self.flow {
             let mut flows: Array<_, FlowBucket> = map_mut(object, maps::FLOWS)?;
-            flows.set(0, flows::bucket_of(&key, &flow), 0).map_err(on_map(maps::FLOWS))?;
+            flows.set(0, &flows::bucket_of(&key, &flow), 0).map_err(on_map(maps::FLOWS))?;
         }
         Ok(())
     }

@@ -101,7 +101,7 @@ fn zero_memory(map: &MapData, info: &MapInfo) {
 
 fn zero_entries(map: &MapData, info: &MapInfo) {
     let keys: Vec<u32> = (0..info.max_entries()).collect();
-    let values = vec![0_u8; array_size(info) * aya::util::nr_cpus().unwrap()];
+    let values = vec![0_u8; array_size(info) * aya::util::nr_cpus().unwrap().get() as usize];
     let count_and_map = u64::from(info.max_entries()) | descriptor(map) << 32;
     let mut batch = [0, 0, keys.as_ptr() as u64, values.as_ptr() as u64, count_and_map];
     // SAFETY: there is a key for each entry, and a value for each entry and CPU.

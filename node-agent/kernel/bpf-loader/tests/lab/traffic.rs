@@ -251,7 +251,7 @@ fn processes_and_containers_are_told_apart_and_a_full_table_counts_into_other() 
     let pinned = MapData::from_pin(config.pin_root.join(&config.node_id).join("maps").join(name)).unwrap();
     let mut map: HashMap<_, TrafficKey, TrafficCounters> = Map::HashMap(pinned).try_into().unwrap();
     for caller in 2..u64::from(maps::TRAFFIC_MAX) {
-        map.insert(TrafficKey { caller, ..TrafficKey::default() }, NONE, 0).unwrap();
+        map.insert(&TrafficKey { caller, ..TrafficKey::default() }, &NONE, 0).unwrap();
     }
     let mut table = cluster.n1.traffic_table().unwrap();
     cluster.try_connect("a1", (VIP, 81).into()).unwrap_err();

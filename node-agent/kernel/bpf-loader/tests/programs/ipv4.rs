@@ -1292,7 +1292,7 @@ fn connections_and_rings_survive_a_resized_slot_table() {
     let size = ["key", "4", "value", "8", "entries", "8000"];
     assert!(std::process::Command::new("bpftool").args(kind).args(size).status().unwrap().success());
     let mut fewer = slots(&pin);
-    (0..8_000).for_each(|at| fewer.set(at, all.get(&at, 0).unwrap(), 0).unwrap());
+    (0..8_000).for_each(|at| fewer.set(at, &all.get(&at, 0).unwrap(), 0).unwrap());
 
     let mut datapath = rig.attach();
     let held = datapath.load_image().unwrap();

@@ -2,6 +2,7 @@
 //! accepts an existing result, so that repeating it completes what a crash has interrupted.
 
 use crate::address::v4;
+use crate::dump;
 use crate::error::{Error, is_errno, unless_exists};
 use crate::ipv6::{self, AllocIpv6};
 use crate::neighbours::set_neighbour;
@@ -11,6 +12,7 @@ use futures::TryStreamExt;
 use model::AllocId;
 use nix::errno::Errno;
 use ordered::CollectMap;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteScope};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
@@ -144,7 +146,7 @@ impl Network {
         let file = File::open(netns).map_err(failed)?;
         let mtu = attachment.mtu;
         let peer = LinkMessageBuilder::<LinkUnspec>::new().name(INNER_LINK).mtu(mtu).setns_by_fd(file.as_raw_fd());
-        let peer = InfoData::Veth(InfoVeth::Peer(peer.build()));
+        let peer = InfoData::Veth(vec![InfoVeth::Peer(peer.build())]);
         let mac = host_mac(attachment.alloc_id).to_vec();
         let veth = LinkVeth::new(name, INNER_LINK).set_info_data(peer).mtu(mtu).address(mac).build();
         let created = self.handle.link().add(veth).execute().await;
@@ -155,7 +157,7 @@ impl Network {
         // The namespace has its end of a veth already, so another program has renamed the node's end.
         let renamed =
             self.find_renamed(attachment.alloc_id).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))?;
-        let link = || LinkUnspec::new_with_index(renamed.header.index);
+        let link = || LinkUnspec::new_with_ifindex(renamed.header.index);
         for change in [link().down().build(), link().name(name.to_owned()).build()] {
             self.handle
                 .link()
@@ -169,8 +171,7 @@ impl Network {
 
     /// The only link that has the allocation's id as its alias, and none of our names.
     async fn find_renamed(&self, alloc_id: AllocId) -> Result<Option<LinkMessage>, Error> {
-        let mut links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(Error::netlink("list the interfaces"))?;
+        let mut links: Vec<LinkMessage> = dump::links(&self.handle).await?;
         let id = alloc_id.to_string();
         links.retain(|link| {
             link_alias(link) == Some(&id) && link_name(link).is_some_and(|name| !name.starts_with(&self.link_prefix()))
@@ -186,8 +187,8 @@ impl Network {
             Some(owner) if owner == id => Ok(()),
             Some(owner) => Err(Error::NameConflict { link: name.to_owned(), owner: owner.to_owned() }),
             None => {
-                let alias = LinkUnspec::new_with_index(link.header.index);
-                let alias = alias.append_extra_attribute(LinkAttribute::IfAlias(id)).build();
+                let alias = LinkUnspec::new_with_ifindex(link.header.index);
+                let alias = alias.append_attribute(LinkAttribute::IfAlias(id)).build();
                 self.handle
                     .link()
                     .set(alias)
@@ -202,14 +203,14 @@ impl Network {
         let address = v4(attachment.address)?;
         set_ipv6(name, attachment.ipv6.is_some())?;
         crate::node::forward_from(name)?;
-        let up = LinkUnspec::new_with_index(ifindex).mtu(attachment.mtu).up().build();
+        let up = LinkUnspec::new_with_ifindex(ifindex).mtu(attachment.mtu).up().build();
         self.handle.link().set(up).execute().await.map_err(Error::netlink(format!("set {name} up")))?;
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(address, 32)
             .output_interface(ifindex)
             .scope(RouteScope::Link)
             .build();
-        let routed = self.handle.route().add(route).replace().execute().await;
+        let routed = self.handle.route().replace(route).execute().await;
         routed.map_err(Error::netlink(format!("route {address} to {name}")))?;
         set_neighbour(&self.handle, ifindex, attachment.address, mac).await?;
         match attachment.ipv6 {
@@ -225,7 +226,7 @@ impl Network {
 
     pub(crate) async fn remove_link(&self, name: &str) -> Result<(), Error> {
         let Some(link) = self.find_link(name).await? else { return Ok(()) };
-        match self.handle.link().del(link.header.index).execute().await {
+        match self.handle.link().del_ifindex(link.header.index).execute().await {
             Err(error) if !is_errno(&error, Errno::ENODEV) => Err(Error::netlink(format!("remove {name}"))(error)),
             _ => Ok(()),
         }
@@ -244,8 +245,7 @@ impl Network {
 
     async fn links(&self) -> Result<Vec<(String, Option<AllocId>, String, u32)>, Error> {
         let prefix = self.link_prefix();
-        let links: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(Error::netlink("list the interfaces"))?;
+        let links = dump::links(&self.handle).await?;
         let ours = links.iter().filter_map(|link| {
             let name = link_name(link)?;
             let alloc =
@@ -258,8 +258,7 @@ impl Network {
 
     /// Addresses of host routes, by their output interface.
     async fn host_routes(&self) -> Result<BTreeMap<u32, IpAddr>, Error> {
-        let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
-        let routes: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
+        let routes = dump::routes(&self.handle, AddressFamily::Inet).await?;
         let hosts = routes.iter().filter(|route| route.header.destination_prefix_length == 32);
         Ok(hosts
             .filter_map(|route| Some((output_interface(&route.attributes)?, destination(&route.attributes)?)))
@@ -306,9 +305,9 @@ impl PeerConfig {
         crate::node::set_namespace_sysctls();
         let link = find_link(&handle, INNER_LINK).await?.ok_or_else(|| Error::NoInterface(INNER_LINK.to_owned()))?;
         let index = link.header.index;
-        let up = LinkUnspec::new_with_index(index).mtu(self.attachment.mtu).up().build();
+        let up = LinkUnspec::new_with_ifindex(index).mtu(self.attachment.mtu).up().build();
         handle.link().set(up).execute().await.map_err(Error::netlink("set eth0 up"))?;
-        let added = handle.address().add(index, IpAddr::V4(self.address), 32).execute().await;
+        let added = handle.address().add_ip(index, IpAddr::V4(self.address), 32).execute().await;
         unless_exists(added).map_err(Error::netlink(format!("add address {} to eth0", self.address)))?;
         self.add_default_route(&handle, index).await?;
         set_neighbour(&handle, index, IpAddr::V4(self.gateway), self.gateway_mac).await?;
@@ -319,13 +318,13 @@ impl PeerConfig {
     }
 
     async fn add_default_route(&self, handle: &Handle, index: u32) -> Result<(), Error> {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(Ipv4Addr::UNSPECIFIED, 0)
             .gateway(self.gateway)
             .output_interface(index)
             .onlink()
             .build();
-        let added = handle.route().add(with_mtu(route, self.attachment.path_mtu)).replace().execute().await;
+        let added = handle.route().replace(with_mtu(route, self.attachment.path_mtu)).execute().await;
         added.map_err(Error::netlink(format!("set the default route to {}", self.gateway)))
     }
 }
@@ -340,7 +339,7 @@ fn set_ipv6(link: &str, enabled: bool) -> Result<(), Error> {
 }
 
 pub(crate) async fn find_link(handle: &Handle, name: &str) -> Result<Option<LinkMessage>, Error> {
-    match handle.link().get().match_name(name.to_owned()).execute().try_next().await {
+    match handle.link().dump().match_name(name).execute().try_next().await {
         Ok(link) => Ok(link),
         Err(error) if is_errno(&error, Errno::ENODEV) => Ok(None),
         Err(error) => Err(Error::netlink(format!("look up {name}"))(error)),

@@ -3,10 +3,9 @@
 use super::nftables::OWN_SEQUENCES;
 use crate::Network;
 use crate::error::Error;
-use crate::message::{FAMILY_HEADER, each_numbered_message};
+use crate::message::{FAMILY_HEADER, attributes_in, each_numbered_message};
 use nix::errno::Errno;
-use rtnetlink::packet_core::NlasIterator;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use nix::libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 use std::io;
 
@@ -50,9 +49,9 @@ impl RulesetWatch {
     /// Watches the calling thread's network namespace. Must be called in a Tokio runtime.
     pub fn open(network: &Network) -> Result<Self, Error> {
         let open = || {
-            let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-            socket.socket_mut().bind_auto()?;
-            socket.socket_mut().add_membership(GROUP)?;
+            let socket = TokioSocket::new(NETLINK_NETFILTER)?;
+            socket.socket_ref().bind_auto()?;
+            socket.socket_ref().add_membership(GROUP)?;
             Ok(Self { socket, mark: network.table(), transaction: Transaction::default(), changed_by: None })
         };
         open().map_err(Error::firewall("subscribe to changes of nf_tables"))
@@ -60,18 +59,17 @@ impl RulesetWatch {
 
     /// Waits for a change, and reads the notifications of all that have happened. Can be canceled.
     pub async fn changed(&mut self) -> io::Result<()> {
-        let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
         let mut received = self.socket.recv(&mut datagram).await;
         loop {
             match received {
-                Ok(()) => self.read(&datagram),
+                Ok(length) => self.read(&datagram[..length]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 // Lost notifications are changes, too.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
                 Err(error) => return Err(error),
             }
-            datagram.clear();
-            received = self.socket.socket_ref().recv(&mut datagram, 0).map(drop);
+            received = self.socket.socket_ref().recv(&mut datagram, 0);
         }
     }
 
@@ -99,8 +97,8 @@ impl RulesetWatch {
 }
 
 fn attribute(payload: &[u8], kind: u16) -> Option<Vec<u8>> {
-    let mut attributes = NlasIterator::new(payload.get(FAMILY_HEADER..)?).map_while(Result::ok);
-    Some(attributes.find(|attribute| attribute.kind() == kind)?.value().to_vec())
+    let mut attributes = attributes_in(payload.get(FAMILY_HEADER..)?);
+    Some(attributes.find(|attribute| attribute.kind_bare() == kind)?.value().to_vec())
 }
 
 fn process_name(payload: &[u8]) -> Option<String> {

@@ -2,9 +2,8 @@
 
 use super::NFPROTO_IPV4;
 use super::rules::SOURCE_TRANSLATED;
-use crate::message::{ACK, Attributes, DUMP, FAMILY_HEADER, REQUEST, dump, has_any, message};
-use rtnetlink::packet_core::NlasIterator;
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use crate::message::{ACK, Attributes, DUMP, FAMILY_HEADER, REQUEST, attributes_in, dump, has_any, message};
+use nix::libc::NETLINK_NETFILTER;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -86,6 +85,6 @@ fn udp_flow(payload: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4)> {
 }
 
 fn attribute(attributes: &[u8], kind: u16) -> Option<Vec<u8>> {
-    let mut all = NlasIterator::new(attributes).map_while(Result::ok);
-    all.find(|attribute| attribute.kind() == kind).map(|attribute| attribute.value().to_vec())
+    let mut all = attributes_in(attributes);
+    all.find(|attribute| attribute.kind_bare() == kind).map(|attribute| attribute.value().to_vec())
 }

@@ -1,7 +1,7 @@
 //! Reads the rules of other firewalls, as far as [`super::placement`] needs to understand them.
 
 use super::nftables::{self, Chain, DATA_VALUE};
-use rtnetlink::packet_core::NlasIterator;
+use crate::message::attributes_in;
 use std::collections::BTreeMap;
 use std::io;
 
@@ -108,7 +108,7 @@ fn parse(attributes: &[u8]) -> Option<ListedRule> {
         rule.comment = text(comment);
     }
     let expressions = find(attributes, &[RULE_EXPRESSIONS]).unwrap_or_default();
-    for expression in NlasIterator::new(expressions).map_while(Result::ok) {
+    for expression in attributes_in(expressions) {
         let name = text(find(expression.value(), &[EXPRESSION_NAME])?);
         let reach = rule.add(&name, find(expression.value(), &[EXPRESSION_DATA]).unwrap_or_default());
         rule.reach = rule.reach.max(reach);
@@ -160,10 +160,7 @@ impl ListedRule {
 /// The value of a nested attribute.
 pub(super) fn find<'a>(attributes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(attributes, |attributes, kind| {
-        let mut all = NlasIterator::new(attributes).map_while(Result::ok);
-        let found = all.find(|attribute| attribute.kind() == *kind)?;
-        let length = usize::from(found.length());
-        found.into_inner().get(size_of::<u32>()..length)
+        Some(attributes_in(attributes).find(|attribute| attribute.kind_bare() == *kind)?.value())
     })
 }
 

@@ -2,12 +2,12 @@
 //! chains. Independent of the purpose of the rules.
 
 use crate::message::{
-    ACK, APPEND, Attributes, CREATE, DUMP, ERROR, FAMILY_HEADER, REQUEST, check_ack, connect, dump, each_message,
-    message,
+    ACK, APPEND, Attributes, CREATE, DUMP, ERROR, FAMILY_HEADER, REQUEST, attributes_in, check_ack, connect, dump,
+    each_message, message,
 };
+use nix::libc::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
-use rtnetlink::packet_core::{NlaBuffer, NlasIterator};
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use rtnetlink::packet_core::NlaBuffer;
 use std::io;
 
 // Message types, with the subsystem in the high byte.
@@ -150,7 +150,7 @@ impl Batch {
         let _ = setsockopt(&socket, sockopt::SndBufForce, &self.bytes.len());
         socket.send(&self.bytes, 0)?;
         // The kernel has responded to all messages when sending returns.
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         let mut answered = false;
         loop {
             match socket.recv_from_full() {
@@ -218,14 +218,14 @@ pub fn rules<T>(of: &Chain, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Ve
 fn chain(payload: &[u8]) -> Option<Chain> {
     let (header, attributes) = payload.split_at_checked(FAMILY_HEADER)?;
     let mut chain = Chain { family: header[0], ..Chain::default() };
-    for attribute in NlasIterator::new(attributes).map_while(Result::ok) {
-        match attribute.kind() {
+    for attribute in attributes_in(attributes) {
+        match attribute.kind_bare() {
             CHAIN_TABLE => chain.table = text(&attribute),
             CHAIN_NAME => chain.name = text(&attribute),
             CHAIN_POLICY => chain.drops = number(attribute.value()) == Some(0),
             CHAIN_HOOK => {
-                let mut inner = NlasIterator::new(attribute.value()).map_while(Result::ok);
-                chain.hook = inner.find(|inner| inner.kind() == HOOK_NUMBER).and_then(|hook| number(hook.value()));
+                let mut inner = attributes_in(attribute.value());
+                chain.hook = inner.find(|inner| inner.kind_bare() == HOOK_NUMBER).and_then(|hook| number(hook.value()));
             }
             _ => {}
         }
@@ -233,7 +233,7 @@ fn chain(payload: &[u8]) -> Option<Chain> {
     Some(chain)
 }
 
-fn text(attribute: &NlaBuffer<&[u8]>) -> String {
+fn text(attribute: &NlaBuffer<'_>) -> String {
     String::from_utf8_lossy(attribute.value()).trim_end_matches('\0').to_owned()
 }
 

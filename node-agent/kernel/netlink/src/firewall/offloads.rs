@@ -3,9 +3,9 @@
 
 use super::nftables::{Batch, Chain};
 use super::{IPV4, NFPROTO_IPV4};
+use crate::dump;
 use crate::error::Error;
 use crate::{Network, link_name};
-use futures::TryStreamExt;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use std::collections::BTreeSet;
 
@@ -53,8 +53,7 @@ impl Network {
     /// the parent of a VLAN. Interfaces of virtual machines are omitted, because no network card of this
     /// machine has processed their frames.
     pub async fn lower_devices(&self, name: &str) -> Result<BTreeSet<String>, Error> {
-        let links = self.handle.link().get().execute();
-        let links: Vec<LinkMessage> = links.try_collect().await.map_err(Error::netlink("list the interfaces"))?;
+        let links = dump::links(&self.handle).await?;
         let mut names = BTreeSet::new();
         let mut above: Vec<&LinkMessage> = links.iter().filter(|link| link_name(link) == Some(name)).collect();
         while let Some(upper) = above.pop() {

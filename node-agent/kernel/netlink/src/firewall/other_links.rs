@@ -8,8 +8,8 @@ use crate::error::Error;
 use crate::message::dump;
 use ipnet::Ipv4Net;
 use nix::ifaddrs::InterfaceAddress;
+use nix::libc::NETLINK_ROUTE;
 use nix::net::if_::{InterfaceFlags, if_indextoname, if_nametoindex};
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

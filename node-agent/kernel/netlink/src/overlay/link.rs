@@ -7,13 +7,14 @@
 //! ```
 
 use crate::address::v4;
+use crate::dump;
 use crate::error::Error;
 use crate::node::{disable_ipv6, forward_from};
 use crate::route::{output_interface, route_address, with_mtu};
 use crate::{Network, unless_exists};
-use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net};
 use ordered::CollectMap;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,7 +79,7 @@ impl Network {
     pub async fn route_block(&self, link: &OverlayLink, block: IpNet, overlay_address: IpAddr) -> Result<(), Error> {
         let Some(block) = v4_block(&block) else { return Ok(()) };
         let route = route_to(block, link.entry_ifindex).pref_source(v4(overlay_address)?).build();
-        let added = self.handle.route().add(with_mtu(route, link.path_mtu)).replace().execute().await;
+        let added = self.handle.route().replace(with_mtu(route, link.path_mtu)).execute().await;
         added.map_err(Error::netlink(format!("route {block} into the overlay")))
     }
 
@@ -105,14 +106,13 @@ impl Network {
     pub(super) async fn set_up_end(&self, name: &str, mtu: u32) -> Result<u32, Error> {
         let link = self.find_link(name).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))?;
         forward_from(name)?;
-        let up = LinkUnspec::new_with_index(link.header.index).mtu(mtu).arp(false).up().build();
+        let up = LinkUnspec::new_with_ifindex(link.header.index).mtu(mtu).arp(false).up().build();
         self.handle.link().set(up).execute().await.map_err(Error::netlink(format!("set {name} up")))?;
         Ok(link.header.index)
     }
 
     async fn routes_into(&self, ifindex: u32) -> Result<BTreeMap<Ipv4Net, RouteMessage>, Error> {
-        let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
-        let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
+        let all = dump::routes(&self.handle, AddressFamily::Inet).await?;
         let into = all.into_iter().filter(|route| output_interface(&route.attributes) == Some(ifindex));
         Ok(into.filter_map(|route| Some((destination(&route)?, route))).collect_map())
     }
@@ -130,7 +130,7 @@ pub(crate) fn is_strict(link: &str) -> bool {
 }
 
 fn route_to(block: Ipv4Net, ifindex: u32) -> RouteMessageBuilder<Ipv4Addr> {
-    RouteMessageBuilder::<Ipv4Addr>::new()
+    RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(block.network(), block.prefix_len())
         .output_interface(ifindex)
         .scope(RouteScope::Link)

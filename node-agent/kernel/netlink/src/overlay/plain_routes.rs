@@ -4,13 +4,14 @@
 //! processes. The programs on allocations' veths find them, because they look only for routes through
 //! the uplink. The metric contains the node's short id.
 
+use crate::dump;
 use crate::error::Error;
 use crate::overlay::link::destination;
 use crate::{Network, address::v4};
-use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net};
 use ordered::CollectMap;
 use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,13 +23,13 @@ impl Network {
         let mut present = self.routes_with_metric(self.metric()).await?;
         for (block, neighbour) in blocks {
             let IpNet::V4(block) = block else { continue };
-            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
                 .destination_prefix(block.network(), block.prefix_len())
                 .gateway(v4(*neighbour)?)
                 .output_interface(uplink)
                 .priority(self.metric());
             present.remove(&block.trunc());
-            let added = self.handle.route().add(route.build()).replace().execute().await;
+            let added = self.handle.route().replace(route.build()).execute().await;
             added.map_err(Error::netlink(format!("route {block} via {neighbour}")))?;
         }
         self.remove_routes(present).await
@@ -47,8 +48,7 @@ impl Network {
     }
 
     pub(super) async fn routes_with_metric(&self, metric: u32) -> Result<BTreeMap<Ipv4Net, RouteMessage>, Error> {
-        let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
-        let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
+        let all = dump::routes(&self.handle, AddressFamily::Inet).await?;
         let own = RouteAttribute::Priority(metric);
         let own = all.into_iter().filter(|route| route.attributes.contains(&own));
         Ok(own.filter_map(|route| Some((destination(&route)?, route))).collect_map())

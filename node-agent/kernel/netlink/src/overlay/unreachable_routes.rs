@@ -17,11 +17,11 @@ impl Network {
         let mut present = self.routes_with_metric(metric).await?;
         for block in blocks.iter().filter_map(v4_block) {
             if present.remove(&block).is_none() {
-                let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
                     .destination_prefix(block.network(), block.prefix_len())
                     .kind(RouteType::Unreachable)
                     .priority(metric);
-                let added = self.handle.route().add(route.build()).replace().execute().await;
+                let added = self.handle.route().replace(route.build()).execute().await;
                 added.map_err(Error::netlink(format!("make {block} unreachable")))?;
             }
         }

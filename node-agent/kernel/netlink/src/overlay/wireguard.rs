@@ -5,6 +5,7 @@ use crate::error::{Error, is_errno};
 use crate::message::{self, ACK, DUMP, REQUEST};
 use crate::node::{disable_ipv6, forward_from};
 use crate::{Network, unless_exists};
+use netlink_packet_core::{Emitable, NetlinkMessage, ParseableParametrized};
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd, nlas::GenlCtrlAttrs};
 use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
 use netlink_packet_wireguard::{
@@ -12,9 +13,8 @@ use netlink_packet_wireguard::{
     WireguardMessage, WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
 use nix::errno::Errno;
+use nix::libc::NETLINK_GENERIC;
 use nix::net::if_::if_nametoindex;
-use rtnetlink::packet_core::{Emitable, NetlinkMessage, ParseableParametrized};
-use rtnetlink::sys::protocols::NETLINK_GENERIC;
 use rtnetlink::{LinkUnspec, LinkVeth, LinkWireguard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -3,7 +3,7 @@
 use super::world::{instance, node, routing};
 use crate::{Action, Fencer, History};
 use model::{AllocId, Generation, Instance, NodeStatus, RoutedNode};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};

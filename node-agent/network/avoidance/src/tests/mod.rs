@@ -3,7 +3,7 @@ mod world;
 
 use crate::{Action, Body, Cause, Detector, InstanceKey, Message, PortState, Verdicts, apply};
 use model::Instance;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeSet;
 use world::{Program, World, instance, node, routing};
 

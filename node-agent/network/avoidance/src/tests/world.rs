@@ -2,7 +2,7 @@
 
 use crate::{Action, Cause, Detector, InstanceKey, LocalHealth, Message, PortState, TICK};
 use model::{AllocId, Generation, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, RoutingSnapshot};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

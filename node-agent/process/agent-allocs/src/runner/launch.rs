@@ -187,7 +187,7 @@ impl TaskLaunch {
         let Some(image) = spec.image() else {
             sleep(DOWNLOAD_EVENT_DELAY).await;
             self.record_driver_event("Downloading image".to_owned()).await;
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         };
         let [mut pause, pause_max] = PROGRESS_PAUSES;
         let mut reported = String::new();

@@ -4,7 +4,7 @@
 use agent_core::node::store::{Store, StoreError};
 use agent_core::util::random::Jitter;
 use parking_lot::{Mutex, MutexGuard};
-use redb::{Builder, StorageBackend};
+use redb::{BackendError, Builder, StorageBackend};
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -47,24 +47,24 @@ impl Disk {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.cache().seen.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let cache = self.cache();
         let at = offset as usize;
-        out.copy_from_slice(cache.seen.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(cache.seen.get(at..at + out.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let mut cache = self.cache();
         cache.seen.resize(length as usize, 0);
-        if cache.random.fraction() < 0.5 { self.file.set_len(length) } else { Ok(()) }
+        if cache.random.fraction() < 0.5 { Ok(self.file.set_len(length)?) } else { Ok(()) }
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut cache = self.cache();
         self.file.set_len(cache.seen.len() as u64)?;
         for range in std::mem::take(&mut cache.unsynced) {
@@ -76,13 +76,13 @@ impl StorageBackend for Disk {
     }
 
     /// Some writes reach the disk immediately, even before earlier ones.
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut cache = self.cache();
         let at = offset as usize;
         let range = at..at + data.len();
-        cache.seen.get_mut(range.clone()).ok_or(io::ErrorKind::UnexpectedEof)?.copy_from_slice(data);
+        cache.seen.get_mut(range.clone()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?.copy_from_slice(data);
         if cache.random.fraction() < 0.5 {
-            return self.file.write_all_at(data, offset);
+            return Ok(self.file.write_all_at(data, offset)?);
         }
         cache.unsynced.push(range);
         Ok(())

@@ -75,7 +75,7 @@ impl HttpProbe<'_> {
             BTreeMap::from([("Host".to_owned(), vec![url[Position::BeforeHost..Position::AfterPort].to_owned()])]);
         let skip_verify = self.tls.is_some_and(|tls| tls.skip_verify);
         let tls = CheckTls { server_name: url.domain().unwrap_or_default().to_owned(), skip_verify };
-        let tls = Some(&tls).filter(|_| url.scheme() == "https");
+        let tls = (url.scheme() == "https").then_some(&tls);
         HttpProbe { target, headers: &headers, tls, ..next }.run().await
     }
 

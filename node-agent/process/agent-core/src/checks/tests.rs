@@ -156,7 +156,7 @@ async fn tcp_needs_a_listener() {
 async fn serve_tls(response: &'static [u8]) -> SocketAddr {
     let own = rcgen::generate_simple_self_signed(vec!["shop.example".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
-    let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
+    let provider = pki::external::provider();
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let config = config.with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(config));

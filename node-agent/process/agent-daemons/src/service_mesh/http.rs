@@ -185,7 +185,7 @@ impl<F: Fn(&str) -> Vec<connect::Instance>> Inputs<'_, F> {
             };
             let datacenter = instance.datacenter.clone();
             let vip_port = instance.vip_port;
-            let share = Some(*shares.get(&address)?).filter(|_| uses_sites && weight > 0);
+            let share = (uses_sites && weight > 0).then_some(*shares.get(&address)?);
             let weight = share.filter(|share| *share > 0).unwrap_or(weight);
             Some(HttpInstance { address, weight, datacenter, vip_port, named_only: share == Some(0) })
         };

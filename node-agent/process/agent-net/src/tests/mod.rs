@@ -872,7 +872,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     let one = lab.start(1);
     let two = lab.start(2);
     one.attached().await.expect("attached");
-    let ipv6_prefix = Some(MappedIpv6Prefix::of_cluster(b"intentions")).filter(|_| netlink::has_ipv6());
+    let ipv6_prefix = netlink::has_ipv6().then(|| MappedIpv6Prefix::of_cluster(b"intentions"));
     let empty = RoutingSnapshot { ipv6_prefix, ..lab.routing(1, Vec::new()) };
     one.set_routing(empty.clone()).await.expect("routed");
     two.set_routing(empty.clone()).await.expect("routed");

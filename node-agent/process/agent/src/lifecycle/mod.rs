@@ -95,7 +95,7 @@ impl Lifecycle {
                     never = self.instance.delay_termination() => return never,
                 }
                 self.instance.complete_termination().await;
-                return pending().await;
+                pending::<!>().await;
             }
         }
     }

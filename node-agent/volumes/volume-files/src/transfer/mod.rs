@@ -111,7 +111,7 @@ impl<S: Read + Write> Channel<S> {
     }
 
     fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let encoded = postcard::to_stdvec(message).map_err(io::Error::other)?;
+        let encoded = postcard::to_vec(message).map_err(io::Error::other)?;
         self.unsent.extend((encoded.len() as u32).to_be_bytes());
         self.send_bytes(&encoded)
     }
@@ -186,7 +186,7 @@ fn hash_of_hashes(hashes: &[Hash]) -> Hash {
 }
 
 fn hash_of_value(value: &impl Serialize) -> Hash {
-    hash(&postcard::to_stdvec(value).expect("numbers and byte strings can be encoded"))
+    hash(&postcard::to_vec(value).expect("numbers and byte strings can be encoded"))
 }
 
 /// A hash of everything about a tree but its files' contents, access times and fractions of seconds, which not every file

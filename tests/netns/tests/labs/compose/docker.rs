@@ -9,7 +9,7 @@ use netns::docker::Engine;
 use netns::mesh::api;
 use netns::wait_for;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use cluster_state::{Command, FEATURE_LEVEL};
 
 use model::{ConfigValue, Job, Plugin, PluginConfig, TaskDriver, UpdatePolicy};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use sim::cluster::{Defect, Fault, World};
 use sim::runs::seeds;

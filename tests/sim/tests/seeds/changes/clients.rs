@@ -7,7 +7,7 @@ use hickory_proto::op::Query;
 use hickory_proto::rr::RecordType;
 use model::{Job, NodeId, RoutingSnapshot, TaskGroup, Timestamp, UpdatePolicy};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use route_tags::{Matcher, Overrides, RouteMatch, RouteRequest, ServiceTags, Table};
 use sim::cluster::Defect;
@@ -120,12 +120,11 @@ fn job(name: &str, has_routes: bool, rng: &mut ChaCha8Rng) -> Job {
     group.tasks[0].env.insert("BUILD".to_owned(), rng.random::<u64>().to_string());
     let service = &mut group.services[0];
     service.tags = vec![(*PORT_TAGS.choose(rng).unwrap()).to_owned()];
-    for location in LOCATIONS.choose_multiple(rng, if has_routes { 2 } else { 0 }) {
+    for location in LOCATIONS.sample(rng, if has_routes { 2 } else { 0 }) {
         service.tags.push(format!("urlprefix-{location} {}", OPTIONS.choose(rng).unwrap()));
     }
     let keys = rng.random_range(0..3);
-    service.meta =
-        META.choose_multiple(rng, keys).map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    service.meta = META.sample(rng, keys).map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
     Job { groups: vec![group], ..Job::named(name) }
 }
 

@@ -12,7 +12,7 @@ use model::{
 };
 use mutation::{Field, Schema};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use sim::cluster::{Defect, Setup, World};
 use sim::runs::seeds;

@@ -5,7 +5,7 @@ use cluster_state::{Command, Envelope, EvalTrigger, Evaluation, FEATURE_LEVEL};
 use model::{EvalId, Job, Timestamp};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 use std::collections::HashMap;

@@ -1,5 +1,6 @@
 //! Simulated disks under a [`DiskStore`], which lose unsynced sectors when their power fails.
 
+use redb::BackendError;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -114,32 +115,33 @@ impl FileState {
 }
 
 impl redb::StorageBackend for SimulatedFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state().content.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state();
         let start = offset as usize;
-        let bytes = state.content.get(start..start + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = state.content.get(start..start + out.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change(|state| state.content.resize(len as usize, 0))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.change(|state| state.content.resize(len as usize, 0))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.change(|state| state.flush(|| true))
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.change(|state| state.flush(|| true))?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let start = offset as usize;
         let end = start + data.len();
         self.change(|state| {
             state.content[start..end].copy_from_slice(data);
             state.unsynced_sectors.extend(start / SECTOR..end.div_ceil(SECTOR));
-        })
+        })?;
+        Ok(())
     }
 }

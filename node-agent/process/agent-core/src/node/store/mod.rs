@@ -93,7 +93,7 @@ impl Store {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let file = path.to_owned();
         Self::with_backend(path, move || {
-            Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(FileBackend::new(open_private(&file)?)?)
+            Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(FileBackend::new(open_private(&file)?))
         })
     }
 
