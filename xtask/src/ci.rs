@@ -13,7 +13,7 @@ use std::process::Command;
 
 const ACTIONLINT: &str = "1.7.12";
 const CARGO_DENY: &str = "0.19.0";
-const RUFF: &str = "0.17.8";
+const RUFF: &str = "0.17.9";
 
 #[derive(Clone, Copy, ValueEnum)]
 pub enum Check {

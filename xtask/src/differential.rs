@@ -3,12 +3,10 @@
 use crate::build::{self, run as call};
 use crate::setup;
 use anyhow::Result;
+use netns::artifacts::{CONSUL, NOMAD};
 use std::process::Command;
 
 const DIRECTORY: &str = "tests/conformance/differential";
-const PYTHON: &str = "/usr/bin/python3";
-use netns::artifacts::{CONSUL, NOMAD};
-
 const OPENTOFU: &str = "1.11.5";
 const CONSUL_PROVIDER: &str = "2.23.0";
 
@@ -18,7 +16,7 @@ pub fn run(arguments: &[String]) -> Result<()> {
     let consul = setup::conda_tool("consul", CONSUL)?;
     let meshctl = build::meshctl()?;
     build::lab_programs()?;
-    let mut test = setup::as_root(PYTHON);
+    let mut test = setup::as_root(setup::python()?);
     with_script(&mut test).arg("--meshctl").arg(meshctl).arg("--nomad").arg(nomad).arg("--consul").arg(consul);
     test.arg("--tofu").arg(setup::conda_file("opentofu", OPENTOFU, "bin/tofu")?);
     test.arg("--providers").arg(setup::conda_file("terraform-provider-consul", CONSUL_PROVIDER, "plugins")?);
@@ -27,11 +25,11 @@ pub fn run(arguments: &[String]) -> Result<()> {
 
 /// Checks that the manual's list of differences is current.
 pub fn check_docs() -> Result<()> {
-    call(with_script(&mut Command::new(PYTHON)).args(["--docs", "check"]))
+    call(with_script(&mut Command::new(setup::python()?)).args(["--docs", "check"]))
 }
 
 pub fn write_docs() -> Result<()> {
-    call(with_script(&mut Command::new(PYTHON)).args(["--docs", "write"]))
+    call(with_script(&mut Command::new(setup::python()?)).args(["--docs", "write"]))
 }
 
 fn with_script(python: &mut Command) -> &mut Command {

@@ -22,7 +22,7 @@ runs:
           --volume /sys/fs/cgroup:/sys/fs/cgroup --volume /lib/modules:/lib/modules:ro --volume /tmp --volume /run \
           --volume "$HOME/.cargo/bin:/opt/rustup:ro" --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba:ro" \
           --volume "$PWD:/src" --workdir /src --env CI --env COMMAND --env MESHCTL_MAINTAINER \
-          node:20-bookworm bash -ec '
+          node:26-bookworm bash -ec '
             export PATH="/root/.cargo/bin:/opt/rustup:$PATH"
             git config --global safe.directory /src
             rustup toolchain install --no-self-update

@@ -22,7 +22,7 @@ TIMEOUT = 30
 class Scenario:
     name: str
     api: str
-    run: Callable[["Client"], None]
+    run: Callable[[Client], None]
     #: Added to the configuration of both agents.
     config: str
     acl: bool
@@ -38,7 +38,7 @@ SCENARIOS: list[Scenario] = []
 def scenario(api: str, *, config: str = "", acl: bool = False, client: bool = True, compare: bool = True) -> Callable:
     """Registers a function that runs once against the real agent and once against meshctl, each newly started."""
 
-    def register(run: Callable[["Client"], None]) -> Callable[["Client"], None]:
+    def register(run: Callable[[Client], None]) -> Callable[[Client], None]:
         name = f"{run.__module__.removeprefix('scenarios.')}.{run.__name__}"
         SCENARIOS.append(Scenario(name, api, run, config, acl, client, compare))
         return run
@@ -189,7 +189,7 @@ class Client:
             response = connection.getresponse()
             content = _read_for(response, stream) if stream else response.read()
             return Reply(response.status, {key.lower(): value for key, value in response.getheaders()}, content)
-        except (TimeoutError, http.client.RemoteDisconnected):
+        except TimeoutError, http.client.RemoteDisconnected:
             return Reply(0, {}, b"")
         finally:
             connection.close()

@@ -30,7 +30,7 @@ pub const SCRIPTS: [Script; 8] = [
     Script { name: "@xterm/xterm", version: Some("6.0.0"), license: "MIT" },
     Script { name: "htm", version: Some("3.1.1"), license: "Apache-2.0" },
     Script { name: "preact", version: None, license: "MIT" },
-    Script { name: "prism-code-editor", version: Some("5.4.0"), license: "MIT" },
+    Script { name: "prism-code-editor", version: Some("5.4.1"), license: "MIT" },
     Script { name: "prismjs", version: None, license: "MIT" },
     Script { name: "uplot", version: Some("1.6.32"), license: "MIT" },
 ];

@@ -1,6 +1,5 @@
 //! Installs npm packages into target/tools, at the versions of a lock file.
 
-use super::{Package, ensure_installed};
 use crate::build::{self, root};
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -8,25 +7,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const LOCK_FILE: &str = "package-lock.json";
-/// The oldest major version of Node.js on which `oidc-provider` runs.
-const PROVIDER_NODE_MIN: u32 = 20;
-
-/// Node.js from other sources than Debian comes with npm.
-pub const NPM: Package = Package::new("npm", "npm", "installs the web interface's linters and an OIDC provider");
+/// The major version in `engines` of each package.json.
+const NODE_MIN: u32 = 26;
 
 /// Installs the identity provider of the test of single sign-on.
 pub fn oidc_provider() -> Result<()> {
-    ensure!(NPM.is_installed(), "install Node.js {PROVIDER_NODE_MIN} or later, with npm");
-    let version = Command::new("node").arg("--version").output().context("failed to run node")?.stdout;
-    let major =
-        String::from_utf8_lossy(&version).trim_start_matches('v').split('.').next().and_then(|one| one.parse().ok());
-    ensure!(major >= Some(PROVIDER_NODE_MIN), "install Node.js {PROVIDER_NODE_MIN} or later");
     install(&root().join("tests/netns/oidc"), "oidc-provider", "oidc-provider").map(drop)
 }
 
 /// Installs the packages of `source` unless those of its lock file are there, and returns their directory.
 pub fn install(source: &Path, name: &str, what: &str) -> Result<PathBuf> {
-    ensure_installed(&[NPM])?;
+    let major = netns::run(Command::new("node").args(["--print", "parseInt(process.versions.node)"]));
+    let major = major.ok().and_then(|text| text.trim().parse().ok());
+    ensure!(major >= Some(NODE_MIN), "install Node.js {NODE_MIN} or later, with npm");
     let home = netns::artifacts::tool(name);
     let modules = home.join("node_modules");
     // `npm ci` removes this directory first, so the copy exists only after a complete installation.

@@ -1,6 +1,5 @@
 //! Programs that Debian lacks. They are installed into target/tools, or where `cargo install` puts them, and need no root.
 
-use super::needs::PYTHON_VENV;
 use super::packages::{Package, ensure_installed, exists};
 use crate::build::{cargo, empty_directory, root, run as call};
 use anyhow::{Context, Result, ensure};
@@ -97,12 +96,20 @@ pub fn conda_file(name: &str, version: &str, file: &str) -> Result<PathBuf> {
     Ok(program)
 }
 
+/// The Python of `.python-version`: the machine's, or else conda-forge's. The path is absolute, because `sudo` has another PATH.
+pub fn python() -> Result<PathBuf> {
+    let version = include_str!("../../../.python-version").trim();
+    match netns::run(Command::new(format!("python{version}")).args(["-c", "import sys; print(sys.executable)"])) {
+        Ok(path) => Ok(path.trim().into()),
+        Err(_) => conda_tool("python", version).with_context(|| format!("no python{version} is on the PATH")),
+    }
+}
+
 /// Installs a program from PyPI into target/tools, and returns its path.
 pub fn python_tool(name: &str, version: &str) -> Result<PathBuf> {
     let home = artifacts::tool(&format!("{name}-{version}"));
     let program = home.join("bin").join(name);
     if !program.exists() {
-        ensure_installed(&[PYTHON_VENV])?;
         println!("installing {name} {version} into target/tools");
         call(pip_in_new_environment(&home)?.arg(format!("{name}=={version}")))?;
     }
@@ -129,7 +136,6 @@ fn python_clients() -> Result<()> {
     if std::fs::read(&installed).ok() == std::fs::read(&wanted).ok() {
         return Ok(());
     }
-    ensure!(PYTHON_VENV.is_installed(), "install Python with its module venv");
     println!("installing the Python clients of Nomad and Consul into target/tools");
     call(pip_in_new_environment(&home)?.arg("--requirement").arg(&wanted))?;
     std::fs::copy(&wanted, &installed).context("failed to note which clients are installed")?;
@@ -138,7 +144,7 @@ fn python_clients() -> Result<()> {
 
 /// Creates an empty Python environment, and returns its `pip install`.
 fn pip_in_new_environment(home: &Path) -> Result<Command> {
-    call(Command::new("/usr/bin/python3").args(["-m", "venv", "--clear"]).arg(home))?;
+    call(Command::new(python()?).args(["-m", "venv", "--clear"]).arg(home))?;
     let mut pip = Command::new(home.join("bin/pip"));
     pip.args(["install", "--quiet", "--disable-pip-version-check"]);
     Ok(pip)
