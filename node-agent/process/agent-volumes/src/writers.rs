@@ -256,7 +256,8 @@ async fn paths_reaching(allocs: &[AllocSnapshot], volumes: &[LocalVolume]) -> BT
         if Path::new(path).starts_with(volume) || volume.starts_with(path) {
             return Some(path.to_owned());
         }
-        let (mounted, volume) = (PathBuf::from(path), volume.clone());
+        let mounted = PathBuf::from(path);
+        let volume = volume.clone();
         let lookup = blocking(move || Ok(contains(&volume, &mounted) || contains(&mounted, &volume)));
         matches!(tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await, Ok(Ok(true))).then(|| path.to_owned())
     });

@@ -3,6 +3,7 @@
 use acl::{Capability, Permission};
 use api_core::request::AppState;
 use api_core::request::id_prefix::find;
+use api_core::request::identifiers::Name;
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
 use api_core::response::{ApiResult, blocking_query, json_response};
 use axum::extract::{Path, State};
@@ -31,8 +32,8 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         };
         let claims = catalog.volumes().sticky_claims().map(|claim| describe(catalog, claim));
         let job = options.get("job_id").filter(|_| options.get("system") == Some("true"));
-        let claims = claims
-            .chain(job.map(|job| of_system_job(catalog, &JobId::new(options.namespace(), job))).into_iter().flatten());
+        let job = job.map(|job| Name::try_from(job.to_owned())).transpose()?;
+        let claims = claims.chain(job.into_iter().flat_map(|job| of_system_job(catalog, &options.job_id(&job))));
         Ok(claims.filter(is_listed).collect::<Vec<_>>())
     })
     .await
