@@ -116,7 +116,7 @@ fn certificates_carry_role_and_id_of_the_signers_choice() {
 
 #[test]
 fn a_requests_own_names_and_ca_flag_are_ignored() {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["server.mesh".to_owned()]).unwrap();
     params.subject_alt_names.push(rcgen::SanType::URI("mesh://server/1".try_into().unwrap()));
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

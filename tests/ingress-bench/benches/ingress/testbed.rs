@@ -58,12 +58,13 @@ impl Testbed {
         pin_thread(LOAD_CORE)?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let interrupt = watch_signals(&runtime)?;
-        // ECDSA with P-256.
-        let key = rcgen::generate_simple_self_signed([WEB_HOST, PASSTHROUGH_HOST].map(str::to_owned))?;
-        let certificate = key.cert.der().clone();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let signed =
+            rcgen::CertificateParams::new([WEB_HOST, PASSTHROUGH_HOST].map(str::to_owned))?.self_signed(&key)?;
+        let certificate = signed.der().clone();
         let testbed = Self { directory: tempfile::tempdir()?, netns, certificate, runtime, interrupt };
         fs::create_dir(testbed.path("certificates"))?;
-        fs::write(testbed.pem(), key.cert.pem() + &key.signing_key.serialize_pem())?;
+        fs::write(testbed.pem(), signed.pem() + &key.serialize_pem())?;
         Ok(testbed)
     }
 

@@ -80,9 +80,9 @@ impl Leaf {
     }
 }
 
-/// Generates a P-256 key, in PEM.
+/// Generates a P-256 key, in PEM. A handshake with a larger one costs several times as much.
 pub fn generate_key() -> Result<String, LeafError> {
-    Ok(rcgen::KeyPair::generate()?.serialize_pem())
+    Ok(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem())
 }
 
 /// A certificate for these host names and IP addresses that its own key signs, in PEM. It is valid for a year.
@@ -131,6 +131,12 @@ mod tests {
     fn pair(name: &str) -> (String, String) {
         let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
         (made.cert.pem(), made.signing_key.serialize_pem())
+    }
+
+    #[test]
+    fn generated_keys_are_p256() {
+        let key = rcgen::KeyPair::from_pem(&generate_key().unwrap()).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     }
 
     #[test]
