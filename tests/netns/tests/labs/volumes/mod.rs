@@ -51,6 +51,7 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     cluster.meshctl(&["job", "run", &write(&cluster, "db.nomad.hcl", JOB)?])?;
     create(&cluster, "data", "n2", "")?;
     commands_run_around_a_backup(&cluster)?;
+    a_node_that_never_had_the_share_makes_no_backup(&cluster)?;
     a_static_volume_is_restored_only_when_it_is_empty(&cluster)?;
     a_forced_restore_keeps_the_data_of_a_mount_point(&cluster)?;
     a_failed_backup_is_an_event(&cluster)?;
@@ -210,6 +211,16 @@ fn commands_run_around_a_backup(cluster: &Cluster) -> Result<()> {
     ensure!(path_of(cluster, "copy", "n2")?.join("locked").exists(), "`before` ran too late");
     ensure!(!path_of(cluster, "data", "n1")?.join("locked").exists(), "`after` did not run");
     Ok(())
+}
+
+/// n1 has made a backup, and n2 none.
+fn a_node_that_never_had_the_share_makes_no_backup(cluster: &Cluster) -> Result<()> {
+    let [mount_point, share] = ["backups", "share"].map(|name| cluster.lab.dir().join(name));
+    fs::rename(&mount_point, &share)?;
+    fs::create_dir(&mount_point)?;
+    refused(cluster, &["volume", "backup", "-node", "n2", "data"], "-start-anew")?;
+    fs::remove_dir(&mount_point).context("the node has written to its own disk")?;
+    Ok(fs::rename(&share, &mount_point)?)
 }
 
 fn a_static_volume_is_restored_only_when_it_is_empty(cluster: &Cluster) -> Result<()> {
