@@ -36,6 +36,7 @@ pub use moves::PORT;
 use agent_allocs::Allocs;
 use agent_allocs::host_volumes::identity::IdentityError;
 use agent_allocs::host_volumes::{HostVolumeError, HostVolumes, Records, VolumeHolds};
+use agent_core::cluster::ServerClient;
 use agent_core::config::AgentConfig;
 use agent_core::node::description::NodeDescription;
 use agent_core::node::repairs::Repairs;
@@ -80,6 +81,7 @@ pub struct Sources {
     pub description: Arc<NodeDescription>,
     pub events: Repairs,
     pub node_state: Store,
+    pub servers: ServerClient,
 }
 
 pub struct VolumeData {
@@ -89,6 +91,7 @@ pub struct VolumeData {
     description: Arc<NodeDescription>,
     events: Repairs,
     node_state: Store,
+    servers: ServerClient,
     records: Records,
     /// The binary that has the backup worker.
     program: PathBuf,
@@ -108,7 +111,7 @@ impl VolumeData {
     }
 
     pub fn start(config: &AgentConfig, sources: Sources, work: &mut JoinSet<()>) -> Arc<Self> {
-        let Sources { host_volumes, allocs, description, events, node_state } = sources;
+        let Sources { host_volumes, allocs, description, events, node_state, servers } = sources;
         let records = Records::new(host_volumes.state_dir());
         let data = Arc::new(Self {
             holds: host_volumes.holds().clone(),
@@ -121,6 +124,7 @@ impl VolumeData {
             description,
             events,
             node_state,
+            servers,
             program: config.supervisor.clone(),
             allows_commands: !config.tasks.disable_remote_exec,
             operations: operations::Operations::default(),
@@ -128,6 +132,7 @@ impl VolumeData {
             transfers: moves::Transfers::default(),
         });
         if config.mode.runs_tasks() {
+            data.publish_known_stores();
             work.spawn(Arc::clone(&data).measure_usage().in_current_span());
             work.spawn(Arc::clone(&data).follow_identities().in_current_span());
             work.spawn(Arc::clone(&data).report_idle_image_volumes().in_current_span());

@@ -5,6 +5,7 @@ use crate::operations::Operation;
 use crate::stores::Worker;
 use crate::{Result, VolumeData, VolumeError, blocking};
 use agent_allocs::host_volumes::Record;
+use model::node::volume_backup::KNOWN_STORE_PREFIX;
 use nomad_api::{StoreState, StoreStatus, StoresRequest};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -25,12 +26,14 @@ impl Record for KnownStore {
     const FOLDER: &str = "stores";
 }
 
-/// What the node itself remembers of a store.
+/// What is remembered of a store.
 #[derive(Clone, Copy, Default)]
 struct History {
     has_seen_owner: bool,
     /// It has made backups there, also if that was before stores had owners.
     has_written: bool,
+    /// Another node has seen an owner there.
+    is_known_to_others: bool,
 }
 
 impl VolumeData {
@@ -91,20 +94,33 @@ impl VolumeData {
     }
 
     async fn state_of_store(&self, worker: &mut Worker, name: &str, repository: Option<String>) -> Result<StoreState> {
+        let cluster = self.cluster_id().await?;
+        let known = self.records.get::<KnownStore>(name);
+        let here = self.known_store(name)?;
+        let has_seen_owner = known.as_ref() == Some(&here);
+        // This comes before the look at the store, of which another node may become the first user at any moment.
+        let mut is_known_to_others = Ok(false);
+        if !has_seen_owner && cluster.is_some() {
+            is_known_to_others = self.servers.is_store_known(name, &here.destination).await;
+        }
         let Reply::Ownership(found) = worker.request(&Request::Ownership { repository }).await? else {
             return Err(VolumeError::Failed("unexpected reply of the backup worker".to_owned()));
         };
-        let known = self.records.get::<KnownStore>(name);
-        let here = self.known_store(name)?;
+        if let (Ownership::Empty, Err(cause)) = (&found, &is_known_to_others) {
+            return Err(VolumeError::Failed(format!(
+                "backup store {name:?} is empty, and no server says whether it is new or not mounted: {cause}"
+            )));
+        }
         let history = History {
-            has_seen_owner: known.as_ref() == Some(&here),
+            has_seen_owner,
+            is_known_to_others: is_known_to_others == Ok(true),
             // An operator may have given the name to another place.
             has_written: known.is_none() && self.schedule.has_written_to(name),
         };
         if matches!(found, Ownership::Owned(_)) && !history.has_seen_owner {
             self.remember_store(name, &here);
         }
-        Ok(judge(&found, self.cluster_id().await?.as_deref(), history))
+        Ok(judge(&found, cluster.as_deref(), history))
     }
 
     async fn take_store(&self, worker: &mut Worker, name: &str) -> Result<()> {
@@ -124,6 +140,13 @@ impl VolumeData {
         if let Err(error) = self.records.save(name, known) {
             tracing::warn!(store = name, error = one_line(&error), "failed to record a backup store");
         }
+        self.publish_known_stores();
+    }
+
+    /// By these, a node on which a share has never been mounted tells its mount point from a new store.
+    pub(crate) fn publish_known_stores(&self) {
+        let known = self.records.all::<KnownStore>().into_iter().map(|(name, store)| (name, store.destination));
+        self.description.set_attributes(KNOWN_STORE_PREFIX, known.collect());
     }
 
     async fn cluster_id(&self) -> Result<Option<String>> {
@@ -138,7 +161,7 @@ fn judge(found: &Ownership, cluster: Option<&str>, history: History) -> StoreSta
         Ownership::Owned(owner) if cluster.is_none_or(|own| own == owner) => StoreState::Own,
         Ownership::Owned(_) => StoreState::Foreign,
         _ if history.has_seen_owner => StoreState::Missing,
-        Ownership::Empty if history.has_written => StoreState::Missing,
+        Ownership::Empty if history.has_written || history.is_known_to_others => StoreState::Missing,
         // A node that continues backups which it has never made may be part of a restored copy.
         Ownership::Unmarked { has_repository: true } if cluster.is_some() && !history.has_written => {
             StoreState::Foreign
@@ -161,6 +184,7 @@ mod tests {
             (Ownership::Owned("real".to_owned()), new, StoreState::Own),
             (Ownership::Owned("drill".to_owned()), settled, StoreState::Foreign),
             (Ownership::Empty, new, StoreState::New),
+            (Ownership::Empty, History { is_known_to_others: true, ..new }, StoreState::Missing),
             (Ownership::Empty, upgraded, StoreState::Missing),
             (Ownership::Empty, settled, StoreState::Missing),
             (old_backups.clone(), upgraded, StoreState::New),

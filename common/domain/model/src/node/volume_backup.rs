@@ -9,6 +9,8 @@ pub const DEFAULT_STORE: &str = "default";
 pub const VOLUME_DATA_ATTRIBUTE: &str = "volumes.data_version";
 /// Its value. Servers of 0.5.0 look for 2 or more. Version 3 knows the owners of stores.
 pub const VOLUME_DATA_VERSION: u32 = 3;
+/// Followed by the name of a backup store in which the node has found an owner. The value is the store's location.
+pub const KNOWN_STORE_PREFIX: &str = "unique.volumes.known_store.";
 
 /// Twenty backups read the whole store once.
 const VERIFY_PERCENT: u32 = 5;
@@ -116,6 +118,11 @@ pub fn schedule_attribute(volume: &str) -> String {
 }
 
 impl crate::Node {
+    /// Whether it has ever found an owner in the store of this name at this location.
+    pub fn knows_store(&self, name: &str, destination: &str) -> bool {
+        self.attributes.get(&format!("{KNOWN_STORE_PREFIX}{name}")).is_some_and(|known| known == destination)
+    }
+
     pub fn knows_store_owners(&self) -> bool {
         self.attributes.get(VOLUME_DATA_ATTRIBUTE).and_then(|version| version.parse().ok()) >= Some(VOLUME_DATA_VERSION)
     }

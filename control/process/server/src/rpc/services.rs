@@ -174,6 +174,13 @@ impl Agents for Service {
         super::images::find(&self.state, self.require_node(&request)?, request.get_ref()).map(Response::new)
     }
 
+    async fn find_store(&self, request: Request<pb::StoreRequest>) -> Result<Response<pb::StoreReply>, Status> {
+        self.require_node(&request)?;
+        let pb::StoreRequest { name, destination } = request.get_ref();
+        let is_known = self.state.replica().snapshot().nodes().iter().any(|node| node.knows_store(name, destination));
+        Ok(Response::new(pb::StoreReply { is_known }))
+    }
+
     async fn read_image(&self, request: Request<pb::ImageRequest>) -> Result<Response<TunnelStream>, Status> {
         super::images::read(&self.state, self.require_node(&request)?, request.get_ref()).await.map(Response::new)
     }

@@ -3,6 +3,7 @@
 //! The session exchanges state with the rest of the agent only through channels, so this module knows neither the
 //! allocation manager nor the HTTP API.
 
+mod backup_stores;
 pub mod client;
 pub mod discovery;
 pub mod enroll;

@@ -115,6 +115,7 @@ impl Agent {
             description: Arc::clone(&description),
             events: local.repairs.clone(),
             node_state: local.store.clone(),
+            servers: cluster.client.clone(),
         };
         let volume_data = VolumeData::start(&config, volume_sources, &mut work);
         let registry = start_registry(&config, &local).await?;
