@@ -4,7 +4,7 @@
 //! the newest one counts.
 
 use super::World;
-use super::machines::ring_of;
+use super::machines::{Fault, ring_of};
 use super::nodes::node;
 use super::tasks::Process;
 use cluster_state::{Command, EvalTrigger, Table};
@@ -72,6 +72,10 @@ impl World {
         let is_down = self.catalog.nodes().get(machine.id).is_some_and(|node| node.status == NodeStatus::Down);
         if is_down || self.now.since(machine.spoke_at) >= SESSION_TIMEOUT {
             machine.session = None;
+        }
+        // The agent reports a blocked path in an attribute.
+        if machine.fault == Some(Fault::CutFromPeers) && machine.session.is_some() && self.rng.random_bool(0.02) {
+            machine.restart_session(self.now);
         }
         if !reaches_leader {
             machine.dials_at = self.now.plus(DIAL_DELAY_MAX.mul_f64(self.rng.random()));

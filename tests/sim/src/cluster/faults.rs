@@ -157,10 +157,7 @@ impl World {
     fn heal_or_reconnect(&mut self, number: usize) {
         let machine = &mut self.network.machines[number];
         if machine.reaches_servers() && self.rng.random_bool(0.5) {
-            // As when its attributes change.
-            machine.session = None;
-            machine.disturbed_at = self.now;
-            machine.dials_at = self.now.plus(Duration::from_millis(500));
+            machine.restart_session(self.now);
         } else {
             self.network.heal(number, self.now);
         }

@@ -90,6 +90,13 @@ impl Machine {
         !matches!(self.fault, Some(Fault::NoPower | Fault::NoAgent | Fault::Paused))
     }
 
+    /// As the agent does when its attributes change.
+    pub fn restart_session(&mut self, now: Timestamp) {
+        self.session = None;
+        self.disturbed_at = now;
+        self.dials_at = now.plus(Duration::from_millis(500));
+    }
+
     pub fn reaches_servers(&self) -> bool {
         matches!(self.fault, None | Some(Fault::CutFromPeers))
     }
