@@ -51,15 +51,6 @@ impl Literals<'_> {
         let text = self.source_text(literal).replace("$${", "${").replace("%%{", "%{");
         text.split_inclusive('\n').map(str::to_owned).collect()
     }
-
-    /// The text with escapes resolved. The library does not resolve them within directives.
-    fn string_lines(&self, literal: &Spanned<String>) -> Vec<String> {
-        let text = match parser::parse_expr(&format!("\"{}\"", self.source_text(literal))) {
-            Ok(Expression::String(text)) => text.as_str().to_owned(),
-            _ => literal.value().clone(),
-        };
-        vec![text]
-    }
 }
 
 impl VisitMut for Literals<'_> {
@@ -69,7 +60,7 @@ impl VisitMut for Literals<'_> {
 
     fn visit_string_template_mut(&mut self, template: &mut StringTemplate) {
         let mut parts = Vec::new();
-        split_parts(template, &|literal| self.string_lines(literal), &mut parts);
+        split_parts(template, &|literal| vec![literal.value().clone()], &mut parts);
         strip(&mut parts);
         join_parts(parts);
         visit_string_template_mut(self, template);

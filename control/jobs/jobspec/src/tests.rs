@@ -164,6 +164,7 @@ fn heredocs_lose_the_indentation_that_all_their_lines_have() {
     assert_eq!(read("    a\n  \n\n      $${b}\n    \tc"), "a\n  \n\n  ${b}\n\tc\n", "blank lines stay as they are");
     assert_eq!(read("    %{ if true }\n      a\n    %{ else }\n    b\n    %{ endif }\n    c"), "\n  a\n\nc\n");
     assert_eq!(read("${1}\n  a"), "1\n  a\n");
+    assert_eq!(read("  ${1}\n    a\n  ${2}"), "1\n  a\n2\n");
 }
 
 #[test]
