@@ -257,7 +257,7 @@ impl Endpoint {
 
     fn open_page(&self, path: &str) -> Result<(Box<dyn Read + Send>, Option<String>)> {
         let response = self.request("GET", path, &[], Body::default())?;
-        let next = response.headers().get("X-Nomad-NextToken").and_then(|token| token.to_str().ok());
+        let next = response.headers().get("X-Nomad-NextToken").and_then(|token| str::from_utf8(token.as_bytes()).ok());
         let next = next.filter(|token| !token.is_empty()).map(str::to_owned);
         let body = success_body(response).map_err(|error| self.with_token_hint(self.with_job_name(path, error)))?;
         Ok((body, next))
@@ -386,7 +386,7 @@ impl Endpoint {
         let url = if method == "GET" { self.read_url(path) } else { self.request_url(path) };
         let mut request = Request::builder().method(method).uri(&url);
         for (name, value) in headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         if let Some(token) = (!has_token_header(headers)).then(|| self.token()).flatten() {
             request = request.header(TOKEN_HEADER, token);

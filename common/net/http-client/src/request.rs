@@ -140,7 +140,7 @@ pub(crate) fn address_to_proxy<B>(
 ) -> Result<(), hyper::http::Error> {
     *request.uri_mut() = format!("http://{}{}", authority(uri), request.uri()).parse::<Uri>()?;
     if let Some(value) = &proxy.authorization {
-        request.headers_mut().insert(PROXY_AUTHORIZATION, HeaderValue::from_str(value)?);
+        request.headers_mut().insert(PROXY_AUTHORIZATION, HeaderValue::try_from(value)?);
     }
     Ok(())
 }

@@ -150,7 +150,7 @@ impl Client {
 
 fn set_header(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Error> {
     let invalid = || Error::InvalidHeader(name.to_owned());
-    let mut value = HeaderValue::from_str(value).map_err(|_| invalid())?;
+    let mut value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid())?;
     value.set_sensitive(true);
     headers.insert(HeaderName::try_from(name).map_err(|_| invalid())?, value);
     Ok(())

@@ -36,7 +36,7 @@ pub async fn read_report(response: Response) -> Result<Value, HttpError> {
 }
 
 fn first_protocol(offered: &HeaderValue) -> Option<HeaderValue> {
-    HeaderValue::from_str(offered.to_str().ok()?.split(',').next()?.trim()).ok()
+    HeaderValue::try_from(offered.to_str().ok()?.split(',').next()?.trim()).ok()
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ async fn send(tls: &Tls, mut request: Request<BodyWrapper<Bytes>>) -> Result<Byt
         Some(authority) if url.scheme_str() == Some("https") => authority,
         _ => return Err(TransportError::Url(url.to_string())),
     };
-    let Ok(host_header) = HeaderValue::from_str(authority.as_str()) else {
+    let Ok(host_header) = HeaderValue::try_from(authority.as_str()) else {
         return Err(TransportError::Url(url.to_string()));
     };
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();

@@ -56,7 +56,7 @@ impl ListenerOptions {
 fn parse_header((name, value): &(String, String)) -> Option<(HeaderName, HeaderValue)> {
     let framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::CONTENT_ENCODING, header::UPGRADE];
     let name = HeaderName::try_from(name).ok().filter(|name| !framing.contains(name))?;
-    Some((name, HeaderValue::try_from(value).ok()?))
+    Some((name, HeaderValue::from_bytes(value.as_bytes()).ok()?))
 }
 
 #[cfg(test)]

@@ -232,7 +232,7 @@ fn render(state: &ServerState, options: &QueryOptions, index: Index, value: &dyn
     let per_page = options.per_page.unwrap_or(usize::MAX);
     let (rows, next) = Page { token: options.get("next_token"), per_page, is_reversed }.select(rows);
     let mut response = render_unfiltered(state, options, index, &rows)?;
-    if let Some(next) = next.and_then(|next| HeaderValue::from_str(&next).ok()) {
+    if let Some(next) = next.and_then(|next| HeaderValue::from_bytes(next.as_bytes()).ok()) {
         response.headers_mut().insert("X-Nomad-NextToken", next);
     }
     Ok(response)

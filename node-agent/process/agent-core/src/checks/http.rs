@@ -86,7 +86,7 @@ impl HttpProbe<'_> {
         let is_unset =
             |name: &header::HeaderName| !self.headers.keys().any(|key| key.eq_ignore_ascii_case(name.as_str()));
         for (name, values) in self.headers {
-            request = values.iter().fold(request, |request, value| request.header(name, value));
+            request = values.iter().fold(request, |request, value| request.header(name, value.as_bytes()));
         }
         if is_unset(&header::HOST) {
             request = request.header(header::HOST, self.target.to_string());

@@ -128,14 +128,14 @@ async fn method_headers_and_body_are_sent() {
         path: "/ready?deep=1".into(),
         headers: BTreeMap::from([
             ("Host".to_owned(), vec!["shop.example".to_owned()]),
-            ("X-Key".to_owned(), vec!["a".to_owned(), "b".to_owned()]),
+            ("X-Key".to_owned(), vec!["a".to_owned(), "ü".to_owned()]),
         ]),
         body: "ping".into(),
         tls: None,
     };
     assert_eq!(probe(&plan(kind, Some(address)), None).await.health, Health::Passing);
     let request = String::from_utf8(requests.recv().await.unwrap()).unwrap().to_ascii_lowercase();
-    for part in ["post /ready?deep=1 http/1.1", "host: shop.example", "x-key: a", "x-key: b", "content-length: 4"] {
+    for part in ["post /ready?deep=1 http/1.1", "host: shop.example", "x-key: a", "x-key: ü", "content-length: 4"] {
         assert!(request.contains(part), "{part}: {request}");
     }
     assert!(request.ends_with("\r\n\r\nping"), "{request}");

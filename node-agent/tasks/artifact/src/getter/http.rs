@@ -108,7 +108,7 @@ impl Client<'_> {
         }
         let mut message = hyper::Request::get(path).body(Empty::new())?;
         for (name, value) in headers {
-            let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+            let header = HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
             let (name, value) = header.ok_or_else(|| RequestError::InvalidHeader(name.to_owned()))?;
             message.headers_mut().insert(name, value);
         }

@@ -1,4 +1,4 @@
-//! The sorted lists under `/v1/mesh/list/`.
+//! The sorted lists under `/v1/mesh/list/`, and the pages of other lists.
 
 use super::{job, register, worker};
 use crate::support::{config, eventually, get, init, root_of, with_token};
@@ -35,6 +35,17 @@ async fn allocations_are_selected_sorted_and_paged() {
     for query in ["node=n1", "sort=age", "limit=1001", "offset=-1", "per_page=5"] {
         assert_eq!(list(query).await.status, 400, "{query}");
     }
+}
+
+#[tokio::test]
+async fn a_page_names_the_next_one_in_any_alphabet() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = init(dir.path()).await;
+    for name in ["api", "büro"] {
+        register(&server, &job(name, 0)).await.json();
+    }
+    let page = get(&server, "/v1/jobs?per_page=1").await;
+    assert!(page.header("X-Nomad-NextToken").is_some_and(|token| token.contains("büro")), "{}", page.head);
 }
 
 #[tokio::test]
