@@ -561,7 +561,7 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     let agent_cgroup = own_cgroup(&config.cgroup_root).unwrap_or_default();
     loader.override_global("AGENT_CGROUP", &agent_cgroup, true);
     for map in pins::persistent_maps() {
-        loader.map_pin_path(map, pins.map(map));
+        loading::pin_map(&mut loader, map, pins.map(map));
     }
     let mut object = loading::object("datapath", &mut loader, &crate::adapted_to(config.features, crate::object()))?;
     load_programs(&mut object, program_names(&[config.interfaces.mode]))?;

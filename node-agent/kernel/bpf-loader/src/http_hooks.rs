@@ -112,7 +112,7 @@ impl HttpHooks {
         let mut loader = EbpfLoader::new();
         loader.map_max_entries(http::CONNECTIONS, (cpus * http::CONNECTIONS_PER_CPU) as u32);
         for map in [http::LISTENERS, http::COUNTERS, http::CONNECTIONS, http::PROGRAMS] {
-            loader.map_pin_path(map, directory.join(format!("{map}-{}", http::LAYOUT)));
+            loading::pin_map(&mut loader, map, directory.join(format!("{map}-{}", http::LAYOUT)));
         }
         let mut object = loading::object("http", &mut loader, &OBJECT.0)?;
 

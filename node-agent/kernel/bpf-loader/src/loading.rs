@@ -7,10 +7,11 @@
 pub(crate) mod constants;
 pub mod trial;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use aya::{
     Ebpf, EbpfLoader,
+    maps::MapInfo,
     programs::{Program, ProgramError},
 };
 use parking_lot::Mutex;
@@ -28,6 +29,15 @@ const LOG_TRAILERS: [&str; 4] = ["processed ", "subprog ", "verification time ",
 pub fn load_failures() -> Vec<String> {
     let failures = FAILURES.lock();
     failures.values().map(|failure| format!("{failure}; please report this with the output of `uname -r`")).collect()
+}
+
+/// Makes the object use the map that is pinned at `path`, or pin a new one there. A pinned map keeps its size, which may
+/// come from other settings or another number of CPUs, so call this after setting sizes.
+pub(crate) fn pin_map<'a>(loader: &mut EbpfLoader<'a>, name: &'a str, path: PathBuf) {
+    if let Ok(pinned) = MapInfo::from_pin(&path) {
+        loader.map_max_entries(name, pinned.max_entries());
+    }
+    loader.map_pin_path(name, path);
 }
 
 /// Creates the maps of an object. Its programs are not loaded yet.

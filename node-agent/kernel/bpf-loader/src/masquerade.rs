@@ -89,7 +89,7 @@ impl MasqueradePrograms {
         fs::create_dir_all(directory).map_err(|source| KernelError::Path { path: directory.clone(), source })?;
         let mut loader = EbpfLoader::new();
         for map in [layout::SETTINGS, layout::FLOWS, layout::FRAGMENTS, layout::EXHAUSTED] {
-            loader.map_pin_path(map, directory.join(map));
+            loading::pin_map(&mut loader, map, directory.join(map));
         }
         let mut object = loading::object("masquerade", &mut loader, &OBJECT.0)?;
         for (name, direction) in PROGRAMS {

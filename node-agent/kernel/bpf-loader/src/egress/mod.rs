@@ -146,10 +146,10 @@ impl EgressFilters {
     fn load(&self, directory: &Path) -> Result<Ebpf, KernelError> {
         let mut loader = EbpfLoader::new();
         for map in OWN_MAPS {
-            loader.map_pin_path(map, directory.join(map));
+            loading::pin_map(&mut loader, map, directory.join(map));
         }
         for map in [maps::EGRESS_RULES, maps::EGRESS_DENIALS, maps::REASONS] {
-            loader.map_pin_path(map, self.pins.map(map));
+            loading::pin_map(&mut loader, map, self.pins.map(map));
         }
         loading::object("egress", &mut loader, &OBJECT.0)
     }

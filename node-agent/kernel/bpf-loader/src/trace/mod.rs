@@ -155,7 +155,7 @@ fn load(pins: &Pins, config: &Config) -> Result<Ebpf, KernelError> {
     let snat_port_min = u32::from(config.snat_port_min);
     let mut loader = EbpfLoader::new();
     for map in SHARED {
-        loader.map_pin_path(map, pins.map(map));
+        loading::pin_map(&mut loader, map, pins.map(map));
     }
     for (map, entries) in PRIVATE {
         loader.map_max_entries(map, entries);
