@@ -106,6 +106,9 @@ impl Layer {
 
 /// The shared libraries that a program of this machine needs; none if it is static.
 pub(crate) fn libraries(program: &Path) -> Vec<String> {
-    let listed = String::from_utf8(Command::new("ldd").arg(program).output().unwrap().stdout).unwrap();
+    // An image has no ld.so.cache, so it would not find a library that the machine has in another place.
+    let standard = format!("/lib/{}-linux-gnu", std::env::consts::ARCH);
+    let output = Command::new("ldd").env("LD_LIBRARY_PATH", standard).arg(program).output().unwrap();
+    let listed = String::from_utf8(output.stdout).unwrap();
     listed.split_whitespace().filter(|word| word.starts_with('/')).map(str::to_owned).collect()
 }
