@@ -76,9 +76,12 @@ impl Schedules {
             .get(&job.id)
             .is_some_and(|known| Arc::ptr_eq(&known.job, job) && known.counted_from == counted_from);
         if !is_cached {
-            // The schedule was validated at registration. If it cannot be parsed any more, the job
-            // does not run.
-            let schedule = CronSchedule::parse(periodic).ok();
+            // An earlier release may have accepted what this one refuses.
+            let schedule = CronSchedule::parse(periodic)
+                .inspect_err(
+                    |error| tracing::error!(job = %job.id, %error, "a periodic job is not launched; correct it"),
+                )
+                .ok();
             let next = schedule.as_ref().and_then(|schedule| schedule.next(counted_from));
             self.known.insert(job.id.clone(), CachedSchedule { job: Arc::clone(job), schedule, counted_from, next });
         }
