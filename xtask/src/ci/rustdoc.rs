@@ -80,12 +80,11 @@ impl Build {
 
         // The direct dependencies, and where theirs are.
         for (name, library) in self.dependencies(artifact)? {
-            rustdoc.arg(format!("--extern={name}={}", text(&library["filenames"][0])?));
+            rustdoc.arg(format!("--extern={name}={}", metadata_file(library).context("a library without a file")?));
         }
-        for platform in [Arch::HOST.triple(), ""] {
-            let directory = netns::artifacts::target_dir().join(platform).join("debug/deps");
-            rustdoc.arg(format!("-Ldependency={}", directory.display()));
-        }
+        let libraries = self.messages.iter().filter(|message| message["target"]["kind"][0] != "custom-build");
+        let directories = libraries.filter_map(metadata_file).filter_map(|file| Path::new(file).parent());
+        rustdoc.args(directories.map(|directory| format!("-Ldependency={}", directory.display())));
         Ok(rustdoc)
     }
 
@@ -110,6 +109,11 @@ impl Build {
     fn library_of(&self, package: &Value) -> Option<&Value> {
         self.crates_of(package).into_iter().find(|artifact| artifact["executable"].is_null())
     }
+}
+
+/// Cargo names it last. Each crate has a directory of its own for it.
+fn metadata_file(artifact: &Value) -> Option<&str> {
+    array(&artifact["filenames"]).last()?.as_str()
 }
 
 fn is_for_target(file: &Value) -> bool {
