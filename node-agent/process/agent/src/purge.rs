@@ -332,7 +332,7 @@ mod tests {
         let (config, _) = node(dir.path(), 9);
         let removed = engine(&config.docker.socket);
         purge(&config).await.unwrap();
-        assert_eq!(*removed.lock(), ["/containers/sandbox", "/images/meshctl-sandbox:1"]);
+        assert_eq!(*removed.lock(), ["/v1.41/containers/sandbox", "/v1.41/images/meshctl-sandbox:1"]);
     }
 
     #[tokio::test]
