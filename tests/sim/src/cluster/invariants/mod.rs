@@ -233,8 +233,12 @@ fn may_share(holders: &[&Allocation]) -> bool {
     match holders {
         [] | [_] => true,
         [a, b] if [a, b].iter().any(|alloc| is_plain(&alloc.job)) => true,
-        // The one stable allocation moves while a canary waits.
-        [a, _, _] if is_plain(&a.job) => holders.iter().any(|alloc| alloc.is_canary()),
+        // The one stable allocation moves while a canary waits, or has just been promoted.
+        [a, _, _] if is_plain(&a.job) => holders.iter().any(|one| {
+            let has_canaries = one.task_group().and_then(|group| group.update).is_some_and(|policy| policy.canary > 0);
+            let is_newest = holders.iter().all(|other| other.id == one.id || other.job.version < one.job.version);
+            one.is_canary() || (has_canaries && is_newest)
+        }),
         [a, b] => {
             let newer = if a.job.version > b.job.version { a } else { b };
             let policy = newer.task_group().and_then(|group| group.update);
