@@ -334,7 +334,8 @@ impl<'a> Unpacker<'a> {
             let mut entry = archive.by_index(index).map_err(archive_error)?;
             let name = entry_path(Path::new(&*entry.name().map_err(archive_error)?))?;
             let mode = entry.unix_mode();
-            if mode.is_some_and(|mode| mode & 0o6000 != 0) && !entry.is_dir() {
+            // `unix_mode` leaves out these bits.
+            if mode.is_some() && (entry.external_attributes() >> 16) & 0o6000 != 0 && !entry.is_dir() {
                 return Err(entry_error(&name, "has a setuid or setgid bit; clear it"));
             }
             let modified = zip_time(&entry);
