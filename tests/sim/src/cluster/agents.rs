@@ -6,7 +6,7 @@
 use super::World;
 use super::machines::{Fault, ring_of};
 use super::nodes::node;
-use super::tasks::Process;
+use super::tasks::{Defect, Process};
 use cluster_state::{Command, EvalTrigger, Table};
 use liveness::Report;
 use model::alloc::assignments::{Action, Existing, decide};
@@ -32,6 +32,11 @@ impl World {
             let machine = &mut self.network.machines[number];
             machine.spoke_at = self.now;
             machine.session = Some(machine.prober.report());
+            // No `min_healthy_time` can catch a crash that is reported only after it.
+            let has_crashed = |one: &Process| one.defect == Some(Defect::Crashes) && one.has_news && !one.is_live();
+            if machine.processes.values().any(has_crashed) {
+                self.send_reports(number);
+            }
             self.take_routing(number);
             if self.chance(self.setup.promptness_percent) {
                 self.send_reports(number);
@@ -58,7 +63,7 @@ impl World {
                 self.harmed_at.insert(process.alloc.job_id().clone(), self.now);
                 process.end(ClientStatus::Failed, self.now);
             } else if has_agent {
-                if self.rng.random_bool(0.4) {
+                if self.rng.random_bool(0.4) || process.is_due_to_crash(self.now) {
                     process.advance(self.now, self.setup.startup_max.mul_f64(self.rng.random()));
                 }
                 process.observe(self.now);

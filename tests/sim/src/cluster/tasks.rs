@@ -77,6 +77,10 @@ impl Process {
         self.is_running() && !self.awaits_port() && self.report.checks.values().all(|one| one.health == Health::Passing)
     }
 
+    pub fn is_due_to_crash(&self, now: Timestamp) -> bool {
+        self.is_running() && self.defect == Some(Defect::Crashes) && now.since(self.changed_at) >= CRASHES_AFTER
+    }
+
     /// What its agent does next, if anything. A task needs `startup` until it listens.
     pub fn advance(&mut self, now: Timestamp, startup: Duration) {
         let has_finished = self.is_running() && self.alloc.job.kind.is_batch();
@@ -84,7 +88,7 @@ impl Process {
             _ if self.alloc.desired == DesiredStatus::Stop || has_finished => self.end(ClientStatus::Complete, now),
             Some(Defect::NeverStarts) if !self.is_running() => self.end(ClientStatus::Failed, now),
             _ if !self.is_running() => self.start(now, startup),
-            Some(Defect::Crashes) if now.since(self.changed_at) >= CRASHES_AFTER => self.end(ClientStatus::Failed, now),
+            _ if self.is_due_to_crash(now) => self.end(ClientStatus::Failed, now),
             _ => {}
         }
     }
