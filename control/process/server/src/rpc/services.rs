@@ -176,6 +176,8 @@ impl Agents for Service {
 
     async fn find_store(&self, request: Request<pb::StoreRequest>) -> Result<Response<pb::StoreReply>, Status> {
         self.require_node(&request)?;
+        // A server that lags would call a used store new.
+        self.state.replica().read_barrier().await?;
         let pb::StoreRequest { name, destination } = request.get_ref();
         let is_known = self.state.replica().snapshot().nodes().iter().any(|node| node.knows_store(name, destination));
         Ok(Response::new(pb::StoreReply { is_known }))
