@@ -1,6 +1,6 @@
 //! Messages of the netlink families that rtnetlink does not cover: nf_tables and generic netlink.
 
-use rtnetlink::packet_core::{NetlinkBuffer, NlaBuffer, NlasIterator};
+use rtnetlink::packet_core::{Emitable, NetlinkBuffer, NetlinkHeader, NlaBuffer, NlasIterator};
 use rtnetlink::sys::{Socket, SocketAddr};
 use std::io;
 
@@ -91,13 +91,11 @@ pub fn connect(protocol: i32) -> io::Result<Socket> {
 
 pub fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, attributes: &Attributes) -> Vec<u8> {
     let length = HEADER + FAMILY_HEADER + attributes.0.len();
+    let mut header = NetlinkHeader::default();
+    (header.length, header.message_type, header.flags) = (length as u32, kind, flags);
+    header.sequence_number = sequence;
     let mut bytes = Vec::with_capacity(length);
-    bytes.extend((length as u32).to_ne_bytes());
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(flags.to_ne_bytes());
-    bytes.extend(sequence.to_ne_bytes());
-    // The kernel fills in the sender's port.
-    bytes.resize(HEADER, 0);
+    header.emit(&mut bytes).expect("a header has a fixed size");
     let [high, low] = resource.to_be_bytes();
     bytes.extend([family, 0, high, low]);
     bytes.extend(&attributes.0);

@@ -188,8 +188,7 @@ impl Table {
     }
 
     fn set(&mut self, element: u32, bytes: &[u8]) -> Result<(), KernelError> {
-        let words =
-            bytes.as_chunks::<8>().0.iter().filter_map(|word| word.first_chunk().copied().map(u64::from_ne_bytes));
+        let words = bytes.as_chunks::<8>().0.iter().copied().map(u64::from_ne_bytes);
         (element * self.stride..).zip(words).try_for_each(|(at, word)| self.words.set(at, word))
     }
 }
