@@ -135,7 +135,16 @@ impl VolumeData {
         if text.is_empty() && before.schedule.is_empty() {
             return None;
         }
-        let schedule = volume.policy.as_ref().and_then(|policy| CronSchedule::of_backups(policy).ok()?);
+        let parsed = volume.policy.as_ref().map_or(Ok(None), CronSchedule::of_backups);
+        // An earlier release may have accepted what this one refuses.
+        if let Err(error) = &parsed
+            && Timestamp(before.next_at) != Timestamp::NEVER
+        {
+            tracing::error!(volume = volume.name, %error, "the scheduled backups of a host volume have stopped");
+            self.events
+                .send(Incident::BackupProblem(format!("Backups of volume {} have stopped: {error}", describe(volume))));
+        }
+        let schedule = parsed.ok().flatten();
         let state = planned(&before, text, schedule.as_ref(), now());
         let next_at = Some(Timestamp(state.next_at)).filter(|at| *at != Timestamp::NEVER);
         if state.is_overdue && !before.is_overdue {
