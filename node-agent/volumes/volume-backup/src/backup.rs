@@ -6,6 +6,7 @@
 //! ```
 
 use crate::capture::{Capture, StoredFiles};
+use crate::mappings::MappedFiles;
 use crate::pause::Pause;
 use crate::repository::{DISK_BYTES_TAG, OpenRepository, ROOT_NAME, Repositories, Snapshot};
 use crate::source::{Item, Items, Reading, Source, Totals};
@@ -135,23 +136,57 @@ impl Backup {
         Ok(TreeState::of(&self.root)? == *self.seen.lock())
     }
 
+    /// Whether one of these files has changed since the backup began, and so may go on changing without a trace.
+    fn has_active_file(&self, mapped: &MappedFiles) -> Result<bool> {
+        if mapped.is_empty() {
+            return Ok(false);
+        }
+        for entry in Walk::new(&self.root)? {
+            let entry = entry?;
+            if mapped.contains(&entry) && !self.cutoff.is_settled(&entry) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Reads the volumes while the cgroups are frozen, for at most `limit`.
     pub fn pause(all: &mut [Self], writers: &Writers, limit: Duration) -> Result<Paused> {
         let pause = all.first().map(|backup| backup.pause.clone()).unwrap_or_default();
+        let mut mapped = MappedFiles::default();
+        mapped.scan(&writers.cgroups);
+
         pause.begin(&writers.cgroups, limit)?;
         let time = Timestamp::now();
         let read = all.iter_mut().try_for_each(|backup| backup.read_paused(time));
         // Looking for other writers lengthens the pause by a walk.
-        let is_unchanged = read.and_then(|()| if writers.are_all { Ok(true) } else { Self::are_unchanged(all) });
+        let is_unchanged = read.and_then(|()| if writers.are_all { Ok(true) } else { Self::have_same_times(all) });
         pause.end();
-        let paused = is_unchanged.and_then(|is_unchanged| Ok(Paused { lasted: pause.check()?, is_unchanged }))?;
+        let mut paused = is_unchanged.and_then(|is_unchanged| Ok(Paused { lasted: pause.check()?, is_unchanged }))?;
+
+        mapped.scan(&writers.cgroups);
+        for backup in all.iter() {
+            paused.is_unchanged &= !backup.has_active_file(&mapped)?;
+        }
         for backup in all.iter_mut().filter(|backup| backup.capture.is_some()) {
             backup.captured_at = Some(time);
         }
         Ok(paused)
     }
 
+    /// Whether the latest pass, which has frozen nothing, shows one moment.
     pub fn are_unchanged(all: &[Self]) -> Result<bool> {
+        let mut mapped = MappedFiles::default();
+        mapped.scan(&[]);
+        for backup in all {
+            if backup.has_active_file(&mapped)? {
+                return Ok(false);
+            }
+        }
+        Self::have_same_times(all)
+    }
+
+    fn have_same_times(all: &[Self]) -> Result<bool> {
         all.iter().try_fold(true, |so_far, backup| Ok(so_far && backup.is_unchanged()?))
     }
 

@@ -11,6 +11,7 @@ mod backend;
 mod backup;
 mod capture;
 mod index;
+mod mappings;
 mod node;
 mod notes;
 mod owner;

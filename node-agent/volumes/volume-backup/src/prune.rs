@@ -18,7 +18,7 @@ pub struct Retention {
     pub daily: u32,
     pub weekly: u32,
     pub monthly: u32,
-    /// The newest backup without this tag is kept in any case.
+    /// The newest backup without this tag is kept in any case, and so is the newest that has data.
     pub inferior_tag: String,
 }
 
@@ -107,11 +107,19 @@ impl Retention {
         keep.keep_daily = count(self.daily);
         keep.keep_weekly = count(self.weekly);
         keep.keep_monthly = count(self.monthly);
-        let superior = snapshots.iter().filter(|snapshot| !snapshot.tags.contains(&self.inferior_tag));
-        let newest_superior = superior.max_by_key(|snapshot| snapshot.time.timestamp()).map(|snapshot| snapshot.id);
+
+        // A volume that has been emptied by mistake must not expire the backup that can undo that.
+        let rank = |snapshot: &&SnapshotFile| (!snapshot.tags.contains(&self.inferior_tag), snapshot.time.timestamp());
+        let best = snapshots.iter().max_by_key(rank);
+        let best_with_data = snapshots.iter().filter(|snapshot| has_data(snapshot)).max_by_key(rank);
+        let spared: Vec<SnapshotId> = best.into_iter().chain(best_with_data).map(|snapshot| snapshot.id).collect();
 
         let verdicts = keep.apply(snapshots, &Timestamp::now().to_zoned(TimeZone::UTC))?;
         let unwanted = verdicts.into_iter().filter(|verdict| !verdict.keep).map(|verdict| verdict.snapshot);
-        Ok(unwanted.filter(|snapshot| Some(snapshot.id) != newest_superior).collect())
+        Ok(unwanted.filter(|snapshot| !spared.contains(&snapshot.id)).collect())
     }
+}
+
+fn has_data(snapshot: &SnapshotFile) -> bool {
+    snapshot.summary.as_ref().is_some_and(|summary| summary.total_bytes_processed > 0)
 }

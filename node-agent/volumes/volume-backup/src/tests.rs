@@ -4,10 +4,11 @@ use crate::*;
 use rand::{Rng, SeedableRng};
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tempfile::TempDir;
@@ -145,6 +146,53 @@ fn old_backups_go_but_never_the_newest_consistent_one() {
     backup.remove_old(&Retention { last: 2, inferior_tag: "none".to_owned(), ..Retention::default() }).unwrap();
     assert_eq!(setup.repositories.list("data").unwrap(), [1, 3, 4].map(|number| made[number].clone()));
     assert_eq!(fs::read_to_string(setup.restore(&made[1]).unwrap().join("file")).unwrap(), "1");
+}
+
+#[test]
+fn backups_of_an_emptied_volume_do_not_expire_the_last_one_with_data() {
+    let setup = Setup::new();
+    let mut backup = setup.begin();
+    fs::write(setup.volume.join("file"), "rows").unwrap();
+    let with_data = pass_and_commit(&mut backup, "paused");
+    fs::remove_file(setup.volume.join("file")).unwrap();
+    pass_and_commit(&mut backup, "paused");
+    let newest = pass_and_commit(&mut backup, "paused");
+    backup.remove_old(&Retention { last: 1, inferior_tag: "none".to_owned(), ..Retention::default() }).unwrap();
+    assert_eq!(setup.repositories.list("data").unwrap(), [with_data, newest]);
+}
+
+#[test]
+#[ignore = "needs python"]
+fn a_program_that_writes_through_memory_disturbs_a_backup() {
+    const WRITER: &str = "
+import mmap, sys
+file = open(sys.argv[1], 'r+b')
+memory = mmap.mmap(file.fileno(), 0)
+while sys.stdin.readline():
+    memory[0] ^= 1
+    print(flush=True)";
+    let setup = Setup::new();
+    let file = setup.volume.join("with space");
+    fs::write(&file, "rows").unwrap();
+    let mut python = Command::new("/usr/bin/python3");
+    let mut writer =
+        python.args(["-c", WRITER]).arg(&file).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut write = || {
+        writer.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+        writer.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    };
+
+    // Only the first write changes the file's times.
+    let mut backup = [setup.begin()];
+    write();
+    backup[0].pass().unwrap();
+    write();
+    assert!(!Backup::are_unchanged(&backup).unwrap());
+    let others = crate::Writers { cgroups: Vec::new(), are_all: true };
+    assert!(!Backup::pause(&mut backup, &others, Duration::from_secs(600)).unwrap().is_unchanged);
+
+    writer.wait().unwrap();
+    assert!(Backup::pause(&mut backup, &others, Duration::from_secs(600)).unwrap().is_unchanged);
 }
 
 #[test]
