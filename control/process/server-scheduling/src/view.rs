@@ -264,6 +264,7 @@ fn with_view<T>(
         clock_jump: time.ahead,
         starts_first_by_default: catalog.feature_level() >= cluster_state::features::GATE_BY_DEFAULT,
         sticky_claims,
+        abandoned_claims: job.map(|job| catalog.abandoned_claims_for(job)).unwrap_or_default(),
         regional: catalog.jobs().record(&eval.job_id).map(|stored| RegionalView::of(stored)).unwrap_or_default(),
         ..ClusterView::new(state, catalog.jobs().versions(&eval.job_id), allocs, deployment)
     };

@@ -75,6 +75,8 @@ pub struct ClusterView<'a> {
     pub recovery_hold: Option<RecoveryHold>,
     /// The job's claims on sticky volumes, ordered by slot.
     pub sticky_claims: Vec<&'a StickyClaim>,
+    /// If it has none: the claims of jobs that no longer run, one of which it may be under a new name.
+    pub abandoned_claims: Vec<&'a StickyClaim>,
 }
 
 impl<'a> ClusterView<'a> {
@@ -102,6 +104,7 @@ impl<'a> ClusterView<'a> {
             regional: RegionalView::default(),
             recovery_hold: None,
             sticky_claims: Vec::new(),
+            abandoned_claims: Vec::new(),
         }
     }
 }

@@ -100,6 +100,7 @@ struct Reconciler<'p, 'a> {
     prepares: bool,
     last_placed_on: Option<NodeId>,
     sticky_claims: &'a [&'a StickyClaim],
+    abandoned_claims: &'a [&'a StickyClaim],
     seed: u64,
     /// What the ids assigned by this plan have in common; see [`AllocId`].
     plan_bits: u64,
@@ -214,6 +215,7 @@ pub(crate) fn reconcile<'a>(
         prepares: !view.is_dry_run,
         last_placed_on: None,
         sticky_claims: &view.sticky_claims,
+        abandoned_claims: &view.abandoned_claims,
         seed,
         plan_bits,
     };
@@ -680,7 +682,8 @@ impl<'a> Reconciler<'_, 'a> {
         let empty = &self.follow_preparation(request, empty, job);
         let returning = empty.last.and_then(|last| request.find_on_ineligible_node(&self.proposed, last, &mut random));
         let preferred = self.leaves_image_volumes(group, empty).filter(|last| empty.avoid != Some(last.node_id));
-        let preferred = preferred.map(|last| last.node_id).filter(|node| request.accepts(&self.proposed, *node));
+        let preferred = preferred.map(|last| last.node_id).or_else(|| self.node_of_abandoned_data(group, empty));
+        let preferred = preferred.filter(|node| request.accepts(&self.proposed, *node));
         let mut found = match (returning, only.or(empty.pinned_node).or(preferred)) {
             (Some(placement), _) => Ok(placement),
             (None, Some(node)) if empty.pinned_node != Some(node) => request.find_on(&self.proposed, node, &mut random),

@@ -31,6 +31,18 @@ impl<'a> Reconciler<'_, 'a> {
         binding_claims(&of_slot[..of_slot.partition_point(|claim| claim.slot == slot)], job, group, slot)
     }
 
+    /// Where the last job with one of the slot's volumes has left its data. This is only a preference, because unrelated
+    /// jobs may use the same name, and must not wait for that node.
+    pub(super) fn node_of_abandoned_data(&self, group: &TaskGroup, empty: &EmptySlot<'_>) -> Option<NodeId> {
+        if self.abandoned_claims.is_empty() || empty.last.is_some() {
+            return None;
+        }
+        let volumes = group.claimed_volumes(empty.slot);
+        let claims = self.abandoned_claims.iter();
+        let claims = claims.filter(|claim| claim.slot == empty.slot && volumes.contains(&claim.volume));
+        claims.max_by_key(|claim| claim.created_at_index).map(|claim| claim.node_id)
+    }
+
     fn nodes_of(&self, claim: &StickyClaim) -> BTreeSet<NodeId> {
         let holder = self.proposed.node(claim.node_id);
         let mut nodes = BTreeSet::new();

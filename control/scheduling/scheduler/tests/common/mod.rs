@@ -128,6 +128,7 @@ impl Cluster {
         let retries_failed = self.retries_failed;
         let job = self.catalog.jobs().get(&eval.job_id);
         ClusterView {
+            abandoned_claims: job.map(|job| self.catalog.abandoned_claims_for(job)).unwrap_or_default(),
             sticky_claims: job.map(|job| self.catalog.volumes().sticky_claims_for(job).collect()).unwrap_or_default(),
             settings,
             unmet_dependencies: unmet,

@@ -9,7 +9,7 @@ use cluster_state::{Refusal, StickyClaim, Table};
 use imbl::OrdMap;
 use model::job::data::{COMPOSE_SERVICE_KEY, IMAGE_VOLUMES, is_host_volume};
 use model::{Allocation, ClientStatus, HostVolumeId, Job, JobId, Node, TaskGroup, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -69,6 +69,22 @@ impl Catalog {
             binding.retain(|claim| sticky_volumes(group, slot).contains(&claim.volume));
         }
         binding
+    }
+
+    /// For a job without claims: those on its volumes that only stopped or purged jobs of its namespace have. It may be one
+    /// of those jobs under a new name.
+    pub fn abandoned_claims_for(&self, job: &Job) -> Vec<&StickyClaim> {
+        let has_volumes = job.groups.iter().any(|group| !group.claimed_volumes(0).is_empty());
+        if !has_volumes || self.volumes.sticky_claims_for(job).next().is_some() {
+            return Vec::new();
+        }
+        let claims = self.volumes.sticky_claims().map(AsRef::as_ref);
+        let claims = claims.filter(|claim| claim.job_id.namespace() == job.id.namespace());
+        let (used, mut abandoned): (Vec<&StickyClaim>, Vec<&StickyClaim>) =
+            claims.partition(|claim| self.jobs.get(&claim.job_id).is_some_and(|holder| !holder.stopped));
+        let used: BTreeSet<_> = used.into_iter().map(|claim| (claim.node_id, &claim.volume)).collect();
+        abandoned.retain(|claim| !used.contains(&(claim.node_id, &claim.volume)));
+        abandoned
     }
 
     /// Whether the node has the claimed data, as far as the catalog knows.
