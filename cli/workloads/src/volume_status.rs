@@ -5,6 +5,7 @@ use cli_base::client::{Endpoint, is_transient, with_query};
 use cli_base::output::{human_bytes, short_id, table, time};
 use cli_base::program::Program;
 use nomad_api::{Consistency, VolumeBackup, VolumeBackupState, VolumeClaim, VolumeCondition, VolumeStatus};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 pub const PATH: &str = "/v1/volumes/status";
@@ -174,6 +175,31 @@ pub fn claim_table(claims: &[VolumeClaim]) -> String {
         ]
     });
     table(["ID", "Namespace", "Job ID", "Task Group", "Index", "Volume Name", "Node", "Backup Schedule"], rows)
+}
+
+/// What is wrong with the backups of the claimed volumes, a line for each problem.
+pub fn backup_problems(endpoint: &Endpoint, claims: &[VolumeClaim]) -> Vec<String> {
+    let names: BTreeSet<&str> = claims.iter().map(|claim| claim.volume_name.as_str()).collect();
+    // One request asks all nodes at once, so those that are away delay it only once.
+    let only_name = names.first().copied().filter(|_| names.len() == 1);
+    let first_node = claims.first().map(|claim| claim.node_id.as_str());
+    let only_node = first_node.filter(|node| claims.iter().all(|claim| claim.node_id == *node));
+
+    let mut problems = Vec::new();
+    for volume in fetch(endpoint, only_name, only_node) {
+        let is_claimed = claims.iter().any(|claim| claim.node_id == volume.node_id && claim.volume_name == volume.name);
+        let Some(condition) = volume.condition.as_ref().filter(|_| is_claimed) else { continue };
+        let state = &condition.backups;
+        let subject = format!("Backup of volume {} on {}", volume.name, volume.node_name);
+        if !state.failure.is_empty() {
+            problems.push(format!("{subject} FAILED at {}: {}", time(state.failed_at), state.failure));
+        } else if state.is_overdue {
+            problems.push(format!("{subject} is OVERDUE"));
+        } else if state.last.as_ref().is_some_and(|last| !last.problem.is_empty()) {
+            problems.push(format!("{subject} is BROKEN; see `meshctl volume backups {}`", volume.name));
+        }
+    }
+    problems
 }
 
 fn backup_fields(state: &VolumeBackupState) -> Vec<(&'static str, String)> {

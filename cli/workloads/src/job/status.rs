@@ -186,9 +186,14 @@ fn print_volumes(endpoint: &Endpoint, id: &str) {
     }
     let claims: Vec<VolumeClaim> =
         endpoint.get(&format!("/v1/volumes/claims?system=true&job_id={}", encode(id))).unwrap_or_default();
-    if !claims.is_empty() {
-        println!("Volumes\n{}\n", crate::volume_status::claim_table(&claims));
+    if claims.is_empty() {
+        return;
     }
+    println!("Volumes\n{}", crate::volume_status::claim_table(&claims));
+    for problem in crate::volume_status::backup_problems(endpoint, &claims) {
+        println!("{problem}");
+    }
+    println!();
 }
 
 fn describe(job: &Job, summary: &JobSummary, health: Option<&JobHealth>) -> String {

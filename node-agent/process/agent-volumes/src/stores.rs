@@ -70,14 +70,23 @@ impl VolumeData {
         Ok(worker)
     }
 
-    /// Without a store's name, all stores of the node are listed.
+    /// The stores that the node backs the volume up to. If it has made no backup of it, any store may have one.
+    fn stores_of(&self, namespace: &str, name: &str) -> Vec<String> {
+        let mut stores: Vec<String> = self.description.node_config().backup_stores.into_keys().collect();
+        let volume = self.local_volumes().into_iter().find(|one| one.namespace == namespace && one.name == name);
+        if let Some(volume) = volume
+            && let Some(last) = self.schedule.state_of(&volume).last.filter(|last| stores.contains(&last.store))
+        {
+            let current = volume.policy.unwrap_or_default().store;
+            stores.retain(|store| *store == last.store || *store == current);
+        }
+        stores
+    }
+
+    /// Without a store's name, the volume's own stores are listed, so that another one which hangs does not matter.
     pub(crate) async fn list_backups(&self, store: &str, namespace: &str, name: &str) -> Result<Vec<ListedBackup>> {
         let folder = folder_of(namespace, name)?;
-        let stores = if store.is_empty() {
-            self.description.node_config().backup_stores.into_keys().collect()
-        } else {
-            vec![store.to_owned()]
-        };
+        let stores = if store.is_empty() { self.stores_of(namespace, name) } else { vec![store.to_owned()] };
         let _turn = timeout(TURN_TIMEOUT, LISTINGS.acquire()).await;
         let mut listed = Vec::new();
         for store in &stores {

@@ -54,6 +54,7 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     a_node_that_never_had_the_share_makes_no_backup(&cluster)?;
     a_static_volume_is_restored_only_when_it_is_empty(&cluster)?;
     a_forced_restore_keeps_the_data_of_a_mount_point(&cluster)?;
+    a_broken_store_hides_no_backup_of_another(&cluster)?;
     a_failed_backup_is_an_event(&cluster)?;
     a_move_strands_no_batch_job(&cluster)?;
     backups_need_their_capability_in_their_namespace(&cluster)?;
@@ -188,6 +189,9 @@ fn start() -> Result<Cluster> {
     cluster.lab.small_disk(&files, 100)?;
     cluster.lab.small_disk(&volumes, 100)?;
     let password = write(&cluster, "password", "secret")?;
+    let other = cluster.lab.dir().join("other-backups");
+    fs::create_dir(&other)?;
+    let other_password = write(&cluster, "other-password", "secret")?;
     let settings = format!(
         r#"client {{
           host_volumes_dir = {volumes:?}
@@ -195,6 +199,10 @@ fn start() -> Result<Cluster> {
           backup_store "default" {{
             destination   = {backups:?}
             password_file = {password:?}
+          }}
+          backup_store "other" {{
+            destination   = {other:?}
+            password_file = {other_password:?}
           }}
         }}"#
     );
@@ -264,11 +272,19 @@ fn a_move_strands_no_batch_job(cluster: &Cluster) -> Result<()> {
     cluster.meshctl(&["job", "stop", "-detach", "once"]).map(drop)
 }
 
+fn a_broken_store_hides_no_backup_of_another(cluster: &Cluster) -> Result<()> {
+    fs::remove_file(cluster.lab.dir().join("other-password"))?;
+    let listed = cluster.meshctl(&["volume", "backups", "-node", "n1", "files"])?;
+    ensure!(listed.contains("yes (no writer)"), "{listed}");
+    write(cluster, "other-password", "secret").map(drop)
+}
+
 fn a_failed_backup_is_an_event(cluster: &Cluster) -> Result<()> {
     write(cluster, "password", "another")?;
     refused(cluster, &["volume", "backup", "-node", "n1", "data"], "password")?;
     write(cluster, "password", "secret")?;
     shows(cluster, &["node", "status", "n1"], "backup")?;
+    shows(cluster, &["job", "status", "db"], "Backup of volume data on n1 FAILED")?;
     let metrics = cluster.nodes[0].machine.sh("curl -s http://127.0.0.1:4646/v1/metrics?format=prometheus")?;
     let failed = r#"meshctl_volume_backup_failed{node="n1",namespace="default",volume="data"} 1"#;
     ensure!(metrics.contains(failed), "{metrics}");
