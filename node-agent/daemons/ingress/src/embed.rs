@@ -32,6 +32,8 @@ use tokio::task::spawn_local;
 
 /// This is longer than programs keep their idle connections, so that no request arrives on one that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+const GATEWAY_PROXIES: [&str; 6] =
+    ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "::1/128", "fc00::/7"];
 
 /// What the engines of a process share: retry budgets, ejected instances and counts.
 pub struct Engines {
@@ -74,7 +76,9 @@ pub struct Requests {
 
 impl Default for Engines {
     fn default() -> Self {
-        let options = Options { idle_timeout: Some(IDLE_TIMEOUT), ..Options::default() };
+        // An ingress gateway has no setting that could name its load balancer.
+        let trusted = GATEWAY_PROXIES.map(|range| range.parse().expect("a constant range")).into();
+        let options = Options { idle_timeout: Some(IDLE_TIMEOUT), trusted, ..Options::default() };
         let filters = SharedFilters::new(&options).expect("the default options name no file and no pattern");
         Self { options: Arc::new(options), filters: Arc::new(filters), stats: Mutex::default() }
     }

@@ -36,8 +36,8 @@ pub struct Options {
     /// Addresses of trusted proxies, whose forwarding headers are accepted.
     #[serde(with = "ranges")]
     pub trusted: Vec<IpNet>,
-    /// Whether the operator has listed them. By default all private addresses are trusted, which is too many to be exempt
-    /// from a route's restrictions.
+    /// Whether the operator has listed them. By default the machine's own programs are trusted, but not exempt from a route's
+    /// restrictions.
     #[serde(default)]
     pub names_proxies: bool,
     /// Whether to trust only what a trusted proxy itself writes: the last entry of `X-Forwarded-For`, and
@@ -176,7 +176,6 @@ pub struct Limits {
 impl Default for Options {
     fn default() -> Self {
         let everywhere = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        let private = ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "::1/128", "fc00::/7"];
         Self {
             listen: everywhere(9999),
             secure: None,
@@ -188,7 +187,7 @@ impl Default for Options {
             strategy: Strategy::Random,
             request_id: None,
             names_proxies: false,
-            trusted: private.iter().map(|range| range.parse().expect("a constant range")).collect(),
+            trusted: ["127.0.0.0/8", "::1/128"].map(|range| range.parse().expect("a constant range")).into(),
             derives_forwarded: false,
             is_health_only: false,
             proxy_protocol_peers: Vec::new(),
@@ -278,7 +277,9 @@ impl Options {
 
     /// Maximum idle time of a client's connection.
     pub fn idle_max(&self, address: IpAddr) -> Duration {
-        let usual = if self.trusts(address) { BALANCER_IDLE_TIMEOUT } else { CLIENT_IDLE_TIMEOUT };
+        // A load balancer that nobody has named must not meet closing connections either.
+        let may_be_balancer = self.trusts(address) || is_private(address);
+        let usual = if may_be_balancer { BALANCER_IDLE_TIMEOUT } else { CLIENT_IDLE_TIMEOUT };
         self.idle_timeout.unwrap_or(usual)
     }
 
@@ -340,6 +341,13 @@ impl ClientCertificates {
 
 fn not_found() -> u16 {
     404
+}
+
+pub(crate) fn is_private(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
 }
 
 fn contains(ranges: &[IpNet], address: IpAddr) -> bool {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 /// Envoy's header, which frameworks and proxies know.
-const HEADER: &str = "x-forwarded-client-cert";
+pub const HEADER: &str = "x-forwarded-client-cert";
 
 /// What a connection's handshake has shown about the client.
 #[derive(Debug, Default, PartialEq, Eq)]

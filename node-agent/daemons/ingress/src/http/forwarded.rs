@@ -3,9 +3,10 @@
 //! Forwarding headers from a client are trusted only if its address is in a range configured for load balancers in
 //! front of this proxy. Any other client could claim any address.
 
-use crate::auth::client_certificates::ClientProof;
+use crate::auth::client_certificates::{self, ClientProof};
+use crate::auth::remove_with_aliases;
 use crate::http::session::{Role, Session};
-use crate::options::Options;
+use crate::options::{Options, is_private};
 use http_codec::name::{
     FORWARDED, NameSet, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO,
     X_REAL_IP,
@@ -13,7 +14,7 @@ use http_codec::name::{
 use http_codec::{Headers, Name};
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 /// The forwarding headers other than `X-Forwarded-For`. The proxy derives them anew unless it trusts the peer fully.
 const DERIVED: NameSet =
@@ -142,7 +143,11 @@ impl Peer {
 
         // Remove what the peer is not trusted to say.
         if self.trust == Trust::Nothing {
-            headers.remove(X_FORWARDED_FOR);
+            if headers.contains(X_FORWARDED_FOR) {
+                warn_of_unnamed_proxy(self.address.ip());
+                headers.remove(X_FORWARDED_FOR);
+            }
+            remove_with_aliases(headers, client_certificates::HEADER);
         }
         if self.trust != Trust::Everything {
             headers.remove_all(DERIVED);
@@ -188,6 +193,20 @@ pub fn read_hops(headers: &Headers, hops: &mut Vec<IpAddr>) {
     if headers.contains(X_FORWARDED_FOR) {
         let entries = headers.list(X_FORWARDED_FOR).filter_map(|entry| str::from_utf8(entry).ok());
         hops.extend(entries.flat_map(route_tags::forwarded_for));
+    }
+}
+
+/// Warns once, because any neighbour can send the header.
+#[cold]
+fn warn_of_unnamed_proxy(peer: IpAddr) {
+    static WARNING: Once = Once::new();
+    if is_private(peer) {
+        WARNING.call_once(|| {
+            daemon::log_warning!(
+                "ignoring the X-Forwarded-… headers of {peer}; if that is your load balancer, name it in \
+                 `ingress.trusted_proxies`"
+            );
+        });
     }
 }
 
@@ -250,6 +269,24 @@ mod tests {
 
     fn headers(lines: Lines<'_>) -> Headers {
         lines.iter().copied().collect()
+    }
+
+    #[test]
+    fn by_default_a_neighbour_states_neither_address_nor_scheme_nor_certificate() {
+        let options = Options::default();
+        let address = "10.0.0.200".parse().unwrap();
+        let claims = [
+            ("x-real-ip", "127.0.0.1"),
+            ("x-forwarded-for", "127.0.0.1"),
+            ("x-forwarded-proto", "https"),
+            ("x-forwarded-client-cert", "Subject=admin"),
+            ("x_forwarded_client_cert", "Subject=admin"),
+        ];
+        let neighbour = peer("10.0.0.200", Trust::of(&options, address));
+        let seen = forwarded(&neighbour, &claims, "shop.test");
+        let values = claims.map(|(name, _)| seen.list(name).map(String::from_utf8_lossy).collect::<String>());
+        assert_eq!(values, ["10.0.0.200", "10.0.0.200", "http", "", ""]);
+        assert_eq!(options.idle_max(address), options.idle_max("127.0.0.1".parse().unwrap()));
     }
 
     fn forwarded(peer: &Peer, before: Lines<'_>, host: &str) -> Headers {

@@ -203,7 +203,8 @@ fn preflights_need_no_credentials_and_refusals_are_readable() {
 #[test]
 fn rate_limits_count_the_client_behind_a_trusted_proxy() {
     let from = |proxy: &Proxy, hops: &str| ask(proxy, "GET /", &format!("X-Forwarded-For: {hops}\r\n"));
-    let proxy = Proxy::start(Options::default());
+    let trusted = ["127.0.0.0/8", "10.0.0.0/8"].map(|range| range.parse().unwrap()).into();
+    let proxy = Proxy::start(Options { trusted, ..Options::default() });
     proxy.route("/ rate_limit=4/h client_rate_limit=2/h", &[instance(echo)]);
     let hops =
         ["192.0.2.1", "198.51.100.1, 192.0.2.1", "198.51.100.2, 192.0.2.1, 10.0.0.9", "2001:db8::1", "192.0.2.2"];

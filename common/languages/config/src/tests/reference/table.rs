@@ -361,7 +361,7 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
         extension("ingress.tcp_ports", "string", "",
             "At most ten ports to proxy as plain TCP, such as `\"5432,6432\"`."),
         extension("ingress.request_id_header", "string", "", "A header that gets a new ID for each request."),
-        extension("ingress.trusted_proxies", "list of CIDRs", "loopback and private ranges",
+        extension("ingress.trusted_proxies", "list of CIDRs", "loopback",
             "Proxies whose `X-Forwarded-…` headers are trusted. `allow=`, `deny=` and `mesh.allow` judge the client behind those that you name here."),
         extension("ingress.forwarded_headers", "string", "`trust`",
             "`trust` or `derive`: how the headers of trusted proxies are handled."),
