@@ -47,6 +47,10 @@ pub enum LoginError {
     Selector { rule: String, cause: FilterError },
     #[error("the provider has left out the claim for {0}, so no rule that needs it applies; have it send fewer groups")]
     Withheld(String),
+    #[error(
+        "the provider has not verified the email address in {0}, so no rule that needs it applies; verify it there"
+    )]
+    Unverified(String),
     #[error("no binding rule gives {0:?} an existing role or policy; ask an administrator for access")]
     Unbound(String),
 }

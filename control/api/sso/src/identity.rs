@@ -22,6 +22,8 @@ pub struct Identity {
     fields: Value,
     /// The fields, such as `list.groups`, whose claims the provider says that it has left out.
     withheld: BTreeSet<String>,
+    /// The fields with an email address that the provider has not verified. Users can often enter any.
+    unverified: BTreeSet<String>,
 }
 
 /// What a rule gives to a login. Its name is well-formed, but need not exist.
@@ -52,6 +54,8 @@ impl Identity {
             lists.insert(name.clone(), Value::Array(items.collect::<Result<_, _>>()?));
         }
         let mut withheld = BTreeSet::new();
+        let mut unverified = BTreeSet::new();
+        let has_unverified_email = find(&claims, "email").is_some() && !is_email_verified(&claims);
         let mut present = json!({});
         for (group, mappings) in
             [("value", &method.config.claim_mappings), ("list", &method.config.list_claim_mappings)]
@@ -61,6 +65,9 @@ impl Identity {
             }
             let missing = mappings.iter().filter(|(claim, _)| is_withheld(&claims, claim));
             withheld.extend(missing.map(|(_, name)| format!("{group}.{name}")));
+            let doubtful =
+                mappings.iter().filter(|(claim, _)| has_unverified_email && claim.trim_start_matches('/') == "email");
+            unverified.extend(doubtful.map(|(_, name)| format!("{group}.{name}")));
         }
         let token_name = interpolate(token_name_format(method), |variable| match variable {
             "auth_method_type" => Some(type_name(method).to_owned()),
@@ -77,6 +84,7 @@ impl Identity {
             token_name: printable(&token_name.unwrap_or_default()),
             fields: Value::Object(fields),
             withheld,
+            unverified,
         })
     }
 
@@ -90,24 +98,18 @@ impl Identity {
         let mut undecided = None;
         for rule in rules.into_iter().filter(|rule| rule.api == method.api && rule.auth_method == method.name) {
             // With an unknown list, `not in` would match everybody.
-            if let Some(field) = self.withheld_field_of(rule) {
-                undecided = Some(field);
+            if let Some(field) = field_of(rule, &self.withheld) {
+                undecided = Some(LoginError::Withheld(field));
+            } else if let Some(field) = field_of(rule, &self.unverified) {
+                undecided = Some(LoginError::Unverified(field));
             } else if self.is_selected(&method.config, rule)? {
                 bindings.extend(self.binding(rule));
             }
         }
         match undecided {
-            Some(field) if bindings.is_empty() => Err(LoginError::Withheld(field)),
+            Some(error) if bindings.is_empty() => Err(error),
             _ => Ok(bindings),
         }
-    }
-
-    fn withheld_field_of(&self, rule: &BindingRule) -> Option<String> {
-        if self.withheld.is_empty() {
-            return None;
-        }
-        let filter = parse_selector(&rule.selector).ok()?;
-        filter.selectors().into_iter().map(|path| claim_of(path).join(".")).find(|field| self.withheld.contains(field))
     }
 
     /// A rule whose selector needs a mapping that has been removed matches nobody.
@@ -140,6 +142,15 @@ impl Identity {
     }
 }
 
+/// The first of these fields that the rule's selector uses.
+fn field_of(rule: &BindingRule, fields: &BTreeSet<String>) -> Option<String> {
+    if fields.is_empty() {
+        return None;
+    }
+    let filter = parse_selector(&rule.selector).ok()?;
+    filter.selectors().into_iter().map(|path| claim_of(path).join(".")).find(|field| fields.contains(field))
+}
+
 /// A claim by its name, or by a JSON pointer.
 fn find<'a>(claims: &'a Value, claim: &str) -> Option<&'a Value> {
     let found = if claim.starts_with('/') { claims.pointer(claim) } else { claims.get(claim) };
@@ -162,11 +173,14 @@ fn to_text(claim: &str, value: &Value) -> Result<String, LoginError> {
     }
 }
 
-fn user_of(claims: &Value) -> &str {
+fn is_email_verified(claims: &Value) -> bool {
     // Entra ID never sends `email_verified`. It has an optional claim instead.
     let verified = find(claims, "email_verified").or(find(claims, "xms_edov"));
-    let is_verified = verified.is_some_and(|verified| verified == true || verified == "true" || verified == "1");
-    let email = claims["email"].as_str().filter(|email| is_verified && !email.is_empty());
+    verified.is_some_and(|verified| verified == true || verified == "true" || verified == "1")
+}
+
+fn user_of(claims: &Value) -> &str {
+    let email = claims["email"].as_str().filter(|email| is_email_verified(claims) && !email.is_empty());
     email.or(claims["sub"].as_str()).unwrap_or("unknown")
 }
 

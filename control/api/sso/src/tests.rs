@@ -219,6 +219,16 @@ fn rules_bind_by_claims_and_among_ten_thousand_groups() {
         let login = log_in(&method, merged(verification.clone(), json!({ "email": "a@b" }))).unwrap();
         assert_eq!(login, format!("{user}; JWT a@b; staff"), "{verification}");
     }
+    let by_email = [binding_rule(&method, json!({ "Selector": "value.email == \"a@b\"", "BindName": "ops" })).unwrap()];
+    let count_bindings = |verification| {
+        let token = signer.sign(merged(verification, json!({ "email": "a@b" })));
+        let identity = Identity::new(&method, verify(&method, &key_set(&[signer.jwk("a")]), &token)?)?;
+        identity.bindings(&method, &by_email).map(|bindings| bindings.len())
+    };
+    assert_eq!(count_bindings(json!({ "email_verified": true })), Ok(1));
+    for verification in [json!({}), json!({ "email_verified": false })] {
+        assert_eq!(count_bindings(verification), Err(LoginError::Unverified("value.email".to_owned())));
+    }
     let long = json!({ "email": format!("a\n{}", "é".repeat(500)), "email_verified": true });
     let long = log_in(&method, long).unwrap();
     assert!(long.len() < 530 && !long.contains('\n'), "{long}");
