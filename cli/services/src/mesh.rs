@@ -50,7 +50,7 @@ pub enum Command {
         /// `inherit` removes the setting
         #[arg(value_parser = ["on", "off", "inherit"])]
         state: String,
-        /// What becomes of the connections that are denied now, in all scopes [default: as last set, at first `suspend`]
+        /// What becomes of the connections that are denied now, in all scopes [default: `keep`, or as in an audit that is under way]
         #[arg(long, value_parser = ["keep", "suspend"])]
         denials: Option<String>,
     },

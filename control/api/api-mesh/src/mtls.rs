@@ -59,9 +59,16 @@ pub(crate) async fn set_audit(State(state): AppState, options: QueryOptions, bod
         "inherit" => None,
         _ => return Err(HttpError::bad_request(format!("invalid Audit {audit:?}: expected on, off or inherit"))),
     };
+
+    // An audit that is under way stays as it is. A new one suspends no denial unless it is asked to.
+    state.read_barrier().await?;
+    let settings = state.snapshot().mesh().settings().clone();
+    let is_under_way = settings.audit.contains(true);
+    let keeps_denials = keeps_denials.or((audits == Some(true) && !is_under_way).then_some(true));
     if keeps_denials == Some(false)
         && scope.to_model() != model::MeshScope::Cluster
-        && state.snapshot().mesh().settings().audit_keeps_denials
+        && is_under_way
+        && settings.audit_keeps_denials
     {
         return Err(HttpError::bad_request(
             "that would suspend the denials in every audited scope; if you mean that, name no scope",

@@ -90,6 +90,14 @@ impl<T: Copy> Scoped<T> {
         }
     }
 
+    /// Whether any scope has this value.
+    pub fn contains(&self, value: T) -> bool
+    where
+        T: PartialEq,
+    {
+        self.cluster.iter().chain(self.namespaces.values()).chain(self.services.values()).any(|set| *set == value)
+    }
+
     /// `None` removes the scope's own value.
     pub fn set(&mut self, scope: MeshScope, value: Option<T>) {
         let (values, name) = match scope {

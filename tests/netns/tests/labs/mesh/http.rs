@@ -161,7 +161,7 @@ impl<'a> Shop<'a> {
                 ensure!(status == 403, "{method} {to}{path} gave {status}");
             }
         }
-        self.cluster.meshctl(&["mesh", "audit", "-service", API, "on"])?;
+        self.cluster.meshctl(&["mesh", "audit", "-service", API, "-denials", "suspend", "on"])?;
         wait_for_status(&self.client, self.v1.address, "/admin", 200)
     }
 

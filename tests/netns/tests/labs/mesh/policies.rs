@@ -98,6 +98,9 @@ impl<'a> Scene<'a> {
         self.expect_open("default deny", |_| true)?;
 
         self.for_callees(|callee| vec!["mesh", "audit", "-service", callee, "on"])?;
+        self.expect_calls("audit mode by default", &callees, is_node)?;
+        self.for_callees(|callee| vec!["mesh", "audit", "-service", callee, "inherit"])?;
+        self.for_callees(|callee| vec!["mesh", "audit", "-service", callee, "-denials", "suspend", "on"])?;
         self.expect_calls("audit mode", &callees, |_| true)?;
         self.expect_calls("egress in audit mode", &unlisted, |caller| !caller.ends_with("limited"))?;
         self.for_callees(|callee| vec!["mesh", "audit", "-service", callee, "inherit"])?;

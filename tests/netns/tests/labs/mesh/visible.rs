@@ -31,7 +31,7 @@ pub fn a_service_moves_to_default_deny_without_a_failure(cluster: &Cluster) -> R
     let plain = cluster.meshctl(&["route", "plain", DB])?;
     ensure!(plain.contains("seen-far -> seen-db  plain") && !plain.contains(NEAR), "{plain}");
 
-    cluster.meshctl(&["mesh", "audit", "-service", DB, "on"])?;
+    cluster.meshctl(&["mesh", "audit", "-service", DB, "-denials", "suspend", "on"])?;
     cluster.meshctl(&["intention", "create", "-deny", "*", DB])?;
     set_mode(cluster, Some(DB), "strict")?;
     scene.call_and_wait_for(["mixed", "same_node"], 2 * REQUESTS)?;
