@@ -194,6 +194,10 @@ impl HostVolumes {
         let _lock = self.lock(name)?;
         let Some(volume) = self.0.state.lock().records.get(&id).cloned() else { return Ok(()) };
         let dir = match volume.plugin.as_str() {
+            // It was admitted when it was registered, perhaps by a default that has changed since.
+            "" if self.0.register_dirs.is_empty() => {
+                blocking(PathBuf::from(&volume.path), registration::same_dir).await?
+            }
             "" => self.resolve_registered(id, &volume.path).await?,
             // It is not created again: if its disk is not mounted yet, tasks would start on an empty directory.
             MKDIR_PLUGIN => blocking(PathBuf::from(&volume.path), registration::existing_dir).await?,

@@ -44,6 +44,16 @@ impl Rules {
     }
 }
 
+/// Refuses a directory that has been replaced by a link, which could lead anywhere.
+pub(super) fn same_dir(path: &Path) -> Result<PathBuf> {
+    let dir = existing_dir(path)?;
+    if dir == path {
+        return Ok(dir);
+    }
+    let reason = "it leads through a link; add its target to `client.host_volume_register_dirs`".to_owned();
+    Err(HostVolumeError::Forbidden { path: path.to_owned(), reason })
+}
+
 pub(super) fn existing_dir(path: &Path) -> Result<PathBuf> {
     let dir = path.canonicalize();
     let dir = dir.and_then(|dir| if dir.is_dir() { Ok(dir) } else { Err(io::ErrorKind::NotADirectory.into()) });

@@ -180,7 +180,10 @@ fn defaults(context: &mut Context<'_>, document: &mut Document, is_dev: bool) {
     if document.is_true("client.enabled") {
         document.set_default("client.mode", "auto");
         document.set_default("client.disk_limits", false);
-        document.insert_default("client.host_volume_register_dirs", Node::list(document.position("client"), ["/"]));
+        // Without ACLs, every caller of the API could mount the node's root directory.
+        if is_dev || document.is_true("acl.enabled") {
+            document.insert_default("client.host_volume_register_dirs", Node::list(document.position("client"), ["/"]));
+        }
     }
     if is_dev {
         document.set_default("log_level", "debug");
