@@ -24,7 +24,7 @@ pub enum RouteProblemKind {
     PortTaken { port: u16, holder: String },
     #[error(
         "port {port} cannot be opened on {first} alone, because this node's first IPv6 address shares its ports with \
-         {own}; omit the address, or use {own} or a secondary IPv6 address of the node"
+         {own}; omit the address, add a tag for {own}, or use a secondary IPv6 address of the node"
     )]
     FirstIpv6 { port: u16, first: Ipv6Addr, own: IpAddr },
     #[error(

@@ -87,7 +87,9 @@ impl<'a> Compiler<'a> {
         let mut requests: BTreeMap<(KernelPort, Be32), PortRequest<'t>> = BTreeMap::new();
         for (route, tags) in requested {
             let is_ipv6 = route.address.is_some_and(|only| only.is_ipv6());
-            let families = if is_ipv6 { Families::Ipv6 } else { Families::Both };
+            // The entry of the node's own address also stands for its first IPv6 address, which may be a public one.
+            let is_narrowed = is_ipv6 || route.address == Some(uplink.address);
+            let families = route.address.filter(|_| is_narrowed).map_or(Families::Both, Families::of_address);
             // Without IPv6 in the overlay, the programs pass it to the kernel's stack.
             let is_served = !is_ipv6 || self.snapshot.routing.ipv6_prefix.is_some();
 

@@ -1639,10 +1639,9 @@ fn a_tag_may_name_an_additional_ipv6_address_of_a_node_and_not_the_first_alone()
     };
     assert_eq!(served(&compiled(&["[2001:db8::12]"])), ["2001:db8::12"]);
     assert_eq!(served(&compiled(&["[2001:db8::13]"])), [""; 0], "another node's");
-    for tags in [&["10.77.0.11"][..], &["[2001:db8::11]", "10.77.0.11"]] {
-        let both = compiled(tags);
-        assert_eq!((served(&both).join(" "), both.problems.len()), ("10.77.0.11 2001:db8::11".to_owned(), 0));
-    }
+    assert_eq!(served(&compiled(&["10.77.0.11"])), ["10.77.0.11"]);
+    let both = compiled(&["[2001:db8::11]", "10.77.0.11"]);
+    assert_eq!((served(&both).join(" "), both.problems.len()), ("10.77.0.11 2001:db8::11".to_owned(), 0));
     let alone = compiled(&["[2001:db8::11]"]);
     assert!(!alone.image().vips.contains_key(&key("10.77.0.11", 80)), "others may have the port by IPv4");
     let first = "2001:db8::11".parse().expect("an address");
