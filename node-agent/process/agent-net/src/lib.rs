@@ -45,6 +45,7 @@ use bpf_loader::{AttemptTable, TrafficTable};
 use daemon::DaemonDir;
 use dataplane::{Fences, KernelPort};
 use futures::future::BoxFuture;
+pub use host::saved_ports::SavedPorts;
 pub use host::saved_settings::SavedSettingsFile;
 pub use host_only::HostOnly;
 use model::{AllocId, Generation, NodeId, RoutingSnapshot};
@@ -95,6 +96,7 @@ pub struct NetConfig {
     pub dns_acl: DnsAclWatch,
     /// Where [`watch_dns_acl`] saves it.
     pub saved_dns_acl: Option<SavedDnsAcl>,
+    pub saved_ports: Option<SavedPorts>,
     pub intentions: IntentionsWatch,
     pub repairs: Repairs,
     /// `None` for a stack that belongs to no cluster.

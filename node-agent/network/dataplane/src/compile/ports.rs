@@ -225,6 +225,12 @@ impl Compiler<'_> {
             self.report(&name_of(alloc_id), RouteProblemKind::PortReserved { port: port.port });
             return None;
         }
+        // At the node's own address, such a program has kept the allocation from starting.
+        let address = IpAddr::V4(frontend_key.addr.into());
+        if address != uplink.address && uplink.held_ports.contains(&(address, port)) {
+            self.report(&name_of(alloc_id), RouteProblemKind::PortHeldAt((address, port.port).into()));
+            return None;
+        }
         if families == Families::Ipv4 {
             return Some(families);
         }

@@ -1594,6 +1594,19 @@ fn a_program_at_one_ipv6_address_keeps_its_port_there_alone() {
 }
 
 #[test]
+fn a_program_at_a_second_address_keeps_its_port_against_a_host_port() {
+    let mut snapshot = snapshot(web());
+    snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(2222, 8080)]));
+    let uplink = snapshot.uplink.as_mut().expect("an uplink");
+    uplink.secondary_addresses = [Ipv4Addr::new(10, 77, 0, 51)].into();
+    uplink.held_ports = [(ip("10.77.0.51"), KernelPort { port: 2222, proto: Proto::Tcp })].into();
+    let compilation = fresh(&snapshot);
+    let is_served = |address| compilation.image().vips.contains_key(&key(address, 2222));
+    assert_eq!(["10.77.0.11", "10.77.0.51"].map(is_served), [true, false]);
+    assert_eq!(compilation.problems[0].kind, RouteProblemKind::PortHeldAt((ip("10.77.0.51"), 2222).into()));
+}
+
+#[test]
 fn a_program_at_the_first_ipv6_address_keeps_its_port_there_and_ipv4_is_served() {
     let mut services = web();
     services[0].instances.iter_mut().for_each(|instance| Arc::make_mut(instance).tags.push(KERNEL_PORT_TAG.to_owned()));

@@ -147,6 +147,7 @@ async fn start() -> Result<NetStack> {
         repairs: Default::default(),
         saved_settings: None,
         saved_dns_acl: None,
+        saved_ports: None,
         link_gaps: None,
         node_id: node_id(0),
         node_name: "n0".to_owned(),

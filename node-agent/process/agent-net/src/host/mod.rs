@@ -5,4 +5,5 @@ pub mod loopback;
 pub mod masquerade;
 pub mod networks;
 pub mod ports;
+pub mod saved_ports;
 pub mod saved_settings;

@@ -1,5 +1,6 @@
 //! Ports of the node that neither tags nor jobs can take: its own, and those on which other programs listen.
 
+use super::saved_ports::SavedPorts;
 use crate::problem::Problem;
 use agent_core::datapath::{TUNNEL_PORT, WIREGUARD_PORT};
 use agent_core::node::listeners::Listeners;
@@ -25,6 +26,7 @@ pub struct NodePorts {
     address: IpAddr,
     reserved: BTreeSet<KernelPort>,
     held: HeldPorts,
+    saved: Option<SavedPorts>,
     /// Programs that external clients cannot reach, because a service or allocation had their port first.
     shadowed_problem: Problem,
 }
@@ -34,7 +36,14 @@ impl NodePorts {
     pub fn new(address: IpAddr, dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> Self {
         let held = HeldPorts::default();
         let shadowed_problem = Problem::default();
-        Self { address, reserved: reserved(dns_bind, binds), held, shadowed_problem }
+        Self { address, reserved: reserved(dns_bind, binds), held, saved: None, shadowed_problem }
+    }
+
+    /// The programs that an earlier agent has seen get as much time to listen again as after their own restart.
+    pub fn with_saved(mut self, saved: Option<SavedPorts>) -> Self {
+        let now = Instant::now();
+        self.held.held.extend(saved.iter().flat_map(SavedPorts::ports).map(|held| (*held, now)));
+        Self { saved, ..self }
     }
 
     pub fn reserve_for_wireguard(&mut self) {
@@ -85,6 +94,10 @@ impl NodePorts {
         let mut free = self.held.refresh(now, Listeners::read(), served, is_frontend);
         let listed = self.own_ports(listed);
         free.extend(self.held.release_after_instances(now, &listed));
+        if let Some(saved) = &mut self.saved {
+            let of_machine = self.held.held.keys().filter(|(_, port)| !self.held.of_instances.contains(port));
+            saved.save(of_machine.copied().collect());
+        }
         let shadowed = self.held.shadowed.iter().filter(|(address, _)| *address == self.address).map(|(_, port)| port);
         self.shadowed_problem.set(explain(shadowed.filter(|port| !listening.contains(*port))));
         free
@@ -210,6 +223,22 @@ mod tests {
         assert_eq!(refresh(300, &[22], &[443]), [vec![22], vec![80]]);
         assert_eq!(refresh(302, &[22, 80], &[80, 443]), [vec![22], vec![]], "too late");
         assert!(held.shadowed.iter().eq(&[(IpAddr::V4(OWN), KernelPort { port: 80, proto: Proto::Tcp })]));
+    }
+
+    #[test]
+    fn a_program_keeps_its_port_when_the_agent_starts_before_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let address = IpAddr::from(Ipv4Addr::LOCALHOST);
+        let start_agent = || {
+            let mut ports = NodePorts::new(address, None, &[]).with_saved(Some(SavedPorts::in_data_dir(dir.path())));
+            ports.refresh(&[address], &MapImage::default(), std::iter::empty());
+            ports.held()
+        };
+        let program = std::net::TcpListener::bind((address, 0)).expect("a port");
+        let held = (address, KernelPort { port: program.local_addr().expect("bound").port(), proto: Proto::Tcp });
+        assert!(start_agent().contains(&held));
+        drop(program);
+        assert!(start_agent().contains(&held));
     }
 
     #[test]

@@ -334,7 +334,8 @@ impl Stack {
         let orphans = OrphanedSockets::adopt(&image);
         let mut stack = Self {
             seed: seed(&image)?,
-            ports: NodePorts::new(config.address, config.dns.bind, &config.binds),
+            ports: NodePorts::new(config.address, config.dns.bind, &config.binds)
+                .with_saved(config.saved_ports.clone()),
             connections: Connections::start(config.node_id, config.data_path.pin_root.clone())?,
             host_networks: HostNetworkAddresses::new(config.data_path.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),

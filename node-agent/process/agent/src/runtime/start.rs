@@ -700,6 +700,7 @@ fn net_config(
             .collect(),
         withheld_ports: config.node.ports.reserved.clone(),
         dns_acl,
+        saved_ports: Some(agent_net::SavedPorts::in_data_dir(&config.data_dir)),
         saved_dns_acl: Some(agent_net::SavedDnsAcl::in_data_dir(&config.data_dir)),
         intentions,
         repairs: local.repairs.clone(),
