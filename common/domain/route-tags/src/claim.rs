@@ -54,6 +54,11 @@ impl Claim {
         Self(format!(":{port}/tcp"))
     }
 
+    /// `None` for a host.
+    pub fn port(&self) -> Option<u16> {
+        self.0.strip_prefix(':')?.split_once('/')?.0.parse().ok()
+    }
+
     /// The one address that a port is limited to.
     pub fn address(&self) -> Option<std::net::IpAddr> {
         self.0.split_once('@')?.1.parse().ok()

@@ -47,6 +47,8 @@ pub enum RouteRefusal {
     PortTaken { held: Claim, service: String },
     #[error("{held} is a static port of job `{job}`")]
     StaticPort { held: Claim, job: String },
+    #[error("{held} is a dynamic port of job `{job}`; choose one outside the nodes' range of dynamic ports")]
+    DynamicPort { held: Claim, job: String },
 }
 
 impl RouteOwners {
@@ -178,6 +180,10 @@ impl Catalog {
                 && let Some(other) = self.jobs_mapping_port(claim).find(|other| other.id != job.id)
             {
                 refusals.push(RouteRefusal::StaticPort { held: claim.clone(), job: other.id.name().to_owned() });
+            } else if !self.has_port(claim, service)
+                && let Some(other) = self.alloc_with_dynamic_port(claim).filter(|other| *other.job_id() != job.id)
+            {
+                refusals.push(RouteRefusal::DynamicPort { held: claim.clone(), job: other.job_id().name().to_owned() });
             }
         }
 

@@ -7,7 +7,7 @@ use super::is_dynamic;
 use crate::features;
 use crate::{ApplyContext, Catalog};
 use model::routing::scaling::ServiceScaling;
-use model::{AllocId, Instance, Job, JobId, TaskGroup, namespace};
+use model::{AllocId, Allocation, Instance, Job, JobId, TaskGroup, namespace};
 use route_tags::claim::{Claim, refused_tag};
 use std::collections::BTreeSet;
 
@@ -31,7 +31,8 @@ impl Catalog {
         let is_free = is_allowed
             && !self.has_port(&claim, service)
             && self.rival_for_port(&claim, service).is_none()
-            && self.jobs_mapping_port(&claim).next().is_none();
+            && self.jobs_mapping_port(&claim).next().is_none()
+            && self.alloc_with_dynamic_port(&claim).is_none();
         if is_free {
             self.route_owners.ports.insert(claim, service.to_owned());
         }
@@ -41,11 +42,31 @@ impl Catalog {
     /// The jobs whose static port this kernel port would hide, unless they ask for the kernel port themselves.
     pub(super) fn jobs_mapping_port<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Job> {
         let jobs = self.jobs.with_mapped_ports.iter().filter_map(|id| self.job_with_lasting_claims(id));
+        // Both protocols are forwarded.
+        let hidden = claim.port().filter(|_| claim.address().is_none() || self.is_at_node_address(claim));
         jobs.filter(move |job| {
-            // Both protocols are forwarded.
-            let is_hidden = |port| claim.0 == format!(":{port}/tcp") || claim.0 == format!(":{port}/udp");
-            job.mapped_static_ports().any(is_hidden) && !self.jobs_with_claim(claim).contains(&job.id)
+            job.mapped_static_ports().any(|port| Some(port) == hidden) && !self.jobs_with_claim(claim).contains(&job.id)
         })
+    }
+
+    /// An allocation whose dynamic port this kernel port would hide, unless its job asks for the kernel port itself.
+    pub(super) fn alloc_with_dynamic_port(&self, claim: &Claim) -> Option<&Allocation> {
+        let port = claim.port().filter(|_| self.feature_level >= features::CLOSED_BY_DEFAULT)?;
+        let nodes = self.nodes.iter().filter(|node| claim.address().is_none_or(|only| only == node.address));
+        let users = nodes.filter_map(|node| self.allocs.on_node(node.id)).filter(|on| on.usage.ports.contains(&port));
+        let allocs = users.flat_map(|on| &on.ids).filter_map(|id| self.allocs.get(*id));
+        allocs.map(AsRef::as_ref).find(|alloc| {
+            let mut requests = alloc.task_group().into_iter().flat_map(TaskGroup::ports);
+            alloc.is_live()
+                && alloc.ports.iter().any(|own| own.as_host_port() == (None, port))
+                && requests.all(|request| request.static_port != Some(port))
+                && !self.jobs_with_claim(claim).contains(alloc.job_id())
+        })
+    }
+
+    fn is_at_node_address(&self, claim: &Claim) -> bool {
+        self.feature_level >= features::CLOSED_BY_DEFAULT
+            && claim.address().is_some_and(|only| self.nodes.iter().any(|node| node.address == only))
     }
 
     /// Passes on the ports around these claims whose owners have let go.

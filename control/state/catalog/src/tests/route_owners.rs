@@ -220,6 +220,16 @@ fn an_upgrade_changes_the_owner_of_no_kernel_port() {
 }
 
 #[test]
+fn a_kernel_port_does_not_take_a_dynamic_port() {
+    let mut log = cluster();
+    run(&mut log, "api", "plain", 1);
+    run_named(&mut log, "shop", "urlprefix-:20001 proto=tcp", 2, Health::Passing);
+    assert!(routed(&log).is_empty());
+    let refusals = log.state.route_refusals(log.state.jobs().get(&job_id("shop")).unwrap());
+    assert!(refusals[0].to_string().starts_with("port 20001/tcp is a dynamic port of job `api`"));
+}
+
+#[test]
 fn a_static_port_and_a_kernel_port_do_not_take_each_other_in_silence() {
     let mut log = cluster();
     let mut mapped = site("mapped", "plain");
@@ -232,6 +242,9 @@ fn a_static_port_and_a_kernel_port_do_not_take_each_other_in_silence() {
 
     let udp = site("dns", "urlprefix-:80 proto=udp");
     assert_eq!(log.state.route_refusals(&udp)[0].to_string(), "port 80/udp is a static port of job `mapped`");
+
+    let at_node = site("private", &format!("urlprefix-{}:80 proto=tcp", node(1, "n1").address));
+    assert!(log.state.route_refusals(&at_node)[0].to_string().ends_with("is a static port of job `mapped`"));
 
     log.register(site("mapped", "plain"));
     assert_eq!(routed(&log), ["shop"]);
