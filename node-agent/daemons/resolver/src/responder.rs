@@ -47,6 +47,18 @@ impl ResolverState {
         self.has_names && prebuilt.respond(request, &self.zone, fallback, out)
     }
 
+    /// Whether a query to the address `listener` gets any response. The overlay address is for workloads and nodes, although any
+    /// neighbour can route to it. Other addresses are the operator's choice.
+    pub fn admits(&self, listener: IpAddr, client: IpAddr) -> bool {
+        let is_in_range = |address: &IpAddr| self.allocs.iter().any(|range| range.contains(address));
+        let client = client.to_canonical();
+        !is_in_range(&listener)
+            || is_in_range(&client)
+            || client.is_loopback()
+            || self.own_addresses.contains(&client)
+            || self.zone.is_in_cluster(client)
+    }
+
     /// `None` unless the client has an egress policy with names.
     fn granter(&self, client: IpAddr) -> Option<Granter> {
         let IpAddr::V4(client) = client else { return None };

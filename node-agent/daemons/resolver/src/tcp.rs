@@ -51,6 +51,10 @@ pub async fn serve(listener: TcpListener, responder: Responder, mut stopped: one
 }
 
 async fn serve_connection(mut stream: TcpStream, client: IpAddr, responder: &Responder) -> io::Result<()> {
+    let listener = stream.local_addr()?.ip();
+    if responder.state_for(0).is_some_and(|state| !state.admits(listener, client)) {
+        return Err(io::Error::other("the client is outside the cluster"));
+    }
     for _ in 0..QUERIES_PER_CONNECTION_MAX {
         let Some(request) = with_idle_timeout(read_message(&mut stream)).await? else { return Ok(()) };
         let Some(reply) = responder.reply(responder.state_for(1).as_deref(), &request, client, Transport::Tcp) else {

@@ -97,6 +97,16 @@ async fn both_transports_answer_from_the_newest_zone() {
     Sockets::bind(address).expect("the address is free again");
 }
 
+#[test]
+fn the_overlay_address_answers_no_neighbour() {
+    let allocs = vec!["10.64.1.0/24".parse().expect("a range")];
+    let state = ResolverState { allocs, ..Arc::into_inner(resolver_state()).expect("nobody else has it") };
+    let admits = |listener: &str, client: &str| state.admits(listener.parse().unwrap(), client.parse().unwrap());
+    assert!(admits("10.64.1.1", "10.64.1.7") && admits("10.64.1.1", "127.128.0.9"));
+    assert!(!admits("10.64.1.1", "10.0.0.200"));
+    assert!(admits("10.0.0.11", "10.0.0.200"), "the operator has chosen that address");
+}
+
 #[tokio::test]
 async fn a_response_comes_from_the_queried_address() {
     for any in ["0.0.0.0:0", "[::]:0"] {

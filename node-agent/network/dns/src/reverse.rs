@@ -110,6 +110,14 @@ impl Zone {
         self.services_at(address).next().is_some() || blocks.any(|block| block.contains(&address))
     }
 
+    /// Whether the address is a node's, or in one of the nodes' blocks.
+    pub fn is_in_cluster(&self, address: IpAddr) -> bool {
+        self.routing
+            .nodes
+            .iter()
+            .any(|node| node.address == address || node.blocks.iter().any(|block| block.contains(&address)))
+    }
+
     /// As in Consul, the address of a node does not have the names of the services on it.
     pub(crate) fn names_of(&self, address: IpAddr) -> Vec<Name> {
         let of_service = |service| self.name_of_service(service, address);

@@ -6,7 +6,7 @@ use crate::responder::{Reply, Responder};
 use dns::{PrebuiltAnswers, Transport};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,6 +25,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 pub(super) struct Worker {
     socket: Arc<UdpSocket>,
+    address: IpAddr,
     responder: Responder,
     defer: UnboundedSender<Deferred>,
     prebuilt: PrebuiltAnswers,
@@ -40,7 +41,15 @@ impl Worker {
         defer: UnboundedSender<Deferred>,
     ) -> Self {
         let prebuilt = PrebuiltAnswers::new(responder.seed());
-        Self { socket, responder, defer, prebuilt, inbox: Inbox::new(address), outbox: Outbox::new(address) }
+        Self {
+            socket,
+            address: address.ip(),
+            responder,
+            defer,
+            prebuilt,
+            inbox: Inbox::new(address),
+            outbox: Outbox::new(address),
+        }
     }
 
     pub fn run(mut self, stop: &StopSignal) {
@@ -80,6 +89,10 @@ impl Worker {
         };
         let state = self.responder.state_for(count);
         for (request, endpoints) in self.inbox.datagrams() {
+            if state.as_ref().is_some_and(|state| !state.admits(self.address, endpoints.client.ip())) {
+                tracing::debug!(client = %endpoints.client, "ignoring a DNS query from outside the cluster");
+                continue;
+            }
             let prebuilt = |out: &mut Vec<u8>| {
                 let start = out.len();
                 let is_answered =
