@@ -1,7 +1,7 @@
 //! The resolver inside the agent's own process, for nodes without a data path. It ends with the agent.
 
 use crate::process::Process;
-use crate::protocol::Settings;
+use crate::protocol::{ClientNamespaces, Settings};
 use crate::responder::Responder;
 use crate::stats::Stats;
 use model::RoutingSnapshot;
@@ -28,6 +28,10 @@ impl EmbeddedResolver {
 
     pub fn set_names(&mut self, names: RoutingSnapshot) {
         self.0.apply_names(ServerMessage::Routing(names));
+    }
+
+    pub fn change_namespaces(&mut self, changes: ClientNamespaces) {
+        self.0.apply_namespaces(changes);
     }
 
     pub fn counters(&self) -> Counters {

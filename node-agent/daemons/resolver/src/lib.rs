@@ -37,7 +37,8 @@ pub use forwarder::nameservers;
 pub use lookup::lookup;
 pub use process::empty_zone;
 pub use protocol::{
-    BindErrors, EgressNames, GetStats, Recursion, Settings, TakeFailures, TtlSettings, names_frame, snapshot_frame,
+    BindErrors, ClientNamespaces, EgressNames, GetStats, Recursion, Settings, TakeFailures, TtlSettings, names_frame,
+    snapshot_frame,
 };
 pub use stats::Stats;
 

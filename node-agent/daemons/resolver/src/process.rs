@@ -3,8 +3,8 @@
 use crate::forwarder::{Forwarder, nameservers};
 use crate::listener::{Listener, Sockets};
 use crate::protocol::{
-    ADDRESSES, BIND_ERRORS, BindErrors, EGRESS, EgressNames, FAILURES, NAMES, SETTINGS, STATS, Settings, decode_names,
-    snapshot_frame,
+    ADDRESSES, BIND_ERRORS, BindErrors, ClientNamespaces, EGRESS, EgressNames, FAILURES, NAMES, NAMESPACES, SETTINGS,
+    STATS, Settings, decode_names, snapshot_frame,
 };
 use crate::responder::{ResolverState, Responder};
 use daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, Request, frame, json_frame};
@@ -52,6 +52,7 @@ pub(crate) struct Process {
     settings: Option<Settings>,
     names: Option<RoutingSnapshot>,
     egress: EgressNames,
+    namespaces: ClientNamespaces,
     /// The zone for the configured domains; updated when the names change.
     zone: Option<Zone>,
     state: watch::Sender<Option<Arc<ResolverState>>>,
@@ -70,6 +71,7 @@ impl Process {
             settings: None,
             names: None,
             egress: EgressNames::default(),
+            namespaces: ClientNamespaces::default(),
             zone: None,
             state: state_tx,
             responder: Responder::new(state, Forwarder::new(nameservers), directory),
@@ -94,6 +96,7 @@ impl Process {
                 ADDRESSES => addresses = serde_json::from_slice(body)?,
                 SETTINGS => process.settings = serde_json::from_slice(body).ok(),
                 EGRESS => process.egress = EgressNames::parse(body).unwrap_or_default(),
+                NAMESPACES => process.namespaces = serde_json::from_slice(body).unwrap_or_default(),
                 NAMES => {
                     if let Ok(ServerMessage::Routing(names)) = decode_names(body) {
                         process.names = Some(names);
@@ -146,6 +149,10 @@ impl Process {
                 self.apply_egress(EgressNames::parse(body)?);
                 Some(frame(EGRESS, &[]))
             }
+            NAMESPACES => {
+                self.apply_namespaces(serde_json::from_slice(body).ok()?);
+                Some(frame(NAMESPACES, &[]))
+            }
             FAILURES => json_frame(FAILURES, &self.responder.failures.take()).ok(),
             STATS => json_frame(STATS, &self.responder.stats()).ok(),
             _ => None,
@@ -182,6 +189,14 @@ impl Process {
         applied
     }
 
+    pub fn apply_namespaces(&mut self, changes: ClientNamespaces) {
+        let before = self.namespaces.clone();
+        self.namespaces.apply(changes);
+        if self.namespaces != before {
+            self.publish();
+        }
+    }
+
     fn apply_egress(&mut self, mut egress: EgressNames) {
         for (address, listed) in egress.0.iter_mut().filter(|(_, listed)| listed.is_none()) {
             *listed = self.egress.of(*address).cloned();
@@ -212,6 +227,7 @@ impl Process {
                     recursion_clients: ranges(&settings.recursion.clients),
                     upstream_timeout: settings.recursion.timeout,
                     egress: self.egress.clone(),
+                    namespaces: self.namespaces.clone(),
                 };
                 self.state.send_replace(Some(Arc::new(state)));
                 self.zone = Some(zone);
@@ -250,6 +266,7 @@ impl Process {
             frames.extend(json_frame(SETTINGS, settings)?);
         }
         frames.extend(self.egress.encode()?);
+        frames.extend(self.namespaces.encode()?);
         frames.extend(self.names.as_ref().map(snapshot_frame).unwrap_or_default());
         let sockets = self.serving.values().map(Listener::sockets);
         let sockets = sockets.flat_map(|pair| [pair.udp.as_fd(), pair.tcp.as_fd()]);

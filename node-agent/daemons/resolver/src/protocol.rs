@@ -3,7 +3,7 @@
 use crate::egress::ListedNames;
 use crate::stats::Stats;
 use daemon::{Request, frame, json_frame};
-use model::RoutingSnapshot;
+use model::{RoutingSnapshot, namespace};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,6 +26,8 @@ pub const STATS: u8 = 7;
 pub const EGRESS: u8 = 8;
 /// Empty; answered with the failed lookups since the last such frame, as JSON.
 pub const FAILURES: u8 = 9;
+/// Changes of [`ClientNamespaces`] as JSON; answered with an empty frame of this kind.
+pub const NAMESPACES: u8 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
@@ -97,6 +99,40 @@ impl Request for Settings {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// The namespaces of allocations, by the addresses from which they ask. Other clients are in `default`.
+///
+/// The agent sends only changes, so the resolver keeps the entries that a restarted agent does not know yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientNamespaces(pub BTreeMap<IpAddr, String>);
+
+impl ClientNamespaces {
+    /// What turns `before` into this.
+    pub fn changes_since(&self, before: &Self) -> Self {
+        let gone = before.0.keys().filter(|address| !self.0.contains_key(address));
+        let mut changes: BTreeMap<_, _> = gone.map(|address| (*address, namespace::DEFAULT.to_owned())).collect();
+        let changed = self.0.iter().filter(|(address, name)| before.0.get(address) != Some(name));
+        changes.extend(changed.map(|(address, name)| (*address, name.clone())));
+        Self(changes)
+    }
+
+    pub(crate) fn apply(&mut self, changes: Self) {
+        self.0.extend(changes.0);
+        self.0.retain(|_, name| name != namespace::DEFAULT);
+    }
+}
+
+impl Request for ClientNamespaces {
+    type Response = ();
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(NAMESPACES, self)
+    }
+
+    fn decode(kind: u8, _: &[u8]) -> io::Result<()> {
+        if kind == NAMESPACES { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::egress::Granter;
 use crate::failures::FailedLookups;
 use crate::forwarder::{Forwarded, Forwarder, PendingForward, Upstream};
-use crate::protocol::EgressNames;
+use crate::protocol::{ClientNamespaces, EgressNames};
 use crate::query_failover::FailoverQuery;
 use crate::stats::Stats;
 use dns::{ConsulFallback, ForwardedQuery, PrebuiltAnswers, Transport, Zone};
@@ -34,6 +34,7 @@ pub struct ResolverState {
     /// `None` is the default.
     pub upstream_timeout: Option<std::time::Duration>,
     pub egress: EgressNames,
+    pub namespaces: ClientNamespaces,
 }
 
 /// The newest data; `None` until the agent has sent its settings.
@@ -41,10 +42,21 @@ pub type StateWatch = watch::Receiver<Option<Arc<ResolverState>>>;
 
 impl ResolverState {
     /// Appends the response to a datagram to `out`, unless that takes a [`Responder`]. These responses are the same for
-    /// all clients.
-    pub fn respond_prebuilt(&self, prebuilt: &mut PrebuiltAnswers, request: &[u8], out: &mut Vec<u8>) -> bool {
+    /// all clients in `default`.
+    pub fn respond_prebuilt(
+        &self,
+        prebuilt: &mut PrebuiltAnswers,
+        request: &[u8],
+        client: IpAddr,
+        out: &mut Vec<u8>,
+    ) -> bool {
         let fallback = if self.consul.is_empty() { ConsulFallback::Off } else { ConsulFallback::On };
-        self.has_names && prebuilt.respond(request, &self.zone, fallback, out)
+        self.has_names && self.namespace_of(client).is_none() && prebuilt.respond(request, &self.zone, fallback, out)
+    }
+
+    /// `None` for `default`.
+    fn namespace_of(&self, client: IpAddr) -> Option<&str> {
+        self.namespaces.0.get(&client.to_canonical()).map(String::as_str)
     }
 
     /// Whether a query to the address `listener` gets any response. The overlay address is for workloads and nodes, although any
@@ -151,7 +163,8 @@ impl Responder {
     }
 
     fn decide(&self, state: &ResolverState, request: &[u8], client: IpAddr, transport: Transport) -> Option<Reply> {
-        let zone = &*state.zone;
+        let own_zone = state.namespace_of(client).map(|namespace| state.zone.seen_from(namespace));
+        let zone = own_zone.as_ref().unwrap_or(&state.zone);
         let client = client.to_canonical();
         // The cache is behind this check, so nobody else learns what is in it.
         let is_recursive = state.is_recursive_for(client);

@@ -40,6 +40,7 @@ fn resolver_state() -> Arc<ResolverState> {
         recursors: Vec::new(),
         recursion_clients: Vec::new(),
         egress: crate::EgressNames::default(),
+        namespaces: crate::ClientNamespaces::default(),
     })
 }
 

@@ -38,7 +38,10 @@ impl Zone {
             return None;
         }
         let services = before.routing.services_changed(&self.routing).filter_map(|(old, new)| old.or(new));
-        let services = services.flat_map(|service| self.names_of_service(&service.name));
+        // The kernel cannot answer for a service in `default` while it has a namesake.
+        let keys =
+            services.flat_map(|service| BTreeSet::from([service.name.as_str(), namespace::split(&service.name).1]));
+        let services = keys.flat_map(|key| self.names_of_service(key));
         Some(services.chain(self.nodes_since(before).flat_map(|node| self.names_of_node(node))).collect())
     }
 
@@ -61,7 +64,12 @@ impl Zone {
         let lookup = |kind| {
             // Other answers depend on more than the service or node whose changes update this name.
             let (answer, basis) = resolve(&Query::query(name.clone(), kind), self, 0);
-            matches!(basis, Basis::Service(_) | Basis::Node).then_some(answer)
+            match basis {
+                // The answer depends on the client's namespace, which only the resolver knows.
+                Basis::Service(key) if self.has_namesake(&key) => None,
+                Basis::Service(_) | Basis::Node => Some(answer),
+                Basis::NotFound | Basis::Other => None,
+            }
         };
         let ipv4 = lookup(RecordType::A)?.answers;
         let ipv6 = lookup(RecordType::AAAA)?.answers;

@@ -54,6 +54,8 @@ pub struct Zone {
     pub(crate) has_query_with_ignored_checks: bool,
     /// The instances that the servers have found for a prepared query in another region.
     pub(crate) failover_instances: Option<Vec<Instance>>,
+    /// The client's namespace in lower case, unless that is `default`.
+    client_namespace: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -85,6 +87,7 @@ impl Zone {
             patterns: Arc::default(),
             has_query_with_ignored_checks: false,
             failover_instances: None,
+            client_namespace: None,
             datacenter,
         };
         zone.update(routing);
@@ -177,6 +180,30 @@ impl Zone {
     pub fn with_vips(mut self, has_vips: bool) -> Self {
         self.has_vips = has_vips;
         self
+    }
+
+    /// The zone for clients in this namespace: a name without a namespace means their own service, if there is one.
+    pub fn seen_from(&self, namespace: &str) -> Self {
+        Self { client_namespace: Some(lower(namespace)), ..self.clone() }
+    }
+
+    /// The key of the service that the client means by a name without a namespace. A service of its own counts even
+    /// without an instance, so that an outage never leads to another namespace's.
+    pub(crate) fn key_for_client(&self, name: &str) -> String {
+        let own = self
+            .client_namespace
+            .as_ref()
+            .map(|own| namespace::key(own, name))
+            .filter(|key| self.service(key).is_some());
+        own.unwrap_or_else(|| namespace::key(namespace::DEFAULT, name)).into_owned()
+    }
+
+    /// Whether the service with this lower-case key is in `default`, and another namespace has one of the same name.
+    pub(crate) fn has_namesake(&self, key: &str) -> bool {
+        let prefix = format!("{key}@");
+        let next_key = self.routing.services.range(prefix.clone()..).next().map(|(key, _)| key);
+        let next_lowered = self.mixed_case_names.range(prefix.clone()..).next().map(|(key, _)| key);
+        next_key.into_iter().chain(next_lowered).any(|other| other.starts_with(&prefix))
     }
 
     /// The prefix of IPv6 addresses in the overlay.

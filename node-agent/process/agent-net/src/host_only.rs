@@ -2,16 +2,19 @@
 
 use super::DnsAclWatch;
 use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
+use agent_daemons::resolver::{DnsClient, DnsClients};
 use futures::future::BoxFuture;
 use model::{AllocId, RoutedAllocs, RoutingSnapshot};
 use nomad_api::routes::RouteReport;
-use resolver::{Counters, EmbeddedResolver, Settings, Stats};
+use resolver::{ClientNamespaces, Counters, EmbeddedResolver, Settings, Stats};
+use std::net::IpAddr;
 use std::path::Path;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub struct HostOnly {
     routing: watch::Sender<Option<RoutingSnapshot>>,
+    dns_clients: watch::Sender<DnsClients>,
     dns: Option<Counters>,
 }
 
@@ -24,13 +27,16 @@ impl HostOnly {
         work: &mut JoinSet<()>,
     ) -> Result<Self, NetError> {
         let (routing, updates) = watch::channel(None);
-        let Some(address) = settings.addresses.first().copied() else { return Ok(Self { routing, dns: None }) };
+        let (dns_clients, clients) = watch::channel(DnsClients::default());
+        let Some(address) = settings.addresses.first().copied() else {
+            return Ok(Self { routing, dns_clients, dns: None });
+        };
         resolver::empty_zone(&settings.domain, &settings.datacenter)?;
         let resolver = std::fs::create_dir_all(directory).and_then(|()| EmbeddedResolver::bind(settings, directory));
         let resolver = resolver.map_err(|source| NetError::DnsBind { address, source })?;
         let dns = Some(resolver.counters());
-        work.spawn(serve_names(resolver, updates, acl));
-        Ok(Self { routing, dns })
+        work.spawn(serve_names(resolver, updates, acl, clients));
+        Ok(Self { routing, dns_clients, dns })
     }
 }
 
@@ -39,8 +45,14 @@ async fn serve_names(
     mut resolver: EmbeddedResolver,
     mut routing: watch::Receiver<Option<RoutingSnapshot>>,
     mut acl: DnsAclWatch,
+    mut clients: watch::Receiver<DnsClients>,
 ) {
+    let mut applied = ClientNamespaces::default();
     loop {
+        let namespaces = clients.borrow_and_update().namespaces();
+        resolver.change_namespaces(namespaces.changes_since(&applied));
+        applied = namespaces;
+
         let newest = (routing.borrow_and_update().clone(), acl.borrow_and_update().clone());
         if let (Some(routing), Some(acl)) = newest {
             let names = acl.filter(&routing).into_owned();
@@ -54,6 +66,7 @@ async fn serve_names(
         tokio::select! {
             Ok(()) = routing.changed() => {}
             Ok(()) = acl.changed() => {}
+            Ok(()) = clients.changed() => {}
             else => return,
         }
     }
@@ -68,7 +81,13 @@ impl DataPath for HostOnly {
         Box::pin(async { Err(NetError::Unsupported) })
     }
 
-    fn remove_network(&self, _: AllocId) -> BoxFuture<'_, Result<(), NetError>> {
+    fn add_dns_client(&self, id: AllocId, address: IpAddr, namespace: String) -> BoxFuture<'_, Result<(), NetError>> {
+        self.dns_clients.send_if_modified(|clients| clients.add(DnsClient { network_id: id, address, namespace }));
+        Box::pin(async { Ok(()) })
+    }
+
+    fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>> {
+        self.dns_clients.send_if_modified(|clients| clients.remove(id));
         Box::pin(async { Ok(()) })
     }
 

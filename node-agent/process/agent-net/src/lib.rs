@@ -41,6 +41,7 @@ use agent_core::config::{DataPathConfig, DnsServerConfig, UplinkModeSetting};
 use agent_core::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest, OpenPorts};
 use agent_core::node::repairs::Repairs;
 use agent_core::util::pulse::Pulse;
+use agent_daemons::resolver::DnsClient;
 use bpf_loader::{AttemptTable, TrafficTable};
 use daemon::DaemonDir;
 use dataplane::{Fences, KernelPort};
@@ -210,6 +211,13 @@ impl DataPath for NetStack {
 
     fn add_container_netns(&self, netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
         self.call(move |reply| Command::AddContainer { netns, reply })
+    }
+
+    fn add_dns_client(&self, id: AllocId, address: IpAddr, namespace: String) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::AddDnsClient {
+            client: DnsClient { network_id: id, address, namespace },
+            reply,
+        })
     }
 
     fn wait_for_intentions(&self, id: AllocId, enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {

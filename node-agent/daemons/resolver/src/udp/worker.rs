@@ -95,8 +95,9 @@ impl Worker {
             }
             let prebuilt = |out: &mut Vec<u8>| {
                 let start = out.len();
-                let is_answered =
-                    state.as_ref().is_some_and(|state| state.respond_prebuilt(&mut self.prebuilt, request, out));
+                let is_answered = state.as_ref().is_some_and(|state| {
+                    state.respond_prebuilt(&mut self.prebuilt, request, endpoints.client.ip(), out)
+                });
                 if is_answered {
                     self.responder.failures.on_response(endpoints.client.ip(), &out[start..]);
                 }

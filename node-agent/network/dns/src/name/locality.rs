@@ -43,9 +43,12 @@ pub(super) fn splits<'a>(labels: &'a [&'a str], zone: &Zone) -> Vec<(&'a [&'a st
 }
 
 impl<'a> Locality<'a> {
-    /// The key of a service in this namespace.
-    pub fn key(&self, service: &str) -> String {
-        namespace::key(self.namespace.unwrap_or(namespace::DEFAULT), service).into_owned()
+    /// The key of a service here.
+    pub fn key(&self, service: &str, zone: &Zone) -> String {
+        match self.namespace {
+            Some(named) => namespace::key(named, service).into_owned(),
+            None => zone.key_for_client(service),
+        }
     }
 
     /// `None` if it is in this region.

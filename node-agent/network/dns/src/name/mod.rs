@@ -67,8 +67,10 @@ impl Labels {
         let mut targets = Vec::new();
         for (front, at) in splits {
             match at.remote(zone) {
-                None => targets.extend(targets_of(front, at)),
-                Some(remote) => targets.extend(targets_of(front, at).into_iter().filter_map(|one| one.abroad(&remote))),
+                None => targets.extend(targets_of(front, at, zone)),
+                Some(remote) => {
+                    targets.extend(targets_of(front, at, zone).into_iter().filter_map(|one| one.abroad(&remote)))
+                }
             }
         }
         targets.extend(match labels[..] {
@@ -98,9 +100,10 @@ impl Target {
     }
 }
 
-fn targets_of(front: &[&str], locality: Locality<'_>) -> Vec<Target> {
+fn targets_of(front: &[&str], locality: Locality<'_>, zone: &Zone) -> Vec<Target> {
     let datacenter = locality.datacenter.map(str::to_owned);
-    let lookup = |name: &str, tag| ServiceLookup { name: locality.key(name), tag, datacenter: datacenter.clone() };
+    let lookup =
+        |name: &str, tag| ServiceLookup { name: locality.key(name, zone), tag, datacenter: datacenter.clone() };
     let instances = |name: &str, tag: Option<String>| {
         let proxies = name.strip_suffix(SIDECAR_SUFFIX).map(|name| Target::Connect(lookup(name, tag.clone())));
         [Target::Service(lookup(name, tag))].into_iter().chain(proxies).collect()
@@ -108,9 +111,9 @@ fn targets_of(front: &[&str], locality: Locality<'_>) -> Vec<Target> {
     match front {
         // Compose files call `my_db`, but the name of a job's service cannot have an underscore.
         [name] if datacenter.is_none() && name.contains('_') && !locality.is_default_namespace() => {
-            vec![Target::Vip(locality.key(name)), Target::Vip(locality.key(&name.replace('_', "-")))]
+            vec![Target::Vip(locality.key(name, zone)), Target::Vip(locality.key(&name.replace('_', "-"), zone))]
         }
-        [name] if datacenter.is_none() => vec![Target::Vip(locality.key(name))],
+        [name] if datacenter.is_none() => vec![Target::Vip(locality.key(name, zone))],
         // RFC 2782. The tags `_tcp` and `_udp` match any instance.
         [name, tag] | [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
             instances(&name[1..], (!matches!(*tag, "_tcp" | "_udp")).then(|| tag[1..].to_owned()))
@@ -119,7 +122,7 @@ fn targets_of(front: &[&str], locality: Locality<'_>) -> Vec<Target> {
         // Consul ignores the labels in front of these three.
         [.., name, "connect"] => vec![Target::Connect(lookup(name, None))],
         [.., name, "ingress"] => vec![Target::Ingress(lookup(name, None))],
-        [.., name, "virtual"] => vec![Target::Vip(locality.key(name))],
+        [.., name, "virtual"] => vec![Target::Vip(locality.key(name, zone))],
         [name @ .., _] if name.is_empty() || !locality.is_default_namespace() => Vec::new(),
         [name @ .., "node"] => vec![Target::Node { name: name.join("."), datacenter }],
         [name @ .., "query"] => vec![Target::Query { name: query_name(name), datacenter }],

@@ -292,6 +292,35 @@ fn services_of_another_namespace_have_its_name_behind_theirs() {
 }
 
 #[test]
+fn a_name_without_a_namespace_means_the_clients_own_service_first() {
+    let services = vec![
+        service("db", 1, vec![instance(1, 2, &["primary"])]),
+        service("db@Staging", 2, vec![instance(1, 3, &[])]),
+        service("mail", 3, vec![instance(1, 4, &[])]),
+    ];
+    let zone = zone_of(services);
+    let found = |zone: &Zone, name: &str| {
+        let response = send(zone, &request(name, RecordType::A), Transport::Udp);
+        addresses(&response.answers).pop_first().unwrap_or_default()
+    };
+    let staging = zone.seen_from("Staging");
+    for (name, expected) in [
+        ("db.cluster.", "10.43.0.2"),
+        ("db.service.consul.", "10.64.1.3"),
+        ("db.service.dc1.consul.", "10.64.1.3"),
+        ("primary.db.service.consul.", ""),
+        ("db.default.ns.cluster.", "10.43.0.1"),
+        ("mail.cluster.", "10.43.0.3"),
+    ] {
+        assert_eq!(found(&staging, name), expected, "{name}");
+    }
+    assert_eq!(found(&zone, "db.cluster."), "10.43.0.1");
+
+    let in_kernel = |name: &str| zone.addresses([name.parse().expect("a name")]).into_values().all(|one| one.is_some());
+    assert_eq!(["db.cluster.", "db.staging.ns.cluster.", "mail.cluster."].map(in_kernel), [false, true, true]);
+}
+
+#[test]
 fn the_zone_follows_what_changes_whatever_the_case_of_names() {
     let with = |services: Vec<RoutedService>| RoutingSnapshot {
         services: RoutedService::by_name(services),

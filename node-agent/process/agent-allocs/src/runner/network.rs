@@ -78,6 +78,10 @@ async fn try_set_up_network(
         // The namespace has no connection to anything, so the allocation does not join the service mesh.
         NetworkMode::None => return Ok(context.data_path.create_netns(alloc.id).await?),
     };
+    if let Some(namespace) = own_namespace(alloc) {
+        let supervisors = drivers::query_source(&alloc.id.to_string());
+        context.data_path.add_dns_client(alloc.id, supervisors.into(), namespace).await?;
+    }
     context.service_mesh.join(alloc, &network).await?;
     if let Some(group) = alloc.task_group()
         && let Err(error) = context.data_path.prepare_connections(group).await
@@ -104,12 +108,18 @@ pub fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkRe
     }
     NetworkRequest {
         container: None,
+        namespace: own_namespace(alloc),
         egress: group.and_then(|group| group.egress_policy(alloc.job_id().namespace())),
         ports,
         disable_socket_lb: group.is_some_and(TaskGroup::socket_lb_disabled),
         guards: alloc.port_guards(None),
         address,
     }
+}
+
+/// `None` for `default`.
+fn own_namespace(alloc: &Allocation) -> Option<String> {
+    Some(alloc.job_id().namespace()).filter(|name| *name != model::namespace::DEFAULT).map(str::to_owned)
 }
 
 fn network_mode(alloc: &Allocation) -> NetworkMode {

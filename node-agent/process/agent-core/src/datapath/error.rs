@@ -41,6 +41,8 @@ pub enum NetError {
     Resolver(#[source] DaemonError),
     #[error("timed out passing the names in mesh.egress to the DNS resolver; see resolver/log in the data directory")]
     EgressNames,
+    #[error("timed out passing the allocation's namespace to the DNS resolver; see resolver/log in the data directory")]
+    DnsNamespace,
     #[error("failed to read or create the WireGuard key {path}; if it is damaged, delete it to get a new one")]
     WireguardKey {
         path: PathBuf,

@@ -53,6 +53,8 @@ pub struct AllocNetwork {
 pub struct NetworkRequest {
     /// `None` if the network is that of a whole allocation.
     pub container: Option<TaskContainer>,
+    /// That of the job, unless it is `default`.
+    pub namespace: Option<String>,
     pub ports: Vec<AllocatedPort>,
     /// Do not redirect the allocation's sockets to service instances when they connect; balance each packet
     /// instead.
@@ -100,6 +102,16 @@ pub trait DataPath: Send + Sync {
     /// Lets processes in this network namespace reach services by name and port. Used for containers in
     /// their engine's own network.
     fn add_container_netns(&self, _netns: PathBuf) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Makes DNS answer the queries from this address for the allocation's namespace, until its network is removed. The
+    /// address of a network that was created here needs no such call.
+    fn add_dns_client(
+        &self,
+        _id: AllocId,
+        _address: IpAddr,
+        _namespace: String,
+    ) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
     /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if

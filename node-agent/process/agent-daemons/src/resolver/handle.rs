@@ -1,9 +1,10 @@
 //! The agent's side of the resolver: sends it the names and the addresses to listen on, and restarts it if it exits.
 
+use super::clients::{DnsClient, DnsClients};
 use daemon::{DaemonClient, DaemonConnection, DaemonDir, DaemonError};
 use ipnet::IpNet;
-use model::RoutingSnapshot;
-use resolver::{BindErrors, DAEMON, EgressNames, Settings, names_frame, snapshot_frame};
+use model::{AllocId, RoutingSnapshot};
+use resolver::{BindErrors, ClientNamespaces, DAEMON, EgressNames, Settings, names_frame, snapshot_frame};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -19,7 +20,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct Resolver {
     desired: watch::Sender<DesiredState>,
-    applied_egress: watch::Receiver<EgressNames>,
+    applied: watch::Receiver<Applied>,
+}
+
+/// What the resolver has confirmed of the state for which tasks wait.
+#[derive(Clone, Debug, Default)]
+struct Applied {
+    egress: EgressNames,
+    namespaces: ClientNamespaces,
 }
 
 #[derive(Clone, Debug)]
@@ -29,6 +37,7 @@ struct DesiredState {
     /// Incremented whenever the names change, because comparing them all would be slow.
     version: u64,
     egress: EgressNames,
+    clients: DnsClients,
 }
 
 impl Resolver {
@@ -47,11 +56,17 @@ impl Resolver {
                 sync.send_settings(&settings).await?
             }
         };
-        let state = DesiredState { settings, names: None, version: 0, egress: EgressNames::default() };
+        let state = DesiredState {
+            settings,
+            names: None,
+            version: 0,
+            egress: EgressNames::default(),
+            clients: DnsClients::default(),
+        };
         let (desired, updates) = watch::channel(state);
-        let (applied, applied_egress) = watch::channel(sync.egress.clone());
-        tokio::spawn(keep_in_sync(daemon, sync, updates, applied));
-        Ok((Self { desired, applied_egress }, bind_errors))
+        let (confirmations, applied) = watch::channel(Applied::default());
+        tokio::spawn(keep_in_sync(daemon, sync, updates, confirmations));
+        Ok((Self { desired, applied }, bind_errors))
     }
 
     /// Makes the resolver listen on exactly these addresses, as soon as possible.
@@ -85,7 +100,22 @@ impl Resolver {
     pub async fn egress_names_applied(&self, alloc: Ipv4Addr) {
         let Some(listed) = self.desired.borrow().egress.of(alloc).cloned() else { return };
         // The sender lasts as long as this handle.
-        let _ = self.applied_egress.clone().wait_for(|applied| applied.of(alloc) == Some(&listed)).await;
+        let _ = self.applied.clone().wait_for(|applied| applied.egress.of(alloc) == Some(&listed)).await;
+    }
+
+    pub fn add_client(&self, client: DnsClient) {
+        self.desired.send_if_modified(|desired| desired.clients.add(client));
+    }
+
+    pub fn remove_client(&self, network_id: AllocId) {
+        self.desired.send_if_modified(|desired| desired.clients.remove(network_id));
+    }
+
+    /// Waits until the resolver knows the client's namespace.
+    pub async fn client_applied(&self, client: &DnsClient) {
+        let is_known = |applied: &Applied| applied.namespaces.0.get(&client.address) == Some(&client.namespace);
+        // The sender lasts as long as this handle.
+        let _ = self.applied.clone().wait_for(is_known).await;
     }
 }
 
@@ -94,10 +124,10 @@ async fn keep_in_sync(
     daemon: DaemonClient,
     mut sync: DaemonSync,
     mut desired: watch::Receiver<DesiredState>,
-    applied_egress: watch::Sender<EgressNames>,
+    applied: watch::Sender<Applied>,
 ) {
     loop {
-        let Err(error) = sync.run(&mut desired, &applied_egress).await else { return };
+        let Err(error) = sync.run(&mut desired, &applied).await else { return };
         tracing::warn!(error = one_line(&error), "lost the DNS resolver process; restarting it");
         sync = loop {
             match DaemonSync::open(&daemon).await {
@@ -115,29 +145,42 @@ struct DaemonSync {
     settings: Option<Settings>,
     names: Option<(u64, RoutingSnapshot)>,
     egress: EgressNames,
+    namespaces: ClientNamespaces,
 }
 
 impl DaemonSync {
     async fn open(daemon: &DaemonClient) -> Result<Self, DaemonError> {
         let connection = daemon.connect().await?;
-        Ok(Self { connection, settings: None, names: None, egress: EgressNames::default() })
+        Ok(Self {
+            connection,
+            settings: None,
+            names: None,
+            egress: EgressNames::default(),
+            namespaces: ClientNamespaces::default(),
+        })
     }
 
     /// Sends changes; returns without an error when the handle is dropped.
     async fn run(
         &mut self,
         desired: &mut watch::Receiver<DesiredState>,
-        applied_egress: &watch::Sender<EgressNames>,
+        applied: &watch::Sender<Applied>,
     ) -> Result<(), DaemonError> {
         loop {
-            let DesiredState { settings, names, version, egress } = desired.borrow_and_update().clone();
+            let DesiredState { settings, names, version, egress, clients } = desired.borrow_and_update().clone();
             if self.settings.as_ref() != Some(&settings) {
                 self.send_settings(&settings).await?;
             }
             if self.egress != egress {
                 self.connection.call(&egress).await?;
-                applied_egress.send_replace(egress.clone());
+                applied.send_modify(|applied| applied.egress = egress.clone());
                 self.egress = egress;
+            }
+            let namespaces = clients.namespaces();
+            if self.namespaces != namespaces {
+                self.connection.call(&namespaces.changes_since(&self.namespaces)).await?;
+                applied.send_modify(|applied| applied.namespaces = namespaces.clone());
+                self.namespaces = namespaces;
             }
             if let Some(names) = names {
                 self.send_names(version, names).await?;

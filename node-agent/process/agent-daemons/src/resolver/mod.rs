@@ -8,10 +8,12 @@
 //! Allocations use it for all names, though the kernel answers most queries for the cluster's own (see
 //! `net::maps::dns_names`).
 
+mod clients;
 mod handle;
 #[cfg(test)]
 mod tests;
 
+pub use clients::{DnsClient, DnsClients};
 pub use handle::Resolver;
 pub use resolver::{DAEMON, FailedLookup, Settings, empty_zone, lookup, nameservers};
 

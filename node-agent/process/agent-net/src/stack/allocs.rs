@@ -1,17 +1,21 @@
 //! Creates and removes the networks of allocations.
 
+use super::egress::RESOLVER_TIMEOUT;
 use super::{ALLOC_LINK, OWN_NETNS, Stack, send_reply};
 use crate::Reply;
 use crate::allocs::endpoints::{LocalAlloc, SetUp};
 use crate::connections::orphans;
 use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
+use agent_daemons::resolver::DnsClient;
 use model::AllocId;
+use model::namespace;
 use netlink::KernelState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio::time::timeout;
 use usertext::one_line;
 
 /// How long a request waits for the first routing, which brings the node its address block.
@@ -72,6 +76,8 @@ impl Stack {
         self.repair.on_adopted(&attachment, &attached);
         self.ensure_masquerade();
         self.limit_egress(id, address, &attached, spec.egress.clone()).await?;
+        let namespace = spec.namespace.clone().unwrap_or_else(|| namespace::DEFAULT.to_owned());
+        self.add_dns_client(DnsClient { network_id: id, address, namespace }).await?;
         self.close_unpublished_ports(id, &spec).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO.
         bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
@@ -94,6 +100,16 @@ impl Stack {
         }
         self.publish_ports();
         Ok(AllocNetwork { netns, address: Some(address), resolver: self.overlay.address(), dns: None })
+    }
+
+    /// A task must not start before the resolver knows its namespace, or its first lookup would find a service of `default`.
+    /// An entry for `default` only replaces that of an allocation which had the address while no agent ran.
+    pub(super) async fn add_dns_client(&self, client: DnsClient) -> Result<(), NetError> {
+        self.resolver.add_client(client.clone());
+        if client.namespace == namespace::DEFAULT {
+            return Ok(());
+        }
+        timeout(RESOLVER_TIMEOUT, self.resolver.client_applied(&client)).await.or(Err(NetError::DnsNamespace))
     }
 
     /// Refuses host ports on which another program listens, because packets to them would go to the
@@ -154,6 +170,7 @@ impl Stack {
         for cancelled in self.pending_creates.extract_if(.., |request| request.id == id) {
             send_reply(cancelled.reply, Err(NetError::Cancelled));
         }
+        self.resolver.remove_client(id);
         let short_id = &id.short();
         let found = self.network.list().await?;
         self.remove_nat_networks(&found, |container| container.owner == Some(id)).await?;

@@ -11,8 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long the resolver may take to confirm an allocation's names. Other commands wait meanwhile.
-const RESOLVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the resolver may take to confirm what it is told of an allocation. Other commands wait meanwhile.
+pub(super) const RESOLVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Stack {
     /// Returns when the kernel enforces the policy, and the resolver knows its names.

@@ -49,7 +49,7 @@ use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
 use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest, OpenPorts};
 use agent_core::util::clock::{every, now};
 use agent_core::util::pulse::Pulse;
-use agent_daemons::resolver::{self, Resolver, Settings};
+use agent_daemons::resolver::{self, DnsClient, Resolver, Settings};
 use allocs::CreateRequest;
 use bpf_loader::{Counting, Datapath, PinKeeper, TrafficTable};
 use dataplane::{KernelPort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
@@ -96,6 +96,10 @@ pub enum Command {
     },
     AddContainer {
         netns: PathBuf,
+        reply: Reply<()>,
+    },
+    AddDnsClient {
+        client: DnsClient,
         reply: Reply<()>,
     },
     WaitForIntentions {
@@ -477,6 +481,7 @@ impl Stack {
                 self.ensure_masquerade();
                 send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
             }
+            Command::AddDnsClient { client, reply } => send_reply(reply, self.add_dns_client(client).await),
             Command::WaitForIntentions { id, enforces_intentions, reply } => {
                 self.enforcement.wait(id, enforces_intentions, reply)
             }

@@ -36,7 +36,8 @@ const TABLE: &str = "
     web.consul                   A      10.43.0.1
     web.service.consul           A      10.64.0.2 10.64.0.66
     web.service.consul           AAAA   none
-    web.service.dev.ns.cluster   A      10.64.0.3
+    db.service.dev.ns.cluster    A      10.64.0.3
+    db.service.cluster           A      -
     six.service.cluster          A      none
     siX.serVice.cLuster          A      none
     six.service.cluster          AAAA   fd01:203:405::a40:4
@@ -81,7 +82,8 @@ fn routing() -> RoutingSnapshot {
     let many: Vec<u8> = (100..117).collect();
     let services = RoutedService::by_name([
         service("web", 1, &[2, 66], both),
-        service("web@dev", 2, &[3], both),
+        service("db@dev", 2, &[3], both),
+        service("db", 7, &[6], both),
         service("six", 3, &[4], Families::Ipv6),
         service("full", 4, &many[..16], both),
         service("crowd", 5, &many, both),
