@@ -5,7 +5,7 @@
 
 use super::draft::{Draft, dns_label};
 use super::hcl::{Block, quote};
-use super::networks::Audience;
+use super::networks::{Audience, names_of};
 use crate::load::long_syntax::port_range;
 use crate::node::Node;
 use crate::plan::{Kind, Port};
@@ -91,21 +91,11 @@ impl Draft<'_> {
 
     /// All that other services may call this one.
     fn names(&mut self) -> Result<BTreeSet<String>> {
-        let service = self.service;
-        let mut names =
-            vec![service.with_text(self.name), service["container_name"].clone(), service["hostname"].clone()];
-        for network in service["networks"].entries().values() {
-            names.extend_from_slice(network["aliases"].items());
-        }
-        for link in self.project.root["services"].entries().values().flat_map(|other| other["links"].items()) {
-            if let Some((linked, alias)) = link.text()?.split_once(':')
-                && linked == self.name
-            {
-                names.push(link.with_text(alias));
-            }
+        for link in self.service["links"].items() {
+            link.text()?;
         }
         let mut texts = BTreeSet::new();
-        for name in &names {
+        for name in &names_of(&self.project.root, self.name, self.service) {
             let Some(text) = name.non_empty()?.filter(|text| *text != "localhost") else { continue };
             if text.contains('.') {
                 self.findings

@@ -22,10 +22,31 @@ pub(super) enum Audience {
 impl Draft<'_> {
     pub fn join_networks(&mut self) {
         let identities: BTreeSet<String> = joined(self.service).into_iter().map(identity_of).collect();
+        let mut meta = vec![("meshctl_short_names", quote("true"))];
+        meta.extend(self.internal_peers().map(|peers| ("mesh.egress", quote(&peers))));
         for identity in identities {
             let mut block = Block::new("service");
-            self.group.add(block.text("name", &identity).map("meta", &[("meshctl_short_names", quote("true"))]));
+            self.group.add(block.text("name", &identity).map("meta", &meta));
         }
+    }
+
+    /// If all of the service's networks are `internal`: the names of their members, which are all that it may reach.
+    fn internal_peers(&self) -> Option<String> {
+        let root = &self.project.root;
+        let networks = joined(self.service);
+        if !networks.iter().all(|name| root["networks"][*name]["internal"].flag(false) == Ok(true)) {
+            return None;
+        }
+        let mut labels = BTreeSet::new();
+        for (name, peer) in root["services"].entries() {
+            if !joined(peer).is_disjoint(&networks) {
+                let names = names_of(root, name, peer);
+                let texts =
+                    names.iter().filter_map(Node::as_text).filter(|text| !text.is_empty() && !text.contains('.'));
+                labels.extend(texts.chain([name.as_str()]).map(dns_label));
+            }
+        }
+        Some(Vec::from_iter(labels).join(", "))
     }
 
     /// Records who may connect to this service of the catalog. Returns the entry of its meta that enforces that.
@@ -48,9 +69,8 @@ impl Draft<'_> {
 pub(super) fn check(root: &Node, settings: &Settings, findings: &mut Findings) {
     let mut identities = BTreeSet::new();
     for (name, network) in root["networks"].entries() {
-        if network["internal"].flag(false) != Ok(false) {
-            findings
-                .warn(network, format!("network `{name}` is not internal here: its services can reach the outside"));
+        if let Err(problem) = network["internal"].flag(false) {
+            findings.errors.insert(problem);
         }
         if network["driver"].as_text().is_some_and(|driver| !["bridge", "overlay"].contains(&driver)) {
             findings.errors.insert(network["driver"].invalid("bridge or overlay"));
@@ -122,6 +142,22 @@ pub(super) fn check_spellings(root: &Node, services: &[Service], findings: &mut 
             }
         }
     }
+}
+
+/// Wherever the file gives the service a name, by which others may call it.
+pub(super) fn names_of(root: &Node, name: &str, service: &Node) -> Vec<Node> {
+    let mut names = vec![service.with_text(name), service["container_name"].clone(), service["hostname"].clone()];
+    for network in service["networks"].entries().values() {
+        names.extend_from_slice(network["aliases"].items());
+    }
+    for link in root["services"].entries().values().flat_map(|other| other["links"].items()) {
+        if let Some((linked, alias)) = link.as_text().and_then(|text| text.split_once(':'))
+            && linked == name
+        {
+            names.push(link.with_text(alias));
+        }
+    }
+    names
 }
 
 fn joined(service: &Node) -> BTreeSet<&str> {

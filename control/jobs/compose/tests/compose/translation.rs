@@ -165,6 +165,18 @@ fn a_name_admits_its_own_networks_and_a_published_port_everybody() {
 }
 
 #[test]
+fn a_service_that_has_only_internal_networks_reaches_only_their_members() {
+    let text = "networks: {front: {}, back: {internal: true}}\nservices:
+          db: {image: a, networks: [back]}
+          proxy: {image: a, networks: [front]}
+          web: {image: a, networks: {front: {}, back: {aliases: [my_app]}}}";
+    let plan = plan(text).unwrap();
+    let limited: Vec<_> = plan.services.iter().filter(|service| service.job_file.contains("mesh.egress")).collect();
+    assert!(limited.len() == 1 && limited[0].name == "db");
+    assert!(limited[0].job_file.contains(r#"= "db, my-app, web""#), "{}", limited[0].job_file);
+}
+
+#[test]
 fn only_services_that_share_a_network_may_share_a_name() {
     let text = "networks: {live: {}, test: {}}\nservices:
           a: {image: a, networks: {live: {aliases: [db]}}}
