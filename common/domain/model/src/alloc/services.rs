@@ -5,13 +5,14 @@ use crate::alloc::environment::{References, Scope};
 use crate::alloc::{AllocatedPort, Allocation};
 use crate::interpolation::{has_references, may_resolve_to};
 use crate::node::Node;
+use crate::service::AddressMode;
 use crate::service::check::Check;
 use crate::service::instance::{Advertised, Instance};
 use crate::service::{Service, TaggedAddress};
 use crate::validation;
 use ordered::CollectMap;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 impl Allocation {
@@ -43,6 +44,36 @@ impl Allocation {
             let number = self.task_group()?.unreserved_port(label)?;
             Some(Cow::Owned(AllocatedPort { label: label.to_owned(), host_port: number, to: number, address: None }))
         })
+    }
+
+    /// The ports that lead from the node to the allocation's own network. One that a service names only by its number has a
+    /// port of the node reserved, but opens it only if a service or a check uses the node's address.
+    pub fn published_ports(&self) -> Vec<AllocatedPort> {
+        let mut inner = BTreeSet::new();
+        let mut at_node = BTreeSet::new();
+        for service in self.task_group().into_iter().flat_map(|group| group.all_services()) {
+            let is_at_node = service.address_mode == AddressMode::Host || service.address.is_some();
+            let of_checks = service.checks.iter().map(|check| {
+                (
+                    check.port_label.as_ref().or(service.port_label.as_ref()),
+                    is_at_node || check.address_mode == AddressMode::Host,
+                )
+            });
+            for (label, is_at_node) in of_checks.chain([(service.port_label.as_ref(), is_at_node)]) {
+                if is_at_node { at_node.extend(label) } else { inner.extend(label) }
+            }
+        }
+        let is_static = |label: &str| {
+            let mut requests = self.task_group().into_iter().flat_map(|group| group.ports());
+            requests.any(|request| request.label == label && request.static_port.is_some())
+        };
+        let is_private = |port: &AllocatedPort| {
+            port.label == port.to.to_string()
+                && inner.contains(&port.label)
+                && !at_node.contains(&port.label)
+                && !is_static(&port.label)
+        };
+        self.ports.iter().filter(|port| !is_private(port)).cloned().collect()
     }
 
     /// The values that the references in one of the allocation's service blocks have.

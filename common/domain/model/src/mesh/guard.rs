@@ -97,6 +97,31 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
+    fn a_port_that_a_service_names_by_number_is_published_only_for_the_nodes_address() {
+        let at_node =
+            Service { address_mode: crate::service::AddressMode::Host, ..Service::named("old", Some("9000")) };
+        let services = vec![Service::named("db", Some("5432")), Service::named("web", Some("http")), at_node];
+        let group = TaskGroup { services, ..TaskGroup::named("web") };
+        let job = Arc::new(Job { groups: vec![group], ..Job::named("shop") });
+        let ports = [("5432", 5432), ("http", 80), ("9000", 9000)].map(|(label, to)| AllocatedPort {
+            label: label.to_owned(),
+            host_port: 20_000 + to,
+            to,
+            address: None,
+        });
+        let pending = Allocation::pending(
+            AllocId::from_random(1),
+            EvalId::from_random(1),
+            NodeId::from_random(1),
+            job,
+            "web",
+            Timestamp::from_secs(1),
+        );
+        let alloc = Allocation { ports: ports.to_vec(), ..pending };
+        assert_eq!(alloc.published_ports(), ports[1..]);
+    }
+
+    #[test]
     fn port_guards_are_known_without_instances() {
         let meta = |pairs: &[(&str, &str)]| pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
         let service = |name, pairs| Service { meta: meta(pairs), ..Service::named(name, Some("http")) };

@@ -145,7 +145,7 @@ impl Draft<'_> {
     fn publish(&mut self, check: &Block) -> Result<Vec<Block>> {
         let mut network = Block::new("network");
         network.text("mode", "bridge");
-        // Otherwise the port of each service would also be open at a dynamic port of the node.
+        // Otherwise a node of 0.5.0 would also open the port of each service at a dynamic port.
         self.group.map("meta", &[("meshctl_host_ports", quote("labelled"))]);
         let mut dynamic = BTreeSet::new();
         let mut services = Vec::new();

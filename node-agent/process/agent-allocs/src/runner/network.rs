@@ -101,16 +101,11 @@ async fn create_cni_network(context: &AllocContext, alloc: &Allocation) -> Resul
 
 pub fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkRequest {
     let group = alloc.task_group();
-    let mut ports = alloc.ports.clone();
-    // A port that a service gives by number has that number as its label.
-    if group.and_then(|group| group.meta.get("meshctl_host_ports")).is_some_and(|which| which == "labelled") {
-        ports.retain(|port| port.label != port.to.to_string());
-    }
     NetworkRequest {
         container: None,
         namespace: own_namespace(alloc),
         egress: group.and_then(|group| group.egress_policy(alloc.job_id().namespace())),
-        ports,
+        ports: alloc.published_ports(),
         disable_socket_lb: group.is_some_and(TaskGroup::socket_lb_disabled),
         guards: alloc.port_guards(None),
         address,
