@@ -87,6 +87,10 @@ pub struct Allocation {
     pub modified_at_index: Index,
 }
 
+/// A host port is forwarded for TCP and UDP, unless its label has one of these endings.
+pub const TCP_ONLY: &str = "_tcp_only";
+pub const UDP_ONLY: &str = "_udp_only";
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllocatedPort {
     pub label: String,

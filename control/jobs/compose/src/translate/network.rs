@@ -10,8 +10,9 @@ use crate::load::long_syntax::port_range;
 use crate::node::Node;
 use crate::plan::{Kind, Port};
 use crate::problem::Result;
+use model::alloc::{TCP_ONLY, UDP_ONLY};
 use model::job::driver::builtin::HEALTHCHECK;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -147,7 +148,7 @@ impl Draft<'_> {
         network.text("mode", "bridge");
         // Otherwise a node of 0.5.0 would also open the port of each service at a dynamic port.
         self.group.map("meta", &[("meshctl_host_ports", quote("labelled"))]);
-        let mut dynamic = BTreeSet::new();
+        let mut dynamic: BTreeMap<u16, BTreeSet<String>> = BTreeMap::new();
         let mut services = Vec::new();
         for item in self.service["ports"].items() {
             let port = port_of(item)?;
@@ -159,7 +160,7 @@ impl Draft<'_> {
             match port.published {
                 0 if port.address.is_some() => return Err(item.problem("a port at an address needs a fixed number")),
                 0 => {
-                    dynamic.insert(port.target);
+                    dynamic.entry(port.target).or_default().insert(port.protocol);
                 }
                 // Files list a port once for each address family.
                 _ if self.ports.iter().any(|other| is_same_mapping(other, &port)) => {}
@@ -173,8 +174,13 @@ impl Draft<'_> {
                 }
             }
         }
-        for target in dynamic {
-            let label = format!("port_{target}");
+        for (target, protocols) in dynamic {
+            let ending = match (protocols.contains("tcp"), protocols.contains("udp")) {
+                (true, true) => "",
+                (_, false) => TCP_ONLY,
+                (false, true) => UDP_ONLY,
+            };
+            let label = format!("port_{target}{ending}");
             network.add(Block::named("port", &label).raw("to", target));
             // Intentions and a strict mesh close a host port to the clients that no service lists.
             let name = format!("{}-port-{target}", self.id);

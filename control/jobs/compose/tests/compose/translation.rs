@@ -21,6 +21,8 @@ fn service(setting: &str) -> Result<Plan, String> {
 fn each_setting_reaches_the_job() {
     for (setting, expected) in [
         ("", "memory_max = -1"),
+        ("ports: ['80/udp']", r#"port "port_80_udp_only""#),
+        ("ports: ['80', '80/udp']", r#"port "port_80""#),
         ("", r#"order = "start-first""#),
         ("", r#"attempts = 0 interval = "86400s" mode = "fail""#),
         ("restart: always", r#"mode = "delay""#),

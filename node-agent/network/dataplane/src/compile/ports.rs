@@ -10,6 +10,7 @@ use crate::snapshot::{LocalEndpoint, Uplink};
 use crate::tags::Proto;
 use abi::{Backend, Be16, Be32, Endpoint, VipKey};
 use ipnet::IpNet;
+use model::alloc::{TCP_ONLY, UDP_ONLY};
 use model::{AllocId, AllocatedPort, Balancing, EVERY_PORT, Families, NodeId, RoutedService};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -116,7 +117,10 @@ pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<Po
         let addresses = addresses_of(uplink, allocated);
         // The key of the node's own address also stands for its first IPv6 address, which may be a public one.
         let families = allocated.address.map_or(Families::Both, Families::of_address);
-        for proto in [Proto::Tcp, Proto::Udp] {
+        for (proto, excluding) in [(Proto::Tcp, UDP_ONLY), (Proto::Udp, TCP_ONLY)] {
+            if allocated.label.ends_with(excluding) {
+                continue;
+            }
             let port = KernelPort { port: allocated.host_port, proto };
             for addr in &addresses {
                 mappings.push(PortMapping { to: allocated.to, port, frontend_key: vip_key(*addr, port), families });

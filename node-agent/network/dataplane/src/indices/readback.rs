@@ -4,6 +4,7 @@ use crate::image::MapImage;
 use crate::tags::{KernelPort, Proto};
 use abi::{Be16, VipKey, VipValue};
 use ipnet::IpNet;
+use model::alloc::{TCP_ONLY, UDP_ONLY};
 use model::{AllocatedPort, MappedIpv6Prefix};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,18 +19,23 @@ pub fn host_ports(image: &MapImage) -> BTreeMap<IpAddr, Vec<AllocatedPort>> {
         (backend.service == crate::compile::HOST_PORT).then_some(to)
     };
 
-    // Every host port has an entry for each protocol. One that names an address has them there alone, and only for IPv4.
+    // A host port has an entry for each of its protocols. One that names an address has them there alone, and only for IPv4.
     // Others have them at the node's own address and possibly more.
-    let is_counted = |key: &VipKey| key.proto == abi::PROTO_TCP && !image.external_addrs.contains_key(&key.addr);
-    for (key, value) in image.vips.iter().filter(|(key, _)| is_counted(key)) {
+    for (key, value) in image.vips.iter().filter(|(key, _)| !image.external_addrs.contains_key(&key.addr)) {
         let Some((address, to)) = target_of(value) else { continue };
+        let serves = |proto| image.vips.get(&VipKey { proto, ..*key }).and_then(target_of) == Some((address, to));
+        let label = match (serves(abi::PROTO_TCP), serves(abi::PROTO_UDP)) {
+            (true, true) if key.proto == abi::PROTO_TCP => "",
+            (true, false) => TCP_ONLY,
+            (false, true) => UDP_ONLY,
+            _ => continue,
+        };
         let at_own = image.vips.get(&VipKey { addr: image.uplink.addr, ..*key });
         let is_everywhere =
             at_own.is_some_and(|own| own.flags & abi::VIP_ONLY_IPV4 == 0 && target_of(own) == Some((address, to)));
         if key.addr == image.uplink.addr || !is_everywhere {
-            let label = String::new();
             let at = (!is_everywhere).then(|| IpAddr::V4(key.addr.into()));
-            let port = AllocatedPort { label, host_port: key.port.get(), to, address: at };
+            let port = AllocatedPort { label: label.to_owned(), host_port: key.port.get(), to, address: at };
             found.entry(address).or_default().push(port);
         }
     }

@@ -1594,6 +1594,20 @@ fn a_program_at_one_ipv6_address_keeps_its_port_there_alone() {
 }
 
 #[test]
+fn a_label_limits_a_host_port_to_one_protocol_also_after_a_restart() {
+    for (ending, expected) in [(model::alloc::TCP_ONLY, [true, false]), (model::alloc::UDP_ONLY, [false, true])] {
+        let mut snapshot = snapshot(web());
+        let mut local = endpoint(1, 2, &[(23_000, 8080)]);
+        local.ports[0].label = ending.to_owned();
+        snapshot.endpoints.insert(ip("10.64.1.2"), local.clone());
+        let compilation = fresh(&snapshot);
+        let is_served = |proto| compilation.image().vips.contains_key(&VipKey { proto, ..key("10.77.0.11", 23_000) });
+        assert_eq!([abi::PROTO_TCP, abi::PROTO_UDP].map(is_served), expected);
+        assert_eq!(crate::host_ports(compilation.image())[&ip("10.64.1.2")], local.ports);
+    }
+}
+
+#[test]
 fn a_program_at_a_second_address_keeps_its_port_against_a_host_port() {
     let mut snapshot = snapshot(web());
     snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(2222, 8080)]));
