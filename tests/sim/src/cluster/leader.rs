@@ -236,10 +236,9 @@ impl World {
         if let Some(deployment) = self.catalog.deployments().latest(job_id) {
             self.begun.entry(deployment.id).or_insert(planned_for.min(self.now));
         }
-        self.record(self.judge_plan_as_client(job_id, view, &before));
         let step = Step { view, before: &before, after: &self.catalog, planned_for, due: &self.due };
         self.summary.preempted += step.preempted(job_id);
-        match step.judge(job_id) {
+        match self.judge_plan_as_client(job_id, &step).map_or_else(|| step.judge(job_id), Err) {
             Ok(disrupts) => self.summary.disruptions += usize::from(disrupts),
             Err(violation) => self.record(Some(violation)),
         }

@@ -1,6 +1,7 @@
 //! The client's invariant: if it could be served before meshctl acted, it can be served afterwards. It judges by what really
 //! runs on the machines, not by what the catalog says.
 
+use super::Step;
 use crate::Violation;
 use crate::cluster::jobs::{defect_of, is_plain};
 use crate::cluster::machines::Machine;
@@ -13,17 +14,10 @@ use std::time::Duration;
 const NEWS_TIME: Duration = Duration::from_secs(12);
 
 impl World {
-    pub(in crate::cluster) fn judge_plan_as_client(
-        &self,
-        job: &JobId,
-        view: &Catalog,
-        before: &Catalog,
-    ) -> Option<Violation> {
+    pub(in crate::cluster) fn judge_plan_as_client(&self, job: &JobId, step: &Step<'_>) -> Option<Violation> {
+        let Step { view, before, .. } = *step;
         // The deadline of a drain is a person's wish.
-        let is_due = |id: &AllocId| {
-            let node = before.allocs().get(*id).and_then(|alloc| view.nodes().get(alloc.node_id));
-            node.and_then(|node| node.drain).is_some_and(|drain| drain.is_due(self.wall))
-        };
+        let is_due = |id: &AllocId| before.allocs().get(*id).is_some_and(|alloc| step.is_past_drain_deadline(alloc));
         let served = self.staying(job, before, None);
         // A plan cannot know of an instance that has begun to serve since its node's last report.
         let is_known = |id: &AllocId| view.allocs().get(*id).is_some_and(|alloc| alloc.is_healthy());

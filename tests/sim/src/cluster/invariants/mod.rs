@@ -84,11 +84,7 @@ impl Step<'_> {
         };
         let taken: Vec<_> = self.before.allocs().of_job(id).filter(worked).filter(leaves_gap).collect();
         let drain_of = |alloc: &Arc<Allocation>| self.view.nodes().get(alloc.node_id).and_then(|node| node.drain);
-        let has_to_go = |alloc: &&Arc<Allocation>| {
-            let due = drain_of(alloc).and_then(|drain| self.due.get(&of_drain(alloc.node_id, drain)));
-            due.is_some_and(|due| *due <= self.planned_for.plus(STEP))
-        };
-        if taken.is_empty() || taken.iter().any(has_to_go) {
+        if taken.is_empty() || taken.iter().any(|alloc| self.is_past_drain_deadline(alloc)) {
             return Ok(false);
         }
         let drains = taken.iter().any(|alloc| drain_of(alloc).is_some());
@@ -148,6 +144,13 @@ impl Step<'_> {
         let all: Vec<&Allocation> = running(self.after, id, group).collect();
         let what = format!("{id}: {after} of {surge} additional ones; before {before}: {}", described(&all));
         Err(violation("a rollout keeps its surge", what))
+    }
+
+    /// By the real time, whatever the servers' clocks show.
+    fn is_past_drain_deadline(&self, alloc: &Allocation) -> bool {
+        let drain = self.view.nodes().get(alloc.node_id).and_then(|node| node.drain);
+        let due = drain.and_then(|drain| self.due.get(&of_drain(alloc.node_id, drain)));
+        due.is_some_and(|due| *due <= self.planned_for.plus(STEP))
     }
 
     fn was_stopped(&self, alloc: &Arc<Allocation>) -> bool {
