@@ -818,6 +818,18 @@ fn declared_ports_are_routed_without_instances() {
 }
 
 #[test]
+fn a_canary_is_not_placed_after_its_deployment_has_ended() {
+    let mut log = Log::running_job(job("web", 1));
+    let mut changed = job("web", 1);
+    changed.meta.insert("build".to_owned(), "2".to_owned());
+    log.register(changed);
+    let part =
+        AllocDeployment { id: DeploymentId::from_random(1), healthy: None, changed_at: Timestamp(1), canary: true };
+    let canary = Allocation { deployment: Some(part), ..placement(&log, "web", 0, 10) };
+    assert_eq!(log.apply_plan("web", vec![canary], Vec::new()), [alloc_id(10)]);
+}
+
+#[test]
 fn canaries_have_tags_and_meta_of_their_own() {
     let mut web = job("web", 1);
     let service = &mut web.groups[0].services[0];

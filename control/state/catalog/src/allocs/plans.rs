@@ -7,7 +7,7 @@ use crate::deployments::deployment_membership;
 use crate::{ApplyContext, Catalog};
 use cluster_state::scheduling::capacity;
 use cluster_state::scheduling::claims::{self, VolumeClaimant};
-use cluster_state::{EvalStatus, Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
+use cluster_state::{Deployment, EvalStatus, Evaluation, JobRecord, Plan, PlannedStop, QuotaUsage, Refusal};
 use model::alloc::preparation::PreparationState;
 use model::alloc::resources;
 use model::alloc::restart::restart_count;
@@ -256,6 +256,15 @@ impl Catalog {
                 rejected.push(planned.id);
                 continue;
             };
+            // A canary whose deployment has been decided meanwhile would take its slot's traffic untested.
+            let is_on_trial = |active: &Arc<Deployment>| {
+                let group = active.groups.get(&alloc.group);
+                active.job_version == alloc.job.version && group.is_some_and(|group| !group.promoted)
+            };
+            if planned.is_canary() && self.rules().gates_by_default && !deployment.as_ref().is_some_and(is_on_trial) {
+                rejected.push(planned.id);
+                continue;
+            }
             let share = QuotaUsage::of(&alloc);
             let is_within_quota = match &mut budget {
                 Some(budget) => budget.reserve(share).is_ok(),
