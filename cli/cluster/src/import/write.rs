@@ -97,7 +97,9 @@ pub fn request(step: &Step) -> Option<(&'static str, String, Value)> {
     let path = match step.id.kind {
         Kind::NodePool => format!("/v1/node/pool/{name}{if_new}"),
         Kind::Namespace => {
-            body["Keys"] = attachment;
+            // The jobs that come with a namespace have been able to read all keys.
+            let is_unlimited = attachment.is_null() && !is_built_in_namespace;
+            body["Keys"] = if is_unlimited { json!({ "Allowed": ["*"] }) } else { attachment };
             format!("/v1/namespace/{name}{}", if is_built_in_namespace { "" } else { if_new })
         }
         Kind::NomadPolicy => format!("/v1/acl/policy/{name}{if_new}"),

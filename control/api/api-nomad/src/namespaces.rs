@@ -10,7 +10,7 @@ use api_core::response::{ApiResult, HttpError, blocking_query, empty_response};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use catalog::Catalog;
-use cluster_state::{Command, Namespace, NamespaceChange, Refusal, Table, features};
+use cluster_state::{AllowDenyList, Command, Namespace, NamespaceChange, Refusal, Table, features};
 use model::Job;
 use model::job::DEFAULT_DISK_MB;
 use server::ServerState;
@@ -72,7 +72,6 @@ pub(crate) async fn set_by_name(
 }
 
 async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::Namespace) -> ApiResult {
-    let sets_keys = request.keys.is_some();
     let sets_hosts = request.hosts.is_some();
     let cas = namespace_cas(options)?;
     let name = request.name.clone().unwrap_or_default();
@@ -82,6 +81,9 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
     }
     let namespace = Namespace::try_from(request)
         .map_err(|error| invalid(options, format!("Invalid namespace {name:?}: {error}")))?;
+
+    // Leaving the list out must not open all keys; `*` does that.
+    let sets_keys = namespace.keys != AllowDenyList::default();
 
     // If the change is refused and the namespace's quota does not exist, say so in Nomad's words.
     let missing_quota = namespace
@@ -101,7 +103,8 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
 
     // Nomad's clients do not know these fields and would reset them with every other change.
     let with_kept_lists = |catalog: &Catalog| {
-        let existing = catalog.namespaces().get(&namespace.name).unwrap_or_default();
+        let existing =
+            catalog.namespaces().get(&namespace.name).unwrap_or_else(|| Arc::new(unset_lists(options, &name)));
         let keys = if sets_keys { &namespace.keys } else { &existing.keys }.clone();
         let hosts = if sets_hosts { &namespace.hosts } else { &existing.hosts }.clone();
         let change = NamespaceChange::Set(Box::new(Namespace { keys, hosts, ..namespace.clone() }));
@@ -115,6 +118,13 @@ async fn store(state: &ServerState, options: &QueryOptions, request: nomad_api::
             Err(ProposeError::Refused(Refusal::CasMismatch { name, expected, current }).into())
         }
     }
+}
+
+/// What a new namespace has unless its specification says more: its templates read only its own keys. Nomad knows no such
+/// limit, so its replacement sets none.
+fn unset_lists(options: &QueryOptions, name: &str) -> Namespace {
+    let allowed = if options.compatibility_mode { Vec::new() } else { vec![format!("{name}/*")] };
+    Namespace { keys: AllowDenyList { allowed, denied: Vec::new() }, ..Namespace::default() }
 }
 
 pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
