@@ -154,7 +154,10 @@ pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String
     let routes = catalog.route_refusals(job).into_iter().map(|refusal| {
         format!("A route tag has no effect: {refusal}. Choose another host or port, or ask an operator")
     });
-    warnings.into_iter().flatten().chain(routes).collect::<Vec<_>>().join("\n")
+    let taken = catalog.hosts_taken_by(job).into_iter().map(|(host, loser)| {
+        format!("Requests for {host} will go to this job, instead of the routes without a host of namespace `{loser}`")
+    });
+    warnings.into_iter().flatten().chain(routes).chain(taken).collect::<Vec<_>>().join("\n")
 }
 
 /// Warns if no node is in the job's pool. This is no error, because a pool that was scaled down has

@@ -205,6 +205,20 @@ impl Catalog {
         refusals
     }
 
+    /// The hosts that the job would newly take from another namespace's routes without a host, each with that namespace.
+    pub fn hosts_taken_by(&self, job: &Job) -> Vec<(Claim, &str)> {
+        let namespace = job.id.namespace();
+        let Some(loser) = self.route_owners.owner(&Claim::default()).filter(|owner| *owner != namespace) else {
+            return Vec::new();
+        };
+        let is_new = |claim: &Claim| {
+            claim.host().is_some()
+                && self.route_owners.owner(claim).is_none()
+                && self.check_claim(claim, namespace).is_ok()
+        };
+        declared_claims(job).into_iter().filter(is_new).map(|claim| (claim, loser)).collect()
+    }
+
     /// The first host in the job that its own namespace does not allow.
     pub(crate) fn forbidden_host(&self, job: &Job) -> Option<RouteRefusal> {
         let namespace = self.namespaces.table().get(job.id.namespace())?;

@@ -56,6 +56,19 @@ fn routed(log: &Log) -> Vec<String> {
 }
 
 #[test]
+fn a_new_host_names_the_namespace_whose_routes_without_a_host_lose_it() {
+    let mut log = cluster();
+    run(&mut log, "site@prod", "urlprefix-/", 1);
+    let losers = |log: &Log, id| -> Vec<String> {
+        log.state.hosts_taken_by(&site(id, SHOP)).into_iter().map(|(_, loser)| loser.to_owned()).collect()
+    };
+    assert_eq!(losers(&log, "shop@dev"), ["prod"]);
+    assert!(losers(&log, "shop@prod").is_empty());
+    log.register(site("shop@dev", SHOP));
+    assert!(losers(&log, "shop@dev").is_empty(), "it has the host already");
+}
+
+#[test]
 fn the_first_namespace_keeps_a_host_or_port_until_its_job_has_stopped() {
     for tag in [SHOP, "urlprefix-${NOMAD_META_host}/", "urlprefix-/", "urlprefix-:5432 proto=tcp"] {
         let mut log = cluster();

@@ -44,7 +44,8 @@ fn classify(front: &[&str], locality: Locality<'_>, zone: &Zone) -> Option<NonTe
 
 fn ends_a_tag(end: &str, service: &str, locality: Locality<'_>, zone: &Zone) -> bool {
     let services = [Some(service), service.strip_suffix(super::SIDECAR_SUFFIX)].into_iter().flatten();
-    let instances = services.filter_map(|name| zone.service(&locality.key(name, zone))).flat_map(|found| &found.instances);
+    let instances =
+        services.filter_map(|name| zone.service(&locality.key(name, zone))).flat_map(|found| &found.instances);
     instances
         .filter(|instance| is_listed(instance))
         .filter(|instance| locality.datacenter.is_none_or(|name| instance.datacenter.eq_ignore_ascii_case(name)))
