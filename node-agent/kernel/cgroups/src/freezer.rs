@@ -53,6 +53,11 @@ impl Cgroup {
         }
     }
 
+    /// The processes that [`Self::freeze`] stops, also those in cgroups below this one.
+    pub fn freezable_processes(&self) -> Result<Vec<i32>, CgroupError> {
+        self.freezer().map_or(Ok(Vec::new()), |(dir, _)| crate::all_processes(dir))
+    }
+
     /// Version 2 comes first, because processes that it has frozen can still be killed.
     fn freezer(&self) -> Option<(&std::path::PathBuf, Freezer)> {
         self.v2.as_ref().map(|dir| (dir, V2)).or_else(|| self.v1.get("freezer").map(|dir| (dir, V1)))

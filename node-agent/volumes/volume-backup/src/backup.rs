@@ -154,7 +154,7 @@ impl Backup {
     pub fn pause(all: &mut [Self], writers: &Writers, limit: Duration) -> Result<Paused> {
         let pause = all.first().map(|backup| backup.pause.clone()).unwrap_or_default();
         let mut mapped = MappedFiles::default();
-        mapped.scan(&writers.cgroups);
+        mapped.scan(&writers.cgroups)?;
 
         pause.begin(&writers.cgroups, limit)?;
         let time = Timestamp::now();
@@ -164,7 +164,7 @@ impl Backup {
         pause.end();
         let mut paused = is_unchanged.and_then(|is_unchanged| Ok(Paused { lasted: pause.check()?, is_unchanged }))?;
 
-        mapped.scan(&writers.cgroups);
+        mapped.scan(&writers.cgroups)?;
         for backup in all.iter() {
             paused.is_unchanged &= !backup.has_active_file(&mapped)?;
         }
@@ -177,7 +177,7 @@ impl Backup {
     /// Whether the latest pass, which has frozen nothing, shows one moment.
     pub fn are_unchanged(all: &[Self]) -> Result<bool> {
         let mut mapped = MappedFiles::default();
-        mapped.scan(&[]);
+        mapped.scan(&[])?;
         for backup in all {
             if backup.has_active_file(&mapped)? {
                 return Ok(false);
