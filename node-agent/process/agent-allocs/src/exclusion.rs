@@ -37,7 +37,10 @@ pub fn conflict(running: &Allocation, new: &Allocation) -> Option<Conflict> {
     }
     // A renamed group takes over the data of the old one.
     let is_heir = running.slot == new.slot && running.job.id == new.job.id && new.job.group(&running.group).is_none();
-    if (is_same_instance || is_heir) && running.id != new.id {
+    // So may a job under a new name, which the node cannot tell from one that shares the volume.
+    let may_be_renamed =
+        running.slot == new.slot && running.job.id != new.job.id && running.desired == DesiredStatus::Stop;
+    if (is_same_instance || is_heir || may_be_renamed) && running.id != new.id {
         let held = running.written_data();
         if let Some(volume) = new.written_data().into_iter().find(|volume| held.contains(volume)) {
             return Some(Conflict::Volume(volume));
@@ -140,6 +143,18 @@ mod tests {
         let canary = Allocation { id: allocation(2).id, ..running.clone() };
         assert_eq!(conflict(&running, &canary), Some(Conflict::Volume("data".to_owned())));
         assert_eq!(conflict(&running, &Allocation { slot: 1, ..canary }), None);
+    }
+
+    #[test]
+    fn another_job_shares_a_volume_only_with_a_writer_that_stays() {
+        let mut old = with_volume(VolumeKind::Host, "data", VolumeAccess::Writer);
+        Arc::make_mut(&mut old.job).groups[0].tasks[0].driver =
+            model::TaskDriver::RawExec(model::ExecConfig::default());
+        let mut renamed = Allocation { id: allocation(2).id, ..old.clone() };
+        Arc::make_mut(&mut renamed.job).id = model::JobId::in_default("renamed");
+        assert_eq!(conflict(&old, &renamed), None);
+        old.desired = DesiredStatus::Stop;
+        assert_eq!(conflict(&old, &renamed), Some(Conflict::Volume("data".to_owned())));
     }
 
     #[test]
