@@ -10,8 +10,8 @@ use nomad_api::{StoreState, StoreStatus, StoresRequest};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use usertext::one_line;
-use volume_backup::Ownership;
 use volume_backup::worker::{Reply, Request};
+use volume_backup::{Ownership, Snapshot};
 
 /// Shorter than the servers wait for the node, so that one store that hangs does not hide the others.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,6 +54,20 @@ impl VolumeData {
             self.take_store(&mut worker, name).await?;
         }
         Ok(worker)
+    }
+
+    /// The backups in a folder of the store. An empty mount point is an error, not a store without backups.
+    pub(crate) async fn list_store(&self, name: &str, folder: String) -> Result<Vec<Snapshot>> {
+        let mut worker = self.open_store(name, None).await?;
+        let snapshots = worker.snapshots(&Request::List { folder }).await?;
+        if snapshots.is_empty() {
+            let state = self.state_of_store(&mut worker, name, None).await?;
+            if let (StoreState::Missing, Some(problem)) = (state, state.problem()) {
+                let node = &self.description.node().name;
+                return Err(VolumeError::Failed(format!("on node {node:?}, backup store {name:?} {problem}")));
+            }
+        }
+        Ok(snapshots)
     }
 
     pub(crate) async fn review_stores(&self, request: &StoresRequest) -> Vec<StoreStatus> {

@@ -90,8 +90,7 @@ impl VolumeData {
         let _turn = timeout(TURN_TIMEOUT, LISTINGS.acquire()).await;
         let mut listed = Vec::new();
         for store in &stores {
-            let list = Request::List { folder: folder.clone() };
-            let listing = timeout(LIST_TIMEOUT, async { self.open_store(store, None).await?.snapshots(&list).await });
+            let listing = timeout(LIST_TIMEOUT, self.list_store(store, folder.clone()));
             let silent = || VolumeError::Failed(format!("the store has not answered for {} s", LIST_TIMEOUT.as_secs()));
             let snapshots = match listing.await.unwrap_or_else(|_| Err(silent())) {
                 // Without this store, an older backup might pass for the newest.

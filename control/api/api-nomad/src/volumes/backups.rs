@@ -18,7 +18,7 @@ use model::node::volume_backup::{DEFAULT_STORE, store_attribute};
 use model::{AllocId, DesiredStatus, NodeId, validation};
 use nomad_api::volume_calls::{ListedBackup, RestoreStarted, VolumeCall, VolumeRef};
 use nomad_api::{
-    Consistency, NodeVolume, VolumeBackup, VolumeBackupRequest, VolumeCondition, VolumeOperation,
+    Consistency, NodeVolume, StoreState, VolumeBackup, VolumeBackupRequest, VolumeCondition, VolumeOperation,
     VolumeOperationStarted, VolumeRestoreRequest,
 };
 use server::ServerState;
@@ -322,19 +322,22 @@ pub(super) async fn listing(
     }
     let namespaces = [may_be_dynamic.then(|| options.namespace()), may_be_static.then_some("")];
     let store = store.unwrap_or_default();
-    let mut backups = list_on(state, reader, store, &namespaces, name).await?;
+    let mut found = list_on(state, reader, store, &namespaces, name).await;
 
-    // A node whose share is not mounted sees no backups.
+    // A node whose share is not mounted sees no backups, or says so.
+    let is_unmounted =
+        |error: &HttpError| StoreState::Missing.problem().is_some_and(|text| error.text().contains(text));
     for other in others.into_iter().take(FURTHER_READERS_MAX) {
-        if !backups.is_empty() || own_nodes.contains(&reader) {
+        if !found.as_ref().map_or_else(is_unmounted, Vec::is_empty) || own_nodes.contains(&reader) {
             break;
         }
         match list_on(state, other, store, &namespaces, name).await {
             Ok(listed) if listed.is_empty() => {}
-            Ok(listed) => (reader, backups) = (other, listed),
+            Ok(listed) => (reader, found) = (other, Ok(listed)),
             Err(error) => tracing::warn!(node = %other, error = error.text(), "failed to list backups"),
         }
     }
+    let mut backups = found?;
 
     // If `text` is an ID, keep only the backups of that volume.
     backups.retain(|listed| name == text || listed.backup.source_id.starts_with(text));

@@ -227,6 +227,7 @@ fn a_node_that_never_had_the_share_makes_no_backup(cluster: &Cluster) -> Result<
     fs::rename(&mount_point, &share)?;
     fs::create_dir(&mount_point)?;
     refused(cluster, &["volume", "backup", "-node", "n2", "data"], "-start-anew")?;
+    refused(cluster, &["volume", "backups", "-node", "n1", "data"], "mount it")?;
     fs::remove_dir(&mount_point).context("the node has written to its own disk")?;
     Ok(fs::rename(&share, &mount_point)?)
 }
