@@ -55,8 +55,12 @@ pub(crate) fn lost_volumes(catalog: &Catalog, job: &Job) -> Vec<Cause> {
         if volume.namespace != model::namespace::DEFAULT {
             arguments = format!("-namespace {} {arguments}", volume.namespace);
         }
-        let hint =
+        let mut hint =
             format!("if it is gone for good, go on from its newest backup with `meshctl volume recover {arguments}`");
+        let mut claims = catalog.volumes().sticky_claims_for(job);
+        if let Some(claim) = claims.find(|claim| claim.volume_id == Some(volume.id)).filter(|_| has_namesake) {
+            hint += &format!(", or use another volume of this name with `{}`", release_command(claim));
+        }
         causes.push(root_cause(&message, &hint));
     }
     causes
@@ -104,7 +108,7 @@ fn claimed(catalog: &Catalog, job: &Job, group: &TaskGroup, slot: u32) -> Option
 }
 
 fn unusable_claim(catalog: &Catalog, job: &Job, group: &TaskGroup, claim: &StickyClaim) -> Option<Cause> {
-    let StickyClaim { volume, node_name, id, .. } = claim;
+    let StickyClaim { volume, node_name, .. } = claim;
     let node = catalog.nodes().get(claim.node_id);
     if node.is_some_and(|node| node.is_schedulable() && node.has_wrong_directory(volume)) {
         let message = format!("volume `{volume}` on node `{node_name}` is not the directory that had the data");
@@ -121,9 +125,9 @@ fn unusable_claim(catalog: &Catalog, job: &Job, group: &TaskGroup, claim: &Stick
         format!("volume `{volume}` is on node `{node_name}`, {}", obstacle(catalog, claim).or_else(excluded)?);
     let is_reachable = node.is_some_and(|node| node.status.is_reachable());
     let remedy = match claim.volume_id.and_then(|id| catalog.volumes().host_volume(id)) {
-        Some(_) if is_reachable => ", and `meshctl volume move`",
-        _ if is_host_volume(volume) => ", and `meshctl volume restore`",
-        _ => "",
+        Some(_) if is_reachable => ", and `meshctl volume move`".to_owned(),
+        _ if is_host_volume(volume) => format!(", and `meshctl volume restore -node OTHER_NODE {volume}`"),
+        _ => String::new(),
     };
     let is_ineligible = node.is_some_and(|node| node.eligibility == Eligibility::Ineligible && node.drain.is_none());
     let first = if is_reachable && is_ineligible {
@@ -131,16 +135,20 @@ fn unusable_claim(catalog: &Catalog, job: &Job, group: &TaskGroup, claim: &Stick
     } else {
         format!("see `meshctl node status {node_name}`{remedy}")
     };
+    let hint = format!(
+        "{first}; to start with what another node has, restored or empty, run `{}`, or call the volume a cache with \
+         `{CACHE_KEY}`",
+        release_command(claim)
+    );
+    Some(root_cause(&message, &hint))
+}
+
+fn release_command(claim: &StickyClaim) -> String {
     let namespace = match claim.job_id.namespace() {
         model::namespace::DEFAULT => String::new(),
         other => format!("-namespace {other} "),
     };
-    let hint = format!(
-        "{first}; to start without that data, run `meshctl volume claim delete {namespace}{:.8}`, \
-         or call the volume a cache with `{CACHE_KEY}`",
-        id.to_string()
-    );
-    Some(root_cause(&message, &hint))
+    format!("meshctl volume claim delete {namespace}{:.8}", claim.id.to_string())
 }
 
 fn root_cause(message: &str, hint: &str) -> Cause {

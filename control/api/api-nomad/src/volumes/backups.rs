@@ -153,8 +153,9 @@ async fn restore_existing(
         })?;
     }
     check_node(&state.snapshot(), volume.node_id()).map_err(|error| {
+        let recovery = if volume.record().is_some() { "use `meshctl volume recover`, or " } else { "" };
         HttpError::bad_request(format!(
-            "cannot restore into volume {:?}: {}; if that is gone for good, use `meshctl volume recover`, or choose another node with -node",
+            "cannot restore into volume {:?}: {}; if that is gone for good, {recovery}choose another node with -node",
             volume.name(),
             error.text()
         ))
