@@ -3,7 +3,7 @@
 use crate::cause::{Cause, CauseKind, Severity};
 use catalog::Catalog;
 use cluster_state::{MoveStage, StickyClaim};
-use model::job::data::{CACHE_KEY, is_host_volume};
+use model::job::data::{CACHE_KEY, IMAGE_CACHE, is_host_volume};
 use model::{DesiredStatus, Eligibility, Job, Node, NodeStatus, TaskGroup};
 use std::collections::BTreeSet;
 
@@ -13,6 +13,7 @@ const SLOTS_MAX: usize = 8;
 pub(crate) fn awaited_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<Cause> {
     let mut causes = Vec::new();
     let Some(group) = job.group(group) else { return causes };
+    causes.extend(unsaved_image_volume(catalog, job, group));
     if group.host_volumes().next().is_none() && catalog.volumes().sticky_claims_for(job).next().is_none() {
         return causes;
     }
@@ -20,6 +21,22 @@ pub(crate) fn awaited_volumes(catalog: &Catalog, job: &Job, group: &str) -> Vec<
         causes.extend(moving(catalog, job, group, slot).or_else(|| claimed(catalog, job, group, slot)));
     }
     causes
+}
+
+/// Why an instance without a claim is not updated to a version that cannot run on its node.
+fn unsaved_image_volume(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Option<Cause> {
+    let running =
+        catalog.allocs().of_job(&job.id).filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run);
+    let unsaved =
+        running.filter(|alloc| alloc.group == group.name && alloc.may_write_at_stop() && !group.is_cache(IMAGE_CACHE));
+    let mut nodes = unsaved.filter_map(|alloc| catalog.nodes().get(alloc.node_id));
+    let node = nodes.find(|node| !scheduler::may_run(job, group, node))?;
+    let message =
+        format!("an instance may save to its image's VOLUME on node `{}`, on which the job may not run", node.name);
+    let hint = format!(
+        "let it run there or, to go on without that data, add `\"{CACHE_KEY}\" = \"{IMAGE_CACHE}\"` to the group's meta"
+    );
+    Some(root_cause(&message, &hint))
 }
 
 pub(crate) fn first_empty_slots(catalog: &Catalog, job: &Job, group: &TaskGroup) -> impl Iterator<Item = u32> {

@@ -1,7 +1,11 @@
 //! Which volumes an allocation and its tasks use, by their names on the node.
 
 use crate::job::data::{COMPOSE_SERVICE_KEY, IMAGE_CACHE};
-use crate::{AllocId, Allocation, Findings, Node, Task, TaskGroup};
+use crate::{AllocId, Allocation, Findings, Node, Task, TaskGroup, Timestamp};
+use std::time::Duration;
+
+/// Many images declare a `VOLUME` that they never fill. Redis, which is slow to fill its own, saves an hour after a change.
+const FIRST_WRITE_WITHIN: Duration = Duration::from_secs(2 * 3600);
 
 impl Allocation {
     pub fn host_volume_names(&self) -> impl Iterator<Item = String> {
@@ -42,6 +46,11 @@ impl Allocation {
     /// Whether it may get a claim on an image's `VOLUME` only with its end. Redis, for example, saves when it is stopped.
     pub fn may_write_at_stop(&self) -> bool {
         self.has_image_volumes() && !self.has_written_image_volumes() && !self.job.kind.is_system()
+    }
+
+    /// Whether the first file in an image's `VOLUME` is still to be expected, or may be there without the servers' knowing.
+    pub fn awaits_first_write(&self, now: Timestamp) -> bool {
+        self.may_write_at_stop() && self.image_volumes().is_some() && now.since(self.created_at) < FIRST_WRITE_WITHIN
     }
 
     pub fn has_written_image_volumes(&self) -> bool {

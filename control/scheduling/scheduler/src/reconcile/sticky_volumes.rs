@@ -97,12 +97,15 @@ impl<'a> Reconciler<'_, 'a> {
     }
 
     /// The node on which an update has to stay even without a claim, because the allocation has written to a dynamic volume
-    /// there. A version that may not run on that node leaves the data on purpose.
+    /// there. A version that may not run on that node leaves the data on purpose. What an image's `VOLUME` gets at
+    /// the stop would be claimed, though, and no instance would run.
     pub(super) fn node_of_data(&mut self, old: &Allocation) -> Option<NodeId> {
         let node = self.proposed.node(old.node_id).filter(|node| node.status.is_reachable())?;
-        let keeps_data = old.has_data_on(node)
-            && self.updated(old).has_data_on(node)
-            && may_run(&self.job, self.job.group(&old.group)?, node);
+        let keeps_data = if may_run(&self.job, self.job.group(&old.group)?, node) {
+            old.has_data_on(node) && self.updated(old).has_data_on(node)
+        } else {
+            old.awaits_first_write(self.now) && self.updated(old).image_volumes().is_some()
+        };
         (keeps_data && !self.is_past_drain_deadline(old)).then_some(old.node_id)
     }
 }

@@ -111,6 +111,12 @@ impl Catalog {
         if status == NodeStatus::Down {
             self.invalidate_sessions_of_lost_nodes(at);
         }
+        if existing.status.is_reachable()
+            && !status.is_reachable()
+            && self.feature_level >= crate::features::DATA_IDENTITY
+        {
+            self.claim_unseen_image_volumes(at, id);
+        }
         Ok(())
     }
 

@@ -1,13 +1,38 @@
 //! Keeps the claims on the `VOLUME`s of images. Such a volume has no name, so its claim has to follow its group's.
 
+use super::sticky_claims::claim_id;
 use crate::{ApplyContext, Catalog};
 use cluster_state::{Refusal, StickyClaim};
 use model::job::data::{IMAGE_CACHE, IMAGE_VOLUMES};
-use model::{Allocation, DesiredStatus, Job, JobId, TaskGroup};
+use model::{Allocation, DesiredStatus, Job, JobId, NodeId, TaskGroup};
+use std::sync::Arc;
+
+/// Why an instance gets a claim. The claim's ID is derived from the number.
+#[derive(Clone, Copy)]
+pub(super) enum Evidence {
+    Written = 0xffff,
+    /// Its node cannot say whether it has written.
+    Unknown = 0xfffe,
+}
 
 impl Catalog {
-    /// For an allocation that has written to one.
-    pub(super) fn claim_image_volumes(&mut self, at: ApplyContext, alloc: &Allocation) {
+    /// Keeps the instances of a node that is out of reach from starting empty elsewhere, while they may have data there.
+    pub(crate) fn claim_unseen_image_volumes(&mut self, at: ApplyContext, node: NodeId) {
+        let may_have_data = |alloc: &&Arc<Allocation>| alloc.is_live() && alloc.awaits_first_write(at.time);
+        let allocs: Vec<_> = self.allocs.of_node(node).filter(may_have_data).cloned().collect();
+        for alloc in allocs {
+            self.claim_image_volumes(at, &alloc, Evidence::Unknown);
+        }
+    }
+
+    /// Ends such a claim, for an allocation whose node has reported that it has written nothing.
+    pub(super) fn release_unseen_image_volumes(&mut self, at: ApplyContext, alloc: &Allocation) {
+        let id = claim_id(alloc, Evidence::Unknown as u128);
+        let claim = self.image_claims_of(self.claim_holder(&alloc.job)).find(|claim| claim.id == id).cloned();
+        self.remove_sticky_claims(at, Vec::from_iter(claim));
+    }
+
+    pub(super) fn claim_image_volumes(&mut self, at: ApplyContext, alloc: &Allocation, evidence: Evidence) {
         let Some(directory) = alloc.image_volumes() else { return };
         let renamed = self.jobs.get(alloc.job_id()).and_then(|job| job.renamed_group(&alloc.job, &alloc.group));
         let group = renamed.map_or(&alloc.group, |group| &group.name).clone();
@@ -28,7 +53,7 @@ impl Catalog {
             is_rival && !gives_way && other.group == group && other.slot == alloc.slot
         });
         if !has_moved_on {
-            let claim = self.new_claim(at, alloc, 0xffff, IMAGE_VOLUMES.to_owned());
+            let claim = self.new_claim(at, alloc, evidence as u128, IMAGE_VOLUMES.to_owned());
             self.put_claim(at, StickyClaim { alloc_id: directory, group, ..claim });
         }
     }

@@ -1,6 +1,7 @@
 //! Keeps the claims that tie instances to the volumes with their data.
 
 use super::Volumes;
+use super::image_claims::Evidence;
 use crate::features;
 use crate::refusals::invalid;
 use crate::{ApplyContext, Catalog};
@@ -148,7 +149,9 @@ impl Catalog {
             return;
         }
         if alloc.has_written_image_volumes() && !alloc.job.kind.is_system() {
-            self.claim_image_volumes(at, alloc);
+            self.claim_image_volumes(at, alloc, Evidence::Written);
+        } else if alloc.may_write_at_stop() {
+            self.release_unseen_image_volumes(at, alloc);
         }
 
         // An allocation that has ended before any task started has left no data. A lost one may have started.
@@ -177,8 +180,7 @@ impl Catalog {
     pub(super) fn new_claim(&self, at: ApplyContext, alloc: &Allocation, number: u128, volume: String) -> StickyClaim {
         let node = self.nodes.get(alloc.node_id).filter(|_| self.claims_all_data());
         StickyClaim {
-            // Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
-            id: Uuid::from_u128(alloc.id.0.as_u128() ^ (number << 112)),
+            id: claim_id(alloc, number),
             job_id: self.claim_holder(&alloc.job).clone(),
             group: alloc.group.clone(),
             slot: alloc.slot,
@@ -314,6 +316,11 @@ impl Catalog {
             self.indexes.touch(Table::Volumes, at);
         }
     }
+}
+
+/// Users abbreviate an ID to its first digits, so those must differ between an allocation's claims.
+pub(super) fn claim_id(alloc: &Allocation, number: u128) -> Uuid {
+    Uuid::from_u128(alloc.id.0.as_u128() ^ (number << 112))
 }
 
 fn sticky_volumes(group: &TaskGroup, slot: u32) -> Vec<String> {
