@@ -110,6 +110,16 @@ async fn start_restore(state: Arc<ServerState>, options: QueryOptions, request: 
         )));
     }
 
+    if request.backup.is_empty()
+        && chosen.backup.bytes == 0
+        && let Some(with_data) = listing.backups.iter().rfind(|listed| is_whole(listed) && listed.backup.bytes > 0)
+    {
+        return Err(HttpError::bad_request(format!(
+            "the newest backup, {:.8}, is empty, unlike the older {:.8}; choose one with -backup",
+            chosen.backup.id, with_data.backup.id
+        )));
+    }
+
     let mut notice = String::new();
     if request.backup.is_empty()
         && let Some(unreadable) = listing.backups.iter().find(|listed| listed.backup.time == 0)

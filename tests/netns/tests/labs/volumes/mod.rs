@@ -55,6 +55,7 @@ fn a_volume_is_found_again_backed_up_and_named_by_a_drain() -> Result<()> {
     a_static_volume_is_restored_only_when_it_is_empty(&cluster)?;
     a_forced_restore_keeps_the_data_of_a_mount_point(&cluster)?;
     a_broken_store_hides_no_backup_of_another(&cluster)?;
+    an_empty_backup_is_not_restored_unasked(&cluster)?;
     a_failed_backup_is_an_event(&cluster)?;
     a_move_strands_no_batch_job(&cluster)?;
     backups_need_their_capability_in_their_namespace(&cluster)?;
@@ -278,6 +279,16 @@ fn a_broken_store_hides_no_backup_of_another(cluster: &Cluster) -> Result<()> {
     let listed = cluster.meshctl(&["volume", "backups", "-node", "n1", "files"])?;
     ensure!(listed.contains("yes (no writer)"), "{listed}");
     write(cluster, "other-password", "secret").map(drop)
+}
+
+fn an_empty_backup_is_not_restored_unasked(cluster: &Cluster) -> Result<()> {
+    let file = create(cluster, "wiped", "n1", "")?.join("file");
+    fs::write(&file, "rows")?;
+    cluster.meshctl(&["volume", "backup", "wiped"])?;
+    fs::remove_file(&file)?;
+    cluster.meshctl(&["volume", "backup", "wiped"])?;
+    refused(cluster, &["volume", "restore", "wiped"], "is empty, unlike the older")?;
+    cluster.meshctl(&["volume", "delete", "-type", "host", "wiped"]).map(drop)
 }
 
 fn a_failed_backup_is_an_event(cluster: &Cluster) -> Result<()> {
