@@ -69,8 +69,7 @@ impl Bench {
 
                 // The database renames the files of its log meanwhile.
                 let reading = Instant::now();
-                let read = format!("find {volume:?} -type f -cnewer {began} -exec cat {{}} + >/dev/null || true");
-                netns::run(std::process::Command::new("sh").args(["-c", &read]))?;
+                shell(&format!("find {volume:?} -type f -cnewer {began} -exec cat {{}} + >/dev/null || true"))?;
                 reads.push(reading.elapsed().as_secs_f64());
             }
             let row = Row::cost(
@@ -90,14 +89,14 @@ impl Bench {
         for number in 0..1_000_000_000 / FILE_BYTES {
             fs::write(volume.join(number.to_string()), half_compressible(FILE_BYTES)?)?;
         }
-        netns::sh(&format!("chmod 666 {}/*; sync", volume.display()))?;
+        shell(&format!("chmod 666 {volume:?}/* && sync"))?;
         self.cluster.meshctl(&["job", "run", &write(&self.cluster, "hot.nomad.hcl", APPENDING)?])?;
         let mut pauses = Vec::new();
         let mut reads = Vec::new();
         for _ in 0..ROUNDS {
             pauses.push(self.pause_of_backup("hot")?);
             let reading = Instant::now();
-            netns::sh(&format!("cat {}/* >/dev/null", volume.display()))?;
+            shell(&format!("cat {volume:?}/* >/dev/null"))?;
             reads.push(reading.elapsed().as_secs_f64());
         }
         let row =
@@ -151,4 +150,8 @@ fn busy_seconds() -> Result<f64> {
         ticks += stat.split_whitespace().nth(13).context("no user time")?.parse::<f64>()?;
     }
     Ok(ticks / TICKS_PER_SECOND)
+}
+
+fn shell(script: &str) -> Result<()> {
+    netns::run(std::process::Command::new("sh").args(["-c", script])).map(drop)
 }
