@@ -39,11 +39,14 @@ pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
     let all: Vec<StoreStatus> = serde_json::from_value(reply.json().clone())?;
     reply.print(json, |all| describe(&all))?;
 
-    let is_usable = |store: &StoreStatus| store.state.is_some_and(|state| state.problem().is_none());
-    ensure!(
-        !(take_over || start_anew) || all.iter().all(is_usable),
-        "some stores are not this cluster's yet; repeat the command"
-    );
+    if take_over || start_anew {
+        let has_problem = all.iter().filter_map(|store| store.state).any(|state| state.problem().is_some());
+        ensure!(!has_problem, "some stores are not this cluster's yet; their state says what they need");
+        ensure!(
+            all.iter().all(|store| store.state.is_some()),
+            "some machines could not examine a store; repeat the command once they can, or have been removed"
+        );
+    }
     Ok(())
 }
 
