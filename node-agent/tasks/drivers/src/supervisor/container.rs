@@ -263,6 +263,12 @@ async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Resu
 /// Backs the `declared` volumes at which nothing is mounted by directories of the node. Unlike a bind mount, such a volume is
 /// filled from the image. Removing it with the container leaves the directory.
 fn keep_image_volumes(container: &mut ContainerSpec, declared: &[String], kept: &ImageVolumes) -> std::io::Result<()> {
+    // A volume without a name or an option only repeats what the image declares.
+    let unnamed = MountKind::Volume { name: String::new(), options: VolumeOptions::default() };
+    container.mounts.retain(|mount| {
+        let is_declared = declared.iter().any(|path| Path::new(path) == Path::new(&mount.target));
+        !(mount.kind == unnamed && !mount.read_only && is_declared)
+    });
     let listed = container.volumes.iter().map(|volume| &volume.target);
     let mounted: Vec<PathBuf> =
         container.mounts.iter().map(|mount| &mount.target).chain(listed).map(PathBuf::from).collect();

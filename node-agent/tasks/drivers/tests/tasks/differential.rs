@@ -300,10 +300,12 @@ async fn both_runtimes_fill_and_keep_an_images_volume() {
     for name in [IMAGE, NAME] {
         let directory = tempfile::tempdir().expect("a directory");
         let kept = ImageVolumes(directory.path().join("task"));
-        for (script, expected, data) in [
-            ("stat -c '%a %u' /volume; cat /volume/*", "750 33\nseed\n", ImageData::Unwritten),
-            ("echo row >/volume/table; cat /volume/*", "seed\nrow\n", ImageData::Written),
-            ("cat /volume/*", "seed\nrow\n", ImageData::Written),
+        let unnamed = map(&[("type", text("volume")), ("target", text("/volume"))]);
+        for (script, mounts, expected, data) in [
+            ("stat -c '%a %u' /volume; cat /volume/*", vec![], "750 33\nseed\n", ImageData::Unwritten),
+            ("echo row >/volume/table; cat /volume/*", vec![], "seed\nrow\n", ImageData::Written),
+            ("cat /volume/*", vec![], "seed\nrow\n", ImageData::Written),
+            ("cat /volume/*", vec![unnamed], "seed\nrow\n", ImageData::Written),
         ] {
             let mut bench = Bench::new();
             bench.image = (name == IMAGE).then(|| image.clone());
@@ -312,7 +314,12 @@ async fn both_runtimes_fill_and_keep_an_images_volume() {
                 IMAGE => Box::new(crate::builtin::permissive_driver(&bench, options.clone())),
                 _ => Box::new(Docker::new(Plugin::Docker, options.clone())),
             };
-            let pairs = [("image", text(name)), ("command", text(script)), ("network_mode", text("none"))];
+            let pairs = [
+                ("image", text(name)),
+                ("command", text(script)),
+                ("network_mode", text("none")),
+                ("mount", ConfigValue::List(mounts)),
+            ];
             let spec = bench.prepare(&*driver, task(plugin(Plugin::Docker, &pairs))).expect("prepares");
             kept.remove_unwritten().expect("removes");
 

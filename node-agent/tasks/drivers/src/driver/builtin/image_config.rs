@@ -34,6 +34,12 @@ pub(in crate::driver) fn apply_image(spec: &mut TaskSpec, lease: &Lease) -> Resu
     };
 
     // Its volumes are writable even if the root is not.
+    let declared: BTreeSet<_> = config.volumes.iter().filter_map(|volume| mount_point(volume)).collect();
+    // A volume without a name or an option only repeats what the image declares.
+    image.mounts.retain(|mount| {
+        let is_unnamed = matches!(mount.source, MountSource::Volume { path: None, copies_image: true });
+        !(is_unnamed && !mount.read_only && declared.contains(&mount.target))
+    });
     let mut targets: BTreeSet<_> = image.mounts.iter().map(|mount| mount.target.clone()).collect();
     let mut kept_targets = Vec::new();
     for volume in &config.volumes {
