@@ -168,7 +168,9 @@ impl Detector {
         let context = &self.context;
         let mut suspects = Vec::new();
         for instance in context.routing.services.values().flat_map(|service| &service.instances) {
-            let Some(syns) = attempts.get(&SocketAddr::new(instance.address, instance.port)) else { continue };
+            // Callers that have looked the instance up connect to its host port.
+            let addresses = [SocketAddr::new(instance.address, instance.port), instance.advertised_addr()];
+            let Some(syns) = addresses.iter().find_map(|address| attempts.get(address)) else { continue };
             let key = InstanceKey::of(instance);
             if instance.is_active() && !self.reports.is_conclusive(&key) {
                 self.instances.suspect(context, instance, *syns);

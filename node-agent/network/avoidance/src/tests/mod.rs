@@ -56,6 +56,22 @@ fn among_restarting_instances_one_that_refuses_is_avoided() {
 }
 
 #[test]
+fn a_failed_connection_to_a_host_port_finds_the_instance_behind_it() {
+    let mut world = World::new(3, 1);
+    let host_port = (node(1).address, 23456).into();
+    let mapped = Instance { advertised_addr: Some(model::Advertised::Address(host_port)), ..instance(1) };
+    world.machines[0].detector.on_routing(routing(3, [instance(0), mapped, instance(2)]));
+    world.machines[1].has_agent = false;
+    world.machines[1].program = Program::Closed;
+    world.run(500);
+    assert_eq!(world.blamed_by(0), NOBODY);
+
+    world.machines[0].detector.on_tick([(host_port, 0)].into());
+    world.run(500);
+    assert_eq!(world.blamed_by(0), [1]);
+}
+
+#[test]
 fn a_stale_node_follows_the_successor_at_a_host_port() {
     let mut world = World::new(3, 1);
     let successor = Instance { network: model::InstanceNetwork::Host, ..instance(1) };
