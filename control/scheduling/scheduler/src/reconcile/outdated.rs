@@ -106,6 +106,10 @@ impl<'a> Reconciler<'_, 'a> {
             if self.plan.queued == queued || (is_asked_for && !is_in_place) {
                 return Some(is_placed);
             }
+            // If all nodes are down or draining, the update waits for one, as a replacement would.
+            if is_in_place && !self.lacks_room(plan.group) && !self.would_fit_without(plan.request, plan.group, old) {
+                return Some(false);
+            }
             self.plan.failures = failures;
             self.plan.queued = queued;
         }
