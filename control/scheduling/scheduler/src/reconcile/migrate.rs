@@ -9,7 +9,7 @@ use crate::deployment::stage::GroupUpdate;
 use crate::deployment::watcher::healthy_since;
 use crate::gate::Disruption;
 use crate::reconcile::slots::EmptySlot;
-use model::{Allocation, Drain, JobKind, MigratePolicy, Timestamp};
+use model::{Allocation, Drain, JobKind, MigratePolicy, Node, NodeStatus, Timestamp};
 use std::sync::Arc;
 
 /// When the allocation counts as healthy, so that others may be moved; `None` if it is not running healthily.
@@ -84,7 +84,9 @@ impl<'a> Reconciler<'_, 'a> {
     fn stop_drained_canaries(&mut self, plan: &mut GroupPlan<'_, 'a>, leaving: &[(u32, &'a Allocation)]) {
         for (number, canary) in leaving.iter().filter(|(_, alloc)| alloc.is_canary()) {
             let slot = &mut plan.slots.slots[*number as usize];
-            let is_covered = slot.outdated.is_some_and(|old| old.is_healthy() && self.drain_of(old).is_none());
+            let stays = |node: &Node| node.status == NodeStatus::Ready && node.drain.is_none();
+            let is_covered =
+                slot.outdated.is_some_and(|old| old.is_healthy() && self.proposed.node(old.node_id).is_some_and(stays));
             if is_covered && !slot.busy && self.drain_of(canary).is_some() && self.try_stop(canary, DRAINED) {
                 slot.busy = true;
                 self.follow_up_at(self.now);
