@@ -500,6 +500,13 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
     let status = |id| log.state.evals().get(id).unwrap().status;
     assert_eq!([blocked.id, empty.id].map(status), [EvalStatus::Blocked, EvalStatus::Pending]);
+
+    // The first such plan for the waiting evaluation wakes it, and the second must not complete it.
+    for _ in 0..2 {
+        let plan = Plan { snapshot_index: old_view, ..plan_of(&blocked, Vec::new(), Vec::new()) };
+        log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+        assert_eq!(log.state.evals().get(blocked.id).unwrap().status, EvalStatus::Pending);
+    }
 }
 
 #[test]

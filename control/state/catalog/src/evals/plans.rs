@@ -31,10 +31,13 @@ impl Evals {
         !plan.is_noop() && self.of_job(&plan.job_id).any(is_later)
     }
 
-    /// Whether a plan that this one has not seen waits for capacity. Even an empty plan would end that wait.
+    /// Whether a plan that this one has not seen waits for capacity, or for this evaluation to run again. Even an empty plan
+    /// would end that wait.
     pub(crate) fn is_blocked_since(&self, plan: &Plan) -> bool {
-        self.of_job(&plan.job_id)
-            .any(|eval| eval.status == EvalStatus::Blocked && eval.modified_at_index > plan.snapshot_index)
+        self.of_job(&plan.job_id).any(|eval| {
+            let is_to_repeat = eval.id == plan.eval_id && eval.snapshot_index != Index::default();
+            (eval.status == EvalStatus::Blocked || is_to_repeat) && eval.modified_at_index > plan.snapshot_index
+        })
     }
 
     /// Concludes the evaluation: complete, or blocked if something waits for capacity. If parts of the
