@@ -47,7 +47,7 @@ impl Process {
         let task_states = tasks.map(|task| (task.name.clone(), state_of(task))).collect();
         let report = AllocUpdate { alloc_id: alloc.id, client, task_states, ..fixtures::alloc_update() };
         let never = Timestamp::NEVER;
-        Self {
+        let mut process = Self {
             alloc,
             report,
             has_news: true,
@@ -56,7 +56,9 @@ impl Process {
             changed_at: never,
             listens_at: never,
             checks_at: never,
-        }
+        };
+        process.confirm_update();
+        process
     }
 
     pub fn is_live(&self) -> bool {
@@ -106,15 +108,21 @@ impl Process {
 
     /// An update in place.
     pub fn update(&mut self, alloc: Allocation, now: Timestamp) {
-        let version = alloc.job.version;
-        if version != self.alloc.job.version {
+        let is_new_version = alloc.job.version != self.alloc.job.version;
+        self.alloc = alloc;
+        if is_new_version {
             self.changed_at = now;
             self.checks_at = now.plus(FIRST_CHECK_AFTER);
-            if alloc.has_unconfirmed_update {
-                self.change_tasks(|state| state.reload.get_or_insert_default().begin_update(version));
-            }
+            self.confirm_update();
         }
-        self.alloc = alloc;
+    }
+
+    /// The servers may also have updated an allocation before its agent heard of it.
+    fn confirm_update(&mut self) {
+        let version = self.alloc.job.version;
+        if self.alloc.has_unconfirmed_update {
+            self.change_tasks(|state| state.reload.get_or_insert_default().begin_update(version));
+        }
     }
 
     /// Its agent starts it again after the reboot.
