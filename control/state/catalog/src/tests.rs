@@ -507,6 +507,11 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
         log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
         assert_eq!(log.state.evals().get(blocked.id).unwrap().status, EvalStatus::Pending);
     }
+
+    // Nor may such a plan for another evaluation cancel it.
+    let plan = Plan { snapshot_index: old_view, ..plan_of(&empty, Vec::new(), Vec::new()) };
+    log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    assert_eq!(log.state.evals().get(blocked.id).unwrap().status, EvalStatus::Pending);
 }
 
 #[test]

@@ -31,11 +31,11 @@ impl Evals {
         !plan.is_noop() && self.of_job(&plan.job_id).any(is_later)
     }
 
-    /// Whether a plan that this one has not seen waits for capacity, or for this evaluation to run again. Even an empty plan
+    /// Whether a plan that this one has not seen waits for capacity, or for its evaluation to run again. Even an empty plan
     /// would end that wait.
     pub(crate) fn is_blocked_since(&self, plan: &Plan) -> bool {
         self.of_job(&plan.job_id).any(|eval| {
-            let is_to_repeat = eval.id == plan.eval_id && eval.snapshot_index != Index::default();
+            let is_to_repeat = eval.status == EvalStatus::Pending && eval.snapshot_index != Index::default();
             (eval.status == EvalStatus::Blocked || is_to_repeat) && eval.modified_at_index > plan.snapshot_index
         })
     }
