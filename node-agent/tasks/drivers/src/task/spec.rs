@@ -387,6 +387,12 @@ impl TaskSpec {
                 task.container.pull.auth = None;
                 task.container.logging = None;
             }
+            Isolation::Exec(RootSpec { image: Some(image), .. }) => {
+                image.entrypoint.clear();
+                image.command.clear();
+                image.pull.auth = None;
+                image.log_forward = None;
+            }
             Isolation::Exec(_) | Isolation::Raw => {}
         }
         self
@@ -500,6 +506,26 @@ mod tests {
             image_volumes: None,
             secret_copy: None,
         }
+    }
+
+    #[test]
+    fn a_containers_arguments_are_left_out_with_the_secrets() {
+        let words = vec!["--password=swordfish".to_owned()];
+        let image = ImageRoot { entrypoint: words.clone(), command: words.clone(), ..ImageRoot::default() };
+        let root = RootSpec {
+            hostname: "web".into(),
+            resolv_conf: None,
+            hosts: None,
+            read_only: Vec::new(),
+            capabilities: None,
+            added_capabilities: BTreeSet::new(),
+            volumes: Vec::new(),
+            devices: Vec::new(),
+            image: Some(Box::new(image)),
+        };
+        let whole = TaskSpec { argv: [spec().argv, words].concat(), isolation: Isolation::Exec(root), ..spec() };
+        let on_disk = serde_json::to_string(&whole.without_secrets()).expect("is written");
+        assert!(!on_disk.contains("swordfish"), "{on_disk}");
     }
 
     fn refused(change: impl FnOnce(&mut TaskSpec)) -> String {
