@@ -136,7 +136,9 @@ impl Manager {
         let id = machine.alloc().id;
         let span = runner::span(machine.alloc());
         let context = Arc::clone(&self.context);
-        let (run, commands) = runner::new(context, machine, self.reports_tx.clone(), restore_guard, span.clone());
+        let contact = self.inbox.contact.clone();
+        let (run, commands) =
+            runner::new(context, machine, self.reports_tx.clone(), contact, restore_guard, span.clone());
         let supervised = async move {
             let Err(error) = catch_panic(run).await else { return RunnerExit::Finished };
             tracing::error!(%error, "the allocation runner panicked; restarting it");

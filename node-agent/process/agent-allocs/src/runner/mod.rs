@@ -102,6 +102,7 @@ pub fn new(
     context: Arc<AllocContext>,
     machine: AllocStateMachine,
     reports: mpsc::Sender<Report>,
+    contact: tokio::sync::watch::Receiver<crate::ServerContact>,
     restore_guard: Option<RestoreGuard>,
     span: Span,
 ) -> (impl Future<Output = ()> + Send + 'static, mpsc::UnboundedSender<RunnerCommand>) {
@@ -115,6 +116,7 @@ pub fn new(
         machine,
         jitter,
         reporter: Reporter::new(reports),
+        contact,
         restore_guard,
         shutdown_guard: None,
         commands,
@@ -149,6 +151,7 @@ struct Runner {
 
     // The connection to the manager.
     reporter: Reporter,
+    contact: tokio::sync::watch::Receiver<crate::ServerContact>,
     restore_guard: Option<RestoreGuard>,
     shutdown_guard: Option<ShutdownGuard>,
     commands: mpsc::UnboundedReceiver<RunnerCommand>,
@@ -301,6 +304,7 @@ impl Runner {
         let failure = event.failure().map(|(task, reason)| (task.to_owned(), reason.to_owned()));
         let jitter = self.jitter.fraction();
         self.machine.set_drain_grace(self.context.current_drain_grace());
+        self.machine.set_contact(*self.contact.borrow());
         let actions = self.machine.on_event(now(), jitter, event);
 
         // Only now is it known whether the task failed by itself, and what will happen to it.

@@ -118,7 +118,7 @@ impl AllocStateMachine {
         }
 
         // Every other end counts against the policy.
-        match run.restarts.on_exit(now, jitter) {
+        match run.restarts.on_exit(now, jitter, self.contact) {
             RestartDecision::Restart { after, reason } => {
                 run.back_off(now, after, &reason);
                 Some(Action::RestartAfter { task: task.to_owned(), delay: after })

@@ -52,6 +52,7 @@ mod update;
 pub use event::{Action, Event, Observation, Severity, TaskEnd};
 pub use restart::RestartScope;
 
+use crate::ServerContact;
 use agent_core::checks::CheckTracker;
 use agent_core::node::store::LocalState;
 use lifecycle::Role;
@@ -69,6 +70,7 @@ pub struct AllocStateMachine {
     node_address: IpAddr,
     /// How long the load balancers of all nodes need to remove an instance.
     drain_grace: Duration,
+    contact: ServerContact,
     stage: Stage,
     setup: SetupState,
     /// Why all tasks are being ended. It is set from [`Stage::Killing`] on.
@@ -183,6 +185,7 @@ impl AllocStateMachine {
             alloc,
             node_address,
             drain_grace,
+            contact: ServerContact::Connected,
             stage: Stage::SettingUp,
             setup: SetupState::Pending,
             termination: None,
@@ -284,6 +287,10 @@ impl AllocStateMachine {
     /// Applies to the stops that begin from now on.
     pub fn set_drain_grace(&mut self, grace: Duration) {
         self.drain_grace = grace;
+    }
+
+    pub fn set_contact(&mut self, contact: ServerContact) {
+        self.contact = contact;
     }
 
     pub fn alloc(&self) -> &Allocation {

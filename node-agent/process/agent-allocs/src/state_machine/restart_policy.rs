@@ -1,5 +1,6 @@
 //! Decides when a task that ended is started again: Nomad's restart policy as pure state.
 
+use crate::ServerContact;
 use agent_core::node::store::RestartCount;
 use agent_core::util::clock::human;
 use model::{RestartMode, RestartPolicy, Timestamp};
@@ -51,7 +52,7 @@ impl RestartTracker {
 
     /// Records an exit and decides what follows. `jitter` in 0.0..1.0 lengthens the delay by up to a
     /// quarter, so that tasks that died together do not restart together.
-    pub fn on_exit(&mut self, now: Timestamp, jitter: f64) -> RestartDecision {
+    pub fn on_exit(&mut self, now: Timestamp, jitter: f64, contact: ServerContact) -> RestartDecision {
         if self.policy.attempts == 0 && self.policy.mode == RestartMode::Fail {
             return RestartDecision::Fail { reason: "the restart policy allows no restarts".to_owned() };
         }
@@ -59,19 +60,22 @@ impl RestartTracker {
             self.count = RestartCount { interval_start: now, ..RestartCount::default() };
         }
         self.count.exits = self.count.exits.saturating_add(1);
-        let decision =
-            if self.count.exits <= self.policy.attempts { self.restart(jitter) } else { self.exceeded(now, jitter) };
+        let decision = if self.count.exits <= self.policy.attempts {
+            self.restart(jitter, "within the restart policy")
+        } else if contact == ServerContact::Lost && self.policy == RestartPolicy::SERVICE {
+            // The default policy gives up so that another node can try, and only a server could arrange that.
+            self.restart(jitter, "no server answers, so no other node can take over")
+        } else {
+            self.exceeded(now, jitter)
+        };
         if let RestartDecision::Restart { after, .. } = &decision {
             self.count.due = now.plus(*after);
         }
         decision
     }
 
-    fn restart(&self, jitter: f64) -> RestartDecision {
-        RestartDecision::Restart {
-            after: jittered(self.policy.delay, jitter),
-            reason: "within the restart policy".to_owned(),
-        }
+    fn restart(&self, jitter: f64, reason: &str) -> RestartDecision {
+        RestartDecision::Restart { after: jittered(self.policy.delay, jitter), reason: reason.to_owned() }
     }
 
     fn exceeded(&self, now: Timestamp, jitter: f64) -> RestartDecision {
@@ -106,7 +110,7 @@ mod tests {
         let mut tracker = RestartTracker::new(policy);
         at_secs
             .iter()
-            .map(|secs| match tracker.on_exit(Timestamp::from_secs(1_000 + secs), jitter) {
+            .map(|secs| match tracker.on_exit(Timestamp::from_secs(1_000 + secs), jitter, ServerContact::Connected) {
                 RestartDecision::Restart { after, .. } => Some(after.as_secs()),
                 RestartDecision::Fail { .. } => None,
             })
@@ -116,6 +120,22 @@ mod tests {
     #[test]
     fn attempts_within_the_interval_are_followed_by_failure() {
         assert_eq!(decisions(POLICY, &[0, 10, 20], 0.0), [Some(8), Some(8), None]);
+    }
+
+    #[test]
+    fn the_default_policy_gives_up_only_while_a_server_answers() {
+        let now = Timestamp::from_secs(10_000);
+        let restarts = |policy, contacts: &[ServerContact]| {
+            let mut tracker = RestartTracker::new(policy);
+            let decisions = contacts.iter().map(|contact| tracker.on_exit(now, 0.0, *contact));
+            Vec::from_iter(decisions.map(|decision| matches!(decision, RestartDecision::Restart { .. })))
+        };
+        let away = [ServerContact::Lost; 4];
+        assert_eq!(
+            restarts(RestartPolicy::SERVICE, &[&away[..], &[ServerContact::Connected]].concat()),
+            [true, true, true, true, false]
+        );
+        assert_eq!(restarts(POLICY, &away[..3]), [true, true, false], "a job's own policy holds");
     }
 
     #[test]
