@@ -515,6 +515,30 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
 }
 
 #[test]
+fn a_plan_stops_no_instance_if_another_has_failed_since_its_view() {
+    let mut log = Log::ready();
+    log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
+    log.register(job("web", 2));
+    let ports = |host_port| vec![model::AllocatedPort { label: "http".to_owned(), host_port, to: 8080, address: None }];
+    let placed = [0, 1].map(|slot| Allocation {
+        ports: ports(20_001 + slot as u16),
+        ..placement(&log, "web", slot, 1 + u128::from(slot))
+    });
+    log.apply_plan("web", placed.into(), Vec::new());
+    log.report(1, ClientStatus::Running);
+    log.report(2, ClientStatus::Running);
+    let eval = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![eval.clone()]));
+    let old_view = log.state.index();
+
+    log.report(1, ClientStatus::Failed);
+    let stop = cluster_state::PlannedStop { alloc_id: alloc_id(2), reason: "scaled down".to_owned(), client: None };
+    let plan = Plan { snapshot_index: old_view, ..plan_of(&eval, Vec::new(), vec![stop]) };
+    let applied = log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    assert_eq!(applied.dropped, [alloc_id(2)]);
+}
+
+#[test]
 fn a_plan_for_an_older_job_version_has_no_effect() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));

@@ -140,13 +140,31 @@ impl Catalog {
         Ok(dropped)
     }
 
-    /// Whether the job was registered again or stopped after the state that the plan was made from.
-    /// None of the plan takes effect then.
+    /// Whether the job, or something else that the whole plan relies on, has changed after the state that the plan was made
+    /// from. None of the plan takes effect then.
     fn is_outdated(&self, plan: &Plan) -> bool {
         let job_changed = |stored: &Arc<JobRecord>| stored.job_modified_at_index > plan.snapshot_index;
         self.jobs.record(&plan.job_id).is_some_and(job_changed)
             || (self.rules().rejects_stale_plans
                 && (self.evals.is_plan_superseded(plan) || self.deployments.predates_promotion(plan)))
+            || (self.rules().gates_by_default && self.has_missed_failure(plan))
+    }
+
+    /// Whether the plan stops an instance that serves, and may have counted on another that has failed since. A node that
+    /// returns is ready a moment before it has reported what became of its tasks.
+    fn has_missed_failure(&self, plan: &Plan) -> bool {
+        let is_wanted = self.jobs.get(&plan.job_id).is_some_and(|job| !job.stopped && !job.kind.is_batch());
+        let stops_healthy = |stop: &PlannedStop| {
+            let alloc = self.allocs.live_of_job(&plan.job_id, stop.alloc_id);
+            stop.client.is_none() && alloc.is_some_and(|alloc| alloc.is_healthy())
+        };
+        let has_failed_since = |alloc: &Arc<Allocation>| {
+            alloc.modified_at_index > plan.snapshot_index
+                && alloc.desired == DesiredStatus::Run
+                && alloc.has_served
+                && !alloc.is_healthy()
+        };
+        is_wanted && plan.stops.iter().any(stops_healthy) && self.allocs.of_job(&plan.job_id).any(has_failed_since)
     }
 
     /// Carries out a planned stop. Returns the changed allocation, or `None` if the stop is no longer valid.
