@@ -283,6 +283,7 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     missing_keys: "no key".to_owned(),
                     stalled_port: failed.then_some(80),
                     awaited_port: (restarts == 7).then_some(81),
+                    listening_since: started_at,
                     full_volume: if failed { "data" } else { "" }.to_owned(),
                     killed_processes: restarts,
                     has_image_volumes: restarts == 7,

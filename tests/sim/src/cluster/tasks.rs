@@ -80,7 +80,8 @@ impl Process {
     }
 
     pub fn is_due_to_crash(&self, now: Timestamp) -> bool {
-        self.is_running() && self.defect == Some(Defect::Crashes) && now.since(self.changed_at) >= CRASHES_AFTER
+        let serves_since = self.changed_at.max(self.listens_at);
+        self.is_running() && self.defect == Some(Defect::Crashes) && now.since(serves_since) >= CRASHES_AFTER
     }
 
     /// What its agent does next, if anything. A task needs `startup` until it listens.
@@ -98,7 +99,7 @@ impl Process {
     /// Looks at its port, and runs the checks that are due.
     pub fn observe(&mut self, now: Timestamp) {
         if self.awaits_port() && self.serves(now) {
-            self.change_tasks(|state| state.change_findings(|findings| findings.awaited_port = None));
+            self.change_tasks(|state| state.change_findings(|findings| findings.set_awaited_port(None, now)));
         }
         if self.is_running() && self.checks_at <= now {
             self.checks_at = now.plus(CHECK_INTERVAL);

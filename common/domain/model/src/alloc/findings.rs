@@ -2,10 +2,15 @@
 //! families a service has.
 
 use crate::alloc::{Allocation, TaskPhase, TaskState};
+use crate::job::driver::builtin;
 use crate::service::balancing::Families;
+use crate::time::Timestamp;
 use crate::{Service, Task, TaskDriver};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+
+/// Container runtimes whose programs use the node's kernel. Others, such as gVisor, have sockets that the node cannot see.
+const RUNTIMES_OF_THE_KERNEL: [&str; 6] = ["", builtin::NAME, "runc", "io.containerd.runc.v2", "crun", "nvidia"];
 
 /// It describes the task's current process, or its last one until the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +29,8 @@ pub struct Findings {
     pub stalled_port: Option<u16>,
     /// A port of a service without checks, at which nothing has listened since the task's start.
     pub awaited_port: Option<u16>,
+    /// When the last awaited port was seen to listen. The task's minimum healthy time counts from then.
+    pub listening_since: Timestamp,
     /// How many processes the kernel has killed for lack of memory while the task went on.
     pub killed_processes: u32,
     /// The name of a host volume that the task writes to, and whose disk is full; empty if there is none.
@@ -36,6 +43,14 @@ pub struct Findings {
 impl Findings {
     /// An allocation with more listeners reports none, because a part of them could hide an address family.
     pub const LISTENERS_MAX: usize = 32;
+
+    /// Records the port that the task does not listen at yet, or that it has begun to listen at all of them.
+    pub fn set_awaited_port(&mut self, port: Option<u16>, now: Timestamp) {
+        if self.awaited_port.is_some() && port.is_none() {
+            self.listening_since = now;
+        }
+        self.awaited_port = port;
+    }
 }
 
 impl TaskState {
@@ -58,7 +73,8 @@ impl Allocation {
     /// and those at one of [`Self::ports_to_inherit`].
     pub fn unchecked_services(&self) -> impl Iterator<Item = &Service> {
         let is_visible = |task: &Task| {
-            let is_sandboxed = matches!(&task.driver, TaskDriver::Plugin(config) if config.text("runtime").is_some());
+            let is_sandboxed = matches!(&task.driver, TaskDriver::Plugin(config)
+                if config.text("runtime").is_some_and(|runtime| !RUNTIMES_OF_THE_KERNEL.contains(&runtime)));
             !is_sandboxed && matches!(task.network_mode(), None | Some("" | "default" | "bridge" | "host"))
         };
         let group = self.task_group().filter(|group| !self.job.kind.is_batch() && group.tasks.iter().all(is_visible));
@@ -68,10 +84,9 @@ impl Allocation {
         });
         // A service with `connect` may only call others, and one with an `address` may be anywhere.
         let services = services.filter(|service| service.connect.is_none() && service.address.is_none());
-        services.filter(|service| {
-            let was_listened_at =
-                |port| self.grants.as_ref().is_some_and(|grants| grants.listened_ports.contains(&port));
-            service.checks.is_empty() || self.port_under_healthcheck(service).is_some_and(was_listened_at)
+        services.filter(|service| match self.port_under_healthcheck(service) {
+            Some(port) => self.grants.as_ref().is_some_and(|grants| grants.listened_ports.contains(&port)),
+            None => service.checks.is_empty(),
         })
     }
 
@@ -88,8 +103,11 @@ impl Allocation {
         services.filter_map(|service| self.port_under_healthcheck(service)).filter(was_used).collect()
     }
 
+    /// A `HEALTHCHECK` speaks for the whole container, and so also for its services without a check.
     fn port_under_healthcheck(&self, service: &Service) -> Option<u16> {
-        let has_no_other = !service.checks.is_empty() && service.checks.iter().all(|check| check.kind.is_healthcheck());
+        let mut checks = self.task_group()?.all_services().flat_map(|service| &service.checks);
+        let has_no_other = checks.any(|check| check.kind.is_healthcheck())
+            && service.checks.iter().all(|check| check.kind.is_healthcheck());
         Some(self.service_port(service.port_label.as_ref().filter(|_| has_no_other)?)?.to)
     }
 
@@ -107,5 +125,50 @@ impl Allocation {
         let at_port = self.listeners_at(at.ip()).filter(|listener| listener.port() == at.port());
         let reachable = at_port.filter(|listener| !listener.ip().is_loopback());
         reachable.map(|listener| Families::of_address(listener.ip())).reduce(Families::merge)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        AllocId, AllocatedPort, Check, CheckKind, ConfigValue, EvalId, Job, NodeId, Plugin, PluginConfig, TaskGroup,
+    };
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    /// As Compose writes it: the first port has the check, and the second has none.
+    fn container(runtime: &str) -> Allocation {
+        let config = [("runtime".to_owned(), ConfigValue::Text(runtime.to_owned()))].into();
+        let task = Task::named("web", TaskDriver::Plugin(PluginConfig { driver: Plugin::Docker, config }));
+        let kind = CheckKind::Script { command: builtin::HEALTHCHECK.to_owned(), args: Vec::new() };
+        let checks = vec![Check::named("healthcheck", kind, Duration::from_secs(30), Duration::from_secs(30))];
+        let services =
+            vec![Service { checks, ..Service::named("web", Some("80")) }, Service::named("more", Some("81"))];
+        let group = TaskGroup { services, tasks: vec![task], ..TaskGroup::named("web") };
+        let job = Arc::new(Job { groups: vec![group], ..Job::named("web") });
+        let ports =
+            [80, 81].map(|to| AllocatedPort { label: to.to_string(), host_port: 20_000 + to, to, address: None });
+        let id = AllocId::from_random(1);
+        let pending =
+            Allocation::pending(id, EvalId::from_random(1), NodeId::from_random(1), job, "web", Timestamp::NEVER);
+        Allocation { ports: ports.into(), ..pending }
+    }
+
+    fn awaited_after(runtime: &str, listeners: &[&str]) -> Vec<String> {
+        let mut state = TaskState::default();
+        state.change_findings(|findings| findings.listeners = listeners.iter().map(|at| at.parse().unwrap()).collect());
+        let predecessor = Allocation { task_states: [("web".to_owned(), state)].into(), ..container(runtime) };
+        let mut successor = container(runtime);
+        successor.grants.get_or_insert_default().listened_ports = successor.ports_to_inherit(&predecessor);
+        successor.unchecked_services().map(|service| service.name.clone()).collect()
+    }
+
+    #[test]
+    fn a_container_waits_for_the_ports_that_its_predecessor_used() {
+        assert_eq!(awaited_after(builtin::NAME, &["0.0.0.0:80"]), ["web"]);
+        assert_eq!(awaited_after("runc", &["0.0.0.0:80", "[::]:81"]), ["web", "more"]);
+        assert!(awaited_after(builtin::NAME, &[]).is_empty(), "a file may publish ports that nobody uses");
+        assert!(awaited_after("runsc", &["0.0.0.0:80"]).is_empty(), "the node cannot see its sockets");
     }
 }

@@ -214,6 +214,10 @@ impl AllocUpdate {
             let before = before.filter(|before| (before.restarts, before.phase) == (state.restarts, state.phase));
             state.started_at = to_server_clock(state.started_at, before.map(|old| old.started_at), sent_at, now);
             state.finished_at = to_server_clock(state.finished_at, before.map(|old| old.finished_at), sent_at, now);
+            if let Some(findings) = &mut state.findings {
+                let stored = before.and_then(|before| before.findings.as_deref()).map(|old| old.listening_since);
+                findings.listening_since = to_server_clock(findings.listening_since, stored, sent_at, now);
+            }
             if let Some(reload) = &mut state.reload {
                 let before = before.and_then(|before| before.reload.as_deref());
                 let before = before.filter(|old| (old.count, old.job_version) == (reload.count, reload.job_version));

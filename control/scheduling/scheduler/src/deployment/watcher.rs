@@ -163,11 +163,13 @@ pub(crate) fn healthy_since(alloc: &Allocation, health_check: HealthCheck) -> Op
         return None;
     }
 
-    // The latest start of a task, change of a check or verified reload counts.
+    // The latest start of a task, new listener, change of a check or verified reload counts.
     let started = states.iter().map(|state| state.started_at);
     let passing = alloc.checks.values().filter(|_| checks_count).map(|check| check.changed_at);
+    let findings = states.iter().filter_map(|state| state.findings.as_deref()).filter(|_| checks_count);
+    let listening = findings.map(|findings| findings.listening_since);
     let reloaded = alloc.reloads().map(|reload| reload.verified_at);
-    started.chain(passing).chain(reloaded).max().map(|since| since.min(alloc.modified_at))
+    started.chain(listening).chain(passing).chain(reloaded).max().map(|since| since.min(alloc.modified_at))
 }
 
 /// The deployment as it will be once the health changes in `update` are applied.
@@ -306,6 +308,23 @@ pub(super) fn revert_to_stable(
 mod tests {
     use super::*;
     use model::{AllocId, DeploymentId, EvalId};
+
+    #[test]
+    fn an_allocation_without_a_check_is_healthy_since_it_listens() {
+        let task = model::Task::named("app", model::TaskDriver::Exec(Default::default()));
+        let group = TaskGroup { tasks: vec![task], ..TaskGroup::named("g") };
+        let job = Arc::new(Job { groups: vec![group], ..Job::named("web") });
+        let [started_at, listens_at, now] = [1000, 1010, 1011].map(Timestamp::from_secs);
+        let mut state = model::TaskState { phase: TaskPhase::Running, started_at, ..Default::default() };
+        state.change_findings(|findings| findings.set_awaited_port(Some(80), started_at));
+        state.change_findings(|findings| findings.set_awaited_port(None, listens_at));
+        let pending =
+            Allocation::pending(AllocId::from_random(1), EvalId::from_random(1), NodeId::from_random(1), job, "g", now);
+        let task_states = [("app".to_owned(), state)].into();
+        let alloc = Allocation { client: ClientStatus::Running, task_states, modified_at: now, ..pending };
+        assert_eq!(healthy_since(&alloc, HealthCheck::Checks), Some(listens_at));
+        assert_eq!(healthy_since(&alloc, HealthCheck::TaskStates), Some(started_at));
+    }
 
     #[test]
     fn two_healthy_allocations_in_one_slot_count_once() {

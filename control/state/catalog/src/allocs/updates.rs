@@ -133,7 +133,10 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
             findings.has_image_volumes = false;
             findings.has_written_image_volumes = false;
         }
-        findings.awaited_port = findings.awaited_port.filter(|_| rules.gates_by_default);
+        if !rules.gates_by_default {
+            findings.awaited_port = None;
+            findings.listening_since = model::Timestamp::NEVER;
+        }
         if !rules.stores_stalls {
             findings.stalled_port = None;
             findings.killed_processes = 0;

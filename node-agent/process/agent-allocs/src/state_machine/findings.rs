@@ -21,7 +21,7 @@ impl AllocStateMachine {
         }
         run.state.change_findings(|findings| {
             findings.stalled_port = observation.stalled_port;
-            findings.awaited_port = observation.silent_port;
+            findings.set_awaited_port(observation.silent_port, now);
             findings.killed_processes = observation.killed_processes.max(known);
             findings.full_volume = observation.full_volume;
             findings.listeners = observation.listeners;
