@@ -23,6 +23,14 @@ impl Decision<'_> {
             Self::Resource(_, _, grant, verb) => grant.allows(verb),
         }
     }
+
+    pub fn is_denial(self) -> bool {
+        match self {
+            Self::Management | Self::AllowedByDefault | Self::NoRule => false,
+            Self::Namespace(_, grant, _) => grant.is_denied(),
+            Self::Resource(_, _, grant, _) => grant.is_denied(),
+        }
+    }
 }
 
 impl Acl {

@@ -109,6 +109,11 @@ impl Acl {
         self.decide(permission).allows()
     }
 
+    /// Whether a rule with the policy `deny` decides. A permission that is merely not granted is not denied.
+    pub fn denies(&self, permission: Permission<'_>) -> bool {
+        self.decide(permission).is_denial()
+    }
+
     fn allow(&mut self, kind: Kind, scope: Scope, grant: Grant<Verb>) {
         self.resources.entry(kind).or_default().add(scope, grant);
     }

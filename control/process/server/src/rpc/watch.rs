@@ -263,6 +263,9 @@ fn rule_entries(rules: Rules) -> Vec<pb::KeyValue> {
     if rules.allows_by_default {
         entries.push(pair("default", b"allow"));
     }
+    if rules.hides_only_denied {
+        entries.push(pair("only-denied", b""));
+    }
     entries
 }
 

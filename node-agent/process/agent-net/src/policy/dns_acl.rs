@@ -21,6 +21,8 @@ pub type DnsAclWatch = watch::Receiver<Option<DnsAcl>>;
 pub enum DnsAcl {
     AllowAll,
     Policy(Acl),
+    /// All but those that these rules deny.
+    Denials(Acl),
 }
 
 /// The file with the rules by which the resolver answers, for an agent that starts while no server does.
@@ -73,7 +75,7 @@ pub fn watch_dns_acl(
 }
 
 /// Merges the policies. If one cannot be read, nothing is allowed, because it could contain a denial.
-fn parse_rules(entries: &Entries) -> Acl {
+fn parse_rules(entries: &Entries) -> DnsAcl {
     let mut rights = Acl::default();
     for (key, text) in entries {
         let text = String::from_utf8_lossy(text);
@@ -85,27 +87,37 @@ fn parse_rules(entries: &Entries) -> Acl {
             Some("consul") => acl::parse_consul_rules(&text),
             _ => acl::parse_policy(&text),
         };
-        let Ok(part) = part else { return Acl::default() };
+        let Ok(part) = part else { return DnsAcl::Policy(Acl::default()) };
         rights.add(part);
     }
-    rights
+    if entries.contains_key("only-denied") { DnsAcl::Denials(rights) } else { DnsAcl::Policy(rights) }
 }
 
 impl DnsAcl {
     fn of(rules: Option<&Entries>) -> Self {
-        rules.map_or(Self::AllowAll, |entries| Self::Policy(parse_rules(entries)))
+        rules.map_or(Self::AllowAll, parse_rules)
+    }
+
+    fn reveals(&self, permission: Permission<'_>) -> bool {
+        match self {
+            Self::AllowAll => true,
+            Self::Policy(rights) => rights.may(permission),
+            Self::Denials(rights) => !rights.denies(permission),
+        }
     }
 
     pub fn filter<'a>(&self, routing: &'a RoutingSnapshot) -> Cow<'a, RoutingSnapshot> {
-        let Self::Policy(rights) = self else { return Cow::Borrowed(routing) };
+        if *self == Self::AllowAll {
+            return Cow::Borrowed(routing);
+        }
         let may = |name: &str| {
-            rights.may(Permission::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
+            self.reveals(Permission::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
         };
         let services = routing.services.iter().filter(|(name, _)| may(name));
         let imports = routing.federation.imports.values().filter(|import| may(&import.service));
         let imports = imports.map(|import| (import.key(), Arc::clone(import))).collect();
         let servers = if may(CONSUL) { Arc::clone(&routing.servers) } else { Arc::default() };
-        let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
+        let may = |name: &str| self.reveals(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
         let nodes = routing.nodes.iter().filter(|node| may(&node.name));
         let external_nodes = routing.external_nodes.iter().filter(|(name, _)| may(name));
         Cow::Owned(RoutingSnapshot {
@@ -124,7 +136,7 @@ mod tests {
     use super::*;
     use model::RoutedService;
 
-    fn parse_policy(rules: &[u8]) -> Acl {
+    fn parse_policy(rules: &[u8]) -> DnsAcl {
         parse_rules(&[("rules".to_owned(), rules.to_vec())].into())
     }
 
@@ -133,7 +145,7 @@ mod tests {
         let node = |name: &str| model::ExternalNode { name: name.to_owned(), ..fixtures::external_node() };
         let external_nodes = ["db", "web"].into_iter().map(|name| (name.to_owned(), Arc::new(node(name)))).collect();
         let routing = RoutingSnapshot { external_nodes, ..RoutingSnapshot::default() };
-        let acl = DnsAcl::Policy(parse_policy(b"node_prefix \"w\" { policy = \"read\" }"));
+        let acl = parse_policy(b"node_prefix \"w\" { policy = \"read\" }");
         assert_eq!(Vec::from_iter(acl.filter(&routing).external_nodes.keys().cloned()), ["web"]);
     }
 
@@ -144,10 +156,19 @@ mod tests {
         let routing = RoutingSnapshot { services, ..RoutingSnapshot::default() };
         let names = |acl: DnsAcl| -> Vec<String> { acl.filter(&routing).services.keys().cloned().collect() };
         assert_eq!(names(DnsAcl::AllowAll), ["db", "web"]);
-        assert_eq!(names(DnsAcl::Policy(parse_policy(b"service_prefix \"w\" { policy = \"read\" }"))), ["web"]);
-        assert!(names(DnsAcl::Policy(parse_policy(b"servce"))).is_empty());
+        assert_eq!(names(parse_policy(b"service_prefix \"w\" { policy = \"read\" }")), ["web"]);
+        assert!(names(parse_policy(b"servce")).is_empty());
         let entries = [("consul/0", "service \"db\" { policy = \"deny\" }"), ("default", "allow"), ("rules", "")];
         let entries = entries.map(|(key, text)| (key.to_owned(), text.as_bytes().to_vec())).into();
-        assert_eq!(names(DnsAcl::Policy(parse_rules(&entries))), ["web"]);
+        assert_eq!(names(parse_rules(&entries)), ["web"]);
+
+        let of_anonymous = |rules: &str| {
+            let entries = [("rules", rules), ("only-denied", "")];
+            names(parse_rules(&entries.map(|(key, text)| (key.to_owned(), text.as_bytes().to_vec())).into()))
+        };
+        assert_eq!(of_anonymous(r#"service "web" { policy = "read" }"#), ["db", "web"]);
+        assert_eq!(of_anonymous(r#"service "db" { policy = "deny" }"#), ["web"]);
+        assert!(of_anonymous(r#"namespace "default" { policy = "deny" }"#).is_empty());
+        assert!(of_anonymous("servce").is_empty());
     }
 }

@@ -249,13 +249,15 @@ impl Callers {
     /// The rules that decide which names DNS reveals to an agent with this token; `None` if it reveals all.
     pub fn dns_rules(&self, catalog: &Catalog, secret: Option<&str>) -> Option<Rules> {
         let mode = self.enforcement(catalog).consul;
-        // Tasks find each other by DNS, so it stays open until somebody writes rules for anonymous access.
         let is_open = mode == ConsulAclMode::Shared && catalog.acl().policy(AclPolicy::ANONYMOUS).is_none();
         if mode == ConsulAclMode::Disabled || is_open {
             return None;
         }
         let Ok(caller) = self.resolve(catalog, Api::Consul, secret) else { return Some(Rules::default()) };
-        Some(Rules::on_consul_api(catalog, &caller.principal, mode, &self.datacenter)).filter(|one| !one.is_management)
+        let mut rules = Rules::on_consul_api(catalog, &caller.principal, mode, &self.datacenter);
+        // Tasks find each other by DNS, so granting something to anonymous clients must not take any name from them.
+        rules.hides_only_denied = mode == ConsulAclMode::Shared && matches!(caller.principal, Principal::Anonymous);
+        (!rules.is_management).then_some(rules)
     }
 
     /// The digest of the configured initial management token.

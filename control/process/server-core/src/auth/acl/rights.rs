@@ -18,6 +18,8 @@ pub struct Rules {
     /// Policies of which only the rules in Consul's language count.
     pub consul: Vec<String>,
     pub allows_by_default: bool,
+    /// For DNS: the policies hide only what they deny.
+    pub hides_only_denied: bool,
     /// Where each of `whole` and then of `consul` comes from.
     pub(super) origins: Vec<Origin>,
 }

@@ -189,10 +189,15 @@ fn dns_follows_the_mode_of_consuls_api() {
         let tokens = vec![consul_token("dns", Grants::global_management())];
         let consul = ConsulAclRecords { tokens, ..ConsulAclRecords::default() };
         let catalog = catalog(1, AclRecords { consul, ..of_nomad(vec![], policies, vec![]) });
-        callers(Some(true), Some(mode)).dns_rules(&catalog, secret).is_none_or(|rules| rules.to_acl().may(WEB))
+        let rules = callers(Some(true), Some(mode)).dns_rules(&catalog, secret);
+        rules.is_none_or(
+            |rules| if rules.hides_only_denied { !rules.to_acl().denies(WEB) } else { rules.to_acl().may(WEB) },
+        )
     };
     let anonymous = || vec![policy("anonymous", READ_KEYS)];
-    assert!(reveals(ConsulAclMode::Shared, vec![], None) && !reveals(ConsulAclMode::Shared, anonymous(), None));
+    assert!(reveals(ConsulAclMode::Shared, vec![], None) && reveals(ConsulAclMode::Shared, anonymous(), None));
+    let hiding = vec![policy("anonymous", r#"service_prefix "" { policy = "deny" }"#)];
+    assert!(!reveals(ConsulAclMode::Shared, hiding, None));
     assert!(reveals(ConsulAclMode::Disabled, anonymous(), None) && reveals(ConsulAclMode::Allow, anonymous(), None));
     assert!(!reveals(ConsulAclMode::Deny, vec![], None) && reveals(ConsulAclMode::Deny, vec![], Some("dns")));
     assert!(!reveals(ConsulAclMode::Allow, vec![], Some("deleted")));
