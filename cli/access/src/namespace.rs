@@ -1,7 +1,7 @@
 //! `meshctl namespace`: separates the jobs, variables and volumes of teams that share a cluster.
 
 use super::quota;
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Subcommand;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{Reply, key_values, map_table, or_empty, or_placeholder, print_json, table};
@@ -14,6 +14,16 @@ use std::path::Path;
 
 #[derive(Subcommand)]
 pub enum Command {
+    /// Let the tasks of one namespace call the unpublished services of another
+    Allow {
+        /// Withdraw the permission instead
+        #[arg(long)]
+        remove: bool,
+        /// The calling namespace; `*` in it matches any text
+        source: String,
+        /// The namespace of the services
+        destination: String,
+    },
     /// Create or update a namespace
     Apply {
         /// A description of the namespace
@@ -59,6 +69,8 @@ pub enum Command {
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
+        Command::Allow { remove: false, source, destination } => allow(endpoint, &source, &destination)?,
+        Command::Allow { remove: true, source, destination } => disallow(endpoint, &source, &destination)?,
         Command::Apply { description, quota, json, input } => {
             // Fields without a flag keep their values.
             let with_flags = |namespace: nomad_api::Namespace| nomad_api::Namespace {
@@ -103,6 +115,38 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     Ok(())
 }
 
+fn allow(endpoint: &Endpoint, source: &str, destination: &str) -> Result<()> {
+    ensure!(source != destination, "a namespace can always call itself; name the calling namespace first");
+    // A mistyped name must not create a namespace, or wait in the list until somebody creates it.
+    for name in [source, destination].into_iter().filter(|name| *name == destination || !name.contains('*')) {
+        let found = endpoint.get_optional::<IgnoredAny>(&path_of(name))?;
+        ensure!(found.is_some(), "namespace {name:?} not found; see `meshctl namespace list`");
+    }
+    let callers = [source.to_owned()];
+    let IgnoredAny =
+        endpoint.update_with_cas(&path_of(destination), |current: nomad_api::Namespace| current.allowing(&callers))?;
+    println!("Namespace \"{source}\" may call the services of \"{destination}\".");
+    Ok(())
+}
+
+fn disallow(endpoint: &Endpoint, source: &str, destination: &str) -> Result<()> {
+    let allowed = endpoint.get::<nomad_api::Namespace>(&path_of(destination))?.allow_from.unwrap_or_default();
+    ensure!(
+        allowed.iter().any(|listed| listed == source),
+        "namespace {destination:?} does not list {source:?}; see `meshctl namespace status {destination}`"
+    );
+    let without_source = |mut current: nomad_api::Namespace| {
+        current.allow_from.get_or_insert_default().retain(|listed| listed != source);
+        current
+    };
+    let IgnoredAny = endpoint.update_with_cas(&path_of(destination), without_source)?;
+    println!("Removed \"{source}\" from the callers of \"{destination}\".");
+    if let Some(pattern) = allowed.iter().find(|listed| *listed != source && scalar::matches_glob(listed, source)) {
+        eprintln!("Warning: the pattern {pattern:?} still allows it");
+    }
+    Ok(())
+}
+
 /// Nomad has no key/value store, and its scripts expect no such line.
 fn warn_of_open_keys(endpoint: &Endpoint, name: &str) {
     if Program::current() != Program::Meshctl {
@@ -129,6 +173,7 @@ fn parse_namespace(reader: &mut Reader<'_>) -> Namespace {
     let mut namespace = Namespace::named(&reader.text(&mut top, "name").unwrap_or_default());
     namespace.description = reader.text(&mut top, "description").unwrap_or_default();
     namespace.quota = reader.text(&mut top, "quota").filter(|name| !name.is_empty());
+    namespace.allow_from = reader.strings(&mut top, "allow_from");
     namespace.meta = reader.text_map(&mut top, "meta");
     if let Some(mut section) = reader.section(&mut top, "capabilities") {
         namespace.drivers = allow_deny_list(reader, &mut section, "enabled_task_drivers", "disabled_task_drivers");
@@ -185,6 +230,7 @@ fn describe(namespace: &nomad_api::Namespace) -> String {
         "Denied Keys" => denied(keys.denied),
         "Allowed Hosts" => allowed(hosts.allowed),
         "Denied Hosts" => denied(hosts.denied),
+        "Allow From" => denied(namespace.allow_from.clone()),
     ]);
     match namespace.meta.as_ref().filter(|meta| !meta.is_empty()) {
         Some(meta) => format!("{summary}\n\nMetadata\n{}", map_table(meta)),

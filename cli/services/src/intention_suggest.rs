@@ -118,7 +118,7 @@ fn comments(found: &IntentionSuggestions) -> String {
         (has(PeerKind::Other), "<other> stands for callers that nodes could not name, or that the servers folded."),
         (
             all().any(|calls| !calls.is_enforced),
-            "Intentions do not apply where Enforced is no; see `meshctl mesh mode`.",
+            "Where Enforced is no, the service has no instance in the cluster, and only a terminating gateway applies intentions.",
         ),
     ];
     parts.extend(notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned()));

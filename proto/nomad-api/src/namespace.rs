@@ -16,6 +16,9 @@ nomad_struct!(Namespace {
     /// Not in Nomad.
     #[serde(skip_serializing_if = "Option::is_none")]
     hosts: NamespacePatterns,
+    /// Not in Nomad.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    allow_from: Vec<String>,
     create_index: u64,
     modify_index: u64,
 });
@@ -50,6 +53,7 @@ impl TryFrom<Namespace> for cluster_state::Namespace {
             default_pool: pools.default.unwrap_or_default(),
             keys: allow_deny_list(keys.allowed, keys.denied),
             hosts: allow_deny_list(hosts.allowed, hosts.denied),
+            allow_from: namespace.allow_from,
             ..Self::default()
         };
         reader.rule("Namespace", parsed.check());
@@ -62,6 +66,18 @@ fn allow_deny_list(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) ->
 }
 
 impl Namespace {
+    /// Lets these namespaces call it, too.
+    #[must_use]
+    pub fn allowing(mut self, callers: &[String]) -> Self {
+        let allowed = self.allow_from.get_or_insert_default();
+        for caller in callers {
+            if !allowed.contains(caller) && self.name.as_ref() != Some(caller) {
+                allowed.push(caller.clone());
+            }
+        }
+        self
+    }
+
     /// Leaves out the blocks that are not set, as Nomad does. Terraform would otherwise see a change in every plan.
     pub fn without_unset_blocks(stored: &cluster_state::Namespace) -> Self {
         let full = Self::from(stored);
@@ -114,6 +130,7 @@ impl From<&cluster_state::Namespace> for Namespace {
                 denied: list(&namespace.hosts.denied),
                 others: UnknownFields::new(),
             }),
+            allow_from: namespace.allow_from.clone(),
             create_index: Some(namespace.created_at_index.0),
             modify_index: Some(namespace.modified_at_index.0),
             others: UnknownFields::new(),

@@ -92,6 +92,8 @@ fn import(
     let mut steps = plan::steps(wanted, &existing, &rules);
     job::validate_on_server(target, &mut steps, progress)?;
     if !options.dry_run {
+        write::open_namespaces(target, &mut steps)
+            .context("failed to open the namespace `default`; nothing was changed")?;
         write::apply(target, &mut steps, progress);
     }
     Ok(steps)

@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use cli_base::client::{Endpoint, encode, encode_path, is_transient};
 use indicatif::ProgressBar;
+use model::namespace::DEFAULT;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -54,6 +55,28 @@ pub fn apply(target: &Endpoint, steps: &mut [Step], progress: &ProgressBar) {
     }
 }
 
+/// Jobs in Nomad call each other whatever their namespaces. So those that are to be created admit all imported ones, and
+/// `default` admits them.
+pub fn open_namespaces(target: &Endpoint, steps: &mut [Step]) -> Result<()> {
+    let is_created = |step: &Step| {
+        step.id.kind == Kind::Namespace && step.id.name != DEFAULT && matches!(step.action, Action::Create)
+    };
+    if !steps.iter().any(is_created) {
+        return Ok(());
+    }
+    let imported = steps.iter().filter(|step| step.id.kind == Kind::Namespace && !step.is_failure());
+    let mut names: Vec<String> = imported.map(|step| step.id.name.clone()).chain([DEFAULT.to_owned()]).collect();
+    if names.len() > cluster_state::ALLOW_FROM_MAX {
+        names = vec!["*".to_owned()];
+    }
+    for step in steps.iter_mut().filter(|step| is_created(step)) {
+        let namespace = nomad_api::Namespace { name: Some(step.id.name.clone()), ..Default::default() };
+        step.object.body["AllowFrom"] = json!(namespace.allowing(&names).allow_from);
+    }
+    let path = format!("/v1/namespace/{DEFAULT}");
+    target.update_with_cas(&path, |current: nomad_api::Namespace| current.allowing(&names)).map(|_: Value| ())
+}
+
 fn is_small_key(step: &Step) -> bool {
     step.id.kind == Kind::Key && text(&step.object.body, "Value").len() <= BATCHED_VALUE_BYTES_MAX
 }
@@ -91,7 +114,7 @@ pub fn request(step: &Step) -> Option<(&'static str, String, Value)> {
     let attachment = step.object.attachment.clone();
     let replaced = replaced(step);
     let (by_id, index) = replaced.map_or((String::new(), 0), |(id, index)| (format!("/{}", encode(id)), index));
-    let is_built_in_namespace = step.id.name == model::namespace::DEFAULT;
+    let is_built_in_namespace = step.id.name == DEFAULT;
     // Whoever has created the object since it was read keeps it.
     let if_new = if replaced.is_some() { "" } else { "?cas=0" };
     let path = match step.id.kind {

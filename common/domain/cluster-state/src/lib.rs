@@ -53,7 +53,7 @@ pub use mesh::intention::{Intention, IntentionChange};
 pub use mesh::rollout::Rollout;
 pub use mesh::settings::{MeshChange, MeshSettings};
 pub use mesh::{ConfigChange, MeshState};
-pub use namespace::{AllowDenyList, HeldRoute, Namespace, NamespaceChange, RouteHolder};
+pub use namespace::{ALLOW_FROM_MAX, AllowDenyList, HeldRoute, Namespace, NamespaceChange, RouteHolder};
 pub use outcome::{Applied, Refusal};
 pub use scheduling::deployment::{Deployment, DeploymentGroup, DeploymentUpdate};
 pub use scheduling::eval::{

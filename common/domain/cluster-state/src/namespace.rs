@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 const DESCRIPTION_BYTES_MAX: usize = 256;
 /// Maximum size of a namespace's other data.
 const SPEC_BYTES_MAX: usize = 16 << 10;
+/// Maximum length of [`Namespace::allow_from`]. Every agent gets all these lists.
+pub const ALLOW_FROM_MAX: usize = 64;
 /// The network mode in which tasks are in their node's own network.
 const HOST: &str = "host";
 
@@ -33,6 +35,8 @@ pub struct Namespace {
     pub keys: AllowDenyList,
     /// Hosts that its services may have routes for, as patterns. The allowed ones are reserved for it.
     pub hosts: AllowDenyList,
+    /// The other namespaces that may call its unpublished services, as patterns. `None` if nobody has set the list.
+    pub allow_from: Option<Vec<String>>,
     pub created_at_index: Index,
     pub modified_at_index: Index,
 }
@@ -101,6 +105,10 @@ impl Namespace {
         if self.default_pool.is_empty() { "default" } else { &self.default_pool }
     }
 
+    pub fn allowed_callers(&self) -> &[String] {
+        self.allow_from.as_deref().unwrap_or_default()
+    }
+
     /// Validates the namespace's specification.
     pub fn check(&self) -> Result<(), ValidationError> {
         check_name(&self.name)?;
@@ -116,6 +124,18 @@ impl Namespace {
         let mut hosts = self.hosts.allowed.iter().chain(&self.hosts.denied);
         if let Some(host) = hosts.find(|host| host.contains(['/', ':']) || **host != host.to_lowercase()) {
             return invalid(format!("invalid host pattern {host:?}: write it in lower case, without a port or path"));
+        }
+        if self.allowed_callers().len() > ALLOW_FROM_MAX {
+            return invalid(format!(
+                "allow_from has more than {ALLOW_FROM_MAX} entries; use a pattern such as `team-*`"
+            ));
+        }
+        for pattern in self.allowed_callers() {
+            if check_name(&pattern.replace('*', "x")).is_err() {
+                return invalid(format!(
+                    "invalid allow_from {pattern:?}: expected a namespace's name, which may contain `*`"
+                ));
+            }
         }
         if self.pools.allowed.is_empty() || self.pools.denied.is_empty() {
             Ok(())

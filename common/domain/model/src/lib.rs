@@ -92,6 +92,7 @@ pub use mesh::identity::{
     INGRESS_IDENTITY, ServiceIdentity, is_infrastructure, is_reserved, job_identity, node_identity,
 };
 pub use mesh::mtls::{MeshReport, MtlsMode, MtlsStage};
+pub use mesh::restrictions::{CallRefusal, Restrictions, Visibility};
 pub use mesh::routed::{MeshAlloc, MeshDelta, MeshPolicy, MeshPort, RoutedIntention, RoutedMesh};
 pub use mesh::rules::ConnectRules;
 pub use mesh::scope::{MeshScope, Scoped};

@@ -9,7 +9,7 @@
 //! typed problem of its service and does not affect other routes.
 
 use crate::tag::{Excerpt, Tag};
-use model::{ConnectionPolicy, ConnectionPolicyError};
+use model::{ConnectionPolicy, ConnectionPolicyError, Instance, Visibility};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use thiserror::Error;
 
@@ -97,6 +97,18 @@ pub const FORMS: [&str; 3] =
 /// Parses a tag; `None` if it is not about a layer 4 route.
 pub fn parse(tag: &str) -> Option<Result<KernelPortRoute, TagProblem>> {
     Tag::parse(tag).filter(|tag| !tag.is_for_ingress()).map(|tag| parse_route(&tag))
+}
+
+/// Whether callers of every namespace may use the instance's port. A program that registers itself at an agent belongs to the
+/// machine, whose firewall decides.
+pub fn visibility(instance: &Instance) -> Visibility {
+    visibility_of_port(instance.balancing.has_static_port || instance.is_registered(), &instance.tags)
+}
+
+/// `is_open`: the port is published whatever the tags of its service say.
+pub fn visibility_of_port(is_open: bool, tags: &[String]) -> Visibility {
+    let has_kernel_port = || tags.iter().any(|tag| matches!(parse(tag), Some(Ok(_))));
+    if is_open || has_kernel_port() { Visibility::Published } else { Visibility::Namespace }
 }
 
 /// A warning if one of a service's routes restricts its clients, and a TCP kernel port leads to the same instances for

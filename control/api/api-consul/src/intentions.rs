@@ -109,7 +109,9 @@ pub(crate) async fn check(State(state): AppState, options: QueryOptions) -> ApiR
     IntentionAccess::new(&state, &options).require(service, Verb::Read)?;
     blocking_query(&state, &options, &[Table::Cluster, Table::Services], |catalog| {
         let rules = rules_of_service(state.callers(), catalog, &destination);
-        Ok(IntentionCheck { allowed: rules.allow_caller(&with_networks(catalog, &source), &destination) })
+        let identities = with_networks(catalog, &source);
+        let is_separated = identities.iter().all(|source| catalog.separates(source, &destination));
+        Ok(IntentionCheck { allowed: !is_separated && rules.allow_caller(&identities, &destination) })
     })
     .await
 }

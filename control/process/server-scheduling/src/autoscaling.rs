@@ -172,11 +172,7 @@ fn may_wake<'r>(catalog: &Catalog, job: &JobId, wake: &Wake, rules: impl FnOnce(
     let mut services = job.groups.iter().flat_map(|group| group.all_services());
     let is_enforced =
         services.any(|service| service.name == name && (service.is_guarded() || service.connect.is_some()));
-    let policy = catalog.mesh().policy();
-    if policy.audits(&wake.service) && !policy.audit_keeps_denials {
-        return true;
-    }
-    if !is_enforced && !policy.stage(&wake.service).encrypts() {
+    if catalog.mesh().policy().suspends_denials(&wake.service) {
         return true;
     }
     let identities = identities(catalog, &wake.caller);
@@ -184,7 +180,7 @@ fn may_wake<'r>(catalog: &Catalog, job: &JobId, wake: &Wake, rules: impl FnOnce(
         return true;
     }
 
-    // Without `enforce`, a service in the mesh accepts the callers that no intention matches.
+    // Without `enforce`, a service accepts the callers that no intention matches.
     let by_intentions_alone;
     let rules = if is_enforced {
         rules()

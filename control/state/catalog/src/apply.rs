@@ -43,6 +43,7 @@ impl Catalog {
 
         match outcome {
             Ok(applied) => {
+                next.update_restrictions(self);
                 next.record_author(self, envelope);
                 (next, Ok(Applied { index, ..applied }))
             }

@@ -66,6 +66,8 @@ pub(crate) struct LevelRules {
     pub stores_image_volumes: bool,
     /// See [`features::GATE_BY_DEFAULT`].
     pub gates_by_default: bool,
+    /// From [`features::CLOSED_BY_DEFAULT`] on, an instance says whether it has a static port.
+    pub marks_static_ports: bool,
 }
 
 impl LevelRules {
@@ -97,6 +99,7 @@ impl LevelRules {
             attaches_containers: feature_level >= features::ATTACHED_CONTAINERS,
             stores_image_volumes: feature_level >= features::DATA_IDENTITY,
             gates_by_default: feature_level >= features::GATE_BY_DEFAULT,
+            marks_static_ports: feature_level >= features::CLOSED_BY_DEFAULT,
         }
     }
 }

@@ -220,6 +220,8 @@ impl Process {
         self.rules = rules.unwrap_or_else(|| std::mem::take(&mut self.rules));
         self.host.0 = host.unwrap_or_else(|| std::mem::take(&mut self.host.0));
         if let Some(settings) = settings {
+            let closed = settings.closed_namespaces.clone();
+            self.tables.restrictions = Arc::new(model::Restrictions { apply: !closed.is_empty(), closed });
             self.tables.settings = Arc::new(settings);
         }
         if has_new_rules {
@@ -294,10 +296,10 @@ impl Process {
 
     fn local(&self) -> Local {
         let mut local = Local::default();
-        local.add(&self.shared.host, None, &self.host.0.targets);
+        local.add_targets(&self.shared.host, None, &self.host.0.targets);
         for Alloc { desired, listeners, .. } in self.allocs.values() {
             let Ok(Listeners { netns, .. }) = listeners else { continue };
-            local.add(netns, desired.address.filter(|_| !netns.is_host()), &desired.targets);
+            local.add_alloc(netns, desired);
         }
         local
     }

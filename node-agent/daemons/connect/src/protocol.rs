@@ -83,6 +83,8 @@ pub struct Settings {
     pub node_identity: String,
     /// Whether the rule from `*` to `*` is an intention, and not just the default.
     pub has_wildcard_intention: bool,
+    /// See [`model::Restrictions::closed`].
+    pub closed_namespaces: BTreeMap<String, Vec<String>>,
     /// The prefix of the overlay's mapped IPv6 addresses.
     pub ipv6_prefix: Option<[u8; 12]>,
     /// See [`bpf_loader::mesh_pins`].
@@ -172,6 +174,10 @@ pub struct AllocListeners {
     pub ingress: Vec<GatewayListener>,
     /// Its overlay address. Tunnels reach all ports there.
     pub address: Option<IpAddr>,
+    /// Its namespace, which closes the ports that are no service's.
+    pub namespace: String,
+    /// Those of them that stay open; see [`model::Allocation::open_ports`].
+    pub open_ports: Vec<u16>,
     /// Redirected connections are made as the first of these that intentions allow.
     pub identities: Vec<String>,
     /// Whether to listen for the connections that the kernel redirects.
@@ -205,6 +211,9 @@ pub struct Target {
     pub to_ipv6: Option<SocketAddr>,
     /// Whether the cluster's default applies to callers that match no intention. Otherwise they are allowed.
     pub enforce: bool,
+    /// Whether callers of every namespace may use it.
+    #[serde(default)]
+    pub is_published: bool,
     /// Set if this is a terminating gateway, which leads there and not to `to`.
     #[serde(default)]
     pub external: Option<External>,

@@ -4,6 +4,7 @@
 use crate::intentions::{Verdicts, Workloads};
 use crate::tags::Proto;
 use abi::{Backend, Be32, Endpoint, IntentionKey, Ip6, Node, Policy, RingHead, Source, Uplink, VipKey, VipValue};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
 use std::sync::Arc;
@@ -210,25 +211,34 @@ pub fn diff(present: &MapImage, wanted: &MapImage) -> MapDelta {
     MapDelta { writes }
 }
 
-/// Writes the verdicts for single identities, then the identities of addresses, then the default verdicts, so that no
-/// client is wrongly denied or allowed in between.
+/// Writes exceptions before the verdicts that they are exceptions from, and a single port's before those of all ports. The
+/// identities of addresses come before the default verdicts, so that no client is wrongly denied or allowed in between.
 fn set_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
-    let verdicts = changed(&present.intentions, &wanted.intentions);
-    let verdicts = verdicts.map(|((attempt, len), allowed)| Write::SetIntention(*attempt, *len, *allowed));
-    let (single, others): (Vec<_>, Vec<_>) = verdicts
-        .partition(|write| matches!(write, Write::SetIntention(_, len, _) if u32::from(*len) == IntentionKey::BITS));
+    let mut verdicts: Vec<_> = changed(&present.intentions, &wanted.intentions).collect();
+    verdicts.sort_by_key(|((attempt, len), _)| (attempt.port.get() == model::EVERY_PORT, Reverse(*len)));
+    let mut exceptions = Vec::new();
+    let mut defaults = Vec::new();
+    for (key @ (attempt, len), allowed) in verdicts {
+        // A port's first verdict takes it out of those for all ports.
+        let is_new_port = attempt.port.get() != model::EVERY_PORT && !present.intentions.contains_key(key);
+        let is_exception = u32::from(*len) > IntentionKey::PORT_BITS || is_new_port;
+        if is_exception { &mut exceptions } else { &mut defaults }.push(Write::SetIntention(*attempt, *len, *allowed));
+    }
+
     let identities = changed(&present.workloads, &wanted.workloads);
     let identities = identities.map(|((addr, len), identity)| Write::SetWorkload(*addr, *len, *identity));
     let (addresses, blocks): (Vec<_>, Vec<_>) =
         identities.partition(|write| matches!(write, Write::SetWorkload(_, len, _) if u32::from(*len) == u32::BITS));
-    writes.extend(single.into_iter().chain(addresses).chain(blocks).chain(others));
+    writes.extend(exceptions.into_iter().chain(addresses).chain(blocks).chain(defaults));
 }
 
 fn remove_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
     let stale = removed(&present.workloads, &wanted.workloads);
     writes.extend(stale.map(|((addr, len), _)| Write::RemoveWorkload(*addr, *len)));
-    let stale = removed(&present.intentions, &wanted.intentions);
-    writes.extend(stale.map(|((attempt, len), _)| Write::RemoveIntention(*attempt, *len)));
+    // Each verdict goes before the exceptions from it.
+    let mut stale: Vec<_> = removed(&present.intentions, &wanted.intentions).collect();
+    stale.sort_by_key(|((attempt, len), _)| (attempt.port.get() != model::EVERY_PORT, *len));
+    writes.extend(stale.into_iter().map(|((attempt, len), _)| Write::RemoveIntention(*attempt, *len)));
 }
 
 fn add_targets(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {

@@ -220,8 +220,12 @@ impl DataPath for NetStack {
         })
     }
 
-    fn wait_for_intentions(&self, id: AllocId, enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {
-        self.call(move |reply| Command::WaitForIntentions { id, enforces_intentions, reply })
+    fn wait_for_intentions(
+        &self,
+        id: AllocId,
+        services: agent_core::datapath::OwnServices,
+    ) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::WaitForIntentions { id, services, reply })
     }
 
     fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>> {

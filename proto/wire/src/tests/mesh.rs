@@ -80,8 +80,9 @@ pub(super) fn routed(number: u64) -> RoutedMesh {
     let destination = "db".to_owned();
     let sides = (source.clone(), destination.clone());
     let intention = RoutedIntention { source, destination, allow: address.is_some(), permissions: "[]".to_owned() };
+    let restrictions = Arc::new(model::Restrictions::new(&[("blue", &["ci-*".to_owned()]), ("red", &[])], true));
     RoutedMesh {
-        policy: Arc::new(rollout(number).policy(&settings(number))),
+        policy: Arc::new(model::MeshPolicy { restrictions, ..rollout(number).policy(&settings(number)) }),
         entries: state(number).entries,
         intentions: [(sides, Arc::new(intention))].into_iter().collect(),
         allocs: [(id, Arc::new(alloc))].into_iter().collect(),

@@ -1191,6 +1191,7 @@ fn namespace(number: u64) -> Namespace {
         network_modes: AllowDenyList { denied: ["host".to_owned()].into(), ..AllowDenyList::default() },
         pools: choice("gpu-*"),
         default_pool: "gpu-a".to_owned(),
+        allow_from: number.is_multiple_of(2).then(|| vec!["ci-*".to_owned(); number as usize % 3]),
         keys: if number.is_multiple_of(2) { AllowDenyList::default() } else { choice("app/*") },
         quota: number.is_multiple_of(3).then(|| "small".to_owned()),
         created_at_index: Index(number),
@@ -1703,6 +1704,7 @@ fn instance() -> impl Strategy<Value = Instance> {
                 per_packet: numbers.4,
                 is_starting: !numbers.4,
                 is_canary: numbers.4,
+                has_static_port: !numbers.4,
                 connect: if numbers.4 { model::ConnectMode::Native } else { model::ConnectMode::Transparent },
                 protocol: numbers.4.then_some(model::ProxyProtocol::Grpc),
             },
@@ -1778,8 +1780,16 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
 
 fn routed_alloc() -> impl Strategy<Value = RoutedAlloc> {
     let guarded = (any::<u16>(), word()).prop_map(|(port, service)| GuardedPort { port, service });
-    (uuid(), any::<IpAddr>(), vec(word(), 0..3), vec(guarded, 0..3))
-        .prop_map(|(id, address, services, guarded)| RoutedAlloc { id: AllocId(id), address, services, guarded })
+    (uuid(), any::<IpAddr>(), vec(word(), 0..3), vec(guarded, 0..3), word(), vec(any::<u16>(), 0..3), any::<bool>())
+        .prop_map(|(id, address, services, guarded, namespace, open_ports, is_lost)| RoutedAlloc {
+            id: AllocId(id),
+            address,
+            services,
+            guarded,
+            namespace,
+            open_ports,
+            is_lost,
+        })
 }
 
 fn service_delta(service: &RoutedService) -> ServiceDelta {

@@ -40,7 +40,10 @@ fn a_job_is_reached_in_every_way_and_outlives_its_leader() -> Result<()> {
     scenarios.run("kernel port", || xdp_forwards_to_every_instance(&cluster));
     scenarios.run("route", || route_shows_an_instance_on_each_node(&cluster));
     scenarios.run("ingress", || the_ingress_routes_by_path(&cluster));
+    scenarios.run("denial", || a_denial_needs_no_mesh(&cluster));
+    scenarios.run("namespaces", || another_namespace_is_refused_until_it_is_allowed(&cluster));
     scenarios.run("mesh", || the_mesh_encrypts_and_follows_intentions(&cluster));
+    scenarios.run("namespaces in the mesh", || another_namespace_is_refused_until_it_is_allowed(&cluster));
     scenarios.run("lost leader", || traffic_and_scheduling_outlive_the_leader(&mut cluster));
     scenarios.finish()?;
     cluster.lab.passed();
@@ -86,6 +89,55 @@ fn the_ingress_routes_by_path(cluster: &Cluster) -> Result<()> {
     let status = mesh::get(&cluster.client, ingress, "/other")?.status;
     ensure!(status == 404, "a path without a route has status {status}");
     Ok(())
+}
+
+fn wait_until_refused(callers: &[app::Instance], to: SocketAddr) -> Result<()> {
+    wait_for(&format!("{to} to refuse its callers"), TIMEOUT, || {
+        for caller in callers {
+            let error = mesh::connect(&caller.network, to).err().context("a connection is accepted")?;
+            let kind = error.downcast::<io::Error>()?.kind();
+            ensure!(matches!(kind, io::ErrorKind::PermissionDenied | io::ErrorKind::ConnectionRefused), "{kind}");
+        }
+        Ok(Some(()))
+    })
+}
+
+fn wait_until_served(callers: &[app::Instance], to: SocketAddr) -> Result<()> {
+    callers.iter().try_for_each(|caller| mesh::wait_for_status(&caller.network, to, "/", 200))
+}
+
+fn a_denial_needs_no_mesh(cluster: &Cluster) -> Result<()> {
+    let callers = app::instances(cluster, "web")?;
+    let db = app::vip(cluster, "db")?;
+    cluster.meshctl(&["intention", "create", "-deny", "web", "db"])?;
+    let refused = wait_until_refused(&callers, db);
+    cluster.meshctl(&["intention", "delete", "web", "db"])?;
+    refused.and(wait_until_served(&callers, db))
+}
+
+/// With a caller on db's node, and one on the other.
+fn another_namespace_is_refused_until_it_is_allowed(cluster: &Cluster) -> Result<()> {
+    cluster.meshctl(&["namespace", "apply", "staging"])?;
+    let file = App { count: 2, ..App::named("visitor") }.write(cluster)?;
+    cluster.meshctl(&["job", "run", "-namespace", "staging", &file])?;
+    let visitors = app::instances(cluster, "visitor?namespace=staging")?;
+    ensure!(visitors.len() == 2, "{} visitors run", visitors.len());
+
+    let db = [app::vip(cluster, "db")?, app::instance(cluster, "db")?.address];
+    wait_until_served(&visitors, first_node(cluster, KERNEL_PORT)?)?;
+    for to in db {
+        wait_until_served(&app::instances(cluster, "web")?, to)?;
+        wait_until_refused(&visitors, to)?;
+    }
+    let trace = "route trace -try -namespace staging -from visitor http://db.default.ns.cluster/";
+    let cause =
+        cluster.servers[0].machine.run(&["sh", "-c", &format!("! {} {trace} 2>&1", netns::artifacts::binary())])?;
+    ensure!(cause.contains("meshctl namespace allow staging default"), "{cause}");
+
+    cluster.meshctl(&["namespace", "allow", "staging", "default"])?;
+    db.into_iter().try_for_each(|to| wait_until_served(&visitors, to))?;
+    cluster.meshctl(&["namespace", "allow", "-remove", "staging", "default"])?;
+    wait_until_refused(&visitors, db[0])
 }
 
 fn the_mesh_encrypts_and_follows_intentions(cluster: &Cluster) -> Result<()> {

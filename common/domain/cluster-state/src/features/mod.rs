@@ -34,7 +34,8 @@ pub const DATA_IDENTITY: u32 = 15;
 /// The gate applies to jobs that state no limit, a single instance gets its successor first, and a node that returns keeps
 /// allocations that have been replaced.
 pub const GATE_BY_DEFAULT: u32 = 15;
-/// A kernel port takes no job's dynamic port, nor its static one by naming a node's address.
+/// A kernel port takes no job's dynamic port, nor its static one by naming a node's address. Namespaces are closed to each
+/// other, and an intention denies in every mode of the mesh.
 pub const CLOSED_BY_DEFAULT: u32 = 15;
 
 /// A server, an agent or a whole cluster is older than [`PREVIOUS_RELEASE`].

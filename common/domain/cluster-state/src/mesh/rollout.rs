@@ -74,6 +74,7 @@ impl Rollout {
             audit: settings.audit.clone(),
             closes_revoked: settings.closes_revoked,
             audit_keeps_denials: settings.audit_keeps_denials,
+            ..MeshPolicy::default()
         }
     }
 

@@ -166,4 +166,9 @@ impl Allocation {
     pub fn meta_of<'a>(&self, service: &'a Service) -> &'a BTreeMap<String, String> {
         if self.is_canary() && !service.canary_meta.is_empty() { &service.canary_meta } else { &service.meta }
     }
+
+    /// The service's tags as they are written for this allocation.
+    pub fn tags_of<'a>(&self, service: &'a Service) -> &'a [String] {
+        service.canary_tags.as_ref().filter(|_| self.is_canary()).unwrap_or(&service.tags)
+    }
 }

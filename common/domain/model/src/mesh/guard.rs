@@ -1,7 +1,7 @@
 //! Access restrictions on the ports of services. Intentions may apply to every connection, not only to those through
 //! the service mesh (`mesh.intentions = "enforce"`), and `mesh.allow` names clients.
 
-use crate::alloc::Allocation;
+use crate::alloc::{Allocation, ClientStatus};
 use crate::ids::AllocId;
 use crate::job::NetworkMode;
 use crate::namespace::key;
@@ -18,6 +18,12 @@ pub struct RoutedAlloc {
     /// The [`key()`]s of all its services, sorted.
     pub services: Vec<String>,
     pub guarded: Vec<GuardedPort>,
+    /// Empty if it is not known.
+    pub namespace: String,
+    /// See [`Allocation::open_ports`].
+    pub open_ports: Vec<u16>,
+    /// The servers have given it up, so another allocation may have its address by now.
+    pub is_lost: bool,
 }
 
 /// A port that accepts only clients that an intention allows.
@@ -40,16 +46,13 @@ pub struct PortGuard {
 }
 
 impl Allocation {
-    /// One for each of its overlay addresses. Empty for allocations without services, and for ended ones.
+    /// One for each of its overlay addresses.
     pub fn routed(&self) -> Vec<RoutedAlloc> {
-        let Some(group) = self.task_group().filter(|_| self.is_live()) else { return Vec::new() };
+        let Some(group) = self.task_group() else { return Vec::new() };
         let name = |service: &Service| key(self.job_id().namespace(), &service.name).into_owned();
         let mut services: Vec<String> = group.all_services().map(name).collect();
         services.sort_unstable();
         services.dedup();
-        if services.is_empty() {
-            return Vec::new();
-        }
 
         let mut networks = Vec::new();
         if group.network_mode() == NetworkMode::Bridge {
@@ -64,9 +67,36 @@ impl Allocation {
             let guarded = self.services_in(container).filter(|service| service.is_guarded());
             let guarded = guarded
                 .filter_map(|service| Some(GuardedPort { port: self.guarded_port(service)?, service: name(service) }));
-            routed.push(RoutedAlloc { id, address, services: services.clone(), guarded: guarded.collect() });
+            routed.push(RoutedAlloc {
+                id,
+                address,
+                services: services.clone(),
+                guarded: guarded.collect(),
+                namespace: self.job_id().namespace().to_owned(),
+                open_ports: self.open_ports(container),
+                is_lost: self.client == ClientStatus::Lost,
+            });
         }
         routed
+    }
+
+    /// The ports of a container, or with `None` of the group's own network, to which a host port leads and that are no service's.
+    /// Every machine can reach those, so no namespace is kept from them.
+    pub fn open_ports(&self, container: Option<&str>) -> Vec<u16> {
+        let Some(group) = self.task_group() else { return Vec::new() };
+        let of_services: Vec<u16> = self
+            .services_in(container)
+            .filter_map(|service| Some(self.service_port(service.port_label.as_ref()?)?.to))
+            .collect();
+        let mut ports = self.published_ports();
+        ports.retain(|port| group.container_at_port(&port.label).map(|task| task.name.as_str()) == container);
+        ports.into_iter().map(|port| port.to).filter(|port| !of_services.contains(port)).collect()
+    }
+
+    /// Whether the job has chosen the number of the node's port that leads to the service.
+    pub fn has_static_port(&self, service: &Service) -> bool {
+        let mut requests = self.task_group().into_iter().flat_map(|group| group.ports());
+        requests.any(|request| Some(&request.label) == service.port_label.as_ref() && request.static_port.is_some())
     }
 
     /// The access restrictions of [`Self::services_in`] a network, for its own node: routing data has them only while

@@ -4,6 +4,7 @@ pub mod entry;
 pub mod guard;
 pub mod identity;
 pub mod mtls;
+pub mod restrictions;
 pub mod routed;
 pub mod rules;
 pub mod scope;

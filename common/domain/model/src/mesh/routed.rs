@@ -7,6 +7,7 @@ use crate::ids::{AllocId, Index, NodeId};
 use crate::job::NetworkMode;
 use crate::mesh::entry::{ConfigEntry, StoredEntries};
 use crate::mesh::mtls::MtlsStage;
+use crate::mesh::restrictions::Restrictions;
 use crate::mesh::scope::Scoped;
 use crate::node::Node;
 use imbl::OrdMap;
@@ -19,8 +20,8 @@ use std::sync::Arc;
 pub struct RoutedMesh {
     pub policy: Arc<MeshPolicy>,
     pub entries: StoredEntries,
-    /// By source and destination: those that exist, without a default. Empty unless the mesh [is used](Self::is_used)
-    /// or a node is a gateway.
+    /// By source and destination: those that exist, without a default. Empty unless the mesh [is used](Self::is_used),
+    /// a node is a gateway, or [`Restrictions`] apply.
     pub intentions: OrdMap<(String, String), Arc<RoutedIntention>>,
     /// Empty unless the mesh is used or a node is a gateway.
     pub allocs: OrdMap<AllocId, Arc<MeshAlloc>>,
@@ -39,6 +40,7 @@ pub struct MeshPolicy {
     pub closes_revoked: bool,
     /// Audit mode changes no verdict, and counts the connections that only the default allows.
     pub audit_keeps_denials: bool,
+    pub restrictions: Arc<Restrictions>,
 }
 
 /// What nodes need of an `Intention`.
@@ -126,6 +128,10 @@ impl MeshPolicy {
     /// Whether connections to the service that intentions deny are counted and let through.
     pub fn audits(&self, service: &str) -> bool {
         self.audit.of_service(service).unwrap_or_default()
+    }
+
+    pub fn suspends_denials(&self, service: &str) -> bool {
+        self.audits(service) && !self.audit_keeps_denials
     }
 }
 

@@ -48,6 +48,8 @@ pub struct Balancing {
     pub is_starting: bool,
     /// The instance is a canary that has not been promoted; see [`crate::RoutedService::balancing`].
     pub is_canary: bool,
+    /// See [`crate::Allocation::has_static_port`].
+    pub has_static_port: bool,
 }
 
 /// The address families that a service's instances listen on.
@@ -219,6 +221,7 @@ impl Balancing {
             protocol: self.protocol.or(other.protocol),
             is_starting: self.is_starting && other.is_starting,
             is_canary: self.is_canary && other.is_canary,
+            has_static_port: self.has_static_port && other.has_static_port,
         }
     }
 }

@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 use catalog::Catalog;
 use mesh_config::{ChainOptions, ConfigEntries};
+use model::mesh::restrictions::closed_namespace_advice;
 use model::service::connect::ANY;
 use model::service::egress::EgressRule;
 use model::{Allocation, Health, Instance, Timestamp};
@@ -53,6 +54,8 @@ pub(super) enum Denial<'a> {
     Allowed,
     /// The caller may not call out to this service.
     ByEgress,
+    /// The caller and the service, whose namespace is closed to it.
+    ByNamespace((&'a str, &'a str)),
     /// The source and destination of the intention that keeps the caller out; two `*` for the default.
     ByRule((&'a str, &'a str)),
 }
@@ -114,6 +117,7 @@ pub(super) fn of_edge(traffic: &TrafficMetrics, destination: &Destination<'_>) -
     let was_denied = counters.denied > 0 && counters.connections_failed > 0;
     match destination.denial {
         Denial::ByEgress => return "`mesh.egress` in the caller's `meta` does not list this service".to_owned(),
+        Denial::ByNamespace((source, service)) => return closed_namespace_advice(source, service),
         Denial::ByRule((ANY, ANY)) => return NO_INTENTION.to_owned(),
         Denial::ByRule((source, target)) => {
             return format!("intention `{source} => {target}` denies these connections");

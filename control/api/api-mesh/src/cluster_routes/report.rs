@@ -297,8 +297,11 @@ impl<'a> Reporter<'a> {
                 {
                     Denial::ByEgress
                 }
-                // Where intentions do not apply, their default must not take the blame for the list.
-                _ if destination.has_allow_list && !is_guarded && !self.policy.stage(key).encrypts() => Denial::Unknown,
+                Some(traffic::Caller::Service(source))
+                    if traffic.counters.connections_failed > 0 && self.sources.catalog.separates(source, key) =>
+                {
+                    Denial::ByNamespace((source, key))
+                }
                 Some(traffic::Caller::Service(source)) if is_refused => {
                     // The cluster's default applies only to a guarded service.
                     let exists = |&(from, to): &(&str, &str)| self.sources.catalog.mesh().intention(from, to).is_some();

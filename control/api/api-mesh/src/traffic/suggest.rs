@@ -6,7 +6,6 @@
 use super::access::Access;
 use catalog::Catalog;
 use cluster_state::Intention;
-use model::service::balancing::enforces_intentions;
 use model::service::connect::ANY;
 use model::{AllocId, namespace, validation};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -74,8 +73,8 @@ pub(super) fn build(view: &View, catalog: &Catalog, query: &Query<'_>) -> Intent
     // Sort the entries into the reply's lists, and say for each whether its destination enforces intentions already.
     for ((service, source), (need, counters)) in listed {
         let mut instances = catalog.services().instances_of(service);
-        let is_enforced = policy.stage(service).encrypts()
-            || instances.any(|one| one.connect_port.is_some() || enforces_intentions(&one.meta));
+        let is_enforced =
+            policy.stage(service).encrypts() || instances.any(|one| one.network != model::InstanceNetwork::External);
         let Counters { denied, would_deny, .. } = counters;
         let destination = Peer::of_service(service);
         let calls = counters.calls();

@@ -155,18 +155,22 @@ pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
 
 /// The rules that nodes apply to connections to this service.
 pub fn rules_of_service(callers: &Callers, catalog: &Catalog, service: &str) -> ConnectRules {
-    if is_only_encrypted(catalog, service) {
+    if allows_unmatched(catalog, service) {
         return ConnectRules::new(catalog.mesh().intentions().map(|intention| intention.rule()), true);
     }
     rules(callers, catalog)
 }
 
-/// Whether the service is in the mesh by its mode alone, so that what matches no intention is allowed.
-fn is_only_encrypted(catalog: &Catalog, service: &str) -> bool {
+/// Whether the service has not asked for intentions, so that a caller that matches none is allowed. Outside the mesh, a
+/// registered instance may have a proxy of its own, which asks Consul's API.
+fn allows_unmatched(catalog: &Catalog, service: &str) -> bool {
+    let is_encrypted = catalog.mesh().policy().stage(service).encrypts();
     let mut instances = catalog.services().instances_of(service).peekable();
-    catalog.mesh().policy().stage(service).encrypts()
-        && instances.peek().is_some()
-        && instances.all(|instance| instance.mesh_port().is_none() && !enforces_intentions(&instance.meta))
+    instances.peek().is_some()
+        && instances.all(|instance| {
+            let asks = instance.mesh_port().is_some() || enforces_intentions(&instance.meta);
+            !asks && (is_encrypted || !instance.is_registered())
+        })
 }
 
 #[cfg(test)]
@@ -233,8 +237,8 @@ mod tests {
             ..CatalogImage::default()
         });
         assert_eq!(catalog.services().instances().count(), 4);
-        let found = ["plain", "off", "enforcing", "sidecar", "unknown"].map(|name| is_only_encrypted(&catalog, name));
-        assert_eq!(found, [true, false, false, false, false]);
+        let found = ["plain", "off", "enforcing", "sidecar", "unknown"].map(|name| allows_unmatched(&catalog, name));
+        assert_eq!(found, [true, true, false, false, false]);
     }
 
     #[test]

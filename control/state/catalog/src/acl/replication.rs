@@ -76,7 +76,8 @@ impl Acl {
         let is_local = |key: Key| !self.is_replicated(&key);
         let is_built_in =
             |one: &Object| matches!(one, Object::ConsulToken(token) if **token == ConsulToken::anonymous());
-        let differs = |local: &Object| !is_built_in(local) && local.portable() != object.portable();
+        // An upgrade writes the callers of namespaces in each region, so those are no reason to refuse a copy.
+        let differs = |local: &Object| !is_built_in(local) && without_callers(local) != without_callers(object);
 
         // Names are compared with local ones only: two copies may swap theirs, one after the other.
         let is_name_taken = match object {
@@ -152,6 +153,17 @@ impl Acl {
     }
 }
 
+/// The object in its portable form, and a namespace without its list of callers.
+fn without_callers(object: &Object) -> Object {
+    match object.portable() {
+        Object::Namespace(namespace) => Object::Namespace(Arc::new(cluster_state::Namespace {
+            allow_from: None,
+            ..Arc::unwrap_or_clone(namespace)
+        })),
+        other => other,
+    }
+}
+
 impl Catalog {
     /// The edits that bring a region that has copied `older` up to date. If `older` is empty, they copy everything.
     pub fn replicated_edits_since(&self, older: &Catalog) -> Vec<ReplicatedEdit> {
@@ -183,7 +195,7 @@ impl Catalog {
             if let Some(blocker) = plan.blocker_of(object, wanted) {
                 plan.conflicts.insert(key.clone(), format!("{} is not copied until {blocker} is", object.label()));
             } else if !self.acl.is_replicated(key)
-                || self.acl.replicable(&self.namespaces, key).is_none_or(|copy| copy.portable() != *object)
+                || self.acl.replicable(&self.namespaces, key).is_none_or(|copy| !self.is_current_copy(&copy, object))
             {
                 plan.try_edit(&mut trial, ReplicatedEdit::Set(object.clone()));
             }
@@ -193,6 +205,17 @@ impl Catalog {
             }
         }
         plan
+    }
+
+    /// Whether copying the original again would change nothing. A namespace keeps its callers if the original lists none, and
+    /// gets none below the level that knows them.
+    fn is_current_copy(&self, copy: &Object, original: &Object) -> bool {
+        if let Object::Namespace(wanted) = original
+            && (wanted.allow_from.is_none() || self.feature_level < crate::features::CLOSED_BY_DEFAULT)
+        {
+            return without_callers(copy) == without_callers(original);
+        }
+        copy.portable() == *original
     }
 
     pub(super) fn change_replication(&mut self, at: ApplyContext, change: &ReplicationChange) -> Result<(), Refusal> {

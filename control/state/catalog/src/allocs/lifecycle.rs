@@ -58,8 +58,8 @@ impl Catalog {
         // The last guarded allocation must still advance the generation when it ends.
         let guards = before.and_then(Allocation::task_group).is_some_and(TaskGroup::is_guarded);
         let after = self.allocs.get(id).map(Arc::as_ref);
-        let routed = |alloc: Option<&Allocation>| alloc.map(Allocation::routed).unwrap_or_default();
-        if (guards || self.allocs.are_routed()) && routed(before) != routed(after) {
+        let routed = |alloc: Option<&Allocation>| alloc.map(|alloc| self.routed_alloc(alloc)).unwrap_or_default();
+        if (guards || self.routes_allocs()) && routed(before) != routed(after) {
             self.indexes.routing = at.index;
         }
 
@@ -138,6 +138,9 @@ impl Catalog {
 
     pub(crate) fn remove_alloc(&mut self, at: ApplyContext, id: AllocId) {
         let Some(alloc) = self.allocs.by_id.remove(&id) else { return };
+        if self.restrictions().apply && !self.routed_alloc(&alloc).is_empty() {
+            self.indexes.routing = at.index;
+        }
 
         // Take back everything that the allocation has counted towards.
         remove_member(&mut self.allocs.by_job, alloc.job_id(), id);

@@ -77,9 +77,8 @@ impl Allocs {
         self.by_node.get(&id)
     }
 
-    /// Whether allocations are part of the routing data. Agents need to know the services of each allocation as long as
-    /// any service wants intentions enforced.
-    pub(crate) fn are_routed(&self) -> bool {
+    /// Whether any service wants intentions enforced.
+    pub(crate) fn has_guarded(&self) -> bool {
         !self.guarded.is_empty()
     }
 

@@ -180,6 +180,7 @@ impl Catalog {
         }
         self.refresh_instances_for_level(at, before);
         self.adopt_sticky_claims(at, before);
+        self.keep_calls_working(at, before);
 
         // Nodes without free addresses get a further block now. Otherwise only a placement would
         // trigger that, and nothing more is placed on them.

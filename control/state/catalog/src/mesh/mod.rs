@@ -2,6 +2,7 @@
 
 mod config_entries;
 mod intentions;
+mod restrictions;
 mod settings;
 
 pub(crate) use intentions::intention_key;
@@ -10,7 +11,7 @@ use crate::features;
 use crate::{ApplyContext, Catalog};
 use cluster_state::{CatalogImage, Intention, MeshState, Rollout};
 use imbl::OrdMap;
-use model::{Allocation, ConfigEntry, Index, Node};
+use model::{Allocation, ConfigEntry, Index, Node, Restrictions};
 use std::mem::take;
 use std::sync::Arc;
 
@@ -20,6 +21,8 @@ pub struct Mesh {
     state: MeshState,
     /// Keyed by source and destination.
     intentions: OrdMap<(String, String), Arc<Intention>>,
+    /// Derived from the intentions and the namespaces.
+    restrictions: Arc<Restrictions>,
 }
 
 impl Mesh {
@@ -39,6 +42,7 @@ impl Mesh {
         Self {
             state: take(&mut image.mesh),
             intentions: intentions.map(|intention| (intention_key(&intention), Arc::new(intention))).collect(),
+            restrictions: Arc::default(),
         }
     }
 }
@@ -50,6 +54,10 @@ impl Catalog {
         let has_gateways = self.feature_level >= features::REGION_SERVICES && self.nodes.index().has_gateways();
         let audits = || mesh.settings.audit.values().any(|audits| audits);
         mesh.rollout.is_active() || !mesh.entries.is_empty() || audits() || has_gateways
+    }
+
+    pub(crate) fn routes_intentions(&self) -> bool {
+        self.routes_mesh() || self.mesh.restrictions.apply
     }
 
     /// Whether storing this record of the node changes the service names under which agents know one of its
@@ -78,7 +86,7 @@ impl Catalog {
         if self.feature_level >= features::MESH_CONFIG {
             self.mesh.state.config_index = at.index;
         }
-        if self.routes_mesh() {
+        if self.routes_intentions() {
             self.indexes.routing = at.index;
         }
     }

@@ -9,7 +9,7 @@ use model::{MeshPolicy, MeshScope, Scoped};
 use std::sync::Arc;
 
 /// Maximum number of scopes of one setting. Every agent gets all of them with each change.
-const SCOPES_MAX: usize = 4096;
+pub(super) const SCOPES_MAX: usize = 4096;
 
 impl Mesh {
     pub fn settings(&self) -> &Arc<MeshSettings> {
@@ -22,7 +22,8 @@ impl Mesh {
 
     /// The policy that nodes must enforce at the current step of the rollout.
     pub fn policy(&self) -> Arc<MeshPolicy> {
-        Arc::new(self.state.rollout.policy(&self.state.settings))
+        let restrictions = Arc::clone(&self.restrictions);
+        Arc::new(MeshPolicy { restrictions, ..self.state.rollout.policy(&self.state.settings) })
     }
 
     pub(crate) fn change_settings(

@@ -33,7 +33,13 @@ impl Catalog {
     }
 
     pub(crate) fn set_namespace(&mut self, at: ApplyContext, requested: &Namespace) -> Result<(), Refusal> {
-        let hosts_before = self.namespaces.get(&requested.name).map(|before| before.hosts.clone()).unwrap_or_default();
+        let before = self.namespaces.get(&requested.name).unwrap_or_default();
+        let hosts_before = before.hosts.clone();
+
+        // Nomad's clients and older regions do not know the list of callers, and must not close a namespace by leaving it out.
+        let allow_from = requested.allow_from.clone().filter(|_| at.feature_level >= features::CLOSED_BY_DEFAULT);
+        let requested =
+            &Namespace { allow_from: allow_from.or_else(|| before.allow_from.clone()), ..requested.clone() };
         if at.feature_level < features::ROUTE_OWNERS {
             // A copy from a newer region may have a list that some of this region's servers cannot read.
             return self.namespaces.set(at, &Namespace { hosts: hosts_before, ..requested.clone() });

@@ -103,6 +103,12 @@ impl Namespaces {
         Ok(())
     }
 
+    /// Writes down what has always held, so the namespace keeps its index.
+    pub(crate) fn record_callers(&mut self, namespace: &Namespace, allowed: Vec<String>) {
+        let changed = Namespace { allow_from: Some(allowed), ..namespace.clone() };
+        self.configured.insert(namespace.name.clone(), Arc::new(changed));
+    }
+
     /// Returns the namespace `default` to its built-in settings.
     pub(crate) fn reset_default(&mut self) {
         self.configured.remove(DEFAULT);

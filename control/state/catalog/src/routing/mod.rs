@@ -157,22 +157,26 @@ impl Routing {
         (changed, removed)
     }
 
-    /// The new or changed allocations, and the ids of those that are gone. When no service wants intentions enforced
+    /// The new or changed allocations, and the ids of those that are gone. When no caller may be refused
     /// any more, all allocations count as gone.
     fn allocs(&self, catalog: &Catalog) -> (Vec<RoutedAlloc>, Vec<AllocId>) {
         let mut changed = Vec::new();
         let mut removed = Vec::new();
-        if !catalog.allocs.are_routed() {
+        if !catalog.routes_allocs() {
             return (changed, self.state.allocs.keys().copied().collect());
         }
-        // When allocations begin to be routed, agents have none of them yet.
-        if !self.seen.allocs.are_routed() {
-            return (catalog.allocs.iter().flat_map(|alloc| alloc.routed()).collect(), removed);
+        // When other allocations than before are to be routed, all are compared with what agents have.
+        if !self.seen.routes_allocs() || self.seen.restrictions().apply != catalog.restrictions().apply {
+            changed.extend(catalog.allocs.iter().flat_map(|alloc| catalog.routed_alloc(alloc)));
+            let routed: BTreeSet<AllocId> = changed.iter().map(|alloc| alloc.id).collect();
+            removed.extend(self.state.allocs.keys().filter(|id| !routed.contains(id)));
+            changed.retain(|alloc| self.state.allocs.get(&alloc.id).is_none_or(|known| **known != *alloc));
+            return (changed, removed);
         }
 
         diff_rows(self.seen.allocs.table(), catalog.allocs.table(), |Row { before, after }| {
-            let before = before.map(|alloc| alloc.routed()).unwrap_or_default();
-            let after = after.map(|alloc| alloc.routed()).unwrap_or_default();
+            let before = before.map(|alloc| catalog.routed_alloc(&alloc)).unwrap_or_default();
+            let after = after.map(|alloc| catalog.routed_alloc(&alloc)).unwrap_or_default();
             removed.extend(before.iter().map(|old| old.id).filter(|id| after.iter().all(|new| new.id != *id)));
             changed.extend(after.into_iter().filter(|new| !before.contains(new)));
         });
@@ -182,24 +186,18 @@ impl Routing {
     fn mesh(&self, catalog: &Catalog) -> MeshDelta {
         let seen = &self.seen;
         let mut mesh = self.state.mesh.clone();
-        if seen.mesh.settings() != catalog.mesh.settings() || seen.mesh.rollout() != catalog.mesh.rollout() {
+        if seen.mesh.settings() != catalog.mesh.settings()
+            || seen.mesh.rollout() != catalog.mesh.rollout()
+            || seen.restrictions() != catalog.restrictions()
+        {
             mesh.policy = catalog.mesh.policy();
         }
         mesh.entries = catalog.mesh.config_entries().clone();
 
-        if !catalog.routes_mesh() {
-            mesh.intentions = Default::default();
-            mesh.allocs = Default::default();
-            return self.state.mesh.delta_to(&mesh);
-        }
-
-        // When the mesh begins to be routed, the comparison is with empty tables, so that agents get everything.
-        let (intentions, allocs) = if seen.routes_mesh() {
-            (seen.mesh.intention_table().clone(), seen.allocs.table().clone())
-        } else {
-            Default::default()
-        };
-        diff_rows(&intentions, catalog.mesh.intention_table(), |Row { before, after }| match (before, after) {
+        // A table that is not routed counts as empty, so that agents get all of it when it begins to be.
+        let intentions =
+            |of: &Catalog| if of.routes_intentions() { of.mesh.intention_table().clone() } else { OrdMap::new() };
+        diff_rows(&intentions(seen), &intentions(catalog), |Row { before, after }| match (before, after) {
             (_, Some(new)) => {
                 mesh.intentions.insert(intention_key(&new), Arc::new(new.as_ref().into()));
             }
@@ -209,7 +207,13 @@ impl Routing {
             (None, None) => {}
         });
 
+        if !catalog.routes_mesh() {
+            mesh.allocs = Default::default();
+            return self.state.mesh.delta_to(&mesh);
+        }
+
         // Find the allocations that may have changed, and then derive each of them again.
+        let allocs = if seen.routes_mesh() { seen.allocs.table().clone() } else { OrdMap::new() };
         let mut changed = Vec::new();
         diff_rows(&allocs, catalog.allocs.table(), |row| changed.extend(row.after.or(row.before)));
         // A service's name may interpolate attributes of its node, so a changed node may rename its allocations.

@@ -37,6 +37,15 @@ impl Catalog {
                 self.refresh_instances(at, id);
             }
         }
+        if (before + 1..=self.feature_level).contains(&features::CLOSED_BY_DEFAULT) {
+            let has_static_port = |alloc: &&Arc<Allocation>| {
+                let mut services = alloc.task_group().into_iter().flat_map(TaskGroup::all_services);
+                alloc.is_live() && services.any(|service| alloc.has_static_port(service))
+            };
+            for id in self.allocs.iter().filter(has_static_port).map(|alloc| alloc.id).collect::<Vec<_>>() {
+                self.refresh_instances(at, id);
+            }
+        }
     }
 
     /// Derives the allocation's instances again.
@@ -185,6 +194,7 @@ fn instance(
     balancing.is_starting =
         rules.marks_starting_instances && !alloc.has_served && alloc.service_health(service) == Health::Critical;
     balancing.is_canary = rules.marks_starting_instances && alloc.is_canary();
+    balancing.has_static_port = rules.marks_static_ports && alloc.has_static_port(service);
 
     Some(Instance {
         service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),
@@ -259,7 +269,8 @@ type TagsAndMeta<'a> = (Cow<'a, [String]>, Cow<'a, BTreeMap<String, String>>);
 
 /// The service's tags and meta with their references resolved for this allocation. Few contain any.
 fn tags_and_meta<'a>(alloc: &Allocation, node: &Node, service: &'a Service) -> TagsAndMeta<'a> {
-    let (tags, meta) = raw_tags_and_meta(alloc, service);
+    let tags = alloc.tags_of(service);
+    let meta = alloc.meta_of(service);
     let in_keys = alloc.job.interpolates_fully;
     if !tags.iter().chain(meta.values()).chain(meta.keys().filter(|_| in_keys)).any(|text| has_references(text)) {
         return (Cow::Borrowed(tags), Cow::Borrowed(meta));
@@ -272,10 +283,4 @@ fn tags_and_meta<'a>(alloc: &Allocation, node: &Node, service: &'a Service) -> T
     let tags = tags.iter().map(&mut fill).collect();
     let meta = meta.iter().map(|(key, text)| (if in_keys { fill(key) } else { key.clone() }, fill(text)));
     (Cow::Owned(tags), Cow::Owned(meta.collect()))
-}
-
-/// Tags and meta as written in the job. Canaries may have their own.
-fn raw_tags_and_meta<'a>(alloc: &Allocation, service: &'a Service) -> (&'a [String], &'a BTreeMap<String, String>) {
-    let tags = service.canary_tags.as_ref().filter(|_| alloc.is_canary()).unwrap_or(&service.tags);
-    (tags, alloc.meta_of(service))
 }

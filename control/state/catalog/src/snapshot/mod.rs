@@ -121,6 +121,7 @@ impl Catalog {
         catalog.restore_allocs(image.allocs);
         catalog.restore_instances(image.instances_modified);
         catalog.restore_address_requests();
+        catalog.derive_restrictions();
         catalog
     }
 

@@ -89,6 +89,8 @@ impl Catalog {
             restored.adopt_route_owners(at);
         }
         restored.refresh_instances_for_level(at, image.feature_level);
+        restored.keep_calls_working(at, image.feature_level);
+        restored.derive_restrictions();
 
         // Carry over the running cluster's identity. A new cluster also takes over from the snapshot's lost one.
         let of_snapshot = restored.cluster.clone();

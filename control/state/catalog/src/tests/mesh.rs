@@ -78,13 +78,18 @@ fn agents_get_intentions_and_allocations_only_while_the_mesh_is_used() {
     log.must(advance(&log, MtlsStage::Accepting));
     routing.update(&log.state);
     assert_eq!(routing.state().mesh.allocs[&alloc_id(1)].identities, ["web"]);
-    log.must(set("api", "db", false));
+    log.must(set("api", "db", true));
     assert_eq!(routing.update(&log.state).mesh.rows(), 1, "a delta has only what has changed");
     assert_eq!(routing.state().mesh.intentions.len(), 2);
 
     log.must(advance(&log, MtlsStage::Off));
     routing.update(&log.state);
     assert!(routing.state().mesh.allocs.is_empty() && routing.state().mesh.intentions.is_empty());
+
+    // A denial needs no mesh.
+    log.must(set("api", "db", false));
+    routing.update(&log.state);
+    assert!(routing.state().mesh.allocs.is_empty() && routing.state().mesh.intentions.len() == 2);
 }
 
 #[test]

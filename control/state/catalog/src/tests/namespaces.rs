@@ -139,3 +139,81 @@ fn container_host_networking_follows_namespace_restrictions() {
     }
     log.must(container("bridge"));
 }
+
+fn raise(log: &mut Log, level: u32) {
+    log.must(Command::SetFeatureLevel { level });
+}
+
+fn of_previous_release() -> Log {
+    let mut log = Log::ready().at_initial_level();
+    raise(&mut log, cluster_state::features::BASELINE);
+    log
+}
+
+fn allow_from(log: &Log, name: &str) -> Vec<String> {
+    log.state.namespaces().get(name).unwrap().allowed_callers().to_vec()
+}
+
+#[test]
+fn a_new_namespace_is_closed_until_it_lists_a_caller() {
+    let mut log = Log::ready();
+    log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
+    let mut routing = crate::Routing::default();
+    routing.update(&log.state);
+    assert!(!routing.state().mesh.policy.restrictions.apply, "a cluster with only `default` notices nothing");
+
+    log.must(set(Namespace::named("dev")));
+    assert!(log.state.routing_generation() > routing.state().generation);
+    assert!(log.state.separates("web@dev", "db") && log.state.separates("web", "db@dev"));
+    log.must(set(Namespace { allow_from: Some(vec!["default".to_owned()]), ..Namespace::named("dev") }));
+    log.must(set(Namespace::named("dev")));
+    assert!(log.state.separates("web@dev", "db") && !log.state.separates("web", "db@dev"), "the list is kept");
+
+    routing.update(&log.state);
+    assert_eq!(Vec::from_iter(routing.state().mesh.policy.restrictions.closed.keys()), ["default"]);
+    assert_eq!(Catalog::from_image(log.state.image()).routing(), *routing.state());
+    let mistyped = Namespace { allow_from: Some(vec!["a b".to_owned()]), ..Namespace::named("dev") };
+    assert!(reason(log.refused(set(mistyped))).contains("invalid allow_from"));
+}
+
+#[test]
+fn namespaces_from_before_the_upgrade_go_on_calling_each_other() {
+    let mut old = of_previous_release();
+    old.must(set(Namespace::named("dev")));
+    assert!(!old.state.separates("web@dev", "db"));
+    let image = old.state.image();
+
+    let mut restored = Log::ready();
+    restored.must(Command::RestoreCatalog { image: Box::new(image), evals: Vec::new() });
+    raise(&mut old, cluster_state::FEATURE_LEVEL);
+    for mut log in [old, restored] {
+        assert_eq!([allow_from(&log, "default"), allow_from(&log, "dev")], [["dev"], ["default"]]);
+        assert!(!log.state.restrictions().apply);
+        log.must(set(Namespace::named("staging")));
+        assert!(log.state.separates("web@staging", "db") && !log.state.separates("web@dev", "db"));
+    }
+}
+
+#[test]
+fn a_denial_that_had_no_effect_is_audited_after_the_upgrade() {
+    let mut log = of_previous_release();
+    log.register(job("db", 1));
+    log.register(job("api", 1));
+    let deny = |destination: &str| {
+        Command::ChangeIntention(cluster_state::IntentionChange::Set(cluster_state::Intention {
+            source: "web".to_owned(),
+            destination: destination.to_owned(),
+            allow: false,
+            description: String::new(),
+            details: None,
+            created_at_index: Default::default(),
+            modified_at_index: Default::default(),
+        }))
+    };
+    log.must(deny("db"));
+    raise(&mut log, cluster_state::FEATURE_LEVEL);
+    log.must(deny("api"));
+    let mesh = log.state.routing().mesh;
+    let is_refused = |service| mesh.refusal(&["web"], service, model::Visibility::Namespace).is_some();
+    assert_eq!(["db", "api"].map(is_refused), [false, true]);
+}

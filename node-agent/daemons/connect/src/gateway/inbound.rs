@@ -209,7 +209,8 @@ async fn admit_from_region(worker: &Worker, region: &str, source: Arc<str>, call
 /// Applies the intentions for an instance outside the cluster, which has no node that would do so.
 fn authorize_external(worker: &Worker, tables: &Tables, source: &str, to: &Destination) -> Result<(), Answer> {
     let is_external = to.instance.node.is_empty();
-    let protection = Protection { service: Arc::clone(&to.service), enforce: true, admits_infrastructure: false };
+    let protection =
+        Protection { service: Arc::clone(&to.service), closed_as: None, enforce: true, admits_infrastructure: false };
     if is_external && tables.verdict(source, &protection) == IntentionVerdict::Deny {
         worker.shared.refusals.lock().record(source, &to.service, MeshRefusal::Denied, None, "");
         worker.shared.stats.record(source, &to.service, Side::Inbound, ConnectionOutcome::Denied);

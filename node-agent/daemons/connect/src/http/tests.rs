@@ -181,7 +181,7 @@ fn permissions_decide_about_each_request_and_audit_mode_lets_it_through() {
     tables.intentions =
         Arc::new(Intentions::new(&rules.map(|(from, to, allow)| (from.into(), to.into(), allow)), false));
     let verdicts = |tables: &Tables, source: &str, enforce| {
-        let port = Protection { service: "api".into(), enforce, admits_infrastructure: true };
+        let port = Protection { service: "api".into(), closed_as: None, enforce, admits_infrastructure: true };
         ["GET /", "GET /admin", "GET /a/../%61dmin", "GET http://inner/", "POST /"]
             .map(|head| verdict(tables, source, &port, &request(head)))
     };

@@ -63,13 +63,14 @@ pub struct Request<'a> {
 impl LocalInstance {
     /// The service behind a sidecar port.
     pub fn of_sidecar(shared: &Arc<Shared>, listener: &Inbound, netns: &Arc<Netns>, peer: IpAddr) -> Self {
-        let service = listener.service.as_str().into();
+        let service: Arc<str> = listener.service.as_str().into();
+        let closed_as = Some(Arc::clone(&service));
         Self {
             address: listener.to,
             peer,
             netns: Arc::clone(netns),
             settings: listener.settings.clone(),
-            protection: Protection { service, enforce: true, admits_infrastructure: false },
+            protection: Protection { service, closed_as, enforce: true, admits_infrastructure: false },
             target: None,
             shared: Arc::clone(shared),
             candidates: [Some(Candidate { address: listener.to, caller: None }), None],
@@ -98,9 +99,9 @@ impl LocalInstance {
         let (netns, protection, listens_at, listens_at_ipv6) = match target {
             Some(local) => (&local.netns, local.protection.clone(), local.target.to, local.target.to_ipv6),
             None => {
-                let netns = tables.local.alloc_at(address.ip()).ok_or_else(|| unknown_instance(source, address))?;
-                let open_to_all = Protection { service: Arc::default(), enforce: false, admits_infrastructure: true };
-                (netns, open_to_all, address, to_ipv6(prefix, address))
+                let (netns, protection) =
+                    tables.local.unnamed_port(address).ok_or_else(|| unknown_instance(source, address))?;
+                (netns, protection, address, to_ipv6(prefix, address))
             }
         };
 

@@ -57,17 +57,19 @@ fn tunnel_listener(node: &Node) -> Option<SocketAddr> {
 }
 
 /// Chooses among a caller's identities. An allocation may connect if any of its services may, so the best is one that
-/// an intention allows, then one with a path intention, and then one that no intention denies.
+/// an intention allows, then one with a path intention, and then one that no intention denies. An intention that names both
+/// sides comes first, because it also opens a closed namespace.
 pub fn identity<'a>(tables: &Tables, identities: &'a [Arc<str>], destination: &str) -> Option<&'a Arc<str>> {
     if let [only] = identities {
         return Some(only);
     }
     tables.intentions.judged(identities, destination).iter().min_by_key(|source| {
         match tables.intentions.of(source, destination) {
-            Some(true) => 0,
-            _ if tables.has_path_intention(source, destination) => 1,
-            None => 2,
-            Some(false) => 3,
+            _ if tables.intentions.between(source, destination) == Some(true) => 0,
+            Some(true) => 1,
+            _ if tables.has_path_intention(source, destination) => 2,
+            None => 3,
+            Some(false) => 4,
         }
     })
 }

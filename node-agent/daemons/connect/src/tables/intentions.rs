@@ -43,18 +43,20 @@ impl Intentions {
     /// What the intention that decides says. An exact destination counts for more than an exact source.
     pub fn of(&self, source: &str, destination: &str) -> Option<bool> {
         if split_caller(source).0.is_some() {
-            let find = |from: &str, to: &str| self.by_destination.get(to)?.get(from).copied();
-            return deciding(source, destination, find, |allows| *allows);
+            return deciding(source, destination, |from, to| self.between(from, to), |allows| *allows);
         }
         let mut candidates = [destination, ANY].into_iter().filter_map(|name| self.by_destination.get(name));
         candidates.find_map(|sources| sources.get(source).or_else(|| sources.get(ANY))).copied()
     }
 
+    /// What the intention with exactly this source and destination says.
+    pub fn between(&self, source: &str, destination: &str) -> Option<bool> {
+        self.by_destination.get(destination)?.get(source).copied()
+    }
+
     /// The identities that count for a caller of this destination.
     pub fn judged<'a, T: AsRef<str>>(&self, identities: &'a [T], destination: &str) -> &'a [T] {
-        model::mesh::identity::judged(identities, destination, |from, to| {
-            self.by_destination.get(to)?.get(from).copied()
-        })
+        model::mesh::identity::judged(identities, destination, |from, to| self.between(from, to))
     }
 
     /// Nothing is allowed before the intentions are known.

@@ -1,9 +1,10 @@
 //! What tunnels can reach on this node.
 
 use crate::net::Netns;
-use crate::protocol::Target;
+use crate::protocol::{AllocListeners, Target};
 use crate::tables::{Protection, every_port};
 use foldhash::HashMap;
+use model::mesh::restrictions::unnamed_in;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,7 +12,14 @@ use std::sync::Arc;
 pub struct Local {
     /// Several services may share a port.
     targets: HashMap<SocketAddr, Vec<Arc<LocalTarget>>>,
-    allocs: HashMap<IpAddr, Arc<Netns>>,
+    allocs: HashMap<IpAddr, LocalAlloc>,
+}
+
+struct LocalAlloc {
+    netns: Arc<Netns>,
+    /// What stands for its ports that are no service's.
+    unnamed: Arc<str>,
+    open_ports: Vec<u16>,
 }
 
 pub struct LocalTarget {
@@ -21,12 +29,23 @@ pub struct LocalTarget {
 }
 
 impl Local {
-    /// Adds the instances of a namespace, and its address if it has one.
-    pub fn add(&mut self, netns: &Arc<Netns>, address: Option<IpAddr>, targets: &[Target]) {
-        self.allocs.extend(address.map(|address| (address, Arc::clone(netns))));
+    /// Adds an allocation's instances, and its address if it has one.
+    pub fn add_alloc(&mut self, netns: &Arc<Netns>, alloc: &AllocListeners) {
+        let address = alloc.address.filter(|_| !netns.is_host());
+        if let Some(address) = address {
+            let unnamed = unnamed_in(&alloc.namespace).into();
+            let open_ports = alloc.open_ports.clone();
+            self.allocs.insert(address, LocalAlloc { netns: Arc::clone(netns), unnamed, open_ports });
+        }
+        self.add_targets(netns, address, &alloc.targets);
+    }
+
+    /// Adds the instances of a network namespace, which may have an address of its own.
+    pub fn add_targets(&mut self, netns: &Arc<Netns>, address: Option<IpAddr>, targets: &[Target]) {
         for target in targets {
-            let service = target.service.as_str().into();
-            let protection = Protection { service, enforce: target.enforce, admits_infrastructure: true };
+            let service: Arc<str> = target.service.as_str().into();
+            let closed_as = (!target.is_published).then(|| Arc::clone(&service));
+            let protection = Protection { service, closed_as, enforce: target.enforce, admits_infrastructure: true };
             let local = Arc::new(LocalTarget { target: target.clone(), protection, netns: Arc::clone(netns) });
             // An instance that is listed at a host port must not be open to everybody at the port behind it.
             if target.to != target.address && Some(target.to.ip()) == address {
@@ -46,7 +65,11 @@ impl Local {
         self.targets.keys().copied()
     }
 
-    pub fn alloc_at(&self, address: IpAddr) -> Option<&Arc<Netns>> {
-        self.allocs.get(&address)
+    /// The network and the protection of an allocation's port that is no service's.
+    pub fn unnamed_port(&self, address: SocketAddr) -> Option<(&Arc<Netns>, Protection)> {
+        let alloc = self.allocs.get(&address.ip())?;
+        let closed_as = (!alloc.open_ports.contains(&address.port())).then(|| Arc::clone(&alloc.unnamed));
+        let protection = Protection { service: Arc::default(), closed_as, enforce: false, admits_infrastructure: true };
+        Some((&alloc.netns, protection))
     }
 }

@@ -21,6 +21,7 @@ use std::sync::Arc;
 pub struct Tables {
     pub settings: Arc<Settings>,
     pub intentions: Arc<Intentions>,
+    pub restrictions: Arc<model::Restrictions>,
     pub services: Services,
     pub nodes: Arc<Nodes>,
     /// The instances of explicit upstreams.
@@ -43,6 +44,8 @@ pub struct Identities {
 pub struct Protection {
     /// Empty if the port is no service's.
     pub service: Arc<str>,
+    /// The name whose namespace decides about callers from other namespaces. `None` if the port is published.
+    pub closed_as: Option<Arc<str>>,
     /// Whether callers that match no intention get the cluster's default. Otherwise they are allowed.
     pub enforce: bool,
     /// Whether nodes and the ingress may always connect.
@@ -52,10 +55,21 @@ pub struct Protection {
 impl Tables {
     /// Whether a connection is let through.
     pub fn verdict(&self, source: &str, port: &Protection) -> IntentionVerdict {
+        if port.closed_as.as_ref().is_some_and(|service| self.separates(source, service)) {
+            return IntentionVerdict::Deny;
+        }
         if port.service.is_empty() || (port.admits_infrastructure && model::is_infrastructure(source)) {
             return IntentionVerdict::Allow;
         }
         self.verdict_by(self.intentions.of(source, &port.service), port)
+    }
+
+    /// See [`model::Restrictions::separates`].
+    fn separates(&self, source: &str, service: &str) -> bool {
+        self.restrictions.separates(source, service, |from| {
+            let allows = self.intentions.between(from, service)?;
+            Some(allows || self.has_path_intention(source, service))
+        })
     }
 
     /// `intention` is `None` if only the default applies.

@@ -27,7 +27,15 @@ fn instance(address: SocketAddr) -> Instance {
 }
 
 pub fn target(address: SocketAddr, service: &str) -> Target {
-    Target { address, service: service.to_owned(), to: address, to_ipv6: None, enforce: false, external: None }
+    Target {
+        address,
+        service: service.to_owned(),
+        to: address,
+        to_ipv6: None,
+        enforce: false,
+        is_published: false,
+        external: None,
+    }
 }
 
 fn refusal(source: &str, destination: &str, reason: MeshRefusal) -> (String, String, MeshRefusal, u64) {

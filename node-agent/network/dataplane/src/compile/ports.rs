@@ -283,7 +283,7 @@ fn clients_of(
     unlisted: &[(u16, Vec<IpNet>)],
 ) -> Vec<IpNet> {
     let mut allow = allowlists.allow(address, port, unlisted);
-    if intentions.protects(address, port) || intentions.own_address().is_some_and(|own| admits(&allow, own)) {
+    if intentions.is_guarded(address, port) || intentions.own_address().is_some_and(|own| admits(&allow, own)) {
         allow.extend(intentions.own_ranges());
     }
     allow

@@ -52,8 +52,8 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     }
 
     // The clients of guarded host ports depend on this node's ranges. If those change, all such ports do.
-    let affected =
-        if changes.intentions || changes.nodes { compiler.intentions.update(snapshot) } else { Affected::default() };
+    let concerns_callers = changes.intentions || changes.nodes || !changes.services.is_empty();
+    let affected = if concerns_callers { compiler.intentions.update(snapshot) } else { Affected::default() };
     let has_moved = !compiler.intentions.own_ranges().eq(current.indices.intentions.own_ranges());
     if has_moved {
         return None;
@@ -177,7 +177,9 @@ impl Compiler<'_> {
                 let last = IntentionKey { source: u32::MAX, ..attempt(u16::MAX) };
                 let verdicts = current.intentions.range((attempt(0), 0)..=(last, u8::MAX));
                 old.intentions.extend(verdicts.map(|(attempt, allowed)| (*attempt, *allowed)));
+                // A node that has only loopback lists instances at its overlay address, whose entry follows the nodes.
                 let identity = current.workloads.get_key_value(&(*address, u32::BITS as u8));
+                let identity = identity.filter(|(_, identity)| **identity != abi::WORKLOAD_NODE);
                 old.workloads.extend(identity.map(|(address, identity)| (*address, *identity)));
             }
             self.intentions.entries_of(&affected.addresses)

@@ -37,6 +37,8 @@ pub(super) struct LocalService {
     pub is_enforced: bool,
     /// The instance is no job's.
     pub is_registered: bool,
+    /// Callers of every namespace may use it.
+    pub is_published: bool,
     /// The kernel ports at which its tags publish it.
     pub published: Vec<u16>,
     pub allow: Vec<IpNet>,
@@ -256,6 +258,7 @@ impl Planner<'_> {
             local.published =
                 routes.filter(|route| route.port.proto == Proto::Tcp).map(|route| route.port.port).collect();
             local.is_registered = instance.is_registered();
+            local.is_published = tags::visibility(instance) == model::Visibility::Published;
             local.allow.clone_from(&instance.balancing.allow);
             local.is_enforced = instance.connect_port.is_some() || enforces_intentions(&instance.meta);
         }

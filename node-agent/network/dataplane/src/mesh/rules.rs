@@ -8,6 +8,7 @@ use crate::image::MAPPED_LEN;
 use abi::mesh::{RULE_BITS, RULE_CALLER, RULE_PUBLISHED, RULE_RESTRICTED, RULE_SOURCE, VERDICT_ALLOW};
 use abi::{Be32, Ip6, MeshRuleKey};
 use ipnet::IpNet;
+use model::mesh::restrictions::unnamed_in;
 use model::service::connect::ANY;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,7 @@ pub(super) fn compile(input: &MeshInput<'_>, claims: &Claims) -> Option<BTreeMap
         }
 
         // Without an entry a caller may connect, so a port that can deny nobody needs no more rules.
-        let default = verdict(input, &[ANY], &services);
+        let default = verdict(input, &[&unnamed_in("")], &services);
         let may_deny = denying.contains(ANY) || services.iter().any(|service| denying.contains(service.name.as_str()));
         if default == IntentionVerdict::Allow && !may_deny {
             continue;
@@ -81,6 +82,10 @@ fn local_callers<'a>(input: &MeshInput<'a>) -> BTreeMap<Be32, Vec<&'a str>> {
 fn verdict(input: &MeshInput<'_>, sources: &[&str], services: &[&LocalService]) -> IntentionVerdict {
     let mesh = &input.routing.mesh;
     let of_pair = |source: &str, service: &str| {
+        let is_published = services.iter().any(|other| other.name == service && other.is_published);
+        if !is_published && mesh.separates(source, service) {
+            return IntentionVerdict::Deny;
+        }
         let is_audited = mesh.policy.audits(service);
         // Only some of a service's claims know that it asks for the default.
         let is_enforced = services.iter().any(|other| other.name == service && other.is_enforced);

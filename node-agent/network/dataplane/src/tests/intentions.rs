@@ -23,6 +23,9 @@ fn alloc(id: u128, number: u8, host: u8, services: &[&str], guarded: &[(u16, &st
         address: IpAddr::V4(Ipv4Addr::new(10, 64, number, host)),
         services: services.iter().map(|service| (*service).to_owned()).collect(),
         guarded: guarded.iter().map(port).collect(),
+        namespace: "default".to_owned(),
+        open_ports: Vec::new(),
+        is_lost: false,
     }
 }
 
@@ -30,7 +33,7 @@ fn with_allocs(snapshot: &mut Snapshot, allocs: impl IntoIterator<Item = RoutedA
     snapshot.routing.allocs = allocs.into_iter().map(|alloc| (alloc.id, Arc::new(alloc))).collect();
 }
 
-fn may_connect(image: &MapImage, client: IpAddr, to: IpAddr, port: u16) -> bool {
+pub(super) fn may_connect(image: &MapImage, client: IpAddr, to: IpAddr, port: u16) -> bool {
     let [client, to] = [client, to].map(|address| crate::compile::be32(address).expect("IPv4"));
     verdict((&image.workloads, &image.intentions), client, to, port).is_none_or(|(_, allowed)| allowed)
 }

@@ -5,6 +5,7 @@ mod egress;
 mod intentions;
 mod mesh;
 mod remote_ports;
+mod restrictions;
 mod sites;
 mod size;
 

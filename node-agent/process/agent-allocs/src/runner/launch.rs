@@ -12,6 +12,7 @@ use crate::AllocContext;
 use crate::state_machine::{Event, Severity};
 use crate::task_files::{self, PrepareFailure, Prepared, TaskInputs};
 use agent_core::datapath::AllocNetwork;
+use agent_core::datapath::OwnServices;
 use agent_core::util::api_socket::TaskSocket;
 use drivers::{
     ContainerNetwork, Directories, Driver, Fetched, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec,
@@ -209,18 +210,23 @@ impl TaskLaunch {
         self.outbox.send_event(Event::Notice { task: self.task.clone(), kind: "Driver", message }).await;
     }
 
-    /// Where intentions are enforced, waits until the nodes know which services the allocation has. Otherwise its first
+    /// Where callers can be refused, waits until the nodes know the allocation's namespace and services. Otherwise its first
     /// connections would be refused, and its own protected ports would be open.
     async fn wait_for_intentions(&self, own: Option<&ContainerNetwork>) -> Result<(), LaunchFailure> {
         let Some(group) = self.alloc.task_group() else { return Ok(()) };
-        if group.all_services().next().is_none() || (own.is_none() && group.network_mode() != NetworkMode::Bridge) {
+        if own.is_none() && group.network_mode() != NetworkMode::Bridge {
             return Ok(());
         }
 
         let container = own.map(|_| self.task.as_str());
         let id = container.map_or(self.alloc.id, |task| self.alloc.network_id(task));
         let has_protected_ports = self.alloc.services_in(container).any(Service::is_guarded);
-        let waiting = self.context.data_path.wait_for_intentions(id, has_protected_ports);
+        let services = match group.all_services().next() {
+            _ if has_protected_ports => OwnServices::Guarded,
+            Some(_) => OwnServices::Unguarded,
+            None => OwnServices::None,
+        };
+        let waiting = self.context.data_path.wait_for_intentions(id, services);
         let reason = match timeout(INTENTIONS_TIMEOUT, waiting).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => one_line(&error),

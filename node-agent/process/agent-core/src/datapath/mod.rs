@@ -78,6 +78,15 @@ pub struct TaskContainer {
 
 pub type OpenPorts = Arc<BTreeSet<KernelPort>>;
 
+/// What an allocation's services need of intentions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OwnServices {
+    None,
+    Unguarded,
+    /// One of those in this network asks for intentions.
+    Guarded,
+}
+
 /// Operations of the data path. Errors appear in task events or in the log.
 pub trait DataPath: Send + Sync {
     /// Resolves when the data path is ready, or with the reason why it never will be. Requests made before
@@ -115,8 +124,8 @@ pub trait DataPath: Send + Sync {
         Box::pin(async { Ok(()) })
     }
     /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if
-    /// no service of the cluster wants that. `enforces_intentions`: one of its own does.
-    fn wait_for_intentions(&self, _id: AllocId, _enforces_intentions: bool) -> BoxFuture<'_, Result<(), NetError>> {
+    /// no caller in the cluster can be refused.
+    fn wait_for_intentions(&self, _id: AllocId, _services: OwnServices) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
     fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>>;

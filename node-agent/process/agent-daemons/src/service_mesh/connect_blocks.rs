@@ -104,6 +104,7 @@ impl Gateways<'_> {
                 to: address,
                 to_ipv6: None,
                 enforce: true,
+                is_published: false,
                 external: Some(external),
             }
         };

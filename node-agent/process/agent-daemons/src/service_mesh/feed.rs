@@ -155,6 +155,7 @@ impl Feed {
             mode: services::mode(routing.mesh.policy.cluster_stage()),
             node_identity: node_identity(inputs.node.id),
             has_wildcard_intention: routing.mesh.intentions.contains_key(&(ANY.to_owned(), ANY.to_owned())),
+            closed_namespaces: routing.mesh.policy.restrictions.closed.clone(),
             ipv6_prefix: routing.ipv6_prefix.map(|prefix| prefix.bytes()),
             pin_dir: Some(inputs.pin_dir.to_owned()),
         };
@@ -308,7 +309,15 @@ fn add_far_targets(targets: &mut Vec<Target>, inputs: &Inputs<'_>) {
 
 /// A port for which the node answers itself.
 fn host_target(address: SocketAddr, service: &str) -> Target {
-    Target { address, service: service.to_owned(), to: address, to_ipv6: None, enforce: false, external: None }
+    Target {
+        address,
+        service: service.to_owned(),
+        to: address,
+        to_ipv6: None,
+        enforce: false,
+        is_published: true,
+        external: None,
+    }
 }
 
 fn upstreams_of(listeners: &AllocListeners) -> impl Iterator<Item = &String> {

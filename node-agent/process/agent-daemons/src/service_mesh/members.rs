@@ -192,6 +192,8 @@ impl Member {
         }
         if group.network_mode() == NetworkMode::Bridge {
             (listeners.netns, listeners.address) = (self.network.netns.clone()?, self.network.address);
+            listeners.namespace = self.alloc.job_id().namespace().to_owned();
+            listeners.open_ports = self.alloc.open_ports(None);
             listeners.redirected = true;
         }
         listeners.identities = self.alloc.identities(node);
@@ -210,6 +212,8 @@ impl Member {
         Some(AllocListeners {
             netns: network.netns.clone()?,
             address: network.address,
+            namespace: self.alloc.job_id().namespace().to_owned(),
+            open_ports: self.alloc.open_ports(Some(task)),
             redirected: true,
             targets: services.flat_map(|service| self.targets(service, network.address, environment)).collect(),
             ..AllocListeners::default()
@@ -267,12 +271,15 @@ impl Member {
             return Vec::new();
         };
         let mapped = environment.routing.ipv6_prefix.and_then(|prefix| prefix.map_ip(own?));
+        let visibility =
+            route_tags::edge::visibility_of_port(self.alloc.has_static_port(service), self.alloc.tags_of(service));
         let target = |port: u16, behind_sidecar: Option<SocketAddr>| Target {
             address: (address, port).into(),
             service: identity.clone(),
             to: behind_sidecar.unwrap_or((address, port).into()),
             to_ipv6: mapped.filter(|_| behind_sidecar.is_none()).map(|mapped| (mapped, port).into()),
             enforce: service.connect.is_some() || service.is_guarded(),
+            is_published: visibility == model::Visibility::Published,
             external: None,
         };
         let serves_all = requested_vip_port(self.alloc.meta_of(service)) == Ok(Some(EVERY_PORT));

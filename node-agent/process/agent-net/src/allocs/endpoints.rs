@@ -81,7 +81,15 @@ impl LocalAlloc {
     fn enforcing(&self) -> Option<RoutedAlloc> {
         let guarded = self.guards.iter().filter(|guard| guard.is_enforced).map(|guard| guard.at.clone()).collect();
         // Other nodes do not know its services as those of a client either.
-        let routed = RoutedAlloc { id: self.id?, address: self.address, services: Vec::new(), guarded };
+        let routed = RoutedAlloc {
+            id: self.id?,
+            address: self.address,
+            services: Vec::new(),
+            guarded,
+            namespace: String::new(),
+            open_ports: Vec::new(),
+            is_lost: false,
+        };
         Some(routed).filter(|routed| !routed.guarded.is_empty())
     }
 }

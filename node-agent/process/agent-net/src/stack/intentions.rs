@@ -2,7 +2,7 @@
 
 use super::{Stack, send_reply};
 use crate::Reply;
-use agent_core::datapath::NetError;
+use agent_core::datapath::{NetError, OwnServices};
 use model::{AllocId, RoutingSnapshot};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ pub struct Enforcement {
 /// An allocation whose tasks wait for the servers' routing to list it.
 struct Waiter {
     id: AllocId,
-    enforces_intentions: bool,
+    services: OwnServices,
     reply: Reply<()>,
 }
 
@@ -28,8 +28,8 @@ impl Enforcement {
         self.attached = None;
     }
 
-    pub fn wait(&mut self, id: AllocId, enforces_intentions: bool, reply: Reply<()>) {
-        self.waiting.push(Waiter { id, enforces_intentions, reply });
+    pub fn wait(&mut self, id: AllocId, services: OwnServices, reply: Reply<()>) {
+        self.waiting.push(Waiter { id, services, reply });
     }
 }
 
@@ -74,14 +74,18 @@ impl Stack {
     }
 
     fn is_ready(&self, waiter: &Waiter) -> bool {
+        let is_guarded = waiter.services == OwnServices::Guarded;
         let Some(routing) = self.routing_of_servers() else {
             // The agent was restarted, and no server has answered yet: the maps are as they were.
             let own = self.allocs.get(&waiter.id.short());
-            return !waiter.enforces_intentions
-                || own.is_some_and(|own| self.datapath.enforces_intentions(own.ifindex));
+            return !is_guarded || own.is_some_and(|own| self.datapath.enforces_intentions(own.ifindex));
         };
+        let is_restricted = routing.mesh.policy.restrictions.apply;
+        if waiter.services == OwnServices::None && !is_restricted {
+            return true;
+        }
         let is_settled = self.publisher.compilation().is_some_and(|compilation| compilation.knows_intentions());
-        let is_needed = waiter.enforces_intentions || !routing.allocs.is_empty();
+        let is_needed = is_guarded || is_restricted || !routing.allocs.is_empty();
         let is_enforced = is_settled && self.enforcement.attached.is_some();
         (!is_needed || is_enforced && self.is_in_routing(routing, waiter.id))
             && (!routing.mesh.is_used() || is_enforced && self.is_in_mesh(routing, waiter.id))

@@ -104,7 +104,7 @@ pub enum Command {
     },
     WaitForIntentions {
         id: AllocId,
-        enforces_intentions: bool,
+        services: agent_core::datapath::OwnServices,
         reply: Reply<()>,
     },
     Remove {
@@ -482,9 +482,7 @@ impl Stack {
                 send_reply(reply, self.containers.add(&mut self.datapath, netns, self.overlay.address()));
             }
             Command::AddDnsClient { client, reply } => send_reply(reply, self.add_dns_client(client).await),
-            Command::WaitForIntentions { id, enforces_intentions, reply } => {
-                self.enforcement.wait(id, enforces_intentions, reply)
-            }
+            Command::WaitForIntentions { id, services, reply } => self.enforcement.wait(id, services, reply),
             Command::Remove { id, reply } => send_reply(reply, self.remove(id).await),
             Command::Retain { ids, reply } => send_reply(reply, self.retain(&ids).await),
             Command::SetRouting { routing, reply } => self.on_routing(*routing, reply).await,

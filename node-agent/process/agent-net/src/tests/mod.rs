@@ -896,13 +896,16 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
             address: address(number),
             services: vec![services[number].to_owned()],
             guarded: if number == 0 { guarded.into() } else { Vec::new() },
+            namespace: "default".to_owned(),
+            open_ports: Vec::new(),
+            is_lost: false,
         };
         (!services[number].is_empty()).then(|| (alloc.id, Arc::new(alloc)))
     };
     let instance = Instance { tags: Vec::new(), ..lab.instance(1, id(0), address(0)) };
     let allocs = (0..6).filter_map(alloc).collect();
     let routing = RoutingSnapshot { ipv6_prefix, allocs, ..lab.routing(2, vec![instance]) };
-    let mut waits = one.wait_for_intentions(id(0), true);
+    let mut waits = one.wait_for_intentions(id(0), agent_core::datapath::OwnServices::Guarded);
     one.set_routing(routing.clone()).await.expect("routed");
     two.set_routing(routing.clone()).await.expect("routed");
     assert!(
@@ -912,7 +915,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     let rule = |source: &str, allow| ((source.to_owned(), "db".to_owned()), allow);
     lab.rules.send_replace(Some(Arc::new(ConnectRules::of([rule("web", true)]))));
     waits.await.expect("is told");
-    two.wait_for_intentions(id(3), false).await.expect("is told");
+    two.wait_for_intentions(id(3), agent_core::datapath::OwnServices::Unguarded).await.expect("is told");
 
     let direct = format!("{}:8080", address(0));
     let mapped =

@@ -21,6 +21,7 @@ impl ToPb<pb::Namespace> for Namespace {
             modified_at_index: self.modified_at_index.0,
             keys: choice(&self.keys),
             hosts: choice(&self.hosts),
+            allow_from: self.allow_from.clone().map(|allowed| pb::AllowDenyList { allowed, denied: Vec::new() }),
         }
     }
 }
@@ -37,6 +38,7 @@ impl ToModel<Namespace> for pb::Namespace {
             default_pool: self.default_pool,
             keys: optional(self.keys, "keys")?.unwrap_or_default(),
             hosts: optional(self.hosts, "hosts")?.unwrap_or_default(),
+            allow_from: self.allow_from.map(|list| list.allowed),
             quota: self.quota,
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),

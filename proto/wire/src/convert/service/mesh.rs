@@ -7,7 +7,7 @@ use crate::pb;
 use cluster_state::{ConfigChange, MeshChange, MeshSettings, MeshState, Rollout};
 use model::{
     ConfigEntry, Index, MeshAlloc, MeshDelta, MeshPolicy, MeshPort, MeshReport, MeshScope, MtlsMode, MtlsStage,
-    RoutedIntention, RoutedMesh, Scoped,
+    Restrictions, RoutedIntention, RoutedMesh, Scoped,
 };
 use std::sync::Arc;
 
@@ -197,7 +197,10 @@ impl ToModel<MeshState> for pb::MeshState {
 impl ToPb<pb::MeshPolicy> for MeshPolicy {
     fn to_pb(&self) -> pb::MeshPolicy {
         let rollout = Rollout { stages: self.stages.clone(), plain_nodes: self.plain_nodes.clone(), index: self.index };
+        let closed = self.restrictions.closed.clone().into_iter();
         pb::MeshPolicy {
+            has_restrictions: self.restrictions.apply,
+            closed_namespaces: closed.map(|(name, allow_from)| pb::ClosedNamespace { name, allow_from }).collect(),
             rollout: Some(rollout.to_pb()),
             audit: to_audit(&self.audit),
             closes_revoked: self.closes_revoked,
@@ -210,7 +213,9 @@ impl ToModel<MeshPolicy> for pb::MeshPolicy {
     fn to_model(self) -> Result<MeshPolicy> {
         let Rollout { stages, plain_nodes, index } = required(self.rollout, "rollout")?;
         let audit = scoped(self.audit, "audit")?;
+        let closed = self.closed_namespaces.into_iter().map(|closed| (closed.name, closed.allow_from)).collect();
         Ok(MeshPolicy {
+            restrictions: Arc::new(Restrictions { apply: self.has_restrictions, closed }),
             stages,
             plain_nodes,
             index,

@@ -342,6 +342,7 @@ impl ToPb<pb::Balancing> for Balancing {
             packets: self.per_packet,
             is_starting: self.is_starting,
             is_canary: self.is_canary,
+            has_static_port: self.has_static_port,
             connect: connect::to_mode(self.connect).into(),
             protocol: self.protocol.map(|protocol| protocol.as_str().to_owned()),
         }
@@ -367,6 +368,7 @@ impl ToModel<Balancing> for pb::Balancing {
             per_packet: self.packets,
             is_starting: self.is_starting,
             is_canary: self.is_canary,
+            has_static_port: self.has_static_port,
             connect: connect::mode(self.connect),
             protocol: self.protocol.and_then(|text| text.parse().ok()),
         })

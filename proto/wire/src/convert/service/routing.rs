@@ -197,7 +197,7 @@ impl ToModel<RoutedService> for pb::RoutedService {
     }
 }
 
-message! { RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded } }
+message! { RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded, namespace, open_ports, is_lost } }
 
 message! { GuardedPort = pb::GuardedPort { port, service } }
 

@@ -38,7 +38,10 @@ fn a_running_project_takes_dockers_commands_and_keeps_its_networks_apart() -> Re
     let output = project.expect(0, UP)?;
     ensure!(output.contains("--separate-networks") && output.contains("30s to stop instead of 120s"), "{output}");
     project.expect(0, "meshctl compose -p other -f other.yaml up")?;
-    project.check("meshctl compose -p other exec tool timeout 3 wget -qO- db.shop.ns.cluster/image", "one")?;
+    let call_of_stranger = "meshctl compose -p other exec tool timeout 3 wget -qO- db.shop.ns.cluster/image";
+    project.expect(1, call_of_stranger)?;
+    project.expect(0, "meshctl namespace allow other shop")?;
+    wait_for("the namespace to open", START_TIMEOUT, || project.check(call_of_stranger, "one").map(Some))?;
 
     project.expect(0, &format!("{UP} --separate-networks"))?;
     networks_are_separate(&project)?;

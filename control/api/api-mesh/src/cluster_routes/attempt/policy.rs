@@ -3,9 +3,10 @@
 use super::entry::{Plan, Way, joined};
 use super::{Stop, Tracer};
 use crate::cluster_routes::causes::is_outside_egress;
+use model::mesh::restrictions::closed_namespace_advice;
 use model::service::balancing::enforces_intentions;
 use model::service::connect::ANY;
-use model::{Allocation, Instance, MtlsStage, Node, TaskDriver, TaskGroup, overlay_address};
+use model::{Allocation, Instance, InstanceNetwork, MtlsStage, Node, TaskDriver, TaskGroup, overlay_address};
 use server::auth::connect::rules;
 use std::net::IpAddr;
 
@@ -16,7 +17,9 @@ impl Tracer<'_> {
         let key = &instance.service;
         let is_guarded = instance.connect_port.is_some() || enforces_intentions(&instance.meta);
         let is_in_mesh = instance.connect_port.is_some() || self.routing.mesh.policy.stage(key).encrypts();
-        let has_intentions = is_guarded || is_in_mesh;
+        let is_restricted =
+            self.routing.mesh.policy.restrictions.apply && instance.network != InstanceNetwork::External;
+        let has_intentions = is_guarded || is_in_mesh || is_restricted;
 
         if let (Way::Inside, None, Some(client)) = (&plan.way, self.caller, self.request.client) {
             self.check_outside_client(client, instance, plan.entries[0].1.ip())?;
@@ -53,12 +56,13 @@ impl Tracer<'_> {
                     ));
                 }
                 // The kernel tells callers by their addresses. Only the mesh proxy knows a task that has the node's.
-                let is_identified = caller.address.is_some() || is_in_mesh;
+                let has_address = caller.address.is_some() || caller.attached_containers().next().is_some();
+                let is_identified = has_address || is_in_mesh;
                 if has_intentions && is_identified {
                     self.check_intentions(caller, key, is_guarded)?;
                 }
                 if has_intentions && !is_identified {
-                    "outside the mesh, intentions do not apply to a caller in the network mode `host`"
+                    "outside the mesh, intentions and namespaces do not apply to a caller in the node's network"
                 } else {
                     "no rule keeps the caller out"
                 }
@@ -105,12 +109,14 @@ impl Tracer<'_> {
 
     /// `has_default`: the cluster's default decides where no intention matches.
     fn check_intentions(&self, caller: &Allocation, key: &str, has_default: bool) -> Result<(), Stop> {
-        let mesh = &self.routing.mesh;
-        if mesh.policy.audits(key) && !mesh.policy.audit_keeps_denials {
+        let identities = caller.identities(self.nodes[0].0);
+        if identities.iter().all(|source| self.catalog.separates(source, key)) {
+            return Err(Stop::Failed("policy", closed_namespace_advice(&identities[0], key)));
+        }
+        if self.routing.mesh.policy.suspends_denials(key) {
             return Ok(());
         }
         let rules = rules(self.state.callers(), self.catalog);
-        let identities = caller.identities(self.nodes[0].0);
         let judged = rules.judged(&identities, key);
         let mut cause = None;
         for source in judged {

@@ -2,6 +2,7 @@
 //! the routing that the node has applied.
 
 use mesh_config::{ConfigEntries, Permissions, PlainRequest};
+use model::mesh::restrictions::closed_namespace_advice;
 use model::service::balancing::enforces_intentions;
 use model::service::connect::ANY;
 use model::{ConnectRules, Instance, InstanceNetwork, MeshAlloc, MtlsStage, NodeId, RoutingSnapshot, overlay_address};
@@ -167,8 +168,11 @@ impl<'a> Connection<'a> {
             Caller::Outside => return self.decision_for_outside(),
             Caller::Node(_) => return (true, "allowed: intentions do not apply to nodes and the ingress".to_owned()),
             _ if self.service.is_empty() => return (true, "allowed: no service has this port".to_owned()),
+            Caller::Allocation { identities, .. } if self.is_separated(identities) => {
+                return (false, format!("denied: {}", closed_namespace_advice(identities[0], self.service)));
+            }
             _ if is_own && !redirected && !is_enforced => return (true, "allowed: it is its own instance".to_owned()),
-            _ if !(is_enforced || (is_meshed && self.is_tcp())) => {
+            _ if !(is_enforced || policy.restrictions.apply || (is_meshed && self.is_tcp())) => {
                 return (true, "allowed: intentions do not apply to this traffic".to_owned());
             }
             Caller::Allocation { identities, .. } => self.tables.routing.mesh.judged(identities, self.service),
@@ -178,11 +182,18 @@ impl<'a> Connection<'a> {
         let first = decisions.next().unwrap_or_else(|| self.decision_for(ANY, has_default));
         match if first.0 { first } else { decisions.find(|(allowed, _)| *allowed).unwrap_or(first) } {
             (true, reason) => (true, format!("allowed {reason}")),
-            (false, reason) if policy.audits(self.service) && !policy.audit_keeps_denials => {
+            (false, reason) if policy.suspends_denials(self.service) => {
                 (true, format!("audit mode lets through what is denied {reason}"))
             }
             (false, reason) => (false, format!("denied {reason}")),
         }
+    }
+
+    fn is_separated(&self, identities: &[&str]) -> bool {
+        let is_published =
+            self.instance.is_some_and(|one| dataplane::tags::visibility(one) == model::Visibility::Published);
+        let separates = |source: &&str| self.tables.routing.mesh.separates(source, self.service);
+        !is_published && !identities.is_empty() && identities.iter().all(separates)
     }
 
     fn decision_for_outside(&self) -> (bool, String) {

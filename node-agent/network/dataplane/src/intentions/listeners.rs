@@ -1,0 +1,117 @@
+//! The addresses and ports at which callers reach the instances of services.
+
+use crate::compile::be32;
+use crate::tags;
+use abi::Be32;
+use imbl::ordmap::DiffItem;
+use imbl::{OrdMap, OrdSet};
+use model::{EVERY_PORT, Instance, InstanceNetwork, RoutedNodes, RoutedService, RoutedServices, Visibility};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Listener {
+    pub address: Be32,
+    /// [`EVERY_PORT`] stands for all ports.
+    pub port: u16,
+    /// Empty for a port at which the mesh proxy decides.
+    pub service: String,
+    pub visibility: Visibility,
+    /// The instance is no job's.
+    pub is_registered: bool,
+}
+
+/// Cheap to clone.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Listeners {
+    services: RoutedServices,
+    by_service: OrdMap<String, Arc<BTreeSet<Listener>>>,
+    /// Each with the name of the service that has it.
+    by_address: OrdSet<(Listener, String)>,
+}
+
+impl Listeners {
+    /// Follows the services, and returns the addresses whose listeners have changed.
+    pub fn update(&mut self, services: &RoutedServices, nodes: &RoutedNodes) -> BTreeSet<Be32> {
+        let mut addresses = BTreeSet::new();
+        let previous = std::mem::replace(&mut self.services, services.clone());
+        for change in previous.diff(services) {
+            let (name, new) = match change {
+                DiffItem::Add(name, new) | DiffItem::Update { new: (name, new), .. } => (name, of_service(new, nodes)),
+                DiffItem::Remove(name, _) => (name, BTreeSet::new()),
+            };
+            let old = self.by_service.remove(name).unwrap_or_default();
+            for gone in old.difference(&new) {
+                self.by_address.remove(&(gone.clone(), name.clone()));
+                addresses.insert(gone.address);
+            }
+            for added in new.difference(&old) {
+                self.by_address.insert((added.clone(), name.clone()));
+                addresses.insert(added.address);
+            }
+            if !new.is_empty() {
+                self.by_service.insert(name.clone(), Arc::new(new));
+            }
+        }
+        addresses
+    }
+
+    pub fn at(&self, address: Be32) -> impl Iterator<Item = &Listener> {
+        let first = Listener {
+            address,
+            port: 0,
+            service: String::new(),
+            visibility: Visibility::Namespace,
+            is_registered: false,
+        };
+        let later = self.by_address.range((first, String::new())..).map(|(listener, _)| listener);
+        later.take_while(move |listener| listener.address == address)
+    }
+
+    pub fn addresses(&self) -> impl Iterator<Item = Be32> {
+        self.by_address.iter().map(|(listener, _)| listener.address)
+    }
+}
+
+fn of_service(service: &RoutedService, nodes: &RoutedNodes) -> BTreeSet<Listener> {
+    let mut listeners = BTreeSet::new();
+    for instance in &service.instances {
+        let visibility = tags::visibility(instance);
+        let is_registered = instance.is_registered();
+        for at in addresses_of(instance, nodes) {
+            let Some(address) = be32(at.ip()) else { continue };
+            let service = service.name.clone();
+            listeners.insert(Listener { address, port: at.port(), service, visibility, is_registered });
+        }
+        if let Some((address, port)) = be32(instance.address).zip(instance.connect_port) {
+            let visibility = Visibility::Published;
+            listeners.insert(Listener { address, port, service: String::new(), visibility, is_registered });
+        }
+    }
+    listeners
+}
+
+/// The instance's own address and its host port. Any other address that it names may be somebody else's, whose callers it
+/// must not be able to lock out.
+fn addresses_of(instance: &Instance, nodes: &RoutedNodes) -> Vec<SocketAddr> {
+    let mut addresses = Vec::new();
+    if instance.network == InstanceNetwork::External || instance.address.is_loopback() {
+        return addresses;
+    }
+    if instance.port != 0 {
+        addresses.push(SocketAddr::new(instance.address, instance.port));
+    }
+    if instance.network != InstanceNetwork::Bridge {
+        return addresses;
+    }
+    if instance.vip_port == Some(EVERY_PORT) {
+        addresses.push(SocketAddr::new(instance.address, EVERY_PORT));
+    }
+    let advertised = instance.advertised_addr();
+    let is_at_node = nodes.get(instance.node_id).is_some_and(|node| node.address == advertised.ip());
+    if is_at_node && advertised.port() != 0 && !advertised.ip().is_loopback() {
+        addresses.push(advertised);
+    }
+    addresses
+}
