@@ -2,14 +2,12 @@
 
 use crate::client::{Endpoint, encode};
 use nomad_api::Allocation;
-use nomad_api::replies::JobHealth;
+use nomad_api::replies::{Cause, JobHealth};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The kinds of causes for which a job finds no node.
-pub const PLACEMENT_CAUSES: [&str; 4] = ["constraint", "resources", "ports", "quota"];
 
 /// The allocations that run on a node. Those that the token may not read are left out.
 pub struct RunningAllocs {
@@ -40,6 +38,11 @@ impl RunningAllocs {
     }
 }
 
+/// Whether the cause is a failed placement. An allocation that has a node can wait for a port, too.
+pub fn finds_no_node(cause: &Cause) -> bool {
+    ["constraint", "resources", "ports", "quota"].contains(&cause.kind.as_str()) && cause.node_name.is_empty()
+}
+
 /// Returns why the job is not healthy.
 fn await_job(endpoint: &Endpoint, job: &str, deadline: Instant) -> Option<String> {
     loop {
@@ -47,7 +50,7 @@ fn await_job(endpoint: &Endpoint, job: &str, deadline: Instant) -> Option<String
         if health.healthy >= health.desired || ["Stopped", "Complete"].contains(&health.state.as_str()) {
             return None;
         }
-        let has_no_node = health.causes.iter().any(|cause| PLACEMENT_CAUSES.contains(&cause.kind.as_str()));
+        let has_no_node = health.causes.iter().any(finds_no_node);
         if has_no_node || Instant::now() >= deadline {
             return Some(health.causes.into_iter().next().map_or(health.state, |cause| cause.message));
         }

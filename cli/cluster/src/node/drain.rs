@@ -6,7 +6,7 @@ use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{short_id, timestamp};
 use cli_base::program::Program;
-use cli_base::replacements::{PLACEMENT_CAUSES, RunningAllocs};
+use cli_base::replacements::{RunningAllocs, finds_no_node};
 use cli_base::wording;
 use nomad_api::replies::{Cause, JobHealth};
 use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest, VolumeStatus};
@@ -184,7 +184,7 @@ fn failed_replacement(node: &Node, causes: &[(&str, Cause)]) -> Option<String> {
 fn print_placement_waits(causes: &[(&str, Cause)], shown: &mut BTreeSet<String>) {
     for (id, cause) in causes {
         let state = match cause.kind.as_str() {
-            kind if PLACEMENT_CAUSES.contains(&kind) => "finds no other node, and stops at the drain's deadline",
+            _ if finds_no_node(cause) => "finds no other node, and stops at the drain's deadline",
             kind if kind != "preparation" && cause.severity == "error" => {
                 "is failing, and may wait for the drain's deadline"
             }
