@@ -3,7 +3,7 @@
 use super::handover::Successor;
 use super::{GroupPlan, Reconciler};
 use crate::gate::Disruption;
-use model::{Allocation, RestartKind};
+use model::{Allocation, RestartKind, Timestamp};
 
 pub(super) const RESTARTED: &str = "replaced in order to restart it";
 
@@ -36,6 +36,9 @@ impl<'a> Reconciler<'_, 'a> {
                 }
             }
         }
+
+        // While the reasons keep coming, the first slots must not take every turn.
+        waiting.sort_by_key(|alloc| last_turn(alloc));
         self.permit_restarts(waiting);
     }
 
@@ -65,4 +68,10 @@ impl<'a> Reconciler<'_, 'a> {
 
 fn kind_of(alloc: &Allocation) -> Option<RestartKind> {
     alloc.pending_restart().map(|restart| restart.kind)
+}
+
+/// When the allocation has last restarted or reloaded a task.
+fn last_turn(alloc: &Allocation) -> Timestamp {
+    let restarts = alloc.task_states.values().map(|state| state.last_restart);
+    restarts.chain(alloc.reloads().map(|reload| reload.verified_at)).max().unwrap_or(Timestamp::NEVER)
 }
