@@ -70,6 +70,29 @@ impl<'a> Reconciler<'_, 'a> {
         for old in outdated_alone(plan.slots).take(missing).collect::<Vec<_>>() {
             plan.slots.slots[old.slot as usize].busy = self.replace(plan, old, Replacement::Canary);
         }
+
+        // If the old version keeps failing, no allocation of it may come for the canaries to stand beside.
+        let has_nothing_old = plan.slots.slots.iter().all(|slot| slot.outdated.is_none() && !slot.busy);
+        if has_nothing_old && !self.plan.failures.contains_key(&plan.group.name) {
+            let empty = (0..).zip(&plan.slots.slots).filter(|(_, slot)| slot.is_empty()).map(|(number, _)| number);
+            for slot in empty.take(missing).collect::<Vec<u32>>() {
+                plan.slots.slots[slot as usize].busy = self.place_canary_alone(plan, slot);
+            }
+        }
+    }
+
+    fn place_canary_alone(&mut self, plan: &mut GroupPlan<'_, 'a>, slot: u32) -> bool {
+        let job = self.job.clone();
+        match self.history.refill(slot, plan.last.get(&slot).copied(), &job) {
+            Refill::Now(empty) => {
+                self.place(plan.request, plan.group, &empty, &job, self.membership(plan.update, true))
+            }
+            Refill::NotBefore(time) => {
+                self.follow_up_at(time);
+                false
+            }
+            Refill::Never => false,
+        }
     }
 
     /// Takes the next step of the rollout, as far as `max_parallel` and the gate allow.
