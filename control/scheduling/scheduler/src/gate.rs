@@ -6,7 +6,7 @@
 //! job that asks for it passes freely; see [`Job::gates`].
 //!
 //! An allocation without a slot is *surplus*: its group was scaled down or renamed, or its system job has left its node.
-//! As long as it serves, it stands in for a slot that does not.
+//! As long as it serves, or starts again after a crash or a reboot, it stands in for a slot that does not.
 //!
 //! A *fallback* serves some clients, but nothing may rely on it: a canary of an earlier version, or an allocation on a node
 //! that its peers cannot reach. It counts for no limit and passes freely, unless nothing of its group is confirmed
@@ -16,7 +16,10 @@ use crate::deployment::watcher::healthy_since;
 use crate::feasibility::may_run;
 use crate::reconcile::slots::newest_by;
 use crate::reconcile::was_replaced;
-use model::{AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, NodeStatus, TaskGroup, Timestamp};
+use model::{
+    AllocId, Allocation, DesiredStatus, HealthCheck, Job, Node, NodeId, NodeStatus, TaskGroup, TaskPhase, TaskState,
+    Timestamp,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -238,6 +241,11 @@ impl<'a> Gate<'a> {
         let group = surplus.map(|surplus| surplus.heir).or_else(|| self.job.group(&alloc.group));
         let Some(group) = group.filter(|group| self.job.gates(group)) else { return Ok(()) };
 
+        if surplus.is_some_and(|surplus| self.may_serve_again(surplus, disruption)) {
+            let closed = self.closed(Some(&group.name), Limit::StartFirst);
+            return Err(Closed { retry_at: Some(self.now.plus(SUSPECT_POLL)), ..closed });
+        }
+
         // Let through what costs the clients nothing. A system job has no other node to move to.
         let is_last_fallback = self.is_last_fallback(alloc);
         let is_needed = match surplus {
@@ -334,13 +342,40 @@ impl<'a> Gate<'a> {
             && !self.states(Some(group)).any(|(_, state)| state > Availability::Unconfirmed)
     }
 
-    /// Whether its heir would have too few available allocations without this one.
     fn stands_in(&self, surplus: &Surplus<'_>) -> bool {
+        surplus.state.serves() && self.is_missed(surplus)
+    }
+
+    /// Whether it has served, is starting again, and would be missed. It must not hold up an heir that waits for its end.
+    fn may_serve_again(&self, surplus: &Surplus<'_>, disruption: Disruption) -> bool {
+        let Surplus { alloc, heir, .. } = surplus;
+        let patience = heir.update.unwrap_or_default().healthy_deadline;
+        let is_starting = |task: &TaskState| match task.phase {
+            TaskPhase::Pending => true,
+            TaskPhase::Running => task.restarts > 0 && self.now.since(task.started_at) < patience,
+            TaskPhase::Dead => false,
+        };
+        let runs_beside_heir = match disruption {
+            Disruption::Handover => true,
+            Disruption::Update => alloc.group == heir.name,
+            Disruption::Move | Disruption::Restart => false,
+        };
+        alloc.has_served
+            && alloc.desired == DesiredStatus::Run
+            && !alloc.is_healthy()
+            && alloc.task_states.values().any(is_starting)
+            && runs_beside_heir
+            && !self.crowded.contains(heir.name.as_str())
+            && self.is_missed(surplus)
+    }
+
+    /// Whether its heir would have too few available allocations without this one.
+    fn is_missed(&self, surplus: &Surplus<'_>) -> bool {
         let heir = surplus.heir.name.as_str();
         let wanted = self.wanted.get(heir).copied().unwrap_or(0) as usize;
         // Counting stops early, because a group may lose thousands of allocations in one plan.
         let others = self.available(heir).filter(|alloc| alloc.id != surplus.alloc.id);
-        surplus.state.serves() && others.take(wanted).count() < wanted
+        others.take(wanted).count() < wanted
     }
 
     fn unavailable(&self, group: &str) -> u32 {
