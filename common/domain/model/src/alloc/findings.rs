@@ -96,7 +96,7 @@ impl Allocation {
         let listeners =
             || predecessor.task_states.values().flat_map(|state| &state.findings).flat_map(|found| &found.listeners);
         let was_used = |port: &u16| {
-            listeners().any(|at| at.port() == *port && !at.ip().is_loopback())
+            listeners().any(|at| [at.port(), builtin::NO_PORT].contains(port) && !at.ip().is_loopback())
                 || predecessor.grants.as_ref().is_some_and(|grants| grants.listened_ports.contains(port))
         };
         let services = self.task_group().into_iter().flat_map(|group| group.all_services());
@@ -138,37 +138,46 @@ mod tests {
     use std::time::Duration;
 
     /// As Compose writes it: the first port has the check, and the second has none.
-    fn container(runtime: &str) -> Allocation {
+    fn container(runtime: &str, first_port: u16) -> Allocation {
         let config = [("runtime".to_owned(), ConfigValue::Text(runtime.to_owned()))].into();
         let task = Task::named("web", TaskDriver::Plugin(PluginConfig { driver: Plugin::Docker, config }));
         let kind = CheckKind::Script { command: builtin::HEALTHCHECK.to_owned(), args: Vec::new() };
         let checks = vec![Check::named("healthcheck", kind, Duration::from_secs(30), Duration::from_secs(30))];
-        let services =
-            vec![Service { checks, ..Service::named("web", Some("80")) }, Service::named("more", Some("81"))];
+        let services = vec![
+            Service { checks, ..Service::named("web", Some(&first_port.to_string())) },
+            Service::named("more", Some("81")),
+        ];
         let group = TaskGroup { services, tasks: vec![task], ..TaskGroup::named("web") };
         let job = Arc::new(Job { groups: vec![group], ..Job::named("web") });
-        let ports =
-            [80, 81].map(|to| AllocatedPort { label: to.to_string(), host_port: 20_000 + to, to, address: None });
+        let ports = [first_port, 81].map(|to| AllocatedPort {
+            label: to.to_string(),
+            host_port: 20_000 + to,
+            to,
+            address: None,
+        });
         let id = AllocId::from_random(1);
         let pending =
             Allocation::pending(id, EvalId::from_random(1), NodeId::from_random(1), job, "web", Timestamp::NEVER);
         Allocation { ports: ports.into(), ..pending }
     }
 
-    fn awaited_after(runtime: &str, listeners: &[&str]) -> Vec<String> {
+    fn awaited_after(runtime: &str, first_port: u16, listeners: &[&str]) -> Vec<String> {
         let mut state = TaskState::default();
         state.change_findings(|findings| findings.listeners = listeners.iter().map(|at| at.parse().unwrap()).collect());
-        let predecessor = Allocation { task_states: [("web".to_owned(), state)].into(), ..container(runtime) };
-        let mut successor = container(runtime);
+        let predecessor =
+            Allocation { task_states: [("web".to_owned(), state)].into(), ..container(runtime, first_port) };
+        let mut successor = container(runtime, first_port);
         successor.grants.get_or_insert_default().listened_ports = successor.ports_to_inherit(&predecessor);
         successor.unchecked_services().map(|service| service.name.clone()).collect()
     }
 
     #[test]
     fn a_container_waits_for_the_ports_that_its_predecessor_used() {
-        assert_eq!(awaited_after(builtin::NAME, &["0.0.0.0:80"]), ["web"]);
-        assert_eq!(awaited_after("runc", &["0.0.0.0:80", "[::]:81"]), ["web", "more"]);
-        assert!(awaited_after(builtin::NAME, &[]).is_empty(), "a file may publish ports that nobody uses");
-        assert!(awaited_after("runsc", &["0.0.0.0:80"]).is_empty(), "the node cannot see its sockets");
+        assert_eq!(awaited_after(builtin::NAME, 80, &["0.0.0.0:80"]), ["web"]);
+        assert_eq!(awaited_after("runc", 80, &["0.0.0.0:80", "[::]:81"]), ["web", "more"]);
+        assert!(awaited_after(builtin::NAME, 80, &[]).is_empty(), "a file may publish ports that nobody uses");
+        assert!(awaited_after("runsc", 80, &["0.0.0.0:80"]).is_empty(), "the node cannot see its sockets");
+        assert_eq!(awaited_after(builtin::NAME, builtin::NO_PORT, &["0.0.0.0:8080"]), ["web"]);
+        assert!(awaited_after(builtin::NAME, builtin::NO_PORT, &["127.0.0.1:8080"]).is_empty());
     }
 }

@@ -11,13 +11,11 @@ use crate::node::Node;
 use crate::plan::{Kind, Port};
 use crate::problem::Result;
 use model::alloc::{TCP_ONLY, UDP_ONLY};
-use model::job::driver::builtin::HEALTHCHECK;
+use model::job::driver::builtin::{HEALTHCHECK, NO_PORT};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A service of the catalog needs a port. This one tells its check that there is no particular one.
-const NO_PORT: u16 = 1;
 /// SSH and meshctl's own.
 const PORTS_OF_NODE: [u16; 4] = [22, 4646, 4647, 4648];
 /// Each check runs the test again, which is too much for a range of ports.

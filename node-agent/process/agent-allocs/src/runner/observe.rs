@@ -212,6 +212,9 @@ impl OpenedPorts {
         // In a network of the allocation's own, no client reaches a socket on loopback.
         let reachable = listeners?.iter().filter(|at| !(is_own_network && at.ip().is_loopback()));
         self.0.extend(reachable.map(SocketAddr::port));
+        if !self.0.is_empty() {
+            self.0.insert(model::job::driver::builtin::NO_PORT);
+        }
         // A service may have only a UDP socket.
         ports.difference(&self.0).next().copied().filter(|_| bpf_loader::lists_udp_sockets())
     }

@@ -7,6 +7,7 @@ use super::ProbeResult;
 use super::error::ProbeError;
 use crate::util::task_exec::{self, ExecError};
 use drivers::{TaskHandle, TaskSpec};
+use model::job::driver::builtin::NO_PORT;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -15,9 +16,6 @@ use std::time::Duration;
 const START_WITH_PORT: Duration = Duration::from_secs(60);
 const START_WITH_EXPOSED_PORT: Duration = Duration::from_secs(20);
 const START_WITHOUT_PORT: Duration = Duration::from_secs(5);
-
-/// The port of a service that has no particular one.
-const NO_PORT: u16 = 1;
 
 /// `test` has Docker's notation, and is empty for the image's. `port` is the service's.
 pub async fn check(task: &TaskHandle, test: &[String], port: Option<u16>) -> Result<ProbeResult, ProbeError> {

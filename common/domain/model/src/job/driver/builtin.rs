@@ -16,6 +16,8 @@ pub const REVISION_FOR_COMPOSE: u32 = 3;
 
 /// As the command of a script check, it asks for a container's health as Docker does. Arguments replace the image's test.
 pub const HEALTHCHECK: &str = crate::service::check::CheckKind::HEALTHCHECK;
+/// The port of a service with a [`HEALTHCHECK`] whose real port is not known. A listener at any port counts for it.
+pub const NO_PORT: u16 = 1;
 
 /// Keys that are supported with any value.
 const SUPPORTED: [&str; 33] = [
