@@ -12,16 +12,21 @@ impl Catalog {
     pub fn jobs_to_evaluate(&self, updates: &[AllocUpdate]) -> Vec<(&Arc<Job>, EvalTrigger)> {
         let mut ended = BTreeSet::new();
         let mut turned_healthy = BTreeSet::new();
+        let mut may_relieve = BTreeSet::new();
         for update in updates {
             let Some(alloc) = self.allocs.get(update.alloc_id) else { continue };
             if self.frees_slot(alloc, update) {
                 ended.insert(alloc.job_id());
-            } else if !turned_healthy.contains(alloc.job_id()) && alloc.turns_healthy_by(update) {
+            } else if !may_relieve.contains(alloc.job_id()) && alloc.turns_healthy_by(update) {
                 turned_healthy.insert(alloc.job_id());
+                if Self::may_have_stand_in(alloc) {
+                    may_relieve.insert(alloc.job_id());
+                }
             }
         }
-        // Checked once per job, because it looks at all of the job's allocations.
-        turned_healthy.retain(|job_id| self.has_outdated(job_id) || self.has_surplus(job_id));
+        // Checked once per job, because these look at all of the job's allocations.
+        turned_healthy
+            .retain(|job_id| self.has_outdated(job_id) || (may_relieve.contains(job_id) && self.has_surplus(job_id)));
 
         let mut jobs = Vec::new();
         for job_id in ended.union(&turned_healthy) {
@@ -43,6 +48,11 @@ impl Catalog {
         alloc.desired == DesiredStatus::Run
             || alloc.has_image_volumes()
             || self.jobs.get(alloc.job_id()).is_some_and(is_running_batch_job)
+    }
+
+    /// False for the first allocations of a job, so that a large one starts without being searched at every report.
+    fn may_have_stand_in(alloc: &Allocation) -> bool {
+        alloc.previous.is_some() || alloc.has_returned() || alloc.job.version > 0 || alloc.job.multiregion.is_some()
     }
 
     fn has_outdated(&self, job_id: &JobId) -> bool {
