@@ -539,6 +539,30 @@ fn a_plan_stops_no_instance_if_another_has_failed_since_its_view() {
 }
 
 #[test]
+fn a_plan_replaces_no_allocation_as_lost_whose_node_is_back() {
+    let mut log = Log::ready();
+    log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
+    log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
+    log.register(job("web", 2));
+    let ports = |host_port| vec![model::AllocatedPort { label: "http".to_owned(), host_port, to: 8080, address: None }];
+    let first = Allocation { ports: ports(20_001), ..placement(&log, "web", 0, 1) };
+    log.apply_plan("web", vec![first], Vec::new());
+    log.report(1, ClientStatus::Running);
+    let eval = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![eval.clone()]));
+
+    let lost = cluster_state::PlannedStop {
+        alloc_id: alloc_id(1),
+        reason: "lost".to_owned(),
+        client: Some(ClientStatus::Lost),
+    };
+    let second = Allocation { ports: ports(20_002), ..placement(&log, "web", 1, 2) };
+    let plan = Plan { snapshot_index: log.state.index(), ..plan_of(&eval, vec![second], vec![lost]) };
+    let applied = log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    assert_eq!(applied.dropped, [alloc_id(1), alloc_id(2)]);
+}
+
+#[test]
 fn a_plan_for_an_older_job_version_has_no_effect() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));

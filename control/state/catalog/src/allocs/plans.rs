@@ -147,7 +147,16 @@ impl Catalog {
         self.jobs.record(&plan.job_id).is_some_and(job_changed)
             || (self.rules().rejects_stale_plans
                 && (self.evals.is_plan_superseded(plan) || self.deployments.predates_promotion(plan)))
-            || (self.rules().gates_by_default && self.has_missed_failure(plan))
+            || (self.rules().gates_by_default && (self.has_missed_failure(plan) || self.has_missed_return(plan)))
+    }
+
+    /// Whether the plan replaces an allocation as lost whose node is back. The replacement would be a copy too many.
+    fn has_missed_return(&self, plan: &Plan) -> bool {
+        let is_back = |stop: &PlannedStop| {
+            let alloc = self.allocs.live_of_job(&plan.job_id, stop.alloc_id);
+            stop.client.is_some() && alloc.is_some_and(|alloc| !self.nodes.has_lost_node_of(&alloc))
+        };
+        !plan.placements.is_empty() && plan.stops.iter().any(is_back)
     }
 
     /// Whether the plan stops an instance that serves, and may have counted on another that has failed since. A node that
