@@ -23,6 +23,8 @@ pub(super) struct Members {
     adopted: BTreeMap<AllocId, bool>,
     /// The running tasks in network mode `host`. `None`: it may run since the time of an earlier agent.
     tasks: BTreeMap<(AllocId, String), Option<TaskCaller>>,
+    /// The tasks whose container this agent has made. What an earlier agent has set up for them leads nowhere.
+    new_containers: BTreeSet<(AllocId, String)>,
     /// Until then, no update may be sent: it would close the listeners of the missing allocations.
     is_complete: bool,
 }
@@ -97,7 +99,14 @@ impl Members {
         self.tasks.insert((id, task), caller.clone()) != Some(caller)
     }
 
+    /// Like [`Self::set_task`], for a container that is about to start.
+    pub fn add_container(&mut self, id: AllocId, task: &str, network: &AllocNetwork) -> bool {
+        let is_first = self.new_containers.insert((id, task.to_owned()));
+        self.set_task(id, task.to_owned(), Some(TaskCaller::Attached(network.clone()))) || is_first
+    }
+
     pub fn remove(&mut self, id: AllocId) -> bool {
+        self.new_containers.retain(|(of, _)| *of != id);
         self.tasks.retain(|(of, _), _| *of != id);
         self.joined.remove(&id).is_some() | self.adopted.remove(&id).is_some()
     }
@@ -147,10 +156,12 @@ impl Members {
             local.unnamed_ports.extend(member.unnamed_host_ports(environment.node));
         }
         for ((id, task), caller) in &self.tasks {
-            let member = self.get(*id).filter(|_| !unchanged.contains(id));
+            // Without the routing it is unknown whether the kernel redirects, so a new container listens in any case.
+            let cannot_wait = keeps_adopted && self.new_containers.contains(&(*id, task.clone()));
+            let member = self.get(*id).filter(|_| cannot_wait || !unchanged.contains(id));
             match member.map(|member| member.alloc.identities(environment.node)).zip(caller.as_ref()) {
                 None => drop(local.by_key.insert(task_key(*id, task), None)),
-                Some(_) if !environment.is_redirecting => {}
+                Some(_) if !environment.is_redirecting && !cannot_wait => {}
                 Some((identities, TaskCaller::Cgroup(cgroup))) => {
                     local.callers.extend(cgroup.map(|id| (id, identities)))
                 }

@@ -259,7 +259,7 @@ impl MeshMembership for ServiceMesh {
 
     fn announce_container<'a>(&'a self, id: AllocId, task: &'a str, network: &'a AllocNetwork) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            self.on_task_started(id, task.to_owned(), TaskCaller::Attached(network.clone()));
+            self.members.send_if_modified(|members| members.add_container(id, task, network));
             let key = members::task_key(id, task);
             let is_known = |status: &MeshStatus| !status.is_redirecting || status.containers.contains(&key);
             if timeout(JOIN_TIMEOUT, self.status.subscribe().wait_for(is_known)).await.is_err() {

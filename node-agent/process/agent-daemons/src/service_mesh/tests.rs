@@ -185,6 +185,25 @@ fn a_restarted_agent_replaces_nothing_that_it_does_not_know_yet() {
 }
 
 #[test]
+fn a_container_that_restarts_before_the_routing_is_known_gets_listeners() {
+    let mut world = World::strict();
+    let (alloc, network) = alloc(NetworkMode::Host, vec![Service::named("web", Some("http"))]);
+    world.routing = None;
+    world.takeover = Takeover::Adopted;
+    world.members.adopt([&alloc]);
+    world.members.set(&alloc, &network);
+    let key = format!("{}/main", alloc.id);
+    let container =
+        AllocNetwork { netns: Some("/ns".into()), address: Some([10, 64, 1, 5].into()), ..Default::default() };
+    world.members.set_task(alloc.id, "main".to_owned(), Some(TaskCaller::Attached(container.clone())));
+    assert_eq!(world.next().0.allocs[&key], None);
+
+    world.members.set_task(alloc.id, "main".to_owned(), None);
+    world.members.add_container(alloc.id, "main", &container);
+    assert_eq!(world.next().0.allocs[&key].as_ref().unwrap().address, container.address);
+}
+
+#[test]
 fn a_resolver_fails_over_when_the_last_instance_is_critical() {
     let mut world = World::new(&[(MeshScope::Service("standby".to_owned()), MtlsStage::Strict)]);
     world.write_entry(r#"{"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Service": "standby"}}}"#);
