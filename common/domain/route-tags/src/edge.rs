@@ -66,6 +66,11 @@ pub fn enables_udp(tag: &str) -> bool {
         || matches!(parse(tag), Some(Ok(KernelPortRoute { port: KernelPort { proto: Proto::Udp, .. }, .. })))
 }
 
+/// The protocol with which a route calls its instance. `None` for other tags: `proto=udp` alone only permits UDP.
+pub fn backend_proto(tag: &str) -> Option<Proto> {
+    Tag::parse(tag).map(|_| if enables_udp(tag) { Proto::Udp } else { Proto::Tcp })
+}
+
 /// Why a `urlprefix-` tag is not a valid route.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TagProblem {
@@ -253,6 +258,14 @@ mod tests {
 
     fn option(text: &str) -> TagProblem {
         TagProblem::Option(excerpt(text))
+    }
+
+    #[test]
+    fn routes_tell_which_socket_an_instance_needs() {
+        let tags = ["urlprefix-/", "urlprefix-:53 proto=tcp", "urlprefix-:53 proto=udp", "proto=udp", "v2"];
+        let tcp = Some(Proto::Tcp);
+        let udp = Some(Proto::Udp);
+        assert_eq!(tags.map(backend_proto), [tcp, tcp, udp, None, None]);
     }
 
     #[test]

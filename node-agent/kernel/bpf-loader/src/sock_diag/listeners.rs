@@ -46,12 +46,25 @@ pub fn lists_udp_sockets() -> bool {
 /// TCP listeners follow if one of the ports has no socket that others can reach. A dual-stack socket appears once for
 /// each family.
 pub fn alloc_listeners(netns: Option<&Path>, ports: &BTreeSet<u16>) -> Result<Vec<SocketAddr>, InterfaceError> {
+    alloc_listeners_where(netns, ports, |_, _| true)
+}
+
+/// Like [`alloc_listeners`], but only with the sockets whose port and IP protocol `counts` accepts.
+pub fn alloc_listeners_where(
+    netns: Option<&Path>,
+    ports: &BTreeSet<u16>,
+    counts: impl Fn(u16, u8) -> bool + Sync,
+) -> Result<Vec<SocketAddr>, InterfaceError> {
     let list = || {
         let mut found = BTreeSet::new();
         for &port in ports.iter().filter(|port| **port != ALL_PORTS) {
-            each_listener(PROTO_TCP, port, |socket| found.extend(accepted_addresses(socket)))?;
+            if counts(port, PROTO_TCP) || !lists_udp_sockets() {
+                each_listener(PROTO_TCP, port, |socket| found.extend(accepted_addresses(socket)))?;
+            }
             // The module `udp_diag` is optional. Without it, a service is taken to listen as it does for TCP.
-            let _ = each_listener(PROTO_UDP, port, |socket| found.extend(accepted_addresses(socket)));
+            if counts(port, PROTO_UDP) {
+                let _ = each_listener(PROTO_UDP, port, |socket| found.extend(accepted_addresses(socket)));
+            }
         }
         let is_reachable = |port: &u16| found.iter().any(|one| one.port() == *port && !one.ip().is_loopback());
         let mut others = BTreeSet::new();

@@ -43,6 +43,17 @@ pub struct NetworkPorts {
     all: BTreeSet<u16>,
     /// Those of [`Allocation::unchecked_services`].
     unchecked: BTreeSet<u16>,
+    /// Each port with the IP protocols that tags route to it.
+    routed: BTreeSet<(u16, u8)>,
+}
+
+impl NetworkPorts {
+    /// Whether a socket of this IP protocol serves the port. If no check and no route tells, either one does.
+    fn is_served_by(&self, port: u16, protocol: u8) -> bool {
+        !self.unchecked.contains(&port)
+            || self.routed.contains(&(port, protocol))
+            || self.routed.iter().all(|(routed, _)| *routed != port)
+    }
 }
 
 /// The ports at which a task has been seen to listen. An update in place may give a service another one.
@@ -103,7 +114,7 @@ impl Runner {
                     image_data = report_image_data(volumes, &name, image_data, &outbox).await;
                 }
                 let ports = service_ports.borrow_and_update().get(&container).filter(|_| looks_at_network).cloned();
-                let NetworkPorts { all: ports, unchecked } = ports.unwrap_or_default();
+                let ports = ports.unwrap_or_default();
                 // The state names the task's cgroup, which stays the same.
                 if state.is_none() {
                     state = handle.status().await.ok();
@@ -111,15 +122,16 @@ impl Runner {
                 if let Some(state) = state.as_ref().filter(|_| limits_cpu) {
                     meter.sample(Instant::now(), Usage::of_task(state).throttled);
                 }
-                let stalled_port = stalls.sample(Instant::now(), accept_queues(netns.clone(), ports.clone()).await);
+                let stalled_port = stalls.sample(Instant::now(), accept_queues(netns.clone(), ports.all.clone()).await);
                 let killed_processes = state.as_ref().map_or(0, |state| state.cgroup.oom_kills());
-                let listeners = listeners(netns.clone(), ports, &published).await;
-                let mut silent_port = opened.first_silent(&unchecked, listeners.as_deref(), netns.is_some());
+                let listeners = listeners(netns.clone(), ports.clone(), &published).await;
+                let mut silent_port = opened.first_silent(&ports.unchecked, listeners.as_deref(), netns.is_some());
                 // In a group of containers, no other task looks at the ports that none of them publishes.
                 if observes_group && container.is_some() && silent_port.is_none() {
-                    let on_node = service_ports.borrow().get(&None).cloned().unwrap_or_default().unchecked;
+                    let on_node = service_ports.borrow().get(&None).cloned().unwrap_or_default();
+                    let on_node = NetworkPorts { all: on_node.unchecked.clone(), ..on_node };
                     let found = self::listeners(None, on_node.clone(), &[]).await;
-                    silent_port = opened.first_silent(&on_node, found.as_deref(), false);
+                    silent_port = opened.first_silent(&on_node.unchecked, found.as_deref(), false);
                 }
                 let observation = Observation {
                     silent_port,
@@ -160,6 +172,8 @@ impl Runner {
             let number = if is_mapped { port.to } else { port.host_port };
             let ports = by_network.entry(container).or_default();
             ports.all.insert(number);
+            let protocols = alloc.tags_of(service).iter().filter_map(|tag| route_tags::edge::backend_proto(tag));
+            ports.routed.extend(protocols.map(|proto| (number, proto.number())));
             // Such a service is at a container's own address, also if nothing is published.
             let is_elsewhere = !is_mapped && service.address_mode == AddressMode::Driver;
             if number != 0 && !is_elsewhere && alloc.unchecked_services().any(|unchecked| unchecked == service) {
@@ -222,13 +236,14 @@ impl OpenedPorts {
 
 /// `None` if they cannot be read, which leaves the services with both address families. A `published` port counts as a
 /// listener, because it may be forwarded without any socket.
-async fn listeners(netns: Option<PathBuf>, ports: BTreeSet<u16>, published: &[SocketAddr]) -> Option<Vec<SocketAddr>> {
-    if ports.is_empty() {
+async fn listeners(netns: Option<PathBuf>, ports: NetworkPorts, published: &[SocketAddr]) -> Option<Vec<SocketAddr>> {
+    if ports.all.is_empty() {
         return None;
     }
-    let mut published: Vec<_> = published.iter().copied().filter(|at| ports.contains(&at.port())).collect();
+    let mut published: Vec<_> = published.iter().copied().filter(|at| ports.all.contains(&at.port())).collect();
     let list = move || {
-        bpf_loader::alloc_listeners(netns.as_deref(), &ports).map(|sockets| {
+        let counts = |port, protocol| ports.is_served_by(port, protocol);
+        bpf_loader::alloc_listeners_where(netns.as_deref(), &ports.all, counts).map(|sockets| {
             published.retain(|at| !sockets.contains(at));
             [sockets, published].concat()
         })
@@ -296,6 +311,7 @@ impl ThrottlingMeter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use route_tags::edge::Proto;
 
     #[test]
     fn a_port_is_awaited_until_it_has_had_a_listener_that_clients_reach() {
@@ -309,6 +325,19 @@ mod tests {
         assert_eq!(silent(80, "0.0.0.0:80"), None);
         assert_eq!(silent(80, ""), None);
         assert_eq!(silent(81, "0.0.0.0:80"), awaited(81));
+    }
+
+    #[tokio::test]
+    async fn a_socket_counts_only_with_the_protocol_of_the_routes() {
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        let found = async |protocols: &[Proto]| {
+            let routed = protocols.iter().map(|proto| (address.port(), proto.number())).collect();
+            let all = BTreeSet::from([address.port()]);
+            listeners(None, NetworkPorts { unchecked: all.clone(), all, routed }, &[]).await.unwrap().contains(&address)
+        };
+        assert!(found(&[]).await && found(&[Proto::Tcp]).await);
+        assert_eq!(found(&[Proto::Udp]).await, !bpf_loader::lists_udp_sockets());
     }
 
     #[test]
