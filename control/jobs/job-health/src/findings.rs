@@ -6,6 +6,7 @@
 
 use crate::cause::{Cause, CauseKind, Severity};
 use catalog::Catalog;
+use model::job::driver::builtin;
 use model::{Allocation, Findings, NetworkMode, Node, PressureKind, ResourceUser, Service, Task};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -79,6 +80,7 @@ fn suspects(catalog: &Catalog, alloc: &Allocation) -> Vec<Suspect> {
         }
     }
     suspects.extend(group.all_services().filter_map(|service| of_service(alloc, service)));
+    suspects.extend(of_inherited_port(alloc));
     if let Some(node) = catalog.nodes().get(alloc.node_id)
         && node.status.is_reachable()
     {
@@ -148,6 +150,15 @@ fn of_service(alloc: &Allocation, service: &Service) -> Option<Suspect> {
     let silent = awaited.map(|port| format!("nothing listens at port {port} yet, so the allocation is not healthy"));
     let problem = missing_listener(alloc, at.into()).or(silent)?;
     Some((Cause::new(CauseKind::Ports, Severity::Waiting, format!("service `{}`: {problem}", service.name)), |_| false))
+}
+
+/// A container that has a `HEALTHCHECK` waits only for the ports of its predecessor.
+fn of_inherited_port(alloc: &Allocation) -> Option<Suspect> {
+    let inherited = &alloc.grants.as_ref()?.listened_ports;
+    let port = alloc.awaited_port().filter(|port| *port != builtin::NO_PORT && inherited.contains(port))?;
+    let message = format!("nothing listens at port {port} yet, where the previous version did");
+    let hint = "if this version is meant to do without that port, stop the service first".to_owned();
+    Some((Cause::new(CauseKind::Ports, Severity::Waiting, message).with_hint(hint), |_| false))
 }
 
 fn of_node(catalog: &Catalog, alloc: &Allocation, node: &Node, kind: PressureKind) -> Suspect {

@@ -12,6 +12,9 @@ use std::net::{IpAddr, SocketAddr};
 /// Container runtimes whose programs use the node's kernel. Others, such as gVisor, have sockets that the node cannot see.
 const RUNTIMES_OF_THE_KERNEL: [&str; 6] = ["", builtin::NAME, "runc", "io.containerd.runc.v2", "crun", "nvidia"];
 
+/// From here on the kernel assigns ports at random, so another process will not have the same.
+const RANDOM_PORTS_MIN: u16 = 32_768;
+
 /// It describes the task's current process, or its last one until the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
@@ -53,6 +56,14 @@ impl Findings {
     }
 }
 
+/// The port that a service at [`builtin::NO_PORT`] still waits for. It needs all that it has `inherited`, unless it has
+/// `opened` a new one, which may take the place of any.
+pub fn missing_undeclared_port(inherited: &BTreeSet<u16>, opened: &BTreeSet<u16>) -> Option<u16> {
+    let has_moved = opened.range(..RANDOM_PORTS_MIN).any(|port| !inherited.contains(port));
+    let missing = inherited.difference(opened).copied().find(|port| *port != builtin::NO_PORT);
+    missing.filter(|_| !has_moved).or(opened.is_empty().then_some(builtin::NO_PORT))
+}
+
 impl TaskState {
     /// Most tasks have no findings, and then take no memory for them.
     pub fn change_findings(&mut self, change: impl FnOnce(&mut Findings)) {
@@ -91,16 +102,23 @@ impl Allocation {
     }
 
     /// A `HEALTHCHECK` may pass while nothing listens, because Compose files often publish a port that the program does not
-    /// use. These are the ports at which that is no excuse, because `predecessor` has listened there, or had to.
+    /// use. These are the ports at which that is no excuse, because `predecessor` has listened there, or had to. With
+    /// [`builtin::NO_PORT`] come all others at which it did.
     pub fn ports_to_inherit(&self, predecessor: &Self) -> BTreeSet<u16> {
-        let listeners =
-            || predecessor.task_states.values().flat_map(|state| &state.findings).flat_map(|found| &found.listeners);
-        let was_used = |port: &u16| {
-            listeners().any(|at| [at.port(), builtin::NO_PORT].contains(port) && !at.ip().is_loopback())
-                || predecessor.grants.as_ref().is_some_and(|grants| grants.listened_ports.contains(port))
-        };
+        let listeners = predecessor.task_states.values().flat_map(|state| &state.findings);
+        let reachable = listeners.flat_map(|found| &found.listeners).filter(|at| !at.ip().is_loopback());
+        let mut used: BTreeSet<u16> = reachable.map(SocketAddr::port).collect();
+        let owed = predecessor.grants.iter().flat_map(|grants| &grants.listened_ports);
+
         let services = self.task_group().into_iter().flat_map(|group| group.all_services());
-        services.filter_map(|service| self.port_under_healthcheck(service)).filter(was_used).collect()
+        let declared: BTreeSet<u16> = services.filter_map(|service| self.port_under_healthcheck(service)).collect();
+        // A predecessor that has served without one of its undeclared ports has moved it.
+        let has_moved = predecessor.has_served && !used.is_empty();
+        used.extend(owed.filter(|port| !has_moved || declared.contains(port)));
+        if declared.contains(&builtin::NO_PORT) && !used.is_empty() {
+            return used.range(..RANDOM_PORTS_MIN).copied().chain([builtin::NO_PORT]).collect();
+        }
+        &used & &declared
     }
 
     /// A `HEALTHCHECK` speaks for the whole container, and so also for its services without a check.
@@ -179,5 +197,20 @@ mod tests {
         assert!(awaited_after("runsc", 80, &["0.0.0.0:80"]).is_empty(), "the node cannot see its sockets");
         assert_eq!(awaited_after(builtin::NAME, builtin::NO_PORT, &["0.0.0.0:8080"]), ["web"]);
         assert!(awaited_after(builtin::NAME, builtin::NO_PORT, &["127.0.0.1:8080"]).is_empty());
+    }
+
+    #[test]
+    fn a_container_without_ports_waits_for_all_of_its_predecessors_unless_one_has_moved() {
+        let mut state = TaskState::default();
+        let listeners = ["0.0.0.0:8080", "[::]:9100", "0.0.0.0:41234", "127.0.0.1:6060"].map(|at| at.parse().unwrap());
+        state.change_findings(|findings| findings.listeners = listeners.into());
+        let successor = container(builtin::NAME, builtin::NO_PORT);
+        let predecessor = Allocation { task_states: [("web".to_owned(), state)].into(), ..successor.clone() };
+        let inherited = successor.ports_to_inherit(&predecessor);
+        let missing = |opened: &[u16]| missing_undeclared_port(&inherited, &opened.iter().copied().collect());
+        assert_eq!(missing(&[]), Some(8080));
+        assert_eq!(missing(&[9100, 45_000]), Some(8080));
+        assert_eq!(missing(&[8080, 9100]), None);
+        assert_eq!(missing(&[8081, 9100]), None);
     }
 }

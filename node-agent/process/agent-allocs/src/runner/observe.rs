@@ -11,6 +11,8 @@ use crate::state_machine::{Event, Observation};
 use crate::usage::Usage;
 use agent_core::datapath::{DataPath, NetError};
 use drivers::{ImageData, TaskHandle};
+use model::alloc::findings::missing_undeclared_port;
+use model::job::driver::builtin::NO_PORT;
 use model::{AddressMode, Allocation, Findings, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -45,6 +47,8 @@ pub struct NetworkPorts {
     unchecked: BTreeSet<u16>,
     /// Each port with the IP protocols that tags route to it.
     routed: BTreeSet<(u16, u8)>,
+    /// See [`Allocation::ports_to_inherit`].
+    inherited: BTreeSet<u16>,
 }
 
 impl NetworkPorts {
@@ -125,13 +129,13 @@ impl Runner {
                 let stalled_port = stalls.sample(Instant::now(), accept_queues(netns.clone(), ports.all.clone()).await);
                 let killed_processes = state.as_ref().map_or(0, |state| state.cgroup.oom_kills());
                 let listeners = listeners(netns.clone(), ports.clone(), &published).await;
-                let mut silent_port = opened.first_silent(&ports.unchecked, listeners.as_deref(), netns.is_some());
+                let mut silent_port = opened.first_silent(&ports, listeners.as_deref(), netns.is_some());
                 // In a group of containers, no other task looks at the ports that none of them publishes.
                 if observes_group && container.is_some() && silent_port.is_none() {
                     let on_node = service_ports.borrow().get(&None).cloned().unwrap_or_default();
                     let on_node = NetworkPorts { all: on_node.unchecked.clone(), ..on_node };
                     let found = self::listeners(None, on_node.clone(), &[]).await;
-                    silent_port = opened.first_silent(&on_node.unchecked, found.as_deref(), false);
+                    silent_port = opened.first_silent(&on_node, found.as_deref(), false);
                 }
                 let observation = Observation {
                     silent_port,
@@ -172,6 +176,7 @@ impl Runner {
             let number = if is_mapped { port.to } else { port.host_port };
             let ports = by_network.entry(container).or_default();
             ports.all.insert(number);
+            ports.inherited.extend(alloc.grants.iter().flat_map(|grants| &grants.listened_ports));
             let protocols = alloc.tags_of(service).iter().filter_map(|tag| route_tags::edge::backend_proto(tag));
             ports.routed.extend(protocols.map(|proto| (number, proto.number())));
             // Such a service is at a container's own address, also if nothing is published.
@@ -219,18 +224,19 @@ impl OpenedPorts {
     /// The first of the ports at which nothing has listened yet. Without `listeners`, nothing is known against any.
     fn first_silent(
         &mut self,
-        ports: &BTreeSet<u16>,
+        ports: &NetworkPorts,
         listeners: Option<&[SocketAddr]>,
         is_own_network: bool,
     ) -> Option<u16> {
         // In a network of the allocation's own, no client reaches a socket on loopback.
         let reachable = listeners?.iter().filter(|at| !(is_own_network && at.ip().is_loopback()));
         self.0.extend(reachable.map(SocketAddr::port));
-        if !self.0.is_empty() {
-            self.0.insert(model::job::driver::builtin::NO_PORT);
-        }
+        let silent = ports.unchecked.difference(&self.0).find_map(|&port| match port {
+            NO_PORT => missing_undeclared_port(&ports.inherited, &self.0),
+            _ => Some(port),
+        });
         // A service may have only a UDP socket.
-        ports.difference(&self.0).next().copied().filter(|_| bpf_loader::lists_udp_sockets())
+        silent.filter(|_| bpf_loader::lists_udp_sockets())
     }
 }
 
@@ -318,7 +324,8 @@ mod tests {
         let mut opened = OpenedPorts::default();
         let mut silent = |port: u16, listener: &str| {
             let listeners: Vec<SocketAddr> = listener.parse().into_iter().collect();
-            opened.first_silent(&[port].into(), Some(&listeners), true)
+            let ports = NetworkPorts { unchecked: [port].into(), ..NetworkPorts::default() };
+            opened.first_silent(&ports, Some(&listeners), true)
         };
         let awaited = |port| bpf_loader::lists_udp_sockets().then_some(port);
         assert_eq!(silent(80, "127.0.0.1:80"), awaited(80));
@@ -334,7 +341,8 @@ mod tests {
         let found = async |protocols: &[Proto]| {
             let routed = protocols.iter().map(|proto| (address.port(), proto.number())).collect();
             let all = BTreeSet::from([address.port()]);
-            listeners(None, NetworkPorts { unchecked: all.clone(), all, routed }, &[]).await.unwrap().contains(&address)
+            let ports = NetworkPorts { unchecked: all.clone(), all, routed, ..NetworkPorts::default() };
+            listeners(None, ports, &[]).await.unwrap().contains(&address)
         };
         assert!(found(&[]).await && found(&[Proto::Tcp]).await);
         assert_eq!(found(&[Proto::Udp]).await, !bpf_loader::lists_udp_sockets());
