@@ -139,10 +139,11 @@ impl Intentions {
     /// `named`: the callers that may differ from the others in their namespace.
     fn evaluate(&self, protection: &Protection, named: &[(&Caller, u32)], is_known: bool) -> PortVerdicts {
         let may = |sources: &[String]| self.admits(protection, sources);
-        // A node without its agent or the servers knows no new allocation, and must go on serving them. So only guards refuse an
-        // unknown caller. Its own node applies the other rules.
+        // A node without its agent or the servers knows no new allocation, and must go on serving them. So only a guard that
+        // somebody has asked for refuses an unknown caller. Its own node applies the other rules.
         let of_guards = Protection { guards: protection.guards.clone(), ..Protection::default() };
-        let of_unknown = is_known && self.admits(&of_guards, &Caller::default().sources());
+        let is_in_network = protection.guards.iter().any(|guard| self.named.in_networks.contains(guard));
+        let of_unknown = is_known && (is_in_network || self.admits(&of_guards, &Caller::default().sources()));
         let of_namespaces: BTreeMap<u32, bool> =
             self.identities.namespaces().map(|(name, number)| (number, may(&[unnamed_in(name)]))).collect();
 

@@ -18,6 +18,7 @@ use imbl::OrdSet;
 use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use listeners::Listeners;
+use model::mesh::identity::NETWORK_PREFIX;
 use model::{
     AllocId, ConnectRules, EVERY_PORT, NodeChange, RoutedAlloc, RoutedAllocs, RoutedMesh, RoutedNodes, RoutedServices,
 };
@@ -77,6 +78,8 @@ struct Named {
     destinations: BTreeSet<String>,
     /// The destinations of intentions that refuse connections.
     denied: BTreeSet<String>,
+    /// The services that are guarded only to keep Compose's networks apart.
+    in_networks: BTreeSet<String>,
 }
 
 /// What a change affects.
@@ -265,7 +268,12 @@ impl Intentions {
 impl Named {
     fn new(rules: Option<&ConnectRules>, mesh: &RoutedMesh) -> Self {
         let mut named = Self::default();
-        named.sources.extend(rules.into_iter().flat_map(ConnectRules::iter).map(|(source, ..)| source.to_owned()));
+        for (source, destination, _) in rules.into_iter().flat_map(ConnectRules::iter) {
+            named.sources.insert(source.to_owned());
+            if source.starts_with(NETWORK_PREFIX) {
+                named.in_networks.insert(destination.to_owned());
+            }
+        }
         for intention in mesh.intentions.values() {
             named.sources.insert(intention.source.clone());
             named.destinations.insert(intention.destination.clone());

@@ -162,6 +162,19 @@ fn the_maps_are_empty_unless_a_service_enforces_intentions() {
 }
 
 #[test]
+fn only_a_compose_service_admits_a_caller_that_its_node_has_not_heard_of() {
+    for (source, admits_unknown) in [("compose-network-back", true), ("api", false)] {
+        let mut snapshot = snapshot(web());
+        snapshot.rules = rules([rule(source, "web", true), rule(ANY, "web", false)]);
+        let callee = alloc(1, 1, 2, &["web"], &[(8080, "web")]);
+        with_allocs(&mut snapshot, [callee, alloc(2, 2, 2, &[source], &[]), alloc(3, 2, 3, &[], &[])]);
+        let compilation = fresh(&snapshot);
+        let admits = |client| may_connect(compilation.image(), ip(client), ip("10.64.1.2"), 8080);
+        assert_eq!(["10.64.2.2", "10.64.2.3", "10.64.2.4"].map(admits), [true, false, admits_unknown], "{source}");
+    }
+}
+
+#[test]
 fn until_the_rules_are_known_the_maps_stay() {
     let mut snapshot = snapshot(web());
     snapshot.rules = rules([rule("api", "web", true)]);
