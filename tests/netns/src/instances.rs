@@ -35,7 +35,15 @@ pub fn run(cluster: &Cluster, name: &str, text: &str, count: usize) -> Result<Ve
             serde_json::from_str(&cluster.meshctl(&["operator", "api", &format!("/v1/service/{name}")])?)?;
         Ok(found.as_array().filter(|found| found.len() == count).cloned())
     })?;
-    found.iter().map(|found| serve(cluster, found)).collect()
+    let instances = found.iter().map(|found| serve(cluster, found)).collect::<Result<Vec<_>>>()?;
+
+    // Datagrams avoid the instances whose sockets the agents have not seen yet.
+    if text.contains("proto=udp") {
+        wait_for("the sockets to be seen", TIMEOUT, || {
+            Ok((!cluster.meshctl(&["job", "status", name])?.contains("nothing listens at port")).then_some(()))
+        })?;
+    }
+    Ok(instances)
 }
 
 fn serve(cluster: &Cluster, found: &Value) -> Result<Instance> {

@@ -878,6 +878,26 @@ fn declared_ports_are_routed_without_instances() {
 }
 
 #[test]
+fn a_udp_instance_is_marked_until_its_socket_is_bound() {
+    for (tag, is_marked) in [("urlprefix-:53 proto=udp", true), ("urlprefix-/", false)] {
+        let mut web = job("web", 1);
+        web.groups[0].services[0].tags = vec![tag.to_owned()];
+        let mut log = Log::running_job(web);
+        log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
+        for (awaited_port, expected) in [(Some(8080), is_marked), (None, false)] {
+            let mut update = log.update_of(alloc_id(1), ClientStatus::Running);
+            update.task_states.get_mut("main").unwrap().change_findings(|found| found.awaited_port = awaited_port);
+            assert_eq!(log.update(1, vec![update]), []);
+            assert_eq!(
+                log.state.services().instances_of("web").next().unwrap().balancing.is_unbound,
+                expected,
+                "{tag}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_canary_is_not_placed_after_its_deployment_has_ended() {
     let mut log = Log::running_job(job("web", 1));
     let mut changed = job("web", 1);

@@ -1705,6 +1705,7 @@ fn instance() -> impl Strategy<Value = Instance> {
                 is_starting: !numbers.4,
                 is_canary: numbers.4,
                 has_static_port: !numbers.4,
+                is_unbound: numbers.4,
                 connect: if numbers.4 { model::ConnectMode::Native } else { model::ConnectMode::Transparent },
                 protocol: numbers.4.then_some(model::ProxyProtocol::Grpc),
             },

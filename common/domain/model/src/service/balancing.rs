@@ -50,6 +50,8 @@ pub struct Balancing {
     pub is_canary: bool,
     /// See [`crate::Allocation::has_static_port`].
     pub has_static_port: bool,
+    /// The instance accepts UDP and has no check, and no socket has been seen at its port yet.
+    pub is_unbound: bool,
 }
 
 /// The address families that a service's instances listen on.
@@ -222,6 +224,7 @@ impl Balancing {
             is_starting: self.is_starting && other.is_starting,
             is_canary: self.is_canary && other.is_canary,
             has_static_port: self.has_static_port && other.has_static_port,
+            is_unbound: self.is_unbound && other.is_unbound,
         }
     }
 }

@@ -195,6 +195,10 @@ fn instance(
         rules.marks_starting_instances && !alloc.has_served && alloc.service_health(service) == Health::Critical;
     balancing.is_canary = rules.marks_starting_instances && alloc.is_canary();
     balancing.has_static_port = rules.marks_static_ports && alloc.has_static_port(service);
+    balancing.is_unbound = rules.gates_by_default
+        && alloc.awaited_port().is_some()
+        && alloc.families_of_port((address, port).into()).is_none()
+        && tags.iter().any(|tag| route_tags::edge::enables_udp(tag));
 
     Some(Instance {
         service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),

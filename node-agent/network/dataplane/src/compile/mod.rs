@@ -456,7 +456,17 @@ fn source_of(frontend: u64, range: &IpNet) -> (Source, u8) {
 /// The instances that get new flows: the active ones or, if there are none, those that are draining but
 /// healthy.
 fn eligible<'p, 'a: 'p>(placed: impl Iterator<Item = &'p Placed<'a>>) -> Vec<&'p Placed<'a>> {
-    let placed: Vec<_> = placed.collect();
+    let mut placed: Vec<_> = placed.collect();
+
+    // A refused connection is tried at another instance, but a datagram is lost. Some programs bind their socket only on
+    // demand, so an instance without one is still better than none.
+    let takes_datagrams = |one: &&Placed<'_>| {
+        one.proto == Proto::Udp && !one.instance.balancing.is_unbound && one.instance.health != Health::Critical
+    };
+    if placed.iter().any(takes_datagrams) {
+        placed.retain(|one| one.proto != Proto::Udp || !one.instance.balancing.is_unbound);
+    }
+
     let active: Vec<_> = placed.iter().copied().filter(|placed| placed.instance.is_active()).collect();
     if !active.is_empty() {
         return active;

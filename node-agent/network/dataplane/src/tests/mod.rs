@@ -378,6 +378,20 @@ fn datagrams_have_frontends_and_backends_of_their_own() {
 }
 
 #[test]
+fn datagrams_go_to_an_instance_without_a_socket_only_if_none_has_one() {
+    let receivers = |unbound: [bool; 2]| {
+        let mut services = web();
+        for (instance, is_unbound) in services[0].instances.iter_mut().map(Arc::make_mut).zip(unbound) {
+            instance.tags.push("proto=udp".to_owned());
+            instance.balancing.is_unbound = is_unbound;
+        }
+        behind(fresh(&snapshot(services)).image(), VipKey { proto: abi::PROTO_UDP, ..key("10.43.0.1", 80) })
+    };
+    assert_eq!(receivers([false, true]), addresses(["10.64.1.2"]));
+    assert_eq!(receivers([true, true]), addresses(["10.64.1.2", "10.64.2.2"]));
+}
+
+#[test]
 fn the_first_service_by_name_wins_a_kernel_port() {
     let mut services = vec![service("api", 2, vec![instance("api", 1, 3)]), web().remove(0)];
     for service in &mut services {

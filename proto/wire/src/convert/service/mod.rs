@@ -343,6 +343,7 @@ impl ToPb<pb::Balancing> for Balancing {
             is_starting: self.is_starting,
             is_canary: self.is_canary,
             has_static_port: self.has_static_port,
+            is_unbound: self.is_unbound,
             connect: connect::to_mode(self.connect).into(),
             protocol: self.protocol.map(|protocol| protocol.as_str().to_owned()),
         }
@@ -369,6 +370,7 @@ impl ToModel<Balancing> for pb::Balancing {
             is_starting: self.is_starting,
             is_canary: self.is_canary,
             has_static_port: self.has_static_port,
+            is_unbound: self.is_unbound,
             connect: connect::mode(self.connect),
             protocol: self.protocol.and_then(|text| text.parse().ok()),
         })
