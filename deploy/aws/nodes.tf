@@ -87,6 +87,9 @@ module "nodes" {
     server_query = local.server_query
     telemetry    = local.serves_metrics
 
+    # The module's own permissions are not meant for jobs.
+    artifact_credentials = length(each.value.policy_arns) > 0 ? ["s3"] : []
+
     # An NLB passes on whatever headers the client sends, so only ALBs are trusted.
     trusted_proxies = distinct(flatten([
       for name, lb in var.load_balancers : module.load_balancers[name].subnet_cidrs

@@ -48,6 +48,10 @@ pub struct Policy {
     pub gcs_time_max: Duration,
     /// Directories of the node that `file://` sources may be read from; none by default.
     pub file_roots: Vec<PathBuf>,
+    /// Whether a job may use root's SSH keys and `.netrc`, the node's role at Amazon, and its account at Google.
+    pub lends_git_keys: bool,
+    pub lends_aws_role: bool,
+    pub lends_google_account: bool,
     pub proxies: Proxies,
 }
 
@@ -63,6 +67,9 @@ impl Default for Policy {
             s3_time_max: time_max,
             gcs_time_max: time_max,
             file_roots: Vec::new(),
+            lends_git_keys: false,
+            lends_aws_role: false,
+            lends_google_account: false,
             proxies: Proxies::default(),
         }
     }
@@ -76,6 +83,11 @@ pub enum ArtifactError {
     Get { url: String, reason: String },
     #[error("failed to fetch {url}: HTTP status {status}; check the URL and its permissions")]
     Status { url: String, status: u16 },
+    #[error(
+        "failed to fetch {url}: access denied; give the job credentials, or add \"{kind}\" to the node's \
+         `client.artifact.node_credentials`"
+    )]
+    NotGranted { url: String, kind: &'static str },
     #[error(
         "checksum mismatch: expected {expected}, got {found}; the artifact has changed, or the job's checksum is outdated"
     )]
@@ -125,6 +137,7 @@ impl ArtifactError {
             Self::ReservedName(_) | Self::NoSubdirectory(_) | Self::Place(_) => true,
             Self::InvalidGlob(_) | Self::AmbiguousGlob { .. } | Self::NotListed { .. } => true,
             // A failed request may succeed later: the server may be starting, or the upload may not have finished.
+            Self::NotGranted { .. } => false,
             Self::Status { .. } | Self::Get { .. } | Self::Archive(_) | Self::Timeout(_) | Self::Io { .. } => false,
         }
     }

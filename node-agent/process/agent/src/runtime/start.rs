@@ -372,6 +372,9 @@ impl ClusterHandles {
             git_time_max: limits.git_timeout.unwrap_or(default.git_time_max),
             s3_time_max: limits.s3_timeout.unwrap_or(default.s3_time_max),
             gcs_time_max: limits.gcs_timeout.unwrap_or(default.gcs_time_max),
+            lends_git_keys: limits.lends_git_keys,
+            lends_aws_role: limits.lends_aws_role,
+            lends_google_account: limits.lends_google_account,
             file_roots: config.tasks.artifact_dirs.clone(),
             proxies: http_client::Proxies::from_env(),
         };

@@ -23,17 +23,21 @@ pub async fn get(
     staging: &Staging,
     policy: &Policy,
 ) -> Result<Fetched, ArtifactError> {
-    let mut session = Session::new(location, client, staging);
+    let mut session = Session::new(location, client, staging, policy);
     let (prefix, keys) = if location.is_directory() {
         (location.key.clone(), session.list(&location.key, policy).await?)
     } else {
         match session.download(&object_url(location, &location.key), policy.bytes_max).await {
             // S3 answers 403 for a missing key to those who may not list the whole bucket.
-            Err(missing @ ArtifactError::Status { status: 403 | 404, .. }) if may_be_directory => {
+            Err(missing @ (ArtifactError::Status { status: 403 | 404, .. } | ArtifactError::NotGranted { .. }))
+                if may_be_directory =>
+            {
                 let prefix = format!("{}/", location.key);
                 match session.list(&prefix, policy).await {
                     Ok(keys) => (prefix, keys),
-                    Err(ArtifactError::Status { .. } | ArtifactError::Get { .. }) => return Err(missing),
+                    Err(
+                        ArtifactError::Status { .. } | ArtifactError::Get { .. } | ArtifactError::NotGranted { .. },
+                    ) => return Err(missing),
                     Err(error) => return Err(error),
                 }
             }
@@ -59,22 +63,32 @@ pub fn object_url(location: &Location, key: &str) -> String {
     }
 }
 
+/// The name of the source, if it would take the node's credentials and the operator has not granted those.
+fn withheld(credentials: &Credentials, policy: &Policy) -> Option<&'static str> {
+    match credentials {
+        Credentials::NodeAws { .. } if !policy.lends_aws_role => Some("s3"),
+        Credentials::NodeGoogle if !policy.lends_google_account => Some("gcs"),
+        _ => None,
+    }
+}
+
 struct Session<'a> {
     location: &'a Location,
     client: Client<'a>,
     staging: &'a Staging,
+    policy: &'a Policy,
     authorization: Option<Authorization>,
 }
 
 impl<'a> Session<'a> {
-    fn new(location: &'a Location, client: Client<'a>, staging: &'a Staging) -> Self {
+    fn new(location: &'a Location, client: Client<'a>, staging: &'a Staging, policy: &'a Policy) -> Self {
         let authorization = match location.credentials.clone() {
             Credentials::Job(AccessKey { key, secret, token, region }) => {
                 Some(Authorization::S3(AwsCredentials { key, secret, token, region }))
             }
             _ => None,
         };
-        Self { location, client, staging, authorization }
+        Self { location, client, staging, policy, authorization }
     }
 
     /// Returns the number of bytes.
@@ -83,6 +97,9 @@ impl<'a> Session<'a> {
         let first = self.client.get(url, self.authorization.as_ref(), bytes_max, to).await;
         if self.authorization.is_some() || !matches!(first, Err(ArtifactError::Status { status: 401 | 403, .. })) {
             return first;
+        }
+        if let Some(source) = withheld(&self.location.credentials, self.policy) {
+            return Err(ArtifactError::NotGranted { url: redacted(url), kind: source });
         }
         let of_node = match &self.location.credentials {
             Credentials::NodeAws { region } => {
@@ -126,5 +143,18 @@ impl<'a> Session<'a> {
             }
         }
         Err(failed(format!("failed to list `{prefix}`: more than {PAGES_MAX} pages")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_nodes_credentials_are_granted_for_each_source() {
+        let of_node = [Credentials::NodeAws { region: "eu-west-1".to_owned() }, Credentials::NodeGoogle];
+        let refused = |policy: Policy| of_node.each_ref().map(|credentials| withheld(credentials, &policy));
+        assert_eq!(refused(Policy::default()), [Some("s3"), Some("gcs")]);
+        assert_eq!(refused(Policy { lends_aws_role: true, ..Policy::default() }), [None, Some("gcs")]);
     }
 }

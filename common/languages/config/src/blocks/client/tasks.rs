@@ -61,6 +61,10 @@ pub struct ArtifactLimits {
     pub git_timeout: Option<Duration>,
     pub s3_timeout: Option<Duration>,
     pub gcs_timeout: Option<Duration>,
+    /// The sources at which a job without credentials of its own may use the node's.
+    pub lends_git_keys: bool,
+    pub lends_aws_role: bool,
+    pub lends_google_account: bool,
 }
 
 /// Which task drivers a node offers.
@@ -224,6 +228,9 @@ fn artifact(client: &mut Section, reader: &mut Reader<'_>) -> (Vec<PathBuf>, Art
             reader.duration(&mut section, key).map(|time| if time.is_zero() { Duration::MAX } else { time })
         });
     let files = reader.number(&mut section, "decompression_file_count_limit", 0, usize::MAX);
+    let source =
+        |text: &str| ["git", "s3", "gcs"].into_iter().find(|known| *known == text).ok_or("expected git, s3 or gcs");
+    let lent = reader.parsed_list(&mut section, "node_credentials", source).unwrap_or_default();
     let limits = ArtifactLimits {
         download_bytes: size_limit(reader, &mut section, "http_max_size"),
         unpacked_bytes: size_limit(reader, &mut section, "decompression_size_limit"),
@@ -232,6 +239,9 @@ fn artifact(client: &mut Section, reader: &mut Reader<'_>) -> (Vec<PathBuf>, Art
         git_timeout,
         s3_timeout,
         gcs_timeout,
+        lends_git_keys: lent.contains(&"git"),
+        lends_aws_role: lent.contains(&"s3"),
+        lends_google_account: lent.contains(&"gcs"),
     };
     reader.finish(section, &[]);
     (dirs, limits)

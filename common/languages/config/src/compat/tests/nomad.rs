@@ -150,7 +150,7 @@ fn keys_that_matter_are_refused_at_their_position() {
 #[test]
 fn timeouts_and_limits_take_effect() {
     let text = r#"server { enabled = true heartbeat_grace = "1m" raft_multiplier = 5 search { limit_results = 7 } }
-    client { artifact { http_max_size = "1MB" git_timeout = "0" } template { wait { min = "5s" } } }
+    client { artifact { http_max_size = "1MB" git_timeout = "0" node_credentials = ["s3"] } template { wait { min = "5s" } } }
     plugin "docker" { config { pids_limit = 64 } }"#;
     let (settings, warnings) = nomad(&[CLIENT, text]);
     assert_eq!(warnings, [""; 0]);
@@ -160,6 +160,7 @@ fn timeouts_and_limits_take_effect() {
     assert_eq!((server.search.results_max, settings.plugins.docker.pids_limit), (7, Some(64)));
     let tasks = settings.client.unwrap().tasks;
     assert_eq!(tasks.artifact_limits.download_bytes, Some(1_000_000));
+    assert!(tasks.artifact_limits.lends_aws_role && !tasks.artifact_limits.lends_git_keys);
     assert_eq!(tasks.artifact_limits.git_timeout, Some(std::time::Duration::MAX));
     assert_eq!(tasks.template_wait, Some((seconds(5), seconds(20))));
 

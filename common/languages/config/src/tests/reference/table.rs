@@ -214,6 +214,8 @@ pub(super) const SECTIONS: &[(&str, &[Key])] = &[
             "Directories below which `volume register` may name a path."),
         extension("client.artifact.file_dirs", "list of paths", "",
             "Directories from which `file://` artifacts may be copied."),
+        extension("client.artifact.node_credentials", "list of strings", "",
+            "The sources at which every job may use [the node's credentials](security.md#artifacts-and-the-nodes-keys): `git`, `s3`, `gcs`."),
         key("client.artifact.http_max_size", "size", "`10GiB`", "The largest download. For all these limits, `0` is none."),
         key("client.artifact.decompression_size_limit", "size", "`10GiB`", "The largest unpacked content of an archive."),
         key("client.artifact.decompression_file_count_limit", "number", "`100000`", "The most files in one artifact."),

@@ -15,11 +15,15 @@ const STDOUT_BYTES_MAX: u64 = 64 << 20;
 /// Bounded, because servers can make Git print anything there.
 const STDERR_BYTES_MAX: u64 = 4 << 10;
 
+const OR_GRANT: &str = "or add \"git\" to the node's `client.artifact.node_credentials`";
+
 /// How Git reaches servers.
 pub struct Git<'a> {
     pub proxies: &'a Proxies,
     /// An absolute path.
     pub key_file: Option<PathBuf>,
+    /// Those in `/root/.ssh` and `/root/.netrc`.
+    pub may_use_roots_keys: bool,
 }
 
 impl Git<'_> {
@@ -45,13 +49,24 @@ impl Git<'_> {
     }
 
     fn set_environment(&self, git: &mut Command) {
-        git.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("HOME", "/root");
+        let home = if self.may_use_roots_keys { "/root" } else { "/nonexistent" };
+        git.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("HOME", home);
         git.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_TERMINAL_PROMPT", "0");
-        git.env("GIT_ALLOW_PROTOCOL", "https:http:ssh").env("GIT_SSH_COMMAND", "ssh -oBatchMode=yes");
+
+        // SSH finds root's home whatever the variable says, and its configuration files may name keys.
+        let mut ssh = "ssh -oBatchMode=yes".to_owned();
+        if !self.may_use_roots_keys {
+            ssh.push_str(" -F /dev/null");
+        }
         if let Some(file) = &self.key_file {
             // A shell reads the command, and the path contains the task's name.
-            git.env("GIT_SSH_COMMAND", r#"ssh -oBatchMode=yes -i "$ARTIFACT_SSH_KEY""#).env("ARTIFACT_SSH_KEY", file);
+            ssh.push_str(r#" -i "$ARTIFACT_SSH_KEY""#);
+            git.env("ARTIFACT_SSH_KEY", file);
+        } else if !self.may_use_roots_keys {
+            ssh.push_str(" -oPubkeyAuthentication=no");
         }
+        git.env("GIT_ALLOW_PROTOCOL", "https:http:ssh").env("GIT_SSH_COMMAND", ssh);
+
         let Proxies { http, https, no_proxy } = self.proxies;
         git.envs([("http_proxy", http), ("https_proxy", https)].into_iter().filter(|(_, url)| !url.is_empty()));
         // curl knows `*` only as the whole list, and has no exception for loopback.
@@ -70,7 +85,12 @@ fn explain(stderr: &str) -> String {
     }
     if stderr.contains("Permission denied (") {
         let first = stderr.lines().next().unwrap_or_default().trim_end_matches('.');
-        return format!("{first}; set `sshkey` to a key that the server accepts and that has no passphrase");
+        return format!(
+            "{first}; set `sshkey` to a key that the server accepts and that has no passphrase, {OR_GRANT}"
+        );
+    }
+    if stderr.contains("terminal prompts disabled") {
+        return format!("the server asks for a password; write it into the URL, {OR_GRANT}");
     }
     stderr.lines().filter(|line| !line.trim().is_empty()).take(3).collect::<Vec<_>>().join("; ")
 }
@@ -132,13 +152,20 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs ssh"]
-    async fn ssh_gets_the_key_whatever_its_path_contains() {
+    async fn ssh_gets_the_jobs_key_whatever_its_path_contains_and_roots_only_if_granted() {
+        let settings = async |key_file: Option<&Path>, may_use_roots_keys| {
+            let mut shell = Command::new("/bin/sh");
+            let key_file = key_file.map(Path::to_owned);
+            Git { proxies: &Proxies::default(), key_file, may_use_roots_keys }.set_environment(&mut shell);
+            // With -G, ssh prints its settings and does not connect.
+            shell.args(["-c", r#"eval "$GIT_SSH_COMMAND -F /dev/null -G 127.0.0.1""#]);
+            String::from_utf8(output(shell).await.unwrap().stdout).unwrap()
+        };
         let key = tempfile::Builder::new().prefix("a b'\"$(x)").tempfile().unwrap();
-        let mut shell = Command::new("/bin/sh");
-        Git { proxies: &Proxies::default(), key_file: Some(key.path().to_owned()) }.set_environment(&mut shell);
-        // With -G, ssh prints its settings and does not connect.
-        shell.args(["-c", r#"eval "$GIT_SSH_COMMAND -F /dev/null -G 127.0.0.1""#]);
-        let settings = String::from_utf8(output(shell).await.unwrap().stdout).unwrap();
-        assert!(settings.contains(&format!("identityfile {}\n", key.path().display())), "{settings}");
+        let with_key = settings(Some(key.path()), false).await;
+        let files: Vec<&str> = with_key.lines().filter_map(|line| line.strip_prefix("identityfile ")).collect();
+        assert_eq!(files, [key.path().to_str().unwrap()]);
+        assert!(settings(None, false).await.contains("pubkeyauthentication false\n"));
+        assert!(settings(None, true).await.contains("pubkeyauthentication true\n"));
     }
 }

@@ -28,7 +28,7 @@ pub async fn fetch(
     policy: &Policy,
 ) -> Result<(), ArtifactError> {
     let key_file = repository.key.as_ref().map(|key| write_key(key, &staging.ssh_key)).transpose()?;
-    let git = Git { proxies: &policy.proxies, key_file };
+    let git = Git { proxies: &policy.proxies, key_file, may_use_roots_keys: policy.lends_git_keys };
     let cloner = Cloner { git, depth: repository.depth.filter(|depth| *depth > 0), tree: &staging.tree, policy };
     std::fs::create_dir(cloner.tree).map_err(ArtifactError::io("create", cloner.tree))?;
     let tree = cloner.tree.canonicalize().map_err(ArtifactError::io("open", cloner.tree))?;
