@@ -20,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Successor {
     Placed,
-    /// It is being prepared, or an earlier successor has failed and the group's `reschedule` block delays the next.
+    /// It is being prepared, a preemptor has its head start, or an earlier successor has failed and the group's `reschedule` block
+    /// delays the next.
     Delayed,
     /// The group is not start-first, or no node has room.
     Impossible,
@@ -79,8 +80,9 @@ impl<'a> Reconciler<'_, 'a> {
         let avoid = failed_on.or(self.rebalance_allocs.contains(&old.id).then_some(old.node_id));
         let empty = EmptySlot { slot: old.slot, last: Some(old), reschedules, avoid, pinned_node: None };
         let request = self.request_of(plan.request, &job);
+        let queued = self.plan.queued.clone();
         if !self.place(request, plan.group, &empty, &job, self.membership(plan.update, false)) {
-            return Successor::Impossible;
+            return if self.plan.queued == queued { Successor::Delayed } else { Successor::Impossible };
         }
 
         plan.slots.slots[old.slot as usize].busy = true;
