@@ -38,7 +38,9 @@ fn is_connected(catalog: &Catalog, alloc: &Allocation) -> bool {
 fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Violation> {
     let runs = |alloc: &&Allocation| {
         let is_wanted = alloc.is_live() && alloc.desired == DesiredStatus::Run && !alloc.has_returned();
-        alloc.group == group.name && is_wanted && is_connected(catalog, alloc)
+        // The canary of an earlier version stays while it may be all that serves.
+        let is_fallback = alloc.is_canary() && alloc.job.version != job.version && alloc.has_served;
+        alloc.group == group.name && is_wanted && !is_fallback && is_connected(catalog, alloc)
     };
     let copies: Vec<&Allocation> = catalog.allocs().of_job(&job.id).map(Arc::as_ref).filter(runs).collect();
     // Until a plan has stopped them, the copies of an older version run by that version's count and strategy.
