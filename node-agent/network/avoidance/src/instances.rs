@@ -280,8 +280,10 @@ impl Suspect {
 
 impl Examination {
     fn probe_witnesses(&mut self, context: &Context, suspect: &Instance, actions: &mut Vec<Action>) {
-        let service = context.routing.services.get(&suspect.service);
-        let others = service.iter().flat_map(|service| &service.instances).filter(|other| {
+        let Some(service) = context.routing.services.get(&suspect.service) else { return };
+        // This runs for each examination at each tick, so it must not read all instances of a large service.
+        let (before, from) = service.instances.split_at(context.random_index(service.instances.len()));
+        let others = from.iter().chain(before).filter(|other| {
             // Another port may be for UDP, unless both are behind one kernel port for TCP.
             let shares_route = suspect.tags.iter().any(|tag| is_tcp_route(tag) && other.tags.contains(tag));
             // An instance on this node says nothing about the way to a silent one.
@@ -290,8 +292,7 @@ impl Examination {
                 && (other.vip_port == suspect.vip_port || shares_route)
                 && (self.state.is_some() || other.node_id != context.own)
         });
-        let addresses = others.filter_map(|other| probe_address(context, other)).collect();
-        for witness in context.sample(addresses, WITNESSES) {
+        for witness in others.filter_map(|other| probe_address(context, other)).take(WITNESSES) {
             self.witnesses.insert(witness);
             actions.push(Action::Connect(witness));
         }

@@ -84,9 +84,14 @@ impl Context {
 
     /// Up to `count` of the candidates, and others at the next tick.
     fn sample<T>(&self, mut candidates: Vec<T>, count: usize) -> Vec<T> {
-        let start = (self.nonce().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % candidates.len().max(1);
+        let start = self.random_index(candidates.len());
         candidates.rotate_left(start);
         candidates.truncate(count);
         candidates
+    }
+
+    /// An index below `len`, or 0 if there is none. It changes with each tick.
+    fn random_index(&self, len: usize) -> usize {
+        (self.nonce().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % len.max(1)
     }
 }
