@@ -259,6 +259,20 @@ async fn a_peer_is_refused_when_ca_id_or_time_is_wrong() {
     assert!(error.contains("expired"), "{error}");
 }
 
+#[test]
+fn a_server_takes_the_key_share_of_a_client_that_also_offers_p384() {
+    let config = Arc::new(crate::external::insecure_client_config());
+    let mut client = rustls::ClientConnection::new(config, SERVER_NAME.try_into().unwrap()).unwrap();
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).unwrap();
+
+    let mut server = rustls::ServerConnection::new(server(&authority(), 1).server_config().unwrap()).unwrap();
+    server.read_tls(&mut hello.as_slice()).unwrap();
+    server.process_new_packets().unwrap();
+    assert_eq!(server.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    assert_eq!(server.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+}
+
 #[tokio::test]
 async fn tls_1_2_is_refused() {
     let ca = authority();

@@ -9,6 +9,7 @@ pub(crate) mod trust_store;
 use crate::external::trust_store::TrustStore;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, RootCertStore};
@@ -44,7 +45,12 @@ pub enum TlsConfigError {
 #[expect(deprecated, reason = "ring has no post-quantum key exchange; deny.toml says why aws-lc is not used")]
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())))
+    Arc::clone(PROVIDER.get_or_init(|| {
+        // A server of rustls prefers P-384 wherever it stands in the list. That costs most clients a second round trip, and
+        // ring has no fast code for it.
+        let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
+        Arc::new(CryptoProvider { kx_groups, ..rustls::crypto::ring::default_provider() })
+    }))
 }
 
 /// Trusts the system's CAs, which are read at first use.
@@ -88,7 +94,10 @@ fn build_client_config(
     client_cert: Option<&(PathBuf, PathBuf)>,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig, TlsConfigError> {
-    let builder = ClientConfig::builder_with_provider(provider())
+    // Others' servers may insist on P-384.
+    let mut provider = Arc::unwrap_or_clone(provider());
+    provider.kx_groups.push(kx_group::SECP384R1);
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default protocol versions")
         .dangerous()
