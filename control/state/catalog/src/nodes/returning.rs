@@ -4,6 +4,7 @@
 use crate::{ApplyContext, Catalog};
 use cluster_state::{Command, Refusal};
 use model::{AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, Node, NodeStatus, Timestamp, VolumeKind};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long garbage collection spares an allocation that may be serving out of reach, and its node.
@@ -64,7 +65,11 @@ impl Catalog {
 
     /// Whether another allocation has taken the place of a lost one.
     fn is_replaced(&self, lost: &Allocation) -> bool {
-        self.allocs.of_job(lost.job_id()).filter(|other| other.is_canary() == lost.is_canary()).any(|other| {
+        // The canary that has replaced a lost one may have been promoted since.
+        let has_same_role = |other: &&Arc<Allocation>| {
+            other.is_canary() == lost.is_canary() || (lost.is_canary() && other.job.version == lost.job.version)
+        };
+        self.allocs.of_job(lost.job_id()).filter(has_same_role).any(|other| {
             let is_in_slot = !lost.job.kind.is_system() && other.group == lost.group && other.slot == lost.slot;
             other.previous == Some(lost.id) || (is_in_slot && other.node_id != lost.node_id && other.is_live())
         })

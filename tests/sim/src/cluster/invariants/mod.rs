@@ -236,8 +236,6 @@ fn may_share(holders: &[&Allocation]) -> bool {
     match holders {
         [] | [_] => true,
         [a, b] if [a, b].iter().any(|alloc| is_plain(&alloc.job)) => true,
-        // A canary that was lost before its version's promotion is back, until the next plan.
-        [a, b] if a.job.version == b.job.version && a.is_canary() != b.is_canary() => true,
         // The one stable allocation moves while a canary waits, or has just been promoted.
         [a, _, _] if is_plain(&a.job) => holders.iter().any(|one| {
             let has_canaries = one.task_group().and_then(|group| group.update).is_some_and(|policy| policy.canary > 0);
