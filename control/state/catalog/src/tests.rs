@@ -515,6 +515,24 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
 }
 
 #[test]
+fn a_resubmission_with_an_older_view_ends_no_wait_for_capacity() {
+    let mut log = Log::ready();
+    log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
+    log.register(job("web", 2));
+    let blocked = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![blocked.clone()]));
+    let old_view = log.state.index();
+    let failures = [("g".to_owned(), Default::default())].into();
+    let plan = Plan { snapshot_index: old_view, failures, ..plan_of(&blocked, Vec::new(), Vec::new()) };
+    log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+
+    let eval = log.new_eval("web");
+    let plan = Box::new(Plan { snapshot_index: old_view, ..plan_of(&eval, Vec::new(), Vec::new()) });
+    log.must(Command::PlaceJob { job: Box::new(job("web", 2)), eval: eval.clone(), enforce_index: None, plan });
+    assert_eq!(log.state.evals().get(eval.id).unwrap().status, EvalStatus::Pending);
+}
+
+#[test]
 fn a_plan_stops_no_instance_if_another_has_failed_since_its_view() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));

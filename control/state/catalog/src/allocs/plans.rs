@@ -34,7 +34,8 @@ impl Catalog {
         let is_unseen = |other: &Arc<Evaluation>| {
             other.status == EvalStatus::Pending && other.created_at_index > plan.snapshot_index
         };
-        let has_missed_news = self.rules().gates_by_default && self.evals.of_job(&job.id).any(is_unseen);
+        let has_missed_news = self.rules().gates_by_default
+            && (self.evals.of_job(&job.id).any(is_unseen) || self.evals.is_blocked_since(plan));
         let is_outdated = self.is_outdated(plan) || has_missed_news;
         self.register_job(at, job, eval)?;
 
