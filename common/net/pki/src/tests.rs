@@ -274,6 +274,23 @@ fn a_server_takes_the_key_share_of_a_client_that_also_offers_p384() {
 }
 
 #[tokio::test]
+async fn a_certificate_with_a_p384_key_needs_no_p384_key_exchange() {
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let certificate = rcgen::CertificateParams::new([SERVER_NAME.to_owned()]).unwrap().self_signed(&key).unwrap();
+    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        let builder = rustls::ServerConfig::builder_with_provider(crate::external::provider());
+        let builder = builder.with_protocol_versions(&[version]).unwrap().with_no_client_auth();
+        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
+        let config = builder.with_single_cert(vec![certificate.der().clone()], key.into()).unwrap();
+
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(crate::external::insecure_client_config()));
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+        tokio::try_join!(connector.connect(SERVER_NAME.try_into().unwrap(), near), acceptor.accept(far)).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn tls_1_2_is_refused() {
     let ca = authority();
     let address = listen(server(&ca, 1).server_config().unwrap()).await;
