@@ -482,8 +482,8 @@ fn place_job_leaves_its_evaluation_pending_if_the_plan_has_missed_another() {
     assert_eq!(log.state.evals().get(id).unwrap().status, EvalStatus::Pending);
 }
 
-#[test]
-fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
+/// A job with its blocked evaluation, and the index of the last state in which that was not blocked.
+fn waiting_for_capacity() -> (Log, cluster_state::Evaluation, model::Index) {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
     log.register(job("web", 2));
@@ -494,6 +494,12 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
     let failures = [("g".to_owned(), Default::default())].into();
     let plan = Plan { snapshot_index: old_view, failures, ..plan_of(&blocked, Vec::new(), Vec::new()) };
     log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    (log, blocked, old_view)
+}
+
+#[test]
+fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
+    let (mut log, blocked, old_view) = waiting_for_capacity();
     let empty = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![empty.clone()]));
     let plan = Plan { snapshot_index: old_view, ..plan_of(&empty, Vec::new(), Vec::new()) };
@@ -516,16 +522,7 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
 
 #[test]
 fn a_resubmission_with_an_older_view_ends_no_wait_for_capacity() {
-    let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: cluster_state::FEATURE_LEVEL });
-    log.register(job("web", 2));
-    let blocked = log.new_eval("web");
-    log.must(Command::UpsertEvals(vec![blocked.clone()]));
-    let old_view = log.state.index();
-    let failures = [("g".to_owned(), Default::default())].into();
-    let plan = Plan { snapshot_index: old_view, failures, ..plan_of(&blocked, Vec::new(), Vec::new()) };
-    log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
-
+    let (mut log, _, old_view) = waiting_for_capacity();
     let eval = log.new_eval("web");
     let plan = Box::new(Plan { snapshot_index: old_view, ..plan_of(&eval, Vec::new(), Vec::new()) });
     log.must(Command::PlaceJob { job: Box::new(job("web", 2)), eval: eval.clone(), enforce_index: None, plan });
