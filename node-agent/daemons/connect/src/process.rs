@@ -103,6 +103,15 @@ struct Alloc {
     is_applied: bool,
 }
 
+impl Alloc {
+    /// Whether its path leads to a namespace that is not the open one. A missing path does not count: the agent puts it
+    /// back, and the namespace lives on meanwhile.
+    fn has_new_namespace(&self, host: &Host) -> bool {
+        let open = self.listeners.as_ref().ok().map(|listeners| listeners.netns.id());
+        host.netns_at(&self.desired.netns).is_some_and(|found| Some(found) != open)
+    }
+}
+
 impl Process {
     fn new(state: State, inherited: Inherited, open_redirect_hooks: OpenRedirectHooks) -> io::Result<Self> {
         let host_netns = Host::open()?;
@@ -151,6 +160,7 @@ impl Process {
                         return daemon::log_warning!("the data path has new maps; exiting, so that the agent starts another proxy");
                     }
                     self.check_departed();
+                    self.reopen_namespaces();
                     self.listen();
                 }
             }
@@ -259,6 +269,9 @@ impl Process {
         let mut has_changed = false;
         for (id, desired) in desired {
             let is_reusable = |alloc: &Alloc| match (&desired, &alloc.listeners) {
+                (Some(desired), Ok(_)) if desired.netns == alloc.desired.netns => {
+                    !alloc.has_new_namespace(&self.host_netns)
+                }
                 (Some(desired), Ok(listeners)) => listeners.netns.is_at(&desired.netns),
                 (_, listeners) => listeners.is_ok(),
             };
@@ -281,6 +294,15 @@ impl Process {
         has_changed |= !before.is_empty();
         self.depart(before);
         has_changed
+    }
+
+    /// No update announces that a namespace has appeared at an allocation's path.
+    fn reopen_namespaces(&mut self) {
+        if self.allocs.values().any(|alloc| alloc.has_new_namespace(&self.host_netns)) {
+            self.set_allocs(self.allocs.iter().map(|(id, alloc)| (id.clone(), Some(alloc.desired.clone()))).collect());
+            self.tables.local = Arc::new(self.local());
+            self.shared.tables.send_replace(Arc::new(self.tables.clone()));
+        }
     }
 
     /// Closes the listeners of allocations. They may only have left the mesh, so their connections go on for as long as

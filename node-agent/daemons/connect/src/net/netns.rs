@@ -47,6 +47,14 @@ impl Host {
             syn_filter: OnceLock::new(),
         }))
     }
+
+    /// The namespace that a path leads to. `None` also for the plain file on which one is about to be mounted.
+    pub fn netns_at(&self, path: &Path) -> Option<NetnsId> {
+        if path.as_os_str().is_empty() {
+            return Some(self.id);
+        }
+        fs::metadata(path).ok().map(|found| id_of(&found)).filter(|(device, _)| *device == self.id.0)
+    }
 }
 
 impl Netns {
@@ -77,7 +85,7 @@ impl Netns {
         if path.as_os_str().is_empty() {
             return self.is_host();
         }
-        fs::metadata(path).is_ok_and(|found| id_of(&found) == self.id)
+        self.host.netns_at(path) == Some(self.id)
     }
 
     /// Finds out whether the namespace has been removed. Its sockets keep it alive, so they have to be closed then.

@@ -178,3 +178,30 @@ async fn a_taken_port_is_reported_and_listened_on_once_it_is_free() {
     assert_eq!(node.send().await.problems.len(), 0);
     assert_eq!(exchange_at(at, b"abc").await.expect("an answer"), b"cba");
 }
+
+#[tokio::test]
+#[ignore = "needs root, ip"]
+async fn listeners_outlast_the_removal_of_their_namespaces_name() {
+    let (mut node, db, at) = web_and_db().await;
+    reverse(db);
+    let directory = tempfile::tempdir().expect("a directory");
+    let name = directory.path().join("netns");
+    let restore_name = || std::os::unix::fs::symlink("/proc/thread-self/ns/net", &name).expect("a link");
+    restore_name();
+    node.alloc("web").netns.clone_from(&name);
+    node.send().await;
+
+    std::fs::remove_file(&name).expect("is removed");
+    node.send().await;
+    assert_eq!(exchange_at(at, b"abc").await.expect("an answer"), b"cba");
+
+    // A successor cannot open the namespace at first, and gets no further update.
+    node.replace().await;
+    restore_name();
+    soon(async {
+        while exchange_at(at, b"abc").await.is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+}
