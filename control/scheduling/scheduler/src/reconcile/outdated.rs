@@ -9,7 +9,8 @@ use crate::feasibility::Feasibility;
 use crate::gate::Disruption;
 use crate::placement::PlacementRequest;
 use model::alloc::preparation::PreparationState;
-use model::{Allocation, NodeStatus, TaskGroup, UpdateOrder};
+use model::{AllocId, Allocation, DesiredStatus, NodeStatus, TaskGroup, UpdateOrder};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// How an allocation gets to the newest version.
@@ -126,7 +127,7 @@ impl<'a> Reconciler<'_, 'a> {
             let queued = self.plan.queued.clone();
             let is_placed = self.replace(plan, old, Replacement::StartFirst);
             // If nothing was queued, room is not lacking: the successor is placed, or the reschedule policy holds it.
-            if self.plan.queued == queued || (is_asked_for && !is_in_place) {
+            if self.plan.queued == queued || (is_asked_for && !is_in_place) || self.surplus_makes_room(plan) {
                 return Some(is_placed);
             }
             // If all nodes are down or draining, the update waits for one, as a replacement would.
@@ -143,6 +144,19 @@ impl<'a> Reconciler<'_, 'a> {
             return Some(true);
         }
         Some(self.replace(plan, old, Replacement::StopFirst(permit)))
+    }
+
+    /// Whether a successor will fit once an allocation has ended that is stopping because the group was scaled down.
+    fn surplus_makes_room(&mut self, plan: &GroupPlan<'_, 'a>) -> bool {
+        let stopped_now: BTreeSet<AllocId> = self.plan.stops.iter().map(|stop| stop.alloc_id).collect();
+        let is_ending = |alloc: &&Allocation| {
+            let is_surplus = alloc.group == plan.group.name && alloc.slot as usize >= plan.slots.slots.len();
+            let is_stopped = alloc.desired == DesiredStatus::Stop || stopped_now.contains(&alloc.id);
+            let will_report = self.proposed.node(alloc.node_id).is_some_and(|node| node.status == NodeStatus::Ready);
+            is_surplus && is_stopped && alloc.is_live() && will_report
+        };
+        let ending: Vec<&Allocation> = self.history.allocs().filter(is_ending).collect();
+        ending.into_iter().any(|alloc| self.would_fit_without(plan.request, plan.group, alloc))
     }
 
     /// Replaces an outdated allocation. Returns whether its successor was placed or, if it fits

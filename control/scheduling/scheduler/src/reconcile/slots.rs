@@ -91,6 +91,10 @@ impl<'a> AllocHistory<'a> {
         Self { force_reschedule, ..self }
     }
 
+    pub(crate) fn allocs(&self) -> impl Iterator<Item = &'a Allocation> {
+        self.allocs.values().copied()
+    }
+
     /// Whether and when the slot is filled again.
     pub(crate) fn refill<'l>(&self, slot: u32, last: Option<&'l Allocation>, job: &Job) -> Refill<'l> {
         let refill_now =
