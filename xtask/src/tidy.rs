@@ -19,6 +19,7 @@ const PURE: &[&str] = &[
     "job-health",
     "autoscaler",
     "avoidance",
+    "port-access",
     "failover",
     "exports",
     "audit",

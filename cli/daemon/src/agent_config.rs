@@ -8,6 +8,7 @@ use cli_base::peers::resolve;
 use cloud::Cloud;
 use config::{ContainerEngine, HostPort, Settings};
 use model::node::topology::Topology;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 const INGRESS_TLS_PORT: u16 = 9443;
@@ -34,6 +35,7 @@ pub(super) fn from_settings(settings: &Settings, advertise: Option<IpAddr>) -> R
         .map(|address| SocketAddr::new(address.ip(), client.http_port.unwrap_or(address.port())));
     // The token file may be deleted once the node has joined.
     let token_file = client.token_file.filter(|file| file.exists());
+    let port_interfaces = client.data_path.kernel_port_interfaces.iter().chain([&uplink]).cloned().collect();
     Ok(AgentConfig {
         node: client.node,
         data_path: client.data_path,
@@ -71,7 +73,7 @@ pub(super) fn from_settings(settings: &Settings, advertise: Option<IpAddr>) -> R
         consul_options: listeners::consul_options(settings),
         consul_https: listeners::consul_https(settings),
         dns: dns(settings),
-        ingress: ingress(settings, &name),
+        ingress: ingress(settings, &name, port_interfaces),
         name,
         raw_exec: settings.plugins.raw_exec.unwrap_or(defaults.raw_exec),
         allow_caps: settings.plugins.allow_caps.clone(),
@@ -152,9 +154,10 @@ fn engine(file: &ContainerEngine, defaults: agent::DockerOptions) -> agent::Dock
     }
 }
 
-/// `None` if the settings disable the ingress.
-fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
+/// `None` if the settings disable the ingress. `interfaces` are those with kernel ports.
+fn ingress(settings: &Settings, node_name: &str, mut interfaces: BTreeSet<String>) -> Option<IngressOptions> {
     let file = settings.ingress.clone();
+    interfaces.extend(file.interfaces);
     let defaults = IngressOptions::default();
     let listen_address = |default: SocketAddr, address: Option<IpAddr>, port: Option<u16>| {
         SocketAddr::new(address.unwrap_or(default.ip()), port.unwrap_or(default.port()))
@@ -173,6 +176,7 @@ fn ingress(settings: &Settings, node_name: &str) -> Option<IngressOptions> {
         tcp_ports: file.tcp_ports.unwrap_or_default(),
         listen: listen_address(defaults.listen, addresses.ingress, ports.ingress),
         admin: listen_address(defaults.admin, addresses.ingress_admin, ports.ingress_admin),
+        interfaces: Some(interfaces),
         matcher: file.matcher.as_deref().map_or(defaults.matcher, matcher),
         strategy: file.strategy.as_deref().map_or(defaults.strategy, strategy),
         request_id: file.request_id_header,

@@ -3,6 +3,7 @@
 use crate::config_files::ConfigFiles;
 use crate::{agent_config, listeners};
 use agent::AgentConfig;
+use agent::node::kept_settings::KeptSettings;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use cli_base::input::parse_key_value;
@@ -139,6 +140,7 @@ impl AgentOptions {
         self.override_settings(&mut settings);
         let mut config = agent_config::from_settings(&settings, self.advertise)?;
         self.override_resolved(&mut config, &settings);
+        KeptSettings::load(&config.data_dir)?.add_to(&mut config);
         Ok(config)
     }
 

@@ -17,6 +17,7 @@ mod backend_cache;
 mod barrier_var;
 mod byte_order;
 pub mod egress;
+pub mod firewall;
 mod flow_stamp;
 pub mod http;
 mod ipv6;
@@ -138,6 +139,10 @@ pub const UPLINK_NO_DSR: u32 = 64;
 pub const UPLINK_MESH: u32 = 128;
 /// [`Uplink::flags`]: the machine has addresses on other interfaces, so the way to a client may lead through one of them.
 pub const UPLINK_OTHER_INTERFACES: u32 = 256;
+/// [`Uplink::flags`]: [`maps::FIREWALL`] has entries for the node's ports. The loader sets this itself, like the next one.
+pub const UPLINK_FIREWALL: u32 = 512;
+/// [`Uplink::flags`]: [`maps::FIREWALL`] has entries for instances.
+pub const UPLINK_ALLOWLISTS: u32 = 1024;
 /// [`Node::flags`]: packets to this node's allocations follow the kernel's routes, without a tunnel.
 pub const NODE_ROUTED: u16 = 1;
 /// The bits of [`Node::flags`] above this many hold the node's MTU, if that is smaller than this node's; else zero.
@@ -985,6 +990,8 @@ pub mod maps {
         MESH_HANDSHAKES "mesh_handshakes" Hash<Handshake, MeshSocket> MESH_HANDSHAKES_MAX = 32_768;
         /// Socket storage, which the mesh proxy also reads and writes.
         MESH_SOCKETS "mesh_sockets" SkStorage<MeshSocket> MESH_SOCKETS_MAX = 0;
+        /// `prefix, Source -> verdict`; see [`super::firewall`]. Not preallocated.
+        FIREWALL "firewall" LpmTrie<Source, u32> FIREWALL_MAX = 1_048_576;
     }
 }
 

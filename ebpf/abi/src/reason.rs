@@ -143,7 +143,7 @@ reasons! {
     /// The packet's TTL or hop limit expired, and its sender got an ICMP Time Exceeded error.
     IcmpTtlExpiredSent = 32, "told_ttl_expired", Answered;
 
-    /// The client's address is not allowed to reach the service.
+    /// The service's allowlist or the node's firewall excludes the client's address.
     SourceDenied = 33, "source_refused", Dropped;
     /// An ICMP error refers to an unknown flow.
     StrayIcmpError = 34, "stray_icmp_error", Dropped;

@@ -37,7 +37,7 @@ const SUBJECTS: &[(&str, &str)] = &[
     (ESSENTIALS, ""),
     ("failover", "avoidance agent-avoidance agent-net agent-daemons dataplane bpf-loader ingress job-health"),
     ("federation", "gossip exports multiregion connect agent-daemons agent-net dns api-mesh cli-cluster ui"),
-    ("firewalls", "netlink agent-net"),
+    ("firewalls", "netlink agent-net port-access"),
     ("host_networks", "agent-net dataplane bpf-loader scheduler"),
     ("https", "pki acl http-util agent-http"),
     ("ingress", "ingress http-codec route-tags daemon agent-daemons vault"),

@@ -41,6 +41,7 @@ const QUICK_CRATES: &[&str] = &[
     "ordered",
     "packet",
     "pki",
+    "port-access",
     "route-tags",
     "scalar",
     "scheduler",

@@ -22,6 +22,22 @@ pub(super) const AREAS: &[Area] = &[
         not_yet: &["importing CSI volumes, prepared queries and services that were registered outside jobs"],
     },
     Area {
+        title: "Closed by default, unlike in Nomad, Consul and fabio",
+        pages: "[security](../reference/security.md)",
+        works: &[
+            "namespaces reach each other after `meshctl namespace allow`; their keys and metrics are their own",
+            "the node's firewall also decides about containers' ports, which Docker opens past it; \
+             `client.firewall_exempt_ports` lists exceptions",
+            "the ingress answers at the uplink, and at the interfaces in `ingress.interfaces`",
+            "only the proxies in `ingress.trusted_proxies` may state a client's address",
+            "an intention that denies has effect without Connect",
+            "artifacts get the node's credentials with `client.artifact.node_credentials`",
+            "a program can register under a job's service name if that has `mesh.registered` in its `meta`",
+            "a server with only the `encrypt` key joins if the others' `retry_join` lists it, or one of them invites it",
+        ],
+        not_yet: &[],
+    },
+    Area {
         title: "Jobs",
         pages: "[job files](../jobs/job-files.md), [scheduler](../reference/scheduler.md)",
         works: &[

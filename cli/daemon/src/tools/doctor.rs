@@ -51,6 +51,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let mut findings = evaluate(&facts);
     findings.extend(host_dns::check(&config).map(host_dns_finding));
     findings.extend(agent_findings(routes));
+    findings.extend(super::doctor_upgrade::findings(&config, running.as_ref())?);
     if options.json {
         print_json(&findings.iter().map(finding_json).collect());
     } else {

@@ -8,6 +8,7 @@ mod flows;
 mod metrics;
 mod node;
 mod plain;
+mod ports;
 mod rates;
 mod regions;
 mod scope;
@@ -67,6 +68,14 @@ enum Command {
     /// List flows to a node's instances and its own TCP connections to services, latest first; or stream packet
     /// events
     Flows(flows::Options),
+    /// List a node's ports, each with its owner and the clients that it admits
+    Ports {
+        #[command(flatten)]
+        node: NodeOption,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Show the packets that a node has dropped, by reason, since its maps were created
     Drops {
         #[command(flatten)]
@@ -117,6 +126,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         Some(Command::Tap(options)) => tap::run(endpoint, options),
         Some(Command::Trace(options)) => trace::run(endpoint, options),
         Some(Command::Flows(options)) => flows::run(endpoint, options),
+        Some(Command::Ports { node, json }) => ports::run(&node.resolve(endpoint)?, *json),
         Some(Command::Drops { node, all, json }) => drops::run(&node.resolve(endpoint)?, *all, *json),
     }
 }

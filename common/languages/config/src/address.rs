@@ -75,3 +75,10 @@ pub(crate) fn host_port(reader: &mut Reader<'_>, section: &mut Section, key: &'s
     let hint = Some("for example \"10.0.0.1\" or \"server1.example:4647\"".to_owned());
     reader.parsed(section, key, "a host name or IP address", hint, |text| HostPort::parse(text).ok())
 }
+
+pub(crate) fn is_interface_name(name: &str) -> bool {
+    /// The kernel's `IFNAMSIZ`, without the final zero.
+    const NAME_BYTES_MAX: usize = 15;
+    let is_address = name.parse::<std::net::Ipv4Addr>().is_ok();
+    !is_address && (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains([' ', '/', ':', ',', '*'])
+}

@@ -98,6 +98,15 @@ impl Family {
         self
     }
 
+    /// Removes the series about a namespace: those with it as their label `namespace`, or with a name that ends in `@` and it.
+    pub fn hide_namespaces(&mut self, is_hidden: impl Fn(&str) -> bool) {
+        let names_one = |(name, value): &(&str, String)| match value.rsplit_once('@') {
+            Some((_, namespace)) => is_hidden(namespace),
+            None => *name == "namespace" && is_hidden(value),
+        };
+        self.series.retain(|(labels, _)| !labels.iter().any(names_one));
+    }
+
     /// Adds a label to every series, if the metric's name begins with `prefix`.
     pub fn add_label(&mut self, prefix: &str, name: &'static str, value: &str) {
         let series = self.series.iter_mut().filter(|_| self.name.starts_with(prefix));

@@ -8,7 +8,6 @@ use crate::cluster::join::JoinGate;
 use crate::cluster::membership::Membership;
 use crate::cluster::multiregion::MultiregionJobs;
 use crate::cluster::regions::Regions;
-use crate::cluster::trust::JoinTrust;
 use crate::config::{NodeApi, ServerConfig};
 use crate::leader::Leader;
 use crate::leader::ca_rotation::CaRotator;
@@ -117,8 +116,7 @@ impl ServerState {
             &server,
             config.retry_join.clone(),
         ));
-        let join_gate =
-            Arc::new(JoinGate::new(replica.clone(), pki.clone(), membership.clone(), JoinTrust::new(&config)));
+        let join_gate = Arc::new(JoinGate::new(replica.clone(), pki.clone(), membership.clone(), &config));
         let tunnels = Arc::new(Tunnels::new(replica.clone(), sessions.clone(), config.timing.session_grace));
         let saver = |schedule| {
             Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, &config.data_dir, duty_stats.clone()))

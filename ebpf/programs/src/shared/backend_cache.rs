@@ -112,6 +112,8 @@ fn put_port(bucket: u32, key: u64, port: Be16) {
 
 /// Selects the backend of an IPv4 flow: the cached one if there is one, and otherwise the ring's,
 /// which is then cached. A SYN always starts a new connection, so it ignores the cache.
+///
+/// On a node with a firewall, every new flow is denied here, and left to [`super::policy::select`].
 #[inline(always)]
 pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
@@ -120,6 +122,9 @@ pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
         l4,
         #[inline(always)]
         || {
+            if super::firewall::is_active() {
+                return Err(Reason::SourceDenied);
+            }
             // A new flow misses the CPU's cache in every table. Starting all loads here lets the
             // CPU wait for them at once, instead of one after the other.
             cache.prefetch();

@@ -6,11 +6,15 @@ use crate::shared::{
     maps::{ENDPOINT_CACHE, ENDPOINTS, NEXT_HOPS, NODE_BY_ADDR, NODE_CACHE, UPLINK, VIPS},
 };
 use abi::{
-    Be32, CachedEndpoint, CachedNode, Endpoint, FragmentKey, NextHop, PROTO_ICMP, UPLINK_READY, UPLINK_WILDCARD_PORTS,
-    Uplink, VIP_ONLY_IPV4, VIP_ONLY_IPV6, VIP_WILDCARD_PORT, VipBucket, VipKey, VipValue, Vlan,
+    Be32, CachedEndpoint, CachedNode, Endpoint, FragmentKey, Ip6, NextHop, PROTO_ICMP, Source, UPLINK_READY,
+    UPLINK_WILDCARD_PORTS, Uplink, VIP_ONLY_IPV4, VIP_ONLY_IPV6, VIP_WILDCARD_PORT, VipBucket, VipKey, VipValue, Vlan,
     maps::{NEXT_HOPS_MAX, NODE_CACHE_MAX},
 };
-use aya_ebpf::helpers::bpf_jiffies64;
+use aya_ebpf::{
+    btf_maps::{LpmTrie, lpm_trie::Key},
+    helpers::bpf_jiffies64,
+};
+use core::mem::MaybeUninit;
 use packet::{Bytes, Ipv4, L3, icmp::ECHO_PORT};
 
 /// The frontend of an original destination: the one for exactly this port, or else the one for all
@@ -183,4 +187,30 @@ pub fn cached_endpoint(addr: Be32) -> Option<Endpoint> {
     let &CachedEndpoint { ifindex, mac, host_mac, .. } =
         ENDPOINT_CACHE.get(addr.get() & 0xff).filter(|cached| cached.addr == addr)?;
     Some(Endpoint { ifindex, mac, host_mac })
+}
+
+/// The value of the longest prefix that contains the [`Source`] of these two parts.
+#[inline(always)]
+pub fn by_source<const SIZE: usize>(
+    trie: &'static LpmTrie<Source, u32, SIZE>,
+    frontend: u64,
+    client: Ip6,
+) -> Option<&'static u32> {
+    // The trie's key is a prefix length followed by a `Source`.
+    let mut words = MaybeUninit::<[u32; 7]>::uninit();
+    let start: *mut u32 = words.as_mut_ptr().cast();
+    let key = [frontend, client.high, client.low];
+    // SAFETY: the key's seven words are written one by one: the compiler would merge two into a
+    // store that is misaligned on the stack, which the verifier rejects.
+    let key = unsafe {
+        start.write_volatile(8 * size_of::<Source>() as u32);
+        let mut i = 0;
+        while i < 3 {
+            start.add(1 + 2 * i).write_volatile(key[i] as u32);
+            start.add(2 + 2 * i).write_volatile((key[i] >> 32) as u32);
+            i += 1;
+        }
+        &*start.cast::<Key<Source>>()
+    };
+    trie.get(key)
 }

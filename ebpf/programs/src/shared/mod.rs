@@ -8,6 +8,7 @@ mod barrier;
 pub mod dns_answers;
 pub mod dns_leases;
 pub mod external_addrs;
+pub mod firewall;
 pub mod flow_table;
 pub mod hairpin;
 pub mod host_sockets;

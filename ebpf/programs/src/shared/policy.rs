@@ -10,11 +10,10 @@ use crate::shared::{
 };
 use abi::{
     Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
-    POLICY_FENCED, POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
+    POLICY_FENCED, POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
     VIP_WILDCARD_PORT, VipKey, VipValue, block_of,
 };
-use aya_ebpf::{bindings::BPF_ANY, btf_maps::lpm_trie::Key, helpers::bpf_ktime_get_coarse_ns};
-use core::mem::MaybeUninit;
+use aya_ebpf::{bindings::BPF_ANY, helpers::bpf_ktime_get_coarse_ns};
 use packet::{FlowHash, Ipv4, Transport};
 
 /// Denies clients that may not use VIPs. Any external host can route the range of VIPs to a node,
@@ -40,10 +39,11 @@ pub fn check_client_v6(vip: &VipValue, client: Ip6, prefix: Ip6) -> Result<(), R
 
 /// As [`backend_cache::select`], but applies the service's policy if it has one.
 #[inline(always)]
-pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
+pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport, passes_firewall: impl FnOnce() -> bool) -> Choice {
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
     let key = CacheEntry::key_of(ip.src, l4.src_port, vip.frontend);
-    select_with(vip, || lookup::for_ipv4(vip), Client::of(ip.src), CacheHandle::of(hash, key), || hash.slot(), l4)
+    let cache = CacheHandle::of(hash, key);
+    select_with(vip, || lookup::for_ipv4(vip), Client::of(ip.src), cache, || hash.slot(), l4, passes_firewall)
 }
 
 /// The client of a service, in the two forms that policies need.
@@ -64,7 +64,7 @@ impl Client {
 
 /// As [`select`], for a client of either address family.
 ///
-/// The two closures run only for a flow that is not cached. `for_family` returns the frontend whose
+/// The closures run only for a flow that is not cached. `for_family` returns the frontend whose
 /// ring serves the client's address family, and `slot` the hash that selects a slot of that ring.
 /// So existing flows continue even if the service no longer accepts their family.
 #[inline(always)]
@@ -75,12 +75,16 @@ pub fn select_with(
     cache: CacheHandle,
     slot: impl FnOnce() -> u32,
     l4: &Transport,
+    passes_firewall: impl FnOnce() -> bool,
 ) -> Choice {
     let mut choice = cache.select(
         l4,
         #[inline(always)]
         || {
             let vip = for_family().ok_or(Reason::NoBackend)?;
+            if !passes_firewall() {
+                return Err(Reason::SourceDenied);
+            }
             admit(&vip, client)?;
             let slot = slot();
             let id = choose(&vip, client.key, slot)?;
@@ -105,6 +109,7 @@ pub fn select_v6(
     cache: CacheHandle,
     slot: impl FnOnce() -> u32,
     l4: &Transport,
+    passes_firewall: impl FnOnce() -> bool,
 ) -> Option<Choice> {
     let mut is_host_port = false;
     let for_family = || {
@@ -112,7 +117,7 @@ pub fn select_v6(
         is_host_port = for_family.is_none() && vip.flags & VIP_NODE_ADDR != 0;
         for_family
     };
-    let choice = select_with(vip, for_family, client, cache, slot, l4);
+    let choice = select_with(vip, for_family, client, cache, slot, l4, passes_firewall);
     if is_host_port { None } else { Some(choice) }
 }
 
@@ -178,23 +183,7 @@ fn is_of_stale_node(client: Be32) -> bool {
 /// Whether the allow list of this frontend has a range that contains the client.
 #[inline(always)]
 fn is_source_allowed(frontend: u64, client: Ip6) -> bool {
-    // The trie's key is a prefix length followed by a `Source`.
-    let mut words = MaybeUninit::<[u32; 7]>::uninit();
-    let start: *mut u32 = words.as_mut_ptr().cast();
-    let key = [frontend, client.high, client.low];
-    // SAFETY: the key's seven words are written one by one: the compiler would merge two into a
-    // store that is misaligned on the stack, which the verifier rejects.
-    let key = unsafe {
-        start.write_volatile(8 * size_of::<Source>() as u32);
-        let mut i = 0;
-        while i < 3 {
-            start.add(1 + 2 * i).write_volatile(key[i] as u32);
-            start.add(2 + 2 * i).write_volatile((key[i] >> 32) as u32);
-            i += 1;
-        }
-        &*start.cast::<Key<Source>>()
-    };
-    SOURCES.get(key).is_some()
+    lookup::by_source(&SOURCES, frontend, client).is_some()
 }
 
 /// Selects a backend for a service with affinity, and remembers it for the client's next flow.

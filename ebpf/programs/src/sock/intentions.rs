@@ -4,10 +4,11 @@
 //! The `sk_lookup` program runs in the allocation's network namespace when the kernel looks for the
 //! socket of a packet. Established connections are found without it. So there is no packet to
 //! parse, connections survive a change of intentions, and a denied client gets a reset or an ICMP
-//! error at once. The same program guards [`strict`] ports.
+//! error at once. The same program guards [`strict`] ports, and applies `mesh.allow`.
 
 use crate::{
     shared::{
+        firewall,
         ip::AF_INET,
         maps::{INTENTIONS, UPLINK, WORKLOADS},
         telemetry::{events, metrics},
@@ -50,6 +51,11 @@ fn is_lookup_allowed(ctx: &SkLookupContext) -> bool {
         return false;
     }
 
+    if firewall::has_allowlists() && !passes_allowlist(&tuple) {
+        metrics::reason(Reason::SourceDenied);
+        return false;
+    }
+
     // The mesh decides next.
     if proto == PROTO_TCP && mesh::is_enabled() {
         match strict::check(&tuple) {
@@ -71,6 +77,17 @@ fn is_lookup_allowed(ctx: &SkLookupContext) -> bool {
     );
     metrics::reason(Reason::IntentionDenied);
     false
+}
+
+/// A program may always connect to itself. Addresses of the overlay are judged in their IPv4 form.
+#[inline(always)]
+fn passes_allowlist(tuple: &SocketTuple) -> bool {
+    let Some(uplink) = UPLINK.get(0) else { return true };
+    let has_ipv4 = |address: Ip6| address.has_same_prefix(Ip6::MAPPED) || address.has_same_prefix(uplink.ipv6_prefix);
+    let addr = if has_ipv4(tuple.local) { tuple.local.embedded_ipv4() } else { tuple.local.surrogate() };
+    let client = if has_ipv4(tuple.remote) { Ip6::MAPPED.map_ipv4(tuple.remote.embedded_ipv4()) } else { tuple.remote };
+    (tuple.remote.high, tuple.remote.low) == (tuple.local.high, tuple.local.low)
+        || firewall::instance_admits(addr, tuple.local_port, client.high, client.low)
 }
 
 /// The addresses and ports of the lookup, as the receiving socket sees them.

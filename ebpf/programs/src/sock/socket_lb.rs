@@ -11,6 +11,7 @@
 use crate::{
     shared::{
         backend_cache::CacheHandle,
+        firewall,
         lookup::{self, endpoint},
         maps::{BACKENDS, MORE_PEERS, PEERS, SOCKET_LB_NETNS, UPLINK},
         policy::{self, Client},
@@ -201,7 +202,7 @@ pub fn getsockname4(ctx: SockAddrContext) -> i32 {
 /// service's ring.
 #[inline(always)]
 pub fn on_connect<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
-    let Some(service) = service::<N>(ctx) else { return on_direct_connect::<N>(ctx, check_intentions::<N>(ctx)) };
+    let Some(service) = service::<N>(ctx) else { return on_direct_connect::<N>(ctx, check_direct::<N>(ctx)) };
     // SAFETY: the helper has no preconditions.
     let random = || unsafe { bpf_get_prandom_u32() };
     let chosen = pick::<N>(ctx, &service, random);
@@ -269,7 +270,7 @@ fn is_udp_reconnect(ctx: &SockAddrContext) -> bool {
 /// one backend while that is healthy; see [`CacheHandle::select_for_socket`].
 #[inline(always)]
 pub fn on_sendmsg<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
-    let Some(service) = service::<N>(ctx) else { return check_intentions::<N>(ctx) };
+    let Some(service) = service::<N>(ctx) else { return check_direct::<N>(ctx) };
     let cache = CacheHandle::of_socket(cookie(ctx), &service.vip, N::is_ipv6(ctx));
     // The ring's slots are derived from the hash, not from the cookie itself: cookies and a
     // backend's slots both advance in fixed steps, which can coincide.
@@ -312,6 +313,30 @@ pub fn on_getpeername<N: SockAddr>(ctx: &SockAddrContext) {
 fn cookie(ctx: &SockAddrContext) -> u64 {
     // SAFETY: the helper takes this program type's context.
     unsafe { bpf_get_socket_cookie(ctx.as_ptr()) }
+}
+
+/// Judges a connection to an address that is no frontend, such as an instance's own.
+#[inline(always)]
+fn check_direct<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
+    if firewall::has_allowlists()
+        && let Some(source) = netns_address(ctx)
+        && let Some((addr, port)) = N::destination(ctx)
+        && !passes_allowlist(source, addr, port)
+    {
+        return DENY;
+    }
+    check_intentions::<N>(ctx)
+}
+
+/// The instance's node cannot tell an allocation from its node once the packets are masqueraded or tunnelled.
+#[inline(always)]
+pub fn passes_allowlist(source: Be32, addr: Be32, port: Be16) -> bool {
+    let client = abi::Ip6::MAPPED.map_ipv4(source);
+    let passes = source == addr || firewall::instance_admits(addr, port, client.high, client.low);
+    if !passes {
+        metrics::reason(Reason::SourceDenied);
+    }
+    passes
 }
 
 /// Denies the connection with EPERM if no intention allows it. The destination's node would deny it

@@ -71,7 +71,7 @@ fn try_tc_service(ctx: &TcContext) -> Result<i32, Reason> {
     }
 
     // Select a backend, and reject the packet if it cannot go there.
-    let choice = policy::select(&vip, &ip, &l4);
+    let choice = policy::select(&vip, &ip, &l4, || true);
     if choice.error != 0 {
         return reject(ctx, &ip, &l4, &original_dst, reason_of(choice.error));
     }
@@ -165,7 +165,9 @@ fn try_tc_v6_service(ctx: &TcContext) -> Result<i32, Reason> {
     let slot = || ipv6::flow_hash(ip.src, l4.src_port, original_dst, l4.dst_port).slot();
     let cache = CacheHandle::of(Digest::cache_hash(cache_key), cache_key);
     let client = policy::Client::of(ip.src.embedded_ipv4());
-    let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, &l4) else { return Ok(TC_ACT_UNSPEC) };
+    let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, &l4, || true) else {
+        return Ok(TC_ACT_UNSPEC);
+    };
     if choice.error != 0 {
         return reject_v6(ctx, &ip, &l4, &key, reason_of(choice.error));
     }

@@ -160,6 +160,9 @@ fn on_client(frame: &mut impl Frame, ip: Ipv4, l4: Transport) -> Result<Next, Re
         return tail_call(frame, programs::POLICY).map(Next::Done);
     }
     let choice = backend_cache::select(&vip, &ip, &l4);
+    if choice.error == Reason::SourceDenied.code() {
+        return tail_call(frame, programs::POLICY).map(Next::Done);
+    }
     let is_dsr = false; // only a policy can ask for DSR
     load_balance(frame, ip, l4, uplink, choice, is_dsr)
 }

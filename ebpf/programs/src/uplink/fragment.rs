@@ -6,7 +6,7 @@
 
 use crate::{
     shared::{
-        backend_cache,
+        backend_cache, firewall,
         lookup::{self, fragment_key, uplink},
         maps::{BACKENDS, FRAGMENTS, NODES},
         policy, snat,
@@ -54,7 +54,7 @@ fn on_first_fragment(frame: &mut impl Frame, ip: Ipv4, uplink: &'static Uplink) 
     };
     events::set_packet(ip.src, ip.dst, &l4);
     policy::check_client(&vip, ip.src)?;
-    let choice = policy::select(&vip, &ip, &l4);
+    let choice = policy::select(&vip, &ip, &l4, || firewall::admits(&vip, &original_dst, ip.src));
     if choice.error == 0 {
         let key = fragment_key(frame, &ip).ok_or(Reason::Truncated)?;
         let destination = Fragment { backend: choice.id, ..Fragment::default() };

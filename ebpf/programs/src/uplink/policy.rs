@@ -1,9 +1,9 @@
-//! Load balancing for services with a policy, and for ports that the host also listens on. Kept out
-//! of `xdp_uplink` so that other packets pay only for a flag test.
+//! Load balancing for services with a policy, for ports that the host also listens on, and for new
+//! flows on a node with a firewall. Kept out of `xdp_uplink` so that other packets pay only for a flag test.
 
 use crate::{
     shared::{
-        host_sockets,
+        firewall, host_sockets,
         lookup::{self, uplink},
         policy::{check_client, is_dsr, select},
     },
@@ -37,7 +37,7 @@ fn try_policy(frame: &mut impl Frame) -> Result<u32, Reason> {
     if host_sockets::owns(frame.ctx(), &vip, &ip, &l4) {
         return Ok(PASS);
     }
-    let choice = select(&vip, &ip, &l4);
+    let choice = select(&vip, &ip, &l4, || firewall::admits(&vip, &key, ip.src));
     match classify::load_balance(frame, ip, l4, uplink, choice, is_dsr(&vip))? {
         Next::Done(action) => Ok(action),
         Next::Deliver(delivery) => delivery.deliver(frame),

@@ -231,7 +231,8 @@ impl Process {
         self.host.0 = host.unwrap_or_else(|| std::mem::take(&mut self.host.0));
         if let Some(settings) = settings {
             let closed = settings.closed_namespaces.clone();
-            self.tables.restrictions = Arc::new(model::Restrictions { apply: !closed.is_empty(), closed });
+            self.tables.restrictions =
+                Arc::new(model::Restrictions { apply: !closed.is_empty(), closed, ..Default::default() });
             self.tables.settings = Arc::new(settings);
         }
         if has_new_rules {

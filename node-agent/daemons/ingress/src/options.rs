@@ -6,7 +6,7 @@ use crate::auth::Scheme;
 use ipnet::IpNet;
 use route_tags::{Matcher, Sts};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,6 +29,9 @@ pub struct Options {
     /// Address for `/health`, which is public, and for `/routes`, `/api/routes` and `/metrics`, which only this
     /// machine can read.
     pub admin: SocketAddr,
+    /// The interfaces at whose addresses a listener on all addresses answers other machines. `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interfaces: Option<BTreeSet<String>>,
     pub matcher: Matcher,
     pub strategy: Strategy,
     /// Name of the header to which a unique request id is written.
@@ -183,6 +186,7 @@ impl Default for Options {
             prefers_cluster_certificates: false,
             tcp_ports: Vec::new(),
             admin: everywhere(9998),
+            interfaces: None,
             matcher: Matcher::Prefix,
             strategy: Strategy::Random,
             request_id: None,
@@ -298,6 +302,7 @@ impl Options {
         Self {
             is_health_only: true,
             admin: self.admin,
+            interfaces: self.interfaces.clone(),
             proxy_protocol_peers: self.proxy_protocol_peers.clone(),
             shutdown_delay: self.shutdown_delay,
             ..Self::default()

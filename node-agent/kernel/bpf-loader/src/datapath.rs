@@ -343,6 +343,19 @@ impl Datapath {
         self.maps.generation.set(0, &generation, 0).map_err(crate::error::on_map(maps::GENERATION))
     }
 
+    pub fn load_port_access(&self) -> Result<port_access::Entries, KernelError> {
+        crate::maps::firewall::read(&self.pins)
+    }
+
+    /// Changes whom the ports admit. `present` is what the map holds.
+    pub fn publish_port_access(
+        &mut self,
+        present: &port_access::Entries,
+        wanted: &port_access::Entries,
+    ) -> Result<(), KernelError> {
+        crate::maps::firewall::write(&self.pins, &mut self.maps, present, wanted)
+    }
+
     pub fn load_fences(&self) -> Result<dataplane::Fences, KernelError> {
         crate::maps::fences::read(&self.pins)
     }

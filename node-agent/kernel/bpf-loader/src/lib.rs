@@ -56,7 +56,7 @@ pub use maps::flows::{FlowPhase, FlowPressure};
 pub use maps::traffic::{KernelCaller, OriginalDst, TrafficEnds, TrafficEntry, TrafficTable};
 pub use masquerade::{MasqueradePrograms, MasqueradeSource};
 pub use mesh_sockets::{MeshSockets, Redirected, mesh_pins};
-pub use netdev::iptables_legacy::legacy_chain_needing_rule;
+pub use netdev::iptables_legacy::{legacy_chain_needing_rule, legacy_tables};
 pub use netdev::mtu::interface_mtu;
 pub use netdev::{
     InterfaceError, enable_tx_offloads, enabled_features, netns_cookie, rss_hashes_udp_ports, set_feature, set_gro,

@@ -37,8 +37,8 @@ pub use drift::{Expected, ExpectedLink, KernelState};
 pub use error::Error;
 pub use firewall::{
     BlockingChain, ContainerPorts, Direction, ForwardedPort, Handover, HandoverScope, Offload, OtherLinks,
-    OverlayAddresses, PublishedPort, RulesetWatch, SavedState, TrackingCause, arp_competitor, ipv4_subnets,
-    is_link_down, machine_addresses, missing_reservation,
+    OverlayAddresses, PublishedPort, RulesetWatch, SavedState, TrackingCause, TransitLinks, arp_competitor,
+    closed_addresses, inbound_ruleset, ipv4_subnets, is_link_down, machine_addresses, missing_reservation,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Neighbour, NextHop};

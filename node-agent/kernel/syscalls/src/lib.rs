@@ -113,14 +113,14 @@ pub fn exit_status(pidfd: impl AsFd) -> Option<std::process::ExitStatus> {
         .then(|| std::os::unix::process::ExitStatusExt::from_raw(info.status))
 }
 
-/// Reads an IPv4 socket option. `value` contains the request and is overwritten by the result.
-pub fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
+/// Reads a socket option. `value` contains the request and is overwritten by the result.
+pub fn get_sockopt(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let socket = socket.as_fd().as_raw_fd();
     let start = value.as_mut_ptr().cast();
     let length = &raw mut length;
     // SAFETY: the kernel writes at most `length` bytes to the slice.
-    match unsafe { libc::getsockopt(socket, libc::IPPROTO_IP, option, start, length) } {
+    match unsafe { libc::getsockopt(socket, level, option, start, length) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }

@@ -34,7 +34,7 @@ pub use fences::Fences;
 pub use image::{MapDelta, MapImage, Ring, Write, diff};
 pub use indices::{
     Indices, external_instances_at_kernel_ports, has_host_instance_at_kernel_port, has_kernel_ports, host_ports,
-    instance_ports, ipv6_prefix, is_frontend, kernel_ports, own_blocks, ports_at_own_address, remote_blocks,
+    instance_ports, ipv6_prefix, is_frontend, kernel_ports, own_blocks, ports_at_own_address, remote_blocks, serves,
 };
 pub use problem::{RouteProblem, RouteProblemKind};
 pub use route_tags::edge as tags;

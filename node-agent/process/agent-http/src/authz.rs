@@ -311,6 +311,12 @@ impl Authorizer {
         Ok(services.into_iter().filter(|service| readable.contains(&service.service)).collect())
     }
 
+    /// Whether the caller is known to be allowed to read the namespace's jobs.
+    pub async fn can_read_jobs(&self, caller: &Caller, namespace: &str) -> bool {
+        let check = caller.check_request("GET", LIST_ALLOCS, namespace);
+        caller.is_root || self.decide_without_waiting(&check).await.is_some_and(|reply| reply.refusal.is_none())
+    }
+
     /// Removes the ids of allocations, the names of their checks and the options of routes, unless the caller is known
     /// to be allowed to read their namespace.
     pub async fn hide_alloc_ids(&self, caller: Option<&Caller>, report: &mut RouteReport) {
@@ -319,8 +325,7 @@ impl Authorizer {
         for service in &mut report.services {
             let (namespace, _) = namespace::split(&service.name);
             if !readable.contains_key(namespace) {
-                let reply = self.decide_without_waiting(&caller.check_request("GET", LIST_ALLOCS, namespace)).await;
-                readable.insert(namespace.to_owned(), reply.is_some_and(|reply| reply.refusal.is_none()));
+                readable.insert(namespace.to_owned(), self.can_read_jobs(caller, namespace).await);
             }
             if !readable[namespace] {
                 for backend in &mut service.backends {

@@ -100,6 +100,10 @@ pub struct NetConfig {
     pub saved_ports: Option<SavedPorts>,
     pub intentions: IntentionsWatch,
     pub repairs: Repairs,
+    /// Gets the ports that the node's firewall closes.
+    pub closed_ports: watch::Sender<model::node::closed_ports::ClosedPorts>,
+    /// The data directory, if the ports that an earlier release has served there are yet to be recorded.
+    pub upgraded_dir: Option<PathBuf>,
     /// `None` for a stack that belongs to no cluster.
     pub link_gaps: Option<LinkGaps>,
     pub saved_settings: Option<SavedSettingsFile>,
@@ -339,6 +343,7 @@ pub fn purge(
         }
         uplink::offloads::restore(&network.disabled_offloads().unwrap_or_default());
         network.remove_firewall()?;
+        network.limit_transit(&netlink::TransitLinks::new()).await?;
         if let Some(file) = saved_settings {
             file.remove();
         }

@@ -10,6 +10,9 @@ pub struct RouteReport {
     /// The generation of the routing data in the kernel's maps.
     pub generation: u64,
     pub services: Vec<RouteService>,
+    /// With `?ports=true`: the ports at the node's addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<RoutePort>,
     /// Counted packets by reason, since the maps were created.
     pub drops: BTreeMap<String, u64>,
     /// What happened to the packets counted for each reason: `passed`, `dropped`, `answered`, `noted`.
@@ -54,6 +57,39 @@ pub struct RouteReport {
     pub has_server: bool,
 }
 
+/// A port at one of a node's addresses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoutePort {
+    pub address: IpAddr,
+    pub port: u16,
+    /// `tcp` or `udp`.
+    pub proto: String,
+    pub kind: PortKind,
+    pub owner: String,
+    /// The clients from outside the cluster that it admits, in words.
+    pub clients: String,
+    /// Whether the node's firewall keeps some clients out.
+    pub is_filtered: bool,
+    /// Whether it is in `client.firewall_exempt_ports`.
+    pub is_exempt: bool,
+    /// Whether `mesh.allow` or intentions keep some clients out.
+    pub has_allowlist: bool,
+    /// About a rule of the firewall that does not apply as it is written.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub caveat: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PortKind {
+    KernelPort,
+    HostPort,
+    /// A program in the node's own network listens there.
+    Program,
+    /// The node's firewall sends its packets elsewhere.
+    Redirect,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRefusal {
     #[serde(flatten)]
@@ -68,6 +104,7 @@ pub struct RouteRefusal {
 pub struct RouteQuery {
     pub reasons: bool,
     pub calls: bool,
+    pub ports: bool,
 }
 
 /// The requests and connections from one source to one instance.

@@ -6,7 +6,10 @@ use crate::mesh::routed::{RoutedIntention, RoutedMesh};
 use crate::namespace::split;
 use crate::service::connect::ANY;
 use scalar::matches_glob;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// With this key and value in its `meta`, a namespace's metrics need no token.
+pub const PUBLIC_METRICS: (&str, &str) = ("mesh.metrics", "public");
 
 /// The restrictions that nodes enforce on services that have not asked for any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,6 +18,8 @@ pub struct Restrictions {
     pub apply: bool,
     /// The namespaces that refuse some other one, each with the patterns of those that it admits.
     pub closed: BTreeMap<String, Vec<String>>,
+    /// The namespaces whose metrics need a token that may read their jobs.
+    pub private_metrics: BTreeSet<String>,
 }
 
 /// Why a caller may not connect.
@@ -41,7 +46,7 @@ impl Restrictions {
                 closed.insert((*name).to_owned(), allowed.to_vec());
             }
         }
-        Self { apply: has_denial || !closed.is_empty(), closed }
+        Self { apply: has_denial || !closed.is_empty(), closed, private_metrics: BTreeSet::new() }
     }
 
     pub fn is_closed(&self, namespace: &str) -> bool {

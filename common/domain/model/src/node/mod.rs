@@ -1,5 +1,6 @@
 //! A machine with an agent, as the catalog sees it.
 
+pub mod closed_ports;
 pub mod consul_node;
 pub mod csi;
 pub mod dynamic_volume;

@@ -106,6 +106,7 @@ const SOCKETS: &str = "sockets";
 /// In the `meta` of a group.
 pub const SOCKETS_KEY: &str = "mesh.sockets";
 const INTENTIONS: &str = "intentions";
+const REGISTERED: &str = "registered";
 const EGRESS: &str = "egress";
 const FAILOVER: &str = "failover";
 const REGIONS: &str = "regions";
@@ -115,6 +116,32 @@ const SLOW_START_MAX: Duration = Duration::from_secs(3600);
 /// The longest affinity. A client that must stay with one instance for longer needs shared session state instead.
 const AFFINITY_MAX: Duration = Duration::from_secs(24 * 3600);
 const AFFINITY_MIN: Duration = Duration::from_secs(1);
+
+/// Checks whether a program may register itself at a node as a further instance of a service, and so get a share of its
+/// traffic. `is_held`: a job keeps the service while it has no instance.
+///
+/// A service that has such instances goes on taking them, as it must while its jobs move over from another scheduler.
+pub fn check_registration<'a>(
+    service: &str,
+    instances: impl IntoIterator<Item = &'a crate::Instance>,
+    is_held: bool,
+) -> Result<(), ValidationError> {
+    let key = format!("{PREFIX}{REGISTERED}");
+    let mut is_of_job = is_held;
+    for instance in instances {
+        if instance.is_registered() || instance.meta.get(&key).is_some_and(|value| value.trim() == "allow") {
+            return Ok(());
+        }
+        is_of_job = true;
+    }
+    if is_of_job {
+        return validation::invalid(format!(
+            "service `{service}` belongs to a job; choose another name, or set `\"{key}\" = \"allow\"` in the `meta` of the \
+             job's service"
+        ));
+    }
+    Ok(())
+}
 
 impl Balancing {
     /// Parses the meta keys that start with `mesh.`. Unknown keys are errors.
@@ -162,6 +189,9 @@ impl Balancing {
                 // This key does not affect load balancing; see `enforces_intentions`.
                 (INTENTIONS, "enforce" | "off") => {}
                 (INTENTIONS, _) => return invalid("expected \"enforce\" or \"off\""),
+                // See `check_registration`.
+                (REGISTERED, "allow") => {}
+                (REGISTERED, _) => return invalid("expected \"allow\""),
                 (EGRESS, _) => egress::check_meta(meta)?,
                 (FAILOVER | REGIONS, _) => {
                     RegionPolicy::parse(meta)?;
@@ -174,7 +204,8 @@ impl Balancing {
                 _ => {
                     let keys =
                         [ZONE, ZONE_SPILL, NODE, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS];
-                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).chain([EGRESS, FAILOVER, REGIONS]);
+                    let keys =
+                        keys.into_iter().chain(ConnectionPolicy::KEYS).chain([EGRESS, FAILOVER, REGIONS, REGISTERED]);
                     let keys = keys.map(|key| format!("{PREFIX}{key}"));
                     let keys = keys.collect::<Vec<_>>().join(", ");
                     return validation::invalid(format!("unknown key {PREFIX}{key}: expected one of {keys}"));

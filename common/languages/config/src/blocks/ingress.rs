@@ -23,6 +23,8 @@ pub struct Ingress {
     pub certificates: Option<PathBuf>,
     /// Ports that are proxied as plain TCP.
     pub tcp_ports: Option<Vec<u16>>,
+    /// Interfaces at whose addresses the ingress answers, besides those with kernel ports.
+    pub interfaces: Vec<String>,
     pub request_id_header: Option<String>,
     /// Proxies whose `X-Forwarded-…` headers are trusted.
     pub trusted_proxies: Option<Vec<IpNet>>,
@@ -111,6 +113,7 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
         strategy: reader.one_of(&mut section, "strategy", &STRATEGIES),
         certificates: reader.path(&mut section, "certificates"),
         tcp_ports: reader.parsed(&mut section, "tcp_ports", "a list of at most ten ports", ports_hint, ports),
+        interfaces: reader.parsed_list(&mut section, "interfaces", interface).unwrap_or_default(),
         request_id_header: reader.parsed(&mut section, "request_id_header", "a header name", None, header),
         trusted_proxies: reader.cidrs(&mut section, "trusted_proxies"),
         forwarded_headers: reader.one_of(&mut section, "forwarded_headers", &FORWARDED_HEADERS),
@@ -177,6 +180,12 @@ fn external_auth(section: &mut Section, reader: &mut Reader<'_>) -> Option<Exter
     let timeout = reader.parsed(section, "timeout", "a duration from 1ms to 1h", None, limit).unwrap_or(AUTH_TIMEOUT);
     let endpoint = reader.checked(section, "endpoint", endpoint)?;
     Some(ExternalAuth { endpoint, set_auth_headers, append_auth_headers, timeout })
+}
+
+fn interface(text: &str) -> Result<String, &'static str> {
+    crate::address::is_interface_name(text)
+        .then(|| text.to_owned())
+        .ok_or("expected an interface name; `ip link` lists them")
 }
 
 fn endpoint(text: &str) -> Result<String, &'static str> {

@@ -65,6 +65,11 @@ impl JoinSecrets {
         !self.keys.is_empty() || !self.certificates.is_empty()
     }
 
+    /// Whether only what servers have admits a server.
+    pub fn tell_servers_apart(&self) -> bool {
+        !self.certificates.is_empty() && self.certificates.iter().all(|own| own.server_name.is_some())
+    }
+
     /// Checks that the certificates can be read and that peers would accept them for this role.
     pub fn check(&self, role: Role) -> Result<(), JoinCertificateError> {
         self.certificates.iter().try_for_each(|certificate| certificate.check(role))

@@ -5,6 +5,7 @@ pub mod operations;
 mod regions;
 mod traffic;
 
+use acl::{Capability, Permission};
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, HttpError, json_response};
 use api_core::views::jobs::{job_summary, status};
@@ -50,6 +51,13 @@ pub(crate) async fn read(State(state): State<Arc<ServerState>>, options: QueryOp
     // server ask for them with `?jobs`.
     if state.is_leader() || options.is_true("jobs") {
         families.extend(of_jobs(&catalog, &crate::health::recent_requests(&state.traffic().view(), |_| true)));
+    }
+
+    let private = &catalog.restrictions().private_metrics;
+    let may_read =
+        |namespace: &str| options.caller.may(Permission::Namespace { namespace, capability: Capability::ReadJob });
+    for family in &mut families {
+        family.hide_namespaces(|namespace| private.contains(namespace) && !may_read(namespace));
     }
 
     let readings = state.replica().timings().read();

@@ -214,7 +214,8 @@ pub static SECTIONS: &[Section] = sections! {
         GET "/v1/mesh/routes", All(Kind::Node, Read),
             "Returns the node's data path: `node`, `generation`, `services` with their `frontends`, `backends` and \
              `http` routes, packet counts by reason in `drops`, `notices`, `uplink_mode` and the fill of the BPF \
-             `tables`. `?reasons=true` adds the failing checks, `?calls=true` requests by instance.";
+             `tables`. `?reasons=true` adds the failing checks, `?calls=true` requests by instance, \
+             `?ports=true` the node's ports.";
         GET "/v1/mesh/flows", All(Kind::Node, Read),
             "Lists tracked connections, filtered by `?client`, `?dialled`, `?backend` and `?port`, at most `?limit` \
              (100). Returns `node`, the count `matching`, and `flows`.";

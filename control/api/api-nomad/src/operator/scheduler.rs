@@ -10,10 +10,11 @@ use axum::http::StatusCode;
 use catalog::Catalog;
 use cluster_state::{Algorithm, Command, Rebalance, SchedulerSettings, Table};
 use http_util::read_body;
-use model::Job;
+use model::{Job, Node, TaskGroup};
 use nomad_api::replies;
 use serde::Deserialize;
 use server::raft::api_index;
+use std::collections::BTreeSet;
 
 pub(crate) async fn settings(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
@@ -157,7 +158,40 @@ pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String
     let taken = catalog.hosts_taken_by(job).into_iter().map(|(host, loser)| {
         format!("Requests for {host} will go to this job, instead of the routes without a host of namespace `{loser}`")
     });
-    warnings.into_iter().flatten().chain(routes).chain(taken).collect::<Vec<_>>().join("\n")
+    warnings
+        .into_iter()
+        .flatten()
+        .chain(routes)
+        .chain(taken)
+        .chain(firewall_warnings(catalog, job))
+        .collect::<Vec<_>>()
+        .join("\n")
+}
+
+/// Warns of the job's kernel ports and static ports that the firewall of a node closes to all clients outside the cluster.
+fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
+    let services = job.groups.iter().flat_map(TaskGroup::all_services);
+    let routes = services.flat_map(|service| &service.tags).filter_map(|tag| route_tags::edge::parse(tag)?.ok());
+    let kernel_ports =
+        routes.filter(|route| route.address.is_none()).map(|route| (route.port.port, route.port.proto.as_str()));
+    let ports: BTreeSet<(u16, &str)> =
+        kernel_ports.chain(job.mapped_static_ports().map(|port| (port, "tcp"))).collect();
+
+    let mut warnings = Vec::new();
+    for (port, protocol) in ports {
+        let mut closing =
+            catalog.nodes().iter().filter(|node| node.status.is_reachable() && node.firewall_closes(protocol, port));
+        let Some(Node { name, .. }) = closing.next().map(AsRef::as_ref) else { continue };
+        let others = match closing.count() {
+            0 => String::new(),
+            more => format!(" and of {more} more"),
+        };
+        warnings.push(format!(
+            "The firewall of node {name}{others} closes port {port}/{protocol} to clients outside the cluster. Open it there \
+             if they need it; `meshctl route ports -node {name}` shows whom each port admits"
+        ));
+    }
+    warnings
 }
 
 /// Warns if no node is in the job's pool. This is no error, because a pool that was scaled down has

@@ -192,7 +192,13 @@ pub(super) async fn authorize(
     // Identify the caller.
     let is_public = state.compatibility_mode() && WITHOUT_TOKEN.iter().any(|area| route.starts_with(area));
     let ignores_token = is_public && requirement == Requirement::Open && !as_task;
-    let secret = if ignores_token { None } else { secret };
+    let secret = match secret {
+        // A valid token shows the metrics of more namespaces.
+        Some(secret) if ignores_token && route == "/v1/metrics" => {
+            holder(&state, api, &secret).await.is_ok().then_some(secret)
+        }
+        secret => secret.filter(|_| !ignores_token),
+    };
     let node = receiving_node(&state, &parts, requirement);
     let mut access = AccessRequest::from_parts(&mut parts, &route, requirement, node).await;
     if state.compatibility_mode() {

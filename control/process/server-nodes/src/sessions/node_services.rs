@@ -110,7 +110,7 @@ impl<'a> ServiceCommitter<'a> {
         let mut invalid = BTreeSet::new();
         for service in std::mem::take(&mut all.services) {
             let service = catalog.admit_node_service(service);
-            match catalog.check_node_service(node, &service) {
+            match catalog.check_reported_service(node, &service) {
                 Ok(()) => all.services.push(service),
                 Err(reason) => {
                     invalid.insert((service.id, reason.to_string()));
@@ -180,7 +180,7 @@ fn valid_changes(catalog: &Catalog, node: &Node, pending: PendingServices) -> Re
     for (id, service) in pending.services {
         let mut service = service.map(|service| catalog.admit_node_service(service));
         if let Some(admitted) = &service
-            && let Err(reason) = catalog.check_node_service(node, admitted)
+            && let Err(reason) = catalog.check_reported_service(node, admitted)
         {
             log_invalid(node, &id, reason.as_str());
             service = None;

@@ -8,12 +8,13 @@ use super::join::JoinGate;
 use super::trust::{JoinTrust, Proofs};
 use crate::config::is_valid_name;
 use http_util::Endpoints;
+use http_util::host::is_own_address;
 use model::Role;
 use pki::SERVER_NAME;
 use server_core::auth::TokenRequest;
 use server_core::housekeeping;
 use server_core::util::ErrorChain;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tonic::Status;
 use wire::pb;
@@ -113,9 +114,13 @@ pub(crate) async fn on_introduction(
     request: pb::IntroduceRequest,
 ) -> Result<pb::IntroduceReply, Status> {
     let leaf = pki::sha256(&gate.pki.credentials().current().leaf);
-    let (nonce, other) = verify_request(&gate.trust, caller, &leaf, request).await?;
+    let Verified { nonce, other, may_be_node } = verify_request(&gate.trust, caller, &leaf, request).await?;
     if gate.replica.catalog().borrow().cluster().bootstrap_record().is_none() {
         return Err(Status::unavailable("this server is still bootstrapping or joining a cluster"));
+    }
+
+    if may_be_node {
+        check_expected(gate, caller.map(|caller| caller.client.ip().to_canonical())).await?;
     }
 
     let token = token_for(gate, Role::Server).await.unwrap_or_default();
@@ -140,6 +145,29 @@ pub(crate) async fn on_introduction(
     reply(&gate.trust, &leaf, &nonce, introduction)
 }
 
+/// Fails unless the operator has said that a server is at this address: it is one's address already, is in this server's
+/// `retry_join`, or has been given to `join-peer` here.
+async fn check_expected(gate: &JoinGate, address: Option<IpAddr>) -> Result<(), Status> {
+    let Some(address) = address else { return Err(Status::permission_denied("permission denied: unknown address")) };
+    let is_servers = gate.replica.snapshot().cluster().servers().any(|server| server.rpc_address.ip() == address);
+    if is_servers || is_own_address(address) || gate.invited.lock().contains(&address) {
+        return Ok(());
+    }
+    for entry in &gate.retry_join {
+        match cloud::resolve(entry).await {
+            Ok(found) if found.iter().any(|at| at.ip() == address) => return Ok(()),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(entry = cloud::redact(entry), %error, "failed to resolve an entry of retry_join")
+            }
+        }
+    }
+    Err(Status::permission_denied(format!(
+        "permission denied: nodes may have this key or certificate too, and the cluster expects no server at {address}; \
+         run `meshctl server join-peer {address}` on one of its servers, or add the address to their `retry_join`"
+    )))
+}
+
 /// A join token for one peer that has authenticated itself.
 pub(super) async fn token_for(gate: &JoinGate, role: Role) -> Option<String> {
     let _place = gate.try_acquire().ok()?;
@@ -156,13 +184,20 @@ pub(super) async fn token_for(gate: &JoinGate, role: Role) -> Option<String> {
     None
 }
 
+pub(crate) struct Verified {
+    pub nonce: Vec<u8>,
+    pub other: Introduction,
+    /// See [`JoinTrust::may_be_of_node`].
+    pub may_be_node: bool,
+}
+
 /// Parses a request after verifying that it was made for the certificate with this digest.
 pub(crate) async fn verify_request(
     trust: &JoinTrust,
     caller: Option<Endpoints>,
     leaf: &[u8; 32],
     request: pb::IntroduceRequest,
-) -> Result<(Vec<u8>, Introduction), Status> {
+) -> Result<Verified, Status> {
     let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at, proofs, region } = request;
     let is_valid = nonce.len() == 32 && is_valid_name(&name) && rpc_address.parse::<SocketAddr>().is_ok();
     if !is_valid || met.len().max(met_at.len()) > PEERS_MAX {
@@ -171,7 +206,9 @@ pub(crate) async fn verify_request(
 
     let introduction = Introduction { name, rpc_address, expect, met, met_at, token: String::new() };
     let transcript = Transcript::new("asks", &nonce, leaf, &introduction);
-    trust.check_caller(Role::Server, caller, &transcript.parts(), &Proofs { mac, proofs }).await?;
+    let proofs = Proofs { mac, proofs };
+    trust.check_caller(Role::Server, caller, &transcript.parts(), &proofs).await?;
+    let may_be_node = trust.may_be_of_node(&transcript.parts(), &proofs);
 
     // The region is checked after the proofs, so that only an authenticated caller learns this server's region.
     if !region.is_empty() && region != trust.region {
@@ -182,7 +219,7 @@ pub(crate) async fn verify_request(
             trust.region
         )));
     }
-    Ok((nonce, introduction))
+    Ok(Verified { nonce, other: introduction, may_be_node })
 }
 
 pub(crate) fn reply(

@@ -12,7 +12,7 @@ use server_core::auth::{Pki, revocation};
 use server_core::clock;
 use server_core::raft::{ProposeError, ReadUnavailable, Replica};
 use server_core::util::ErrorChain;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -29,6 +29,11 @@ pub(crate) struct JoinGate {
     pub(super) membership: Arc<Membership>,
     /// Who gets a join token on request; see [`super::introduction`] and [`super::enrollment`].
     pub(super) trust: JoinTrust,
+    /// Where the operator has said that servers are: in the configuration, and with `join-peer`.
+    pub(super) retry_join: Vec<String>,
+    pub(super) invited: parking_lot::Mutex<std::collections::BTreeSet<IpAddr>>,
+    /// Whether every machine can read a join token, as on AWS, and so can the tasks in its network.
+    publishes_token: bool,
     permits: Semaphore,
 }
 
@@ -60,6 +65,8 @@ pub enum JoinError {
     Busy,
     #[error("node {0} is a live member; stop its agent first, or join with an empty data directory")]
     NodeIdTaken(NodeId),
+    #[error("this machine has joined as node {0} already; if that is gone, try again once it is down")]
+    MachineTaken(String),
     #[error(
         "this node runs tasks of another cluster, and joining would stop them all; if that cluster is lost, restore its \
          snapshot here first with `meshctl server restore`; to give up the tasks, run `meshctl agent purge` on the node"
@@ -85,8 +92,22 @@ pub enum JoinError {
 }
 
 impl JoinGate {
-    pub(crate) fn new(replica: Arc<Replica>, pki: Arc<Pki>, membership: Arc<Membership>, trust: JoinTrust) -> Self {
-        Self { replica, pki, membership, trust, permits: Semaphore::new(JOINS_MAX) }
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        pki: Arc<Pki>,
+        membership: Arc<Membership>,
+        config: &crate::config::ServerConfig,
+    ) -> Self {
+        Self {
+            replica,
+            pki,
+            membership,
+            trust: JoinTrust::new(config),
+            retry_join: config.retry_join.clone(),
+            invited: parking_lot::Mutex::default(),
+            publishes_token: config.aws.join_token.is_some(),
+            permits: Semaphore::new(JOINS_MAX),
+        }
     }
 
     /// Limits the number of concurrent joins.
@@ -97,7 +118,11 @@ impl JoinGate {
     /// Admits the caller: uses up one use of the token and signs the certificate request. Everything that can be
     /// rejected without using the token is checked first. Requests with invalid tokens cost no signature, and no
     /// message to other servers if this one knows the token.
-    pub(crate) async fn admit(&self, request: pb::JoinRequest) -> Result<pb::JoinReply, JoinError> {
+    pub(crate) async fn admit(
+        &self,
+        request: pb::JoinRequest,
+        from: Option<IpAddr>,
+    ) -> Result<pb::JoinReply, JoinError> {
         if !is_valid_name(&request.name) {
             return Err(JoinError::Name);
         }
@@ -131,6 +156,9 @@ impl JoinGate {
         }
         let is_known = proves_former_identity(&self.replica.snapshot(), &request, node_id);
         check_absent(&self.replica.snapshot(), node_id, is_known)?;
+        if self.publishes_token && role == Role::Agent && !is_known {
+            check_machine_is_new(&self.replica.snapshot(), from)?;
+        }
         if request.has_tasks && !is_known && !node_id.is_some_and(|id| may_keep_tasks(&self.replica.snapshot(), id)) {
             tracing::warn!(
                 name = request.name,
@@ -320,6 +348,14 @@ fn check_absent(catalog: &Catalog, node_id: Option<NodeId>, is_known: bool) -> R
     if has_joined && is_live { Err(JoinError::NodeIdTaken(id)) } else { Ok(()) }
 }
 
+/// A machine joins once, so that its tasks cannot use the token to become a node of their own.
+fn check_machine_is_new(catalog: &Catalog, from: Option<IpAddr>) -> Result<(), JoinError> {
+    let is_there = |node: &&Arc<model::Node>| {
+        Some(node.address) == from && node.status != NodeStatus::Down && !catalog.nodes().is_awaiting_rejoin(node.id)
+    };
+    catalog.nodes().iter().find(is_there).map_or(Ok(()), |node| Err(JoinError::MachineTaken(node.name.clone())))
+}
+
 /// Whether this cluster knows the node, or would take over its allocations.
 fn may_keep_tasks(catalog: &Catalog, id: NodeId) -> bool {
     catalog.nodes().get(id).is_some() || catalog.wants_records_of(id)
@@ -364,7 +400,7 @@ impl From<JoinError> for Status {
             JoinError::Request(_) | JoinError::Name | JoinError::Sign(_) => Status::invalid_argument(text),
             JoinError::FeatureLevel { .. } | JoinError::TooOld(_) => Status::failed_precondition(text),
             // On this code, the joining server tries the next address.
-            JoinError::Busy => Status::unavailable(text),
+            JoinError::Busy | JoinError::MachineTaken(_) => Status::unavailable(text),
             JoinError::Token(_)
             | JoinError::OtherCluster
             | JoinError::TokenRole { .. }

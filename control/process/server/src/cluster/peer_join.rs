@@ -32,6 +32,7 @@ pub(crate) async fn join(
     let name = gate.membership.name.clone();
     let rpc_address = gate.membership.rpc_address.to_string();
     let own = Introduction { name, rpc_address, ..Introduction::default() };
+    gate.invited.lock().insert(address.ip());
     let other = introduce(&gate.trust, address, &own).await.map_err(|error| failed(&error))?;
     if !other.met.is_empty() {
         return Ok(());

@@ -3,9 +3,12 @@
 //! | the peer | may join as a server | as an agent |
 //! |---|---|---|
 //! | knows the cluster secret | yes | no |
-//! | knows a join key | unless certificates must name servers | yes |
-//! | has a certificate of a configured CA | if its name says so | if its name says so |
+//! | knows a join key | if it is expected, unless certificates must name servers | yes |
+//! | has a certificate of a configured CA | if its name says so or, where names do not count, if it is expected | if its name says so |
 //! | runs on this machine, and `local` is set | if no secret of any kind is configured | yes |
+//!
+//! Nodes have keys and such certificates too, so [`super::introduction`] admits their holder to an existing cluster only from
+//! an address at which the operator has said that a server is.
 
 use crate::config::ServerConfig;
 use http_util::Endpoints;
@@ -76,6 +79,12 @@ impl JoinTrust {
             },
             None => Err(self.denial(role)),
         }
+    }
+
+    /// Whether a node could have made these proofs, which are valid for a server.
+    pub fn may_be_of_node(&self, parts: &[&[u8]], proofs: &Proofs) -> bool {
+        let knows_secret = self.cluster_secret.as_ref().is_some_and(|secret| secret.verify(parts, &proofs.mac));
+        !knows_secret && self.secrets.has_secret() && !self.secrets.tell_servers_apart()
     }
 
     pub fn trusts_local(&self, role: Role) -> bool {

@@ -53,13 +53,14 @@ impl Service {
 impl Join for Service {
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
         let from = peer_address(&request);
+        let address = Peer::endpoints(&request).map(|ends| ends.client.ip().to_canonical());
         let request = request.into_inner();
         // The caller is not authenticated, so only a valid name is logged.
         let name = Some(request.name.clone()).filter(|name| is_valid_name(name));
         let role = request.role().as_str_name();
 
         // The gate limits the number of concurrent joins, so they may wait for room in Raft's queue.
-        match housekeeping::scope(self.state.join_gate().admit(request)).await {
+        match housekeeping::scope(self.state.join_gate().admit(request, address)).await {
             Ok(reply) => Ok(Response::new(reply)),
             Err(error) => {
                 tracing::warn!(name, role,  from, reason = %error, "rejected a join request");

@@ -14,7 +14,9 @@
 //! that cannot reach each other can both form a cluster only if each has the expected number of servers.
 
 use crate::cluster::aws::bootstrap::BootstrapClaim;
-use crate::cluster::introduction::{IntroduceError, Introduction, PEERS_MAX, introduce, reply, verify_request};
+use crate::cluster::introduction::{
+    IntroduceError, Introduction, PEERS_MAX, Verified, introduce, reply, verify_request,
+};
 use crate::cluster::trust::JoinTrust;
 use crate::config::ServerConfig;
 use crate::joiner::{JoinPeerError, Joiner};
@@ -494,7 +496,8 @@ impl Join for BootstrapService {
     async fn introduce(&self, request: Request<pb::IntroduceRequest>) -> Result<Response<pb::IntroduceReply>, Status> {
         let bootstrap = &self.0;
         let caller = Peer::endpoints(&request);
-        let (nonce, other) = verify_request(&bootstrap.trust, caller, &bootstrap.leaf, request.into_inner()).await?;
+        let Verified { nonce, other, .. } =
+            verify_request(&bootstrap.trust, caller, &bootstrap.leaf, request.into_inner()).await?;
         bootstrap.record(other).map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(reply(&bootstrap.trust, &bootstrap.leaf, &nonce, bootstrap.introduction())?))
     }

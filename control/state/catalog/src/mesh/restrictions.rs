@@ -3,8 +3,10 @@
 use super::settings::SCOPES_MAX;
 use crate::features;
 use crate::{ApplyContext, Catalog};
-use cluster_state::{ALLOW_FROM_MAX, Intention, MeshSettings, Table};
+use cluster_state::{ALLOW_FROM_MAX, Intention, MeshSettings, Namespace, Table};
 use model::federation::caller::split_caller;
+use model::mesh::restrictions::PUBLIC_METRICS;
+use model::namespace::DEFAULT;
 use model::service::balancing::enforces_intentions;
 use model::service::connect::ANY;
 use model::{Allocation, ClientStatus, MeshScope, Restrictions, RoutedAlloc, TaskGroup, Visibility};
@@ -46,7 +48,11 @@ impl Catalog {
         let namespaces = self.namespaces.all();
         let lists: Vec<_> = namespaces.iter().map(|one| (one.name.as_str(), one.allowed_callers())).collect();
         let has_denial = self.mesh.intentions().any(|intention| is_local_denial(intention));
-        self.mesh.restrictions = Arc::new(Restrictions::new(&lists, has_denial));
+        let (key, value) = PUBLIC_METRICS;
+        let private =
+            namespaces.iter().filter(|one| one.name != DEFAULT && one.meta.get(key).is_none_or(|set| set != value));
+        let private_metrics = private.map(|one| one.name.clone()).collect();
+        self.mesh.restrictions = Arc::new(Restrictions { private_metrics, ..Restrictions::new(&lists, has_denial) });
     }
 
     /// Whether allocations are part of the routing data. Agents need them as long as any caller may be refused.
@@ -74,12 +80,17 @@ impl Catalog {
         }
     }
 
+    /// Their metrics stay public too.
     fn open_namespaces_to_each_other(&mut self) {
         let all = self.namespaces.all();
         for namespace in all.iter().filter(|_| all.len() > 1) {
             let others = all.iter().filter(|other| other.name != namespace.name).map(|other| other.name.clone());
             let allowed = if all.len() > ALLOW_FROM_MAX { vec![ANY.to_owned()] } else { others.collect() };
-            self.namespaces.record_callers(namespace, allowed);
+            let mut opened = Namespace { allow_from: Some(allowed), ..Namespace::clone(namespace) };
+            if opened.name != DEFAULT {
+                opened.meta.insert(PUBLIC_METRICS.0.to_owned(), PUBLIC_METRICS.1.to_owned());
+            }
+            self.namespaces.record(opened);
         }
     }
 

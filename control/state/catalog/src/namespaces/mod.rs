@@ -104,9 +104,8 @@ impl Namespaces {
     }
 
     /// Writes down what has always held, so the namespace keeps its index.
-    pub(crate) fn record_callers(&mut self, namespace: &Namespace, allowed: Vec<String>) {
-        let changed = Namespace { allow_from: Some(allowed), ..namespace.clone() };
-        self.configured.insert(namespace.name.clone(), Arc::new(changed));
+    pub(crate) fn record(&mut self, namespace: Namespace) {
+        self.configured.insert(namespace.name.clone(), Arc::new(namespace));
     }
 
     /// Returns the namespace `default` to its built-in settings.

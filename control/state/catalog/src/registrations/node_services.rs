@@ -7,6 +7,7 @@ use cluster_state::Refusal;
 use imbl::OrdSet;
 use model::discovery::node_service::worst_health;
 use model::discovery::validation;
+use model::service::balancing::check_registration;
 use model::{
     AllocId, Epoch, Health, Instance, Node, NodeCheck, NodeId, NodeService, RegistrationChanges, ValidationError,
 };
@@ -84,6 +85,16 @@ impl Catalog {
             return Err(ValidationError::new(reason));
         }
         Ok(())
+    }
+
+    /// Like [`Self::check_node_service`], for what a node reports. A new registration must not take a share of a job's service.
+    pub fn check_reported_service(&self, node: &Node, service: &NodeService) -> Result<(), ValidationError> {
+        self.check_node_service(node, service)?;
+        let name = &service.service;
+        if self.registrations.node_service_by_id(node.id, &service.id).is_some_and(|stored| stored.service == *name) {
+            return Ok(());
+        }
+        check_registration(name, self.services.instances_of(name), self.held_routes_of_service(name).is_some())
     }
 
     /// Checks whether a program that registers itself at the node may use the address.

@@ -6,7 +6,7 @@
 
 use super::redirect::{self, ConnectAttempt, Route};
 use crate::{
-    shared::{maps::BACKENDS, telemetry::edges},
+    shared::{firewall, maps::BACKENDS, telemetry::edges},
     sock::socket_lb::{self, ALLOW, DENY, LOCALHOST, Service, SockAddr, check_intentions, has_veth, netns_address},
 };
 use abi::{BACKEND_NONE, Be32, PROTO_TCP, Reason, TrafficKey, VIP_NO_SOCKET_LB, barrier_var_u64};
@@ -103,6 +103,9 @@ fn pick<N: SockAddr>(ctx: &SockAddrContext, service: &Service) -> u32 {
 #[inline(always)]
 fn to_address<N: SockAddr>(ctx: &SockAddrContext, source: Be32) -> i32 {
     let Some((addr, port)) = N::destination(ctx) else { return ALLOW };
+    if firewall::has_allowlists() && !socket_lb::passes_allowlist(source, addr, port) {
+        return DENY;
+    }
     let attempt = ConnectAttempt {
         source,
         original_dst: addr,

@@ -20,7 +20,7 @@ use crate::{
     shared::{
         admission::{NextPrograms, find_or_admit, reject_flow, tail_call_state},
         backend_cache::{self, CacheHandle, on_port_unreachable_v6},
-        external_addrs, hairpin, host_sockets,
+        external_addrs, firewall, hairpin, host_sockets,
         ip::{AF_INET6, RouteQuery, from_words, launder_offset, to_words},
         lookup::{self, endpoint, uplink_v6},
         maps::{BACKENDS, NODES},
@@ -120,7 +120,8 @@ pub fn load_balance(
     let slot = || ipv6::flow_hash(ip.src, l4.src_port, original_dst, l4.dst_port).slot();
     let client = policy::Client { key: ipv6::client_surrogate(ip.src), address: ip.src };
     let cache = CacheHandle::of(Digest::cache_hash(cache_key), cache_key);
-    let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, l4) else { return Ok(PASS) };
+    let passes_firewall = || firewall::admits_v6(&vip, &key, ip.src, uplink.ipv6_prefix);
+    let Some(choice) = policy::select_v6(&vip, &key, client, cache, slot, l4, passes_firewall) else { return Ok(PASS) };
     if choice.error == Reason::SourceDenied.code() {
         return Err(Reason::SourceDenied);
     }

@@ -51,6 +51,7 @@ pub struct Coordinator {
 #[derive(Default)]
 struct State {
     sockets: Vec<(SocketAddr, TcpListener)>,
+    closed_addresses: super::interfaces::ClosedAddresses,
     generation: u64,
     is_drained: bool,
     /// The process is shutting down without a successor.
@@ -102,6 +103,12 @@ impl State {
 }
 
 impl Coordinator {
+    /// Closes the listeners at the addresses of the interfaces that are not listed.
+    pub fn follow_addresses(&self) -> io::Result<()> {
+        let state = &mut *self.state();
+        state.closed_addresses.refresh(self.options.interfaces.as_ref(), &state.sockets)
+    }
+
     /// `sockets` are the listening sockets, for a successor.
     pub fn new(options: Options, filters: SharedFilters, sockets: Vec<(SocketAddr, TcpListener)>) -> Self {
         let table = watch::Sender::new(Table::new(options.matcher));

@@ -28,7 +28,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 const BACKLOG: i32 = 4096;
 /// Interval for checking for changed certificates, passwords and exited threads.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for emptying the workers' counters.
+/// Interval for emptying the workers' counters, and for reading the machine's addresses.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for a successor to accept this process's counts.
 const PASS_ON_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,6 +73,7 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
     let sockets = listen(&options, inherited(&mut handover))?;
     let coordinator =
         Arc::new(Coordinator::new(options, filters, context("duplicate the listening sockets", copies(&sockets))?));
+    context("close the listeners at other interfaces", coordinator.follow_addresses())?;
     if coordinator.options.prefers_cluster_certificates {
         coordinator.certificates.prefer_cluster();
     }
@@ -174,7 +175,12 @@ async fn serve_control(
                 events.close();
                 break Some(shutdown_limit);
             }
-            _ = maintenance.tick() => coordinator.maintain(),
+            _ = maintenance.tick() => {
+                coordinator.maintain();
+                if let Err(error) = coordinator.follow_addresses() {
+                    daemon::log_warning!("failed to close the listeners at other interfaces; will retry: {error}");
+                }
+            }
             _ = poll.tick() => {
                 if let Some(directory) = certificates {
                     if let Some(problem) = new_problem(directory, &mut last_problem) {

@@ -5,6 +5,7 @@ pub(crate) mod attempts;
 pub(crate) mod dns;
 pub(crate) mod events;
 pub(crate) mod fences;
+pub(crate) mod firewall;
 pub(crate) mod flows;
 pub(crate) mod mesh;
 pub(crate) mod mmap;
@@ -21,8 +22,8 @@ use std::{
 
 use abi::{
     Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode, Endpoint, EventFilter, FlowBucket,
-    FlowEvent, FlowKey, IntentionKey, Ip6, Node, Policy, Reason, RingHead, Slots, Source, Tunnel, UPLINK_MESH,
-    UPLINK_VLANS, Unresolved, Uplink, VipKey, VipValue, Vlan, maps as name,
+    FlowEvent, FlowKey, IntentionKey, Ip6, Node, Policy, Reason, RingHead, Slots, Source, Tunnel, UPLINK_ALLOWLISTS,
+    UPLINK_FIREWALL, UPLINK_MESH, UPLINK_VLANS, Unresolved, Uplink, VipKey, VipValue, Vlan, maps as name,
 };
 use aya::{
     Ebpf, Pod,
@@ -41,7 +42,9 @@ use crate::{
 };
 
 /// The flags of the uplink that are no part of a [`MapImage`].
-const LOADER_FLAGS: u32 = UPLINK_VLANS | UPLINK_MESH;
+const LOADER_FLAGS: u32 = UPLINK_VLANS | TABLE_FLAGS;
+/// Those of them that say whether a table has entries.
+const TABLE_FLAGS: u32 = UPLINK_MESH | UPLINK_FIREWALL | UPLINK_ALLOWLISTS;
 
 pub(crate) struct Maps {
     pub generation: aya::maps::Array<MapData, u64>,
@@ -187,8 +190,8 @@ impl Maps {
 
     fn set_uplink(&mut self, uplink: Uplink) -> Result<(), KernelError> {
         let vlans = if self.has_vlans() { UPLINK_VLANS } else { 0 };
-        let mesh = self.uplink()?.flags & UPLINK_MESH;
-        let uplink = Uplink { flags: uplink.flags & !LOADER_FLAGS | vlans | mesh, ..uplink };
+        let tables = self.uplink()?.flags & TABLE_FLAGS;
+        let uplink = Uplink { flags: uplink.flags & !LOADER_FLAGS | vlans | tables, ..uplink };
         self.uplink.set(0, &uplink, 0).map_err(on_map(name::UPLINK))?;
         self.prepare_tunnels(&uplink)
     }
@@ -196,8 +199,12 @@ impl Maps {
     /// Performs the writes in order, and then turns the mesh's part of the programs on or off.
     pub fn publish_mesh(&mut self, writes: &[MeshWrite]) -> Result<(), KernelError> {
         writes.iter().try_for_each(|write| self.mesh.write(write))?;
+        self.set_table_flag(UPLINK_MESH, self.mesh.has_ports())
+    }
+
+    pub fn set_table_flag(&mut self, flag: u32, is_set: bool) -> Result<(), KernelError> {
         let uplink = self.uplink()?;
-        let flags = uplink.flags & !UPLINK_MESH | if self.mesh.has_ports() { UPLINK_MESH } else { 0 };
+        let flags = uplink.flags & !flag | if is_set { flag } else { 0 };
         if flags == uplink.flags {
             return Ok(());
         }

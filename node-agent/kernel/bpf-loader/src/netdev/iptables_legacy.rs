@@ -1,14 +1,15 @@
-//! Checks whether `iptables-legacy` drops forwarded packets (linux/netfilter_ipv4/ip_tables.h). Its
-//! rules are invisible to nf_tables, and can only be replaced as a whole, so changing them is left to
-//! the operator.
+//! Reads the tables of `iptables-legacy` (linux/netfilter_ipv4/ip_tables.h). Its rules are invisible to nf_tables, and
+//! can only be replaced as a whole, so changing them is left to the operator.
 
-use crate::sys::get_ip_sockopt;
+use crate::sys::get_sockopt;
+use nix::libc::{IPPROTO_IP, IPPROTO_IPV6};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use port_access::iptables::LegacyTable;
 use std::{fs, io, ops::Range};
 
-/// Lists the tables in use. Querying a table that does not exist would create it.
+/// These list the tables in use. Querying a table that does not exist would create it.
 const TABLES: &str = "/proc/thread-self/net/ip_tables_names";
-const TABLE: &[u8] = b"filter";
+const TABLES_IPV6: &str = "/proc/thread-self/net/ip6_tables_names";
 
 const GET_INFO: i32 = 64;
 const GET_ENTRIES: i32 = 65;
@@ -18,8 +19,11 @@ const NAME_SIZE: usize = 32;
 
 /// `struct ipt_getinfo`
 const INFO_SIZE: usize = NAME_SIZE + 4 * 13;
-const FORWARD_POLICY: usize = NAME_SIZE + 4 * 8;
+const VALID_HOOKS: usize = NAME_SIZE;
+const FIRST_ENTRIES: usize = NAME_SIZE + 4;
+const POLICIES: usize = NAME_SIZE + 4 * 6;
 const ENTRIES_LENGTH: usize = NAME_SIZE + 4 * 12;
+const FORWARD: usize = 2;
 
 /// `struct ipt_get_entries` without the entries.
 const HEADER_SIZE: usize = 40;
@@ -35,35 +39,51 @@ const DROP: u32 = (-1_i32).cast_unsigned();
 /// Docker's chain for user-defined rules.
 const DOCKER_USER: &str = "DOCKER-USER";
 
+/// The tables in the calling thread's network namespace, of both families.
+pub fn legacy_tables() -> io::Result<Vec<LegacyTable>> {
+    let mut tables = Vec::new();
+    for (list, is_ipv6) in [(TABLES, false), (TABLES_IPV6, true)] {
+        // The file is missing if the kernel has no such tables at all.
+        for name in fs::read_to_string(list).unwrap_or_default().lines() {
+            tables.push(read(name, is_ipv6)?);
+        }
+    }
+    Ok(tables)
+}
+
 /// The chain that needs a rule to accept interfaces with this prefix, in the calling thread's network
 /// namespace. `None` if forwarded packets are not dropped, or if a rule already mentions these
 /// interfaces.
 pub fn legacy_chain_needing_rule(prefix: &str) -> Option<&'static str> {
-    let tables = fs::read(TABLES).ok()?;
-    tables.split(|byte| *byte == b'\n').find(|table| *table == TABLE)?;
-    let (entries, policy) =
-        read().inspect_err(|error| tracing::debug!(%error, "failed to read the iptables-legacy filter table")).ok()?;
-    let drops = number(&entries, policy + VERDICT) == Some(DROP);
-    let chain = if contains(&entries, DOCKER_USER.as_bytes()) { DOCKER_USER } else { "FORWARD" };
-    (drops && !mentions_interface(&entries, prefix.as_bytes())).then_some(chain)
+    let tables = legacy_tables().inspect_err(|error| tracing::debug!(%error, "failed to read iptables-legacy")).ok()?;
+    let LegacyTable { entries, hooks, .. } = tables.iter().find(|table| table.name == "filter" && !table.is_ipv6)?;
+    let (_, policy) = hooks[FORWARD]?;
+    let drops = number(entries, policy + VERDICT) == Some(DROP);
+    let chain = if contains(entries, DOCKER_USER.as_bytes()) { DOCKER_USER } else { "FORWARD" };
+    (drops && !mentions_interface(entries, prefix.as_bytes())).then_some(chain)
 }
 
-/// Reads all entries, and the offset of the policy for forwarded packets in them.
-fn read() -> io::Result<(Vec<u8>, usize)> {
-    let socket = socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)?;
-    let mut info = request_buffer(INFO_SIZE);
-    get_ip_sockopt(&socket, GET_INFO, &mut info)?;
-    let part = |at| number(&info, at).ok_or(io::ErrorKind::UnexpectedEof);
-    let policy = part(FORWARD_POLICY)?;
-    let length = part(ENTRIES_LENGTH)?;
-    let mut response = request_buffer(HEADER_SIZE + length as usize);
+fn read(name: &str, is_ipv6: bool) -> io::Result<LegacyTable> {
+    let (family, level) =
+        if is_ipv6 { (AddressFamily::Inet6, IPPROTO_IPV6) } else { (AddressFamily::Inet, IPPROTO_IP) };
+    let socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)?;
+    let mut info = request_buffer(name, INFO_SIZE);
+    get_sockopt(&socket, level, GET_INFO, &mut info)?;
+    let part = |at| number(&info, at).unwrap_or_default();
+    let hooks = std::array::from_fn(|hook| {
+        let offsets = (part(FIRST_ENTRIES + 4 * hook) as usize, part(POLICIES + 4 * hook) as usize);
+        (part(VALID_HOOKS) & 1 << hook != 0).then_some(offsets)
+    });
+
+    let length = part(ENTRIES_LENGTH);
+    let mut response = request_buffer(name, HEADER_SIZE + length as usize);
     response[NAME_SIZE..NAME_SIZE + 4].copy_from_slice(&length.to_ne_bytes());
-    get_ip_sockopt(&socket, GET_ENTRIES, &mut response)?;
-    Ok((response.split_off(HEADER_SIZE), policy as usize))
+    get_sockopt(&socket, level, GET_ENTRIES, &mut response)?;
+    Ok(LegacyTable { name: name.to_owned(), is_ipv6, hooks, entries: response.split_off(HEADER_SIZE) })
 }
 
-fn request_buffer(size: usize) -> Vec<u8> {
-    let mut request = TABLE.to_vec();
+fn request_buffer(table: &str, size: usize) -> Vec<u8> {
+    let mut request = table.as_bytes().to_vec();
     request.resize(size, 0);
     request
 }

@@ -20,8 +20,10 @@
 mod changes;
 mod conntrack;
 mod dnat;
+mod expressions;
 mod foreign;
 mod handover;
+mod inbound;
 mod listing;
 mod loopback;
 mod nftables;
@@ -34,6 +36,7 @@ mod published;
 mod reverse_path;
 mod rules;
 mod tracking;
+mod transit;
 mod unpublished;
 
 use crate::error::Error;
@@ -43,16 +46,18 @@ pub use changes::RulesetWatch;
 pub use dnat::ForwardedPort;
 pub use foreign::{BlockingChain, Direction, OverlayAddresses};
 pub use handover::{Handover, HandoverScope};
+pub use inbound::inbound_ruleset;
 use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
-pub use other_links::{OtherLinks, arp_competitor, ipv4_subnets, is_link_down, machine_addresses};
+pub use other_links::{OtherLinks, arp_competitor, closed_addresses, ipv4_subnets, is_link_down, machine_addresses};
 pub use published::PublishedPort;
 use rules::{Action, Match, Rule, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
 pub use tracking::TrackingCause;
+pub use transit::TransitLinks;
 pub use unpublished::ContainerPorts;
 
 const POSTROUTING_CHAIN: &str = "outgoing";
@@ -81,6 +86,7 @@ const LOCAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 // linux/netfilter.h
 const NFPROTO_INET: u8 = 1;
 const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_NETDEV: u8 = 5;
 const NFPROTO_IPV6: u8 = 10;
 
 /// The machine's original settings, as recorded in the firewall table. If the ruleset is flushed,

@@ -13,6 +13,7 @@ use std::io;
 // Message types, with the subsystem in the high byte.
 const SUBSYSTEM: u16 = 10;
 const NEW_TABLE: u16 = SUBSYSTEM << 8;
+const GET_TABLE: u16 = SUBSYSTEM << 8 | 1;
 const DEL_TABLE: u16 = SUBSYSTEM << 8 | 2;
 const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
 const GET_CHAIN: u16 = SUBSYSTEM << 8 | 4;
@@ -20,6 +21,10 @@ const DEL_CHAIN: u16 = SUBSYSTEM << 8 | 5;
 const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
 const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
 const DEL_RULE: u16 = SUBSYSTEM << 8 | 8;
+const NEW_SET: u16 = SUBSYSTEM << 8 | 9;
+const GET_SET: u16 = SUBSYSTEM << 8 | 10;
+const NEW_ELEMENTS: u16 = SUBSYSTEM << 8 | 12;
+const GET_ELEMENTS: u16 = SUBSYSTEM << 8 | 13;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 
@@ -32,6 +37,10 @@ const CHAIN_POLICY: u16 = 5;
 const CHAIN_TYPE: u16 = 7;
 const HOOK_NUMBER: u16 = 1;
 const HOOK_PRIORITY: u16 = 2;
+const HOOK_DEVICE: u16 = 3;
+const HOOK_DEVICES: u16 = 4;
+const SET_TABLE: u16 = 1;
+const SET_NAME: u16 = 2;
 const RULE_TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const RULE_HANDLE: u16 = 3;
@@ -200,6 +209,9 @@ pub struct Chain {
     pub name: String,
     /// Number of the hook; `None` if this is not a base chain.
     pub hook: Option<u32>,
+    pub priority: i32,
+    /// The interfaces of a hook that belongs to some.
+    pub devices: Vec<String>,
     /// Whether packets that reach the end of the chain are dropped.
     pub drops: bool,
 }
@@ -215,6 +227,29 @@ pub fn rules<T>(of: &Chain, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Ve
     dump(NETLINK_NETFILTER, &request, NEW_RULE, |payload| parse(payload.get(FAMILY_HEADER..)?))
 }
 
+/// Lists all tables. `parse` gets the family and the attributes of each.
+pub fn tables<T>(parse: impl Fn(u8, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let request = message(GET_TABLE, REQUEST | DUMP, 1, 0, 0, &Attributes::default());
+    dump(NETLINK_NETFILTER, &request, NEW_TABLE, |payload| parse(*payload.first()?, payload.get(FAMILY_HEADER..)?))
+}
+
+/// Reads the description of a set.
+pub fn set<T>(family: u8, table: &str, name: &str, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<T> {
+    let request = message(GET_SET, REQUEST | ACK, 1, family, 0, &set_named(table, name));
+    let mut found = dump(NETLINK_NETFILTER, &request, NEW_SET, |payload| parse(payload.get(FAMILY_HEADER..)?))?;
+    found.pop().ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+/// Lists the elements of a set. `parse` gets the attributes of each message, which has many.
+pub fn set_elements<T>(family: u8, table: &str, name: &str, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let request = message(GET_ELEMENTS, REQUEST | DUMP, 1, family, 0, &set_named(table, name));
+    dump(NETLINK_NETFILTER, &request, NEW_ELEMENTS, |payload| parse(payload.get(FAMILY_HEADER..)?))
+}
+
+fn set_named(table: &str, name: &str) -> Attributes {
+    Attributes::default().text(SET_TABLE, table).text(SET_NAME, name)
+}
+
 fn chain(payload: &[u8]) -> Option<Chain> {
     let (header, attributes) = payload.split_at_checked(FAMILY_HEADER)?;
     let mut chain = Chain { family: header[0], ..Chain::default() };
@@ -224,8 +259,15 @@ fn chain(payload: &[u8]) -> Option<Chain> {
             CHAIN_NAME => chain.name = text(&attribute),
             CHAIN_POLICY => chain.drops = number(attribute.value()) == Some(0),
             CHAIN_HOOK => {
-                let mut inner = attributes_in(attribute.value());
-                chain.hook = inner.find(|inner| inner.kind_bare() == HOOK_NUMBER).and_then(|hook| number(hook.value()));
+                for inner in attributes_in(attribute.value()) {
+                    match inner.kind_bare() {
+                        HOOK_NUMBER => chain.hook = number(inner.value()),
+                        HOOK_PRIORITY => chain.priority = number(inner.value())?.cast_signed(),
+                        HOOK_DEVICE => chain.devices.push(text(&inner)),
+                        HOOK_DEVICES => chain.devices.extend(attributes_in(inner.value()).map(|name| text(&name))),
+                        _ => {}
+                    }
+                }
             }
             _ => {}
         }

@@ -2,7 +2,7 @@
 
 use super::listing::find;
 use super::tracking::dump_request;
-use super::{IPV4, IPV6};
+use super::{ENGINES, IPV4, IPV6};
 use crate::Network;
 use crate::error::Error;
 use crate::message::dump;
@@ -82,6 +82,14 @@ pub fn machine_addresses() -> Vec<(IpAddr, String)> {
         }
     }
     found
+}
+
+/// The machine's addresses that belong to none of these interfaces, each with its own. Containers in an engine's default
+/// network count as the node, so those bridges are left out too.
+pub fn closed_addresses(open: &BTreeSet<String>) -> BTreeMap<IpAddr, String> {
+    let is_open = |link: &String| open.contains(link) || ENGINES.contains(&link.as_str());
+    let (opened, others): (Vec<_>, Vec<_>) = machine_addresses().into_iter().partition(|(_, link)| is_open(link));
+    others.into_iter().filter(|(address, _)| opened.iter().all(|(other, _)| other != address)).collect()
 }
 
 /// Whether the interface exists, but is down or has no carrier.

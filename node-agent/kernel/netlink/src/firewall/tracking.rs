@@ -3,7 +3,7 @@
 
 use super::listing::{self, find};
 use super::nftables::{Chain, INPUT, OUTPUT};
-use super::{ENGINES, IPV4, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, POSTROUTING_CHAIN, TABLE_PREFIX};
+use super::{ENGINES, IPV4, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV, POSTROUTING_CHAIN, TABLE_PREFIX};
 use super::{conntrack, list, ports};
 use crate::Network;
 use crate::address::ADDRESS_METRIC;
@@ -37,9 +37,6 @@ const ADDRESS_PRIORITY: u16 = 9;
 const SECONDARY: u8 = 1;
 const TENTATIVE: u8 = 0x40;
 const SCOPE_GLOBAL: u8 = 0;
-
-// linux/netfilter.h
-const NFPROTO_NETDEV: u8 = 5;
 
 // linux/xfrm.h
 const NEW_POLICY: u16 = 0x13;

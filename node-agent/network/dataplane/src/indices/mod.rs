@@ -13,7 +13,7 @@ mod readback;
 pub(crate) use allocator::{AssignedRing, IdAllocator, Table, TableFull};
 pub use readback::{
     external_instances_at_kernel_ports, has_host_instance_at_kernel_port, has_kernel_ports, host_ports, instance_ports,
-    ipv6_prefix, is_frontend, kernel_ports, own_blocks, ports_at_own_address, remote_blocks,
+    ipv6_prefix, is_frontend, kernel_ports, own_blocks, ports_at_own_address, remote_blocks, serves,
 };
 
 use crate::image::{MapDelta, MapImage, Ring, Write, diff};

@@ -109,6 +109,12 @@ pub fn is_frontend(image: &MapImage, address: IpAddr, port: KernelPort) -> bool 
     image.map_key(address).is_some_and(|addr| image.vips.contains_key(&key_at(addr)))
 }
 
+/// Whether that frontend also takes clients of the address's family.
+pub fn serves(image: &MapImage, address: IpAddr, port: KernelPort) -> bool {
+    let key_at = |addr| VipKey { addr, port: Be16::new(port.port), proto: port.proto.number(), pad: 0 };
+    image.map_key(address).is_some_and(|addr| image.frontend_for(&key_at(addr), address.is_ipv6()).is_some())
+}
+
 /// Ports in an image on which instances of services listen in the node's own network, or did a moment ago.
 pub fn instance_ports(image: &MapImage) -> BTreeSet<KernelPort> {
     let here = abi::BACKEND_LOCAL | abi::BACKEND_HOST;

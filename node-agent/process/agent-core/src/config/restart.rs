@@ -33,6 +33,10 @@ impl AgentConfig {
                 "client.kernel_port_interfaces",
                 self.data_path.kernel_port_interfaces != other.data_path.kernel_port_interfaces,
             ),
+            (
+                "client.firewall_exempt_ports",
+                self.data_path.firewall_exempt_ports != other.data_path.firewall_exempt_ports,
+            ),
             ("client.vip_clients", self.data_path.vip_clients != other.data_path.vip_clients),
             ("client.host_network", self.data_path.host_networks != other.data_path.host_networks),
             ("client.containers", self.tasks.containers != other.tasks.containers),

@@ -104,6 +104,12 @@ impl Listeners {
     }
 }
 
+impl Extend<(IpAddr, KernelPort)> for Listeners {
+    fn extend<I: IntoIterator<Item = (IpAddr, KernelPort)>>(&mut self, sockets: I) {
+        self.0.extend(sockets);
+    }
+}
+
 impl FromIterator<(IpAddr, KernelPort)> for Listeners {
     fn from_iter<I: IntoIterator<Item = (IpAddr, KernelPort)>>(sockets: I) -> Self {
         Self(sockets.into_iter().collect())

@@ -10,6 +10,7 @@ pub mod fingerprint;
 pub mod host_networks;
 pub mod host_resources;
 pub mod host_stats;
+pub mod kept_settings;
 pub mod listeners;
 pub mod pressure;
 pub mod repairs;

@@ -49,6 +49,7 @@ pub(crate) async fn register(
         for subject in agent.registry.affected_subjects(request)? {
             authorize_write(&agent, caller.clone(), &subject).await?;
         }
+        check_name_is_free(&agent, &request.name)?;
     }
     let warning = proxy_warning(&requests).map(|text| [(header::WARNING, text)]);
     let mut registrations = Vec::new();
@@ -64,6 +65,15 @@ pub(crate) async fn register(
         agent.registry.register(resolved, replace_checks).await?;
     }
     Ok((warning, ()).into_response())
+}
+
+/// The servers would ignore the registration, which its program could not tell.
+fn check_name_is_free(agent: &ApiState, name: &str) -> Result<(), HttpError> {
+    let routing = agent.routing.borrow();
+    let Some(service) = routing.as_ref().and_then(|routing| routing.services.get(name)) else { return Ok(()) };
+    let instances = service.instances.iter().map(AsRef::as_ref);
+    model::service::balancing::check_registration(name, instances, !service.held.tags.is_empty())
+        .map_err(|reason| HttpError::forbidden(reason.to_string()))
 }
 
 fn proxy_warning(requests: &[ServiceRegistration]) -> Option<&'static str> {

@@ -107,6 +107,9 @@ pub(super) async fn routes(
         reasons::add(&agent, &mut report).await;
         mesh::add_to_report(&agent, &mut report);
     }
+    if !query.ports {
+        report.ports.clear();
+    }
     if query.calls {
         report.calls = Some(calls(&agent).await);
     }

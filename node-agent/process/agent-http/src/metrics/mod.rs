@@ -6,7 +6,7 @@ mod telemetry;
 mod tests;
 
 use super::ApiState;
-use super::authz::Resource;
+use super::authz::{Caller, Resource};
 use super::params::{HttpResult, json};
 use agent_core::datapath::NetError;
 use agent_core::node::repairs::{DamageKind, Repairs};
@@ -19,10 +19,13 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use futures::future::join_all;
 use http_util::HttpError;
 use metrics::{Family, Names, Sample};
+use model::acl::Api;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use usertext::one_line;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -47,7 +50,7 @@ pub(super) async fn read(
     request: Parts,
 ) -> HttpResult {
     check_token(&agent, &request).await?;
-    let families = collect(&agent).await?;
+    let families = collect_visible(&agent, &agent.authorizer.caller_of(&request)).await?;
     match query.format.as_str() {
         "prometheus" => Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], query.to_text(&agent, families)?).into_response()),
         "" => json(&nomad_api::metrics(now(), families.into_iter().flat_map(Family::samples).map(gauge).collect())),
@@ -71,6 +74,22 @@ async fn check_token(agent: &ApiState, request: &Parts) -> Result<(), HttpError>
 
 fn gauge(Sample { name, labels, value }: Sample) -> Value {
     serde_json::json!({ "Name": name, "Value": value, "Labels": BTreeMap::from_iter(labels) })
+}
+
+/// Leaves out the namespaces whose metrics are private, unless the caller is known to be allowed to read their jobs.
+async fn collect_visible(agent: &ApiState, caller: &Caller) -> Result<Vec<Family>, HttpError> {
+    let mut families = collect(agent).await?;
+    let restrictions = agent.routing.borrow().as_ref().map(|routing| Arc::clone(&routing.mesh.policy.restrictions));
+    let Some(restrictions) = restrictions.filter(|_| agent.authorizer.is_acl_enabled(Api::Nomad)) else {
+        return Ok(families);
+    };
+    let decide = async |name: &String| (!agent.authorizer.can_read_jobs(caller, name).await).then(|| name.clone());
+    let hidden: BTreeSet<String> =
+        join_all(restrictions.private_metrics.iter().map(decide)).await.into_iter().flatten().collect();
+    if !hidden.is_empty() {
+        families.iter_mut().for_each(|family| family.hide_namespaces(|namespace| hidden.contains(namespace)));
+    }
+    Ok(families)
 }
 
 async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
@@ -133,6 +152,7 @@ async fn append_metrics(State(agent): State<ApiState>, request: Request, next: N
     };
     let (mut head, body) = request.into_parts();
     check_token(&agent, &head).await?;
+    let caller = agent.authorizer.caller_of(&head);
     // Nothing can be appended to a compressed response.
     head.headers.remove(header::ACCEPT_ENCODING);
     let (mut parts, body) = next.run(Request::from_parts(head, body)).await.into_parts();
@@ -141,7 +161,7 @@ async fn append_metrics(State(agent): State<ApiState>, request: Request, next: N
     }
     let of_server = axum::body::to_bytes(body, usize::MAX).await;
     let of_server = of_server.map_err(|error| HttpError::internal(error.to_string()))?;
-    let of_node = collect(&agent).await?;
+    let of_node = collect_visible(&agent, &caller).await?;
     let both = if is_text {
         [&of_server[..], query.to_text(&agent, of_node)?.as_bytes()].concat()
     } else {

@@ -148,6 +148,8 @@ async fn start() -> Result<NetStack> {
         saved_settings: None,
         saved_dns_acl: None,
         saved_ports: None,
+        closed_ports: Default::default(),
+        upgraded_dir: None,
         link_gaps: None,
         node_id: node_id(0),
         node_name: "n0".to_owned(),

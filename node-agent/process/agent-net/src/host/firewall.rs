@@ -154,6 +154,10 @@ impl Firewall {
         &self.drifted_sysctls(network) - &self.uncorrectable
     }
 
+    pub fn egress_link(&self) -> Option<&str> {
+        self.egress_link.as_deref()
+    }
+
     /// Whether ports have to be reserved again. The kernel sends no notification of that.
     pub fn has_lost_reservation(&self) -> bool {
         let lost = self.reserved_ports.as_ref().and_then(netlink::missing_reservation);

@@ -35,6 +35,10 @@ impl HostNetworkAddresses {
         self.interfaces.keys().copied().collect()
     }
 
+    pub fn interfaces(&self) -> &BTreeMap<Ipv4Addr, String> {
+        &self.interfaces
+    }
+
     /// The host ports for clients that come by other interfaces than the uplink, such as containers that the agent does
     /// not run.
     pub fn forwarded_ports(

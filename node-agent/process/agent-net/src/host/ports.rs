@@ -26,6 +26,8 @@ pub struct NodePorts {
     address: IpAddr,
     reserved: BTreeSet<KernelPort>,
     held: HeldPorts,
+    /// The ports that the node's firewall redirects, which count as those of programs.
+    redirected: BTreeSet<(IpAddr, KernelPort)>,
     saved: Option<SavedPorts>,
     /// Programs that external clients cannot reach, because a service or allocation had their port first.
     shadowed_problem: Problem,
@@ -36,7 +38,14 @@ impl NodePorts {
     pub fn new(address: IpAddr, dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> Self {
         let held = HeldPorts::default();
         let shadowed_problem = Problem::default();
-        Self { address, reserved: reserved(dns_bind, binds), held, saved: None, shadowed_problem }
+        Self {
+            address,
+            reserved: reserved(dns_bind, binds),
+            held,
+            redirected: BTreeSet::new(),
+            saved: None,
+            shadowed_problem,
+        }
     }
 
     /// The programs that an earlier agent has seen get as much time to listen again as after their own restart.
@@ -60,6 +69,23 @@ impl NodePorts {
         self.held.held.keys().copied().collect()
     }
 
+    /// Those of [`Self::held`] that are in use now.
+    pub fn in_use(&self) -> impl Iterator<Item = (IpAddr, KernelPort)> {
+        let last_look = self.held.last_look;
+        self.held.held.iter().filter(move |(_, seen)| Some(**seen) == last_look).map(|(held, _)| *held)
+    }
+
+    /// Returns whether they have changed.
+    pub fn set_redirected(&mut self, ports: BTreeSet<(IpAddr, KernelPort)>) -> bool {
+        std::mem::replace(&mut self.redirected, ports) != self.redirected
+    }
+
+    fn holders(&self) -> Listeners {
+        let mut holders = Listeners::read();
+        holders.extend(self.redirected.iter().copied());
+        holders
+    }
+
     /// Ports that other programs hold at a single IPv6 address.
     pub fn held_ipv6(&self) -> BTreeSet<(Ipv6Addr, KernelPort)> {
         self.held.held_ipv6.keys().copied().collect()
@@ -69,7 +95,7 @@ impl NodePorts {
     pub fn conflict(&self, requested: &[AllocatedPort]) -> Option<u16> {
         let address_of = |port: &AllocatedPort| port.socket_addr(self.address).ip();
         let addresses: BTreeSet<IpAddr> = requested.iter().map(address_of).collect();
-        let holders = Listeners::read().without_transient_udp(self.held.previous.as_ref());
+        let holders = self.holders().without_transient_udp(self.held.previous.as_ref());
         addresses.into_iter().find_map(|address| {
             let held = holders.at(address);
             let reserved = self.reserved.iter().filter(|port| port.proto == Proto::Tcp);
@@ -91,7 +117,7 @@ impl NodePorts {
         let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
         let now = Instant::now();
         let listening = dataplane::instance_ports(image);
-        let mut free = self.held.refresh(now, Listeners::read(), served, is_frontend);
+        let mut free = self.held.refresh(now, self.holders(), served, is_frontend);
         let listed = self.own_ports(listed);
         free.extend(self.held.release_after_instances(now, &listed));
         if let Some(saved) = &mut self.saved {
@@ -161,6 +187,7 @@ struct HeldPorts {
     of_instances: BTreeSet<KernelPort>,
     /// At the last check.
     previous: Option<Listeners>,
+    last_look: Option<Instant>,
 }
 
 impl HeldPorts {
@@ -176,6 +203,7 @@ impl HeldPorts {
     ) -> BTreeSet<KernelPort> {
         let lasting = holders.without_transient_udp(self.previous.as_ref());
         self.previous = Some(holders);
+        self.last_look = Some(now);
         self.held_ipv6.extend(lasting.at_specific_ipv6().map(|held| (held, now)));
         self.held_ipv6.retain(|_, seen| now.duration_since(*seen) < HOLD_TIME);
         let here = own.iter().flat_map(|address| lasting.at(*address).into_iter().map(move |port| (*address, port)));

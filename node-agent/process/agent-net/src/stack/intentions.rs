@@ -6,7 +6,7 @@ use agent_core::datapath::{NetError, OwnServices};
 use model::{AllocId, RoutingSnapshot};
 use ordered::CollectMap;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 #[derive(Default)]
 pub struct Enforcement {
@@ -34,7 +34,7 @@ impl Enforcement {
 }
 
 impl Stack {
-    /// Attaches the program that enforces intentions, strict ports and fences, now that its tables are written.
+    /// Attaches the program that enforces intentions, strict ports, fences and allowlists, now that its tables are written.
     pub(super) fn attach_enforcement(&mut self) -> Result<(), NetError> {
         let Some(compilation) = self.publisher.compilation().filter(|compilation| compilation.knows_intentions())
         else {
@@ -44,6 +44,7 @@ impl Stack {
         let mut desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.clone())).collect_map();
         desired.extend(self.strict_namespaces());
         desired.extend(self.fenced_namespaces());
+        desired.extend(self.namespaces_with_allowlists());
         let desired: BTreeMap<u32, &Path> =
             desired.iter().map(|(index, netns)| (*index, netns.as_path())).collect_map();
         let attached = desired.keys().copied().collect();
@@ -56,6 +57,14 @@ impl Stack {
             self.enforcement.attached = Some(attached);
         }
         Ok(())
+    }
+
+    fn namespaces_with_allowlists(&self) -> BTreeMap<u32, PathBuf> {
+        let allowlists = &self.access.allowlists;
+        let allocs = self.allocs.all().filter(|alloc| allowlists.restricts(alloc.address));
+        let has_host = self.interfaces.own_addresses.iter().any(|address| allowlists.restricts(*address));
+        let host = has_host.then(|| (bpf_loader::HOST_NETNS, super::OWN_NETNS.into()));
+        allocs.map(|alloc| (alloc.ifindex, alloc.netns.clone())).chain(host).collect_map()
     }
 
     pub(super) fn check_intentions(&mut self) {

@@ -3,9 +3,10 @@
 //!
 //! The submodules handle allocations' networks (`allocs`), those of single containers (`containers`),
 //! the routing and the uplink (`nodes`), its mode and the other interfaces (`interfaces`), the enforcement of
-//! intentions (`intentions`), the service mesh (`mesh`), other networks and regions (`sites`), repairs (`repair`), reports (`reports`) and
+//! intentions (`intentions`) and of the firewall (`access`, `port_table`), the service mesh (`mesh`), other networks and regions (`sites`), repairs (`repair`), reports (`reports`) and
 //! `route trace` (`traces`).
 
+mod access;
 mod allocs;
 mod containers;
 mod egress;
@@ -15,6 +16,7 @@ mod interface_notices;
 mod interfaces;
 mod mesh;
 mod nodes;
+mod port_table;
 mod repair;
 mod reports;
 mod resume;
@@ -271,6 +273,7 @@ struct Stack {
     source_check: SourceCheck,
     wireguard: Wireguard,
     firewall: Firewall,
+    access: access::PortAccess,
     masquerade: Masquerade,
     ports: NodePorts,
     host_networks: HostNetworkAddresses,
@@ -369,6 +372,7 @@ impl Stack {
             source_check: SourceCheck::default(),
             wireguard,
             firewall,
+            access: access::PortAccess::default(),
             masquerade,
             allocs,
             pending_creates: Vec::new(),
@@ -389,6 +393,8 @@ impl Stack {
             stack.ports.reserve_for_wireguard();
         }
         stack.announce_open_ports();
+        stack.read_nf_tables();
+        stack.read_legacy_tables();
         stack.sync_offloads().await;
         stack.check_ports_in_use();
         stack.assign_addresses().await;
@@ -563,6 +569,8 @@ impl Stack {
                 "failed to sync the uplink's VLANs; clients in them may get no replies"
             );
         }
+        self.read_legacy_tables();
+        self.limit_transit().await;
         self.check_ports_in_use();
         Ok(())
     }
@@ -582,6 +590,7 @@ impl Stack {
         }
         self.dns_names.retry_skipped();
         self.check_firewall();
+        self.forget_transit_rules();
         self.next_hops.release_clients(&self.network).await;
         self.next_hops.resolve_default_routers(&self.network).await;
         self.resolve_peers_again().await;
@@ -605,17 +614,23 @@ impl Stack {
         if self.publisher.changed.nodes || self.publisher.all_changed {
             self.routed_nodes = Arc::new(self.routed_nodes());
         }
+        self.evaluate_firewall();
+        if self.publisher.all_changed {
+            self.rewrite_access();
+        }
         let Some(snapshot) = self.snapshot() else { return Ok(()) };
         // Before the rings, so that no connection reaches a new backend without the mesh.
         self.publish_mesh(&self.sites.in_transition())?;
         let delta = self.publisher.compile(&snapshot);
+        let access = self.publish_access(&snapshot.routing);
         if let Some(compilation) = self.publisher.compilation() {
             let node_ports = compilation.node_ports(self.config.data_path.snat_port_min);
             let concerns_masquerade = self.masquerade.set_service_ports(&node_ports);
             self.firewall.reserve_ports(&self.network, node_ports);
             let ports = compilation.forwarded_ports().into_iter();
             let forwarded = self.uplink.get().map(|uplink| self.host_networks.forwarded_ports(ports, uplink));
-            self.firewall.forward_ports(&self.network, forwarded.unwrap_or_default());
+            let forwarded = self.restrict_forwarded(forwarded.unwrap_or_default());
+            self.firewall.forward_ports(&self.network, forwarded);
             if concerns_masquerade {
                 self.sync_masquerade();
             }
@@ -632,7 +647,10 @@ impl Stack {
         // After the rings, so that a client that reconnects through this node is sent elsewhere.
         self.connections.update(self.node_view(snapshot.routing));
         self.close_revoked();
-        self.attach_enforcement()
+        self.attach_enforcement()?;
+        // The next iteration retries.
+        self.publisher.changed.intentions |= access.is_err();
+        access
     }
 
     fn announce_open_ports(&self) {

@@ -67,6 +67,7 @@ impl Stack {
             .routing
             .as_ref()
             .is_some_and(|current| current.allocs.ptr_eq(&routing.allocs) && current.mesh == routing.mesh);
+        self.access.on_routing(self.routing.as_ref(), &routing, self.publisher.changed.nodes);
         // Any change has the mesh's tables updated, and this one is the cheapest.
         self.publisher.changed.intentions |= has_new_sites;
 

@@ -330,6 +330,7 @@ impl Stack {
 
     pub(super) fn check_firewall(&mut self) {
         self.ensure_masquerade();
+        self.read_nf_tables();
         let damage = self.firewall.check(&self.network).map(|what| Damage::new(DamageKind::Firewall, what));
         if damage.is_none() {
             self.check_published_ports();

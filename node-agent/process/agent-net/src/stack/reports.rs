@@ -8,7 +8,8 @@ use super::super::report::{flows, socket_lb};
 use super::{Stack, send_reply};
 use agent_core::datapath::NetError;
 use agent_core::util::clock::now;
-use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport};
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, PortKind, RouteEvent, RoutePort, RouteReport};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use tokio::sync::mpsc;
 use usertext::one_line;
@@ -55,7 +56,12 @@ impl Stack {
         let compilation = self.publisher.compilation().or(adopted);
         let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
         self.uplink.add_tx_errors(&mut report);
-        report.notices = notices;
+        report.ports = self.port_table();
+        let is_doubtful =
+            |port: &&RoutePort| port.kind == PortKind::KernelPort && port.is_filtered && !port.caveat.is_empty();
+        let doubts =
+            report.ports.iter().filter(is_doubtful).map(|port| format!("kernel port {}: {}", port.port, port.caveat));
+        report.notices = notices.into_iter().chain(doubts.collect::<BTreeSet<_>>()).collect();
         report.uplink_mode = mode_name(self.datapath.uplink_mode()).to_owned();
         report.uplink_mode_reason = self.interfaces.wanted().1;
         report.masquerade = self.masquerade.description().to_owned();
@@ -75,6 +81,7 @@ impl Stack {
         let notices = notices
             .chain(usage::notices(tables).into_values())
             .chain(self.interface_notices())
+            .chain(self.access.notices())
             .chain(self.ports.notice());
         let notices = notices.chain(self.repair.notices()).chain(self.config.repairs.notices());
         notices.chain(self.uplink.notices()).chain(self.source_check.notices()).chain(unknown).collect()

@@ -9,7 +9,7 @@
 
 mod connections;
 mod egress;
-
+mod firewall_rules;
 mod nics;
 
 use super::*;
@@ -133,6 +133,8 @@ impl NetStackLab {
             saved_settings: None,
             saved_dns_acl: None,
             saved_ports: None,
+            closed_ports: Default::default(),
+            upgraded_dir: None,
             link_gaps: None,
             node_id: self.nodes[usize::from(number) - 1],
             node_name: format!("n{number}"),
@@ -819,6 +821,8 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
         saved_settings: None,
         saved_dns_acl: None,
         saved_ports: None,
+        closed_ports: Default::default(),
+        upgraded_dir: None,
         link_gaps: None,
         node_id: NodeId::from_random(9),
         node_name: "n9".to_owned(),

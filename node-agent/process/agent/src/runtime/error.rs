@@ -15,6 +15,8 @@ use usertext::one_line;
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error(transparent)]
+    KeptSettings(#[from] agent_core::node::kept_settings::KeptSettingsError),
+    #[error(transparent)]
     Definition(#[from] agent_registry::DefinitionError),
     #[error("failed to install signal handlers")]
     Signals(#[source] io::Error),

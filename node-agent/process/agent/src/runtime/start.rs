@@ -23,6 +23,7 @@ use agent_core::datapath::DataPath;
 use agent_core::node::data_dir::DataDir;
 use agent_core::node::description::NodeDescription;
 use agent_core::node::driver_set;
+use agent_core::node::kept_settings::KeptSettings;
 use agent_core::node::repairs::{Incident, Repairs};
 use agent_core::node::store::Store;
 use agent_core::util::api_socket::{TaskApi, TaskConnections, TaskSocket};
@@ -40,6 +41,7 @@ use daemon::DaemonDir;
 use drivers::Launcher;
 use futures::future::LocalBoxFuture;
 use log_shipper::{LogShipper, NodeLabels};
+use model::node::closed_ports::ClosedPorts;
 use model::{Generation, Node, NodeId, RoutingSnapshot};
 use std::io;
 use std::net::SocketAddr;
@@ -63,8 +65,13 @@ impl Agent {
 
     async fn start_subsystems(config: AgentConfig, reloader: Option<Reloader>) -> Result<Self, AgentError> {
         let requested_mode = config.mode;
-        let (config, data_path_claim) = mode::resolve(lifecycle::with_join_token(config).await?);
+        let (mut config, data_path_claim) = mode::resolve(lifecycle::with_join_token(config).await?);
         preflight::check(&config)?;
+        if KeptSettings::are_due(&config.data_dir) {
+            let kept = KeptSettings::for_ingress(&config);
+            kept.save(&config.data_dir)?;
+            kept.add_to(&mut config);
+        }
         raise_file_limit();
         // The daemons and supervisors inherit this.
         if let Err(error) = cgroups::avoid_oom_killer() {
@@ -98,6 +105,7 @@ impl Agent {
         let tokens = agent_http::AgentTokens::load(&config.acl, &local.store)?;
         let dns_token = tokens.watch_dns_token();
         let data_path = start_data_path(&config, &local, claim.clone(), &cluster, dns_token, &mut work).await?;
+        work.spawn(watchers::publish_closed_ports(Arc::clone(&description), local.closed_ports.subscribe()));
         let host_volumes = HostVolumes::start(&config, Arc::clone(&description), &mut work).await;
         VolumeData::hold_interrupted(&host_volumes);
         let csi = Csi::new(local.data_dir.root(), Some(cluster.client.clone()));
@@ -237,6 +245,7 @@ struct LocalNode {
     rebooted: Option<String>,
     crashes: daemon::CrashReporter,
     repairs: Repairs,
+    closed_ports: watch::Sender<ClosedPorts>,
 }
 
 impl LocalNode {
@@ -251,7 +260,8 @@ impl LocalNode {
         let data_dir = data_dir.with_alloc_dir(config.alloc_dir.as_deref(), id)?;
         let rebooted = rebooted(&store)?;
         mode_check::check(config.mode, &store, &data_dir)?;
-        Ok(Self { data_dir, store, id, jitter: Jitter::seeded((random >> 64) as u64), rebooted, crashes, repairs })
+        let jitter = Jitter::seeded((random >> 64) as u64);
+        Ok(Self { data_dir, store, id, jitter, rebooted, crashes, repairs, closed_ports: watch::Sender::default() })
     }
 }
 
@@ -707,6 +717,8 @@ fn net_config(
         saved_dns_acl: Some(agent_net::SavedDnsAcl::in_data_dir(&config.data_dir)),
         intentions,
         repairs: local.repairs.clone(),
+        closed_ports: local.closed_ports.clone(),
+        upgraded_dir: KeptSettings::are_due(&config.data_dir).then(|| config.data_dir.clone()),
         link_gaps: Some(cluster.link_gaps.clone()),
         saved_settings: Some(agent_net::SavedSettingsFile::in_data_dir(&config.data_dir)),
     }

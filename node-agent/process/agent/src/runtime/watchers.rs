@@ -9,6 +9,7 @@ use agent_core::node::description::NodeDescription;
 use agent_daemons::{ingress, resolver, service_mesh};
 use cloud::Cloud;
 use daemon::LogFollower;
+use model::node::closed_ports::{self, ClosedPorts};
 use model::{AllocId, Node, RegistrationSet};
 use ordered::CollectMap;
 use std::collections::BTreeSet;
@@ -198,5 +199,16 @@ pub(super) async fn forward_daemon_logs(data_dir: PathBuf) {
             follower.forward();
         }
         tokio::time::sleep(LOG_INTERVAL).await;
+    }
+}
+
+/// Tells the servers which ports the node's firewall closes, so that they can warn those who ask for one.
+pub(super) async fn publish_closed_ports(description: Arc<NodeDescription>, mut closed: watch::Receiver<ClosedPorts>) {
+    loop {
+        let attributes = closed.borrow_and_update().attributes();
+        description.set_attributes(closed_ports::ATTRIBUTE_PREFIX, attributes);
+        if closed.changed().await.is_err() {
+            return;
+        }
     }
 }

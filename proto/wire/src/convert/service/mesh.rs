@@ -200,6 +200,7 @@ impl ToPb<pb::MeshPolicy> for MeshPolicy {
         let closed = self.restrictions.closed.clone().into_iter();
         pb::MeshPolicy {
             has_restrictions: self.restrictions.apply,
+            private_metrics: self.restrictions.private_metrics.iter().cloned().collect(),
             closed_namespaces: closed.map(|(name, allow_from)| pb::ClosedNamespace { name, allow_from }).collect(),
             rollout: Some(rollout.to_pb()),
             audit: to_audit(&self.audit),
@@ -215,7 +216,11 @@ impl ToModel<MeshPolicy> for pb::MeshPolicy {
         let audit = scoped(self.audit, "audit")?;
         let closed = self.closed_namespaces.into_iter().map(|closed| (closed.name, closed.allow_from)).collect();
         Ok(MeshPolicy {
-            restrictions: Arc::new(Restrictions { apply: self.has_restrictions, closed }),
+            restrictions: Arc::new(Restrictions {
+                apply: self.has_restrictions,
+                closed,
+                private_metrics: self.private_metrics.into_iter().collect(),
+            }),
             stages,
             plain_nodes,
             index,

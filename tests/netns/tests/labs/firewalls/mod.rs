@@ -1,5 +1,8 @@
 //! Nodes with the real ufw and firewalld beside Docker, on which only the documented ports are open.
 
+mod plan;
+mod scan;
+
 use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};
 use netns::docker::Engine;
@@ -26,7 +29,8 @@ struct Scene {
 #[ignore = "slow: starts Docker on each node, and reloads the firewall; needs lab, docker, firewalls, iptables, nft"]
 fn everything_works_behind_ufw() -> Result<()> {
     let mut scene = Scene::start("ufw")?;
-    scene.on_nodes("ufw allow meshctl-node && ufw allow meshctl-ingress && ufw --force enable")?;
+    scene
+        .on_nodes("ufw allow meshctl-node && ufw allow meshctl-ingress && ufw allow 7480/tcp && ufw --force enable")?;
     scene.check_with_and_without_the_mesh("ufw reload")?;
     scene.on_nodes("ufw default reject incoming && ufw default reject routed")?;
     scene.check().context("with rejection as the default")?;
@@ -54,7 +58,9 @@ fn everything_works_behind_firewalld() -> Result<()> {
         }
     }
     wait_for("firewalld", TIMEOUT, || scene.on_nodes("firewall-cmd --state").map(Some))?;
-    scene.on_nodes("firewall-cmd --permanent --add-port=6081/udp --add-port=9998-9999/tcp && firewall-cmd --reload")?;
+    scene.on_nodes(
+        "firewall-cmd --permanent --add-port=6081/udp --add-port=7480/tcp --add-port=9998-9999/tcp && firewall-cmd --reload",
+    )?;
     scene.check_with_and_without_the_mesh("firewall-cmd --reload")?;
 
     // The profiles suffice by themselves, as they must where firewalld lets nobody else change its table.
@@ -135,9 +141,10 @@ impl Scene {
         let error = refused.err().context("port 1 is open")?.to_string();
         ensure!(error.contains("refused"), "no answer over IPv6: {error}");
 
-        // A port of the node that is no service's stays closed, for other machines and for the node's own allocations.
+        // A port that the firewall does not open stays closed, whether it is a job's or a program's.
         let _listener = nodes[1].machine.enter(|| TcpListener::bind("0.0.0.0:7482"))?.join().ok().flatten();
-        for (from, port) in [(client, HOST_MODE_PORT), (client, 7482), (&db.network, 7482)] {
+        let db_port = app::host_port(&self.cluster, &db.alloc_id)?;
+        for (from, port) in [(client, HOST_MODE_PORT), (client, db_port), (client, 7482), (&db.network, 7482)] {
             let line = format!(": </dev/tcp/{}/{port}", nodes[1].address);
             ensure!(
                 from.run(&["timeout", "1", "bash", "-c", &line]).is_err(),

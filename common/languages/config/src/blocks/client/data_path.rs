@@ -1,6 +1,7 @@
 //! The keys of `client {}` that configure the node's data path.
 
-use super::node::reserved_ports;
+use super::node::{port_list, reserved_ports};
+use crate::address::is_interface_name;
 use document::{Reader, Section};
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,8 @@ pub struct DataPathConfig {
     pub uplink_mode: UplinkModeSetting,
     /// Interfaces besides the uplink at whose addresses kernel ports are open.
     pub kernel_port_interfaces: BTreeSet<String>,
+    /// Kernel ports and host ports to which the node's own firewall does not apply.
+    pub firewall_exempt_ports: BTreeSet<u16>,
     /// Whether the kernel looks at sockets' packets, to count HTTP requests and the bytes of open connections.
     pub inspect_traffic: bool,
     pub masquerade: MasqueradeMode,
@@ -65,6 +68,7 @@ impl Default for DataPathConfig {
             tune_uplink: false,
             uplink_mode: UplinkModeSetting::Auto,
             kernel_port_interfaces: BTreeSet::new(),
+            firewall_exempt_ports: BTreeSet::new(),
             inspect_traffic: true,
             masquerade: MasqueradeMode::Auto,
             vip_clients: Vec::new(),
@@ -103,6 +107,7 @@ pub(super) fn data_path(
         tune_uplink: reader.flag(client, "tune_uplink").unwrap_or(default.tune_uplink),
         uplink_mode,
         kernel_port_interfaces: kernel_port_interfaces(client, reader, uplink, uplink_mode),
+        firewall_exempt_ports: port_list(client, reader, "firewall_exempt_ports"),
         inspect_traffic: reader.flag(client, "inspect_traffic").unwrap_or(default.inspect_traffic),
         masquerade: masquerade(client, reader).unwrap_or(default.masquerade),
         vip_clients: reader.cidrs(client, "vip_clients").unwrap_or(default.vip_clients),
@@ -128,12 +133,9 @@ fn kernel_port_interfaces(
     uplink: Option<&str>,
     mode: UplinkModeSetting,
 ) -> BTreeSet<String> {
-    /// The kernel's `IFNAMSIZ`, without the final zero.
-    const NAME_BYTES_MAX: usize = 15;
     let mut names = BTreeSet::new();
     for (at, name) in reader.texts(client, "kernel_port_interfaces").unwrap_or_default() {
-        let is_address = name.parse::<std::net::Ipv4Addr>().is_ok();
-        if is_address || !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains([' ', '/', ':', ',', '*']) {
+        if !is_interface_name(&name) {
             let text = format!("`kernel_port_interfaces`: {name:?} is not an interface name");
             reader.problem(at, text, Some("`ip link` lists them".to_owned()));
         } else if uplink == Some(&name) {

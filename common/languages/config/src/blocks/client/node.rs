@@ -103,8 +103,12 @@ fn dynamic_ports(client: &mut Section, reader: &mut Reader<'_>, default: RangeIn
 }
 
 pub(super) fn reserved_ports(section: &mut Section, reader: &mut Reader<'_>) -> BTreeSet<u16> {
+    port_list(section, reader, "reserved_ports")
+}
+
+pub(super) fn port_list(section: &mut Section, reader: &mut Reader<'_>, key: &'static str) -> BTreeSet<u16> {
     let hint = Some("for example \"22,8000-8100\"".to_owned());
-    reader.parsed(section, "reserved_ports", "a list of ports", hint, parse_number_ranges).unwrap_or_default()
+    reader.parsed(section, key, "a list of ports", hint, parse_number_ranges).unwrap_or_default()
 }
 
 /// Parses a list of numbers and ranges such as `1,5-7`.

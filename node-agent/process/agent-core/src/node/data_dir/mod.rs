@@ -136,6 +136,7 @@ impl DataDir {
         create_dir(&self.root.join("images"), 0o700)?;
         if !self.root.join("format").exists() {
             write_private(&self.root.join("format"), FORMAT.as_bytes())?;
+            super::kept_settings::KeptSettings::mark_complete(&self.root)?;
         }
         Ok(())
     }

@@ -1,0 +1,153 @@
+//! The matches and targets of iptables, by their structures in linux/netfilter/xt_*.h.
+
+use super::{address_fields, bytes_at, u8_at, u16_at, u32_at};
+use crate::ruleset::{Action, Element, Field, Rule, Test, masked};
+
+const SOURCE_PORT: u32 = 0;
+const DESTINATION_PORT: u32 = 2;
+const TCP_FLAGS: u32 = 13;
+/// Targets after which the packet goes on to the next rule, with nothing changed that a rule could be evaluated on.
+const HARMLESS: [&str; 14] = [
+    "AUDIT",
+    "CHECKSUM",
+    "CLASSIFY",
+    "CONNSECMARK",
+    "DSCP",
+    "HL",
+    "LOG",
+    "NFLOG",
+    "SECMARK",
+    "SET",
+    "TCPMSS",
+    "TEE",
+    "TOS",
+    "TTL",
+];
+
+pub struct Extension<'a> {
+    pub name: &'a str,
+    pub revision: u32,
+    pub info: &'a [u8],
+    pub is_ipv6: bool,
+}
+
+impl Extension<'_> {
+    pub fn add_match(&self, rule: &mut Rule) {
+        let info = self.info;
+        let tests = match (self.name, self.revision) {
+            ("comment", _) => Vec::new(),
+            ("tcp", _) => tcp(info),
+            ("udp", _) => ports(info, u8_at(info, 8)).into(),
+            ("multiport", 1) => vec![multiport(info)],
+            ("conntrack", 1..=3) => vec![self.conntrack()],
+            ("state", _) => vec![state(u32_at(info, 0), false)],
+            ("addrtype", _) => self.address_types(),
+            ("iprange", 1) => self.address_ranges(),
+            ("mark" | "connmark", 1) => {
+                let mark = masked(Field::Mark.bytes(0, 4), &bytes_at::<4>(info, 4), &[]);
+                vec![Test::equals(mark, &bytes_at::<4>(info, 0), u8_at(info, 8) != 0)]
+            }
+            ("pkttype", _) => vec![Test::Constant((u32_at(info, 0) == 0) != (u32_at(info, 4) != 0))],
+            // Clients are taken to have a route back.
+            ("rpfilter", _) => vec![Test::Constant(u8_at(info, 0) & 4 == 0)],
+            // These need a protocol or a header that the packet lacks.
+            ("icmp" | "icmp6" | "ah" | "esp" | "dst" | "frag" | "hbh" | "mh" | "rt", _) => vec![Test::Constant(false)],
+            ("limit" | "quota", _) => vec![Test::Limit(true)],
+            ("connlimit", 1) => vec![Test::Limit(u32_at(info, 20) & 1 != 0)],
+            ("hashlimit", revision) => {
+                vec![Test::Limit(u32_at(info, if revision < 2 { 16 } else { 272 }) & 1 << 4 == 0)]
+            }
+            // `--set` always matches. Its other modes look for a client that was seen before.
+            ("recent", _) => vec![Test::Limit((u8_at(info, 8) & 2 != 0) != (u8_at(info, 9) != 0))],
+            (name, _) => vec![Test::Unknown(format!("`-m {name}`"))],
+        };
+        rule.tests.extend(tests);
+    }
+
+    pub fn add_target(&self, rule: &mut Rule) {
+        match self.name {
+            "REJECT" => rule.action = Action::Deny,
+            "DNAT" | "NETMAP" | "REDIRECT" | "TPROXY" => rule.action = Action::Redirect,
+            "SNAT" | "SYNPROXY" => rule.action = Action::Accept,
+            "MARK" | "CONNMARK" => rule.sets_mark = true,
+            "NOTRACK" => rule.untracks = true,
+            "CT" => rule.untracks = u16_at(self.info, 0) & 1 != 0,
+            "TRACE" => {}
+            name if HARMLESS.contains(&name) => {}
+            name => rule.may_deny(&format!("`-j {name}`")),
+        }
+    }
+
+    fn conntrack(&self) -> Test {
+        const STATE: u16 = 1;
+        const STATE_ALIAS: u16 = 1 << 13;
+        if u16_at(self.info, 146) & !STATE_ALIAS != STATE {
+            return Test::Unknown("`-m conntrack` beyond `--ctstate`".to_owned());
+        }
+        let states = if self.revision == 1 { u8_at(self.info, 150).into() } else { u32::from(u16_at(self.info, 150)) };
+        // Its bits 6 and 7 are for translated connections, and "untracked" follows them.
+        state(states & 0xf | states >> 2 & 1 << 6, u16_at(self.info, 148) & STATE != 0)
+    }
+
+    /// The client's address is a unicast one, and the node's is local.
+    fn address_types(&self) -> Vec<Test> {
+        const UNICAST: u16 = 1 << 1;
+        const LOCAL: u16 = 1 << 2;
+        let info = self.info;
+        let flags = u32_at(info, 4);
+        let inverted = if self.revision == 0 { [flags, u32_at(info, 8)] } else { [flags & 1, flags & 2] };
+        let sides = [(u16_at(info, 0), UNICAST), (u16_at(info, 2), LOCAL)].into_iter().zip(inverted);
+        let tested = sides.filter(|((wanted, _), _)| *wanted != 0);
+        tested.map(|((wanted, actual), inverted)| Test::Constant((wanted & actual != 0) != (inverted != 0))).collect()
+    }
+
+    fn address_ranges(&self) -> Vec<Test> {
+        let flags = u8_at(self.info, 64);
+        let (offsets, len) = address_fields(self.is_ipv6);
+        let mut tests = Vec::new();
+        for (side, offset) in offsets.into_iter().enumerate().filter(|(side, _)| flags & 1 << side != 0) {
+            let [low, high] = [0, 16].map(|at| bytes_at::<16>(self.info, 32 * side + at));
+            let address = Field::NetworkHeader.bytes(offset, len);
+            tests.push(Test::between(address, &low[..len as usize], &high[..len as usize], flags & 0x10 << side != 0));
+        }
+        tests
+    }
+}
+
+fn tcp(info: &[u8]) -> Vec<Test> {
+    let [option, mask, flags, inverted] = bytes_at(info, 8);
+    let mut tests = Vec::from(ports(info, inverted));
+    tests.push(Test::equals(
+        masked(Field::TransportHeader.bytes(TCP_FLAGS, 1), &[mask], &[]),
+        &[flags],
+        inverted & 4 != 0,
+    ));
+    tests.extend((option != 0).then(|| Test::Unknown("a TCP option".to_owned())));
+    tests
+}
+
+/// The ranges of source and destination ports with which the structures of `tcp` and `udp` begin.
+fn ports(info: &[u8], inverted: u8) -> [Test; 2] {
+    [(SOURCE_PORT, 0, 1), (DESTINATION_PORT, 4, 2)].map(|(field, at, flag)| {
+        let [low, high] = [at, at + 2].map(|at| u16_at(info, at).to_be_bytes());
+        Test::between(Field::TransportHeader.bytes(field, 2), &low, &high, inverted & flag != 0)
+    })
+}
+
+/// With `--ports`, only the destination counts, because clients' ports are not listed.
+fn multiport(info: &[u8]) -> Test {
+    let port = |index: usize| u16_at(info, 2 + 2 * index).to_be_bytes();
+    let mut elements = Vec::new();
+    let mut index = 0;
+    while index < usize::from(u8_at(info, 1)) {
+        let last = index + usize::from(u8_at(info, 32 + index) != 0);
+        elements.push(Element::new(&port(index), &port(last)));
+        index = last + 1;
+    }
+    let operand = Field::TransportHeader.bytes(if u8_at(info, 0) == 0 { SOURCE_PORT } else { DESTINATION_PORT }, 2);
+    Test::Within { operand, elements: elements.into(), is_inverted: u8_at(info, 47) != 0 }
+}
+
+fn state(states: u32, is_inverted: bool) -> Test {
+    Test::equals(masked(Field::ConnectionState.bytes(0, 4), &states.to_ne_bytes(), &[]), &[0; 4], !is_inverted)
+}

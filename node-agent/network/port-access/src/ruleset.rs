@@ -1,0 +1,167 @@
+//! The rules that an arriving packet passes on its way to a program of the node. Those of nf_tables and of
+//! iptables-legacy have the same form here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ruleset {
+    pub tables: Vec<Table>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Table {
+    pub name: String,
+    pub family: Family,
+    pub hooks: Vec<Hook>,
+    pub chains: BTreeMap<String, Vec<Rule>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Family {
+    Ipv4,
+    Ipv6,
+    Both,
+}
+
+/// Where a chain begins to see packets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hook {
+    pub stage: Stage,
+    pub priority: i32,
+    pub chain: String,
+    /// The interfaces of [`Stage::Ingress`].
+    pub devices: Vec<String>,
+    /// Whether packets that reach the chain's end are dropped.
+    pub drops: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    Ingress,
+    Prerouting,
+    Input,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rule {
+    pub tests: Vec<Test>,
+    pub action: Action,
+    pub sets_mark: bool,
+    /// Whether it exempts the packet from connection tracking.
+    pub untracks: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    #[default]
+    Continue,
+    Accept,
+    /// Drops or rejects.
+    Deny,
+    /// Gives the packet another destination.
+    Redirect,
+    Return,
+    Jump(String),
+    Goto(String),
+    /// A verdict map. Its elements have the actions.
+    Dispatch(Operand, Arc<[Element]>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Test {
+    Within {
+        operand: Operand,
+        elements: Arc<[Element]>,
+        is_inverted: bool,
+    },
+    Constant(bool),
+    /// A limit on rates or connections, with its result for a client that stays below it.
+    Limit(bool),
+    /// The name of something that cannot be evaluated.
+    Unknown(String),
+}
+
+/// An inclusive range of values. Each part of the operand is compared with its own bytes of the bounds.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Element {
+    pub low: Vec<u8>,
+    pub high: Vec<u8>,
+    pub action: Action,
+}
+
+pub type Operand = Vec<Byte>;
+
+/// One byte of an operand: that of its place, masked, and then combined with `xor`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Byte {
+    pub field: Field,
+    pub offset: u32,
+    pub mask: u8,
+    pub xor: u8,
+}
+
+/// What a rule can read. Numbers are in the byte order that nf_tables uses for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Field {
+    NetworkHeader,
+    TransportHeader,
+    /// A number in linux/netfilter.h.
+    Family,
+    EtherType,
+    Protocol,
+    InterfaceName,
+    InterfaceIndex,
+    Mark,
+    ConnectionState,
+    /// Only zeroes. With [`Byte::xor`], it gives any constant.
+    Zero,
+    /// The name of something that cannot be evaluated.
+    Unknown(&'static str),
+}
+
+impl Field {
+    pub fn bytes(self, offset: u32, len: u32) -> Operand {
+        (offset..offset.saturating_add(len)).map(|offset| Byte { field: self, offset, mask: u8::MAX, xor: 0 }).collect()
+    }
+}
+
+pub fn constant(value: &[u8]) -> Operand {
+    value.iter().map(|byte| Byte { field: Field::Zero, offset: 0, mask: 0, xor: *byte }).collect()
+}
+
+/// Applies `mask` and then `xor`, as far as they go.
+pub fn masked(mut operand: Operand, mask: &[u8], xor: &[u8]) -> Operand {
+    for (byte, mask) in operand.iter_mut().zip(mask) {
+        byte.mask &= mask;
+        byte.xor &= mask;
+    }
+    for (byte, xor) in operand.iter_mut().zip(xor) {
+        byte.xor ^= xor;
+    }
+    operand
+}
+
+impl Element {
+    pub fn new(low: &[u8], high: &[u8]) -> Self {
+        Self { low: low.to_vec(), high: high.to_vec(), action: Action::Continue }
+    }
+}
+
+impl Test {
+    pub fn between(operand: Operand, low: &[u8], high: &[u8], is_inverted: bool) -> Self {
+        Self::Within { operand, elements: [Element::new(low, high)].into(), is_inverted }
+    }
+
+    pub fn equals(operand: Operand, value: &[u8], is_inverted: bool) -> Self {
+        Self::between(operand, value, value, is_inverted)
+    }
+}
+
+impl Rule {
+    /// Makes this a rule that hands its packets to something that may drop them.
+    pub fn may_deny(&mut self, name: &str) {
+        self.tests.push(Test::Unknown(name.to_owned()));
+        self.action = Action::Deny;
+    }
+}
