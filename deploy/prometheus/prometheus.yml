@@ -1,5 +1,5 @@
 # Scrapes a meshctl cluster. See docs/operate/monitoring.md.
-# Paths are relative to this file. Set the servers' addresses, and add ca.pem and consul.token.
+# Paths are relative to this file. Set the servers' addresses, and add ca.pem, metrics.token and consul.token.
 
 global:
   scrape_interval: 15s
@@ -14,6 +14,9 @@ scrape_configs:
     scheme: https
     tls_config:
       ca_file: ca.pem
+    # Without ACLs, remove `authorization`.
+    authorization:
+      credentials_file: metrics.token
     metrics_path: /v1/metrics
     params:
       format: [prometheus]
@@ -27,6 +30,9 @@ scrape_configs:
     scheme: https
     tls_config:
       ca_file: ca.pem
+    # Without ACLs, remove `authorization`.
+    authorization:
+      credentials_file: metrics.token
     metrics_path: /v1/metrics
     params:
       format: [prometheus]

@@ -10,6 +10,7 @@ use test_images::{Image, Layer};
 
 /// The image whose entry point is `lab-app`.
 pub const IMAGE: &str = "lab-app:1";
+const ARCHIVE: &str = "lab-app.tar";
 
 const VOLUME: &str = r#"volume "lab" {
       type      = "host"
@@ -120,9 +121,14 @@ pub fn start_with_image(cluster: &mut Cluster) -> Result<()> {
     crate::run(std::process::Command::new("strip").arg("-o").arg(&program).arg(artifacts::lab_app()))?;
     let layer = Layer::default().file("lab-app", 0o755, std::fs::read(program)?);
     let image = Image::new(json!({ "Entrypoint": ["/lab-app"] })).layer_with(layer, <[u8]>::to_vec);
-    let archive = cluster.lab.dir().join("lab-app.tar").display().to_string();
-    std::fs::write(&archive, image.archive(IMAGE))?;
-    let push = || cluster.meshctl(&["image", "push", "-archive", &archive, IMAGE]).map(Some);
+    std::fs::write(cluster.lab.dir().join(ARCHIVE), image.archive(IMAGE))?;
+    push_image(cluster, "default")
+}
+
+/// Gives a namespace of a cluster from [`start_with_image`] the image.
+pub fn push_image(cluster: &Cluster, namespace: &str) -> Result<()> {
+    let archive = cluster.lab.dir().join(ARCHIVE).display().to_string();
+    let push = || cluster.meshctl(&["image", "push", "-namespace", namespace, "-archive", &archive, IMAGE]).map(Some);
     wait_for("the nodes to take the image", START_TIMEOUT, push).map(drop)
 }
 

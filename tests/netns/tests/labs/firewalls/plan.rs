@@ -109,7 +109,11 @@ pub fn jobs(random: &mut Random, first_node: IpAddr) -> Vec<Job> {
         // The routes without a host belong to one namespace.
         let namespace = if tag == Tag::HttpRoute { NAMESPACES[0] } else { pick(random, &NAMESPACES) };
         let has_static_port = network == Network::Host || network == Network::Default && random.random_bool(0.3);
-        let allow = if random.random_bool(0.35) { (0..3).map(|_| outsider(random)).collect() } else { Vec::new() };
+        // A list with only IPv6 would give a container that family.
+        let mut allow = Vec::new();
+        if random.random_bool(0.35) {
+            allow = vec![outsider(random), outsider(random), IpAddr::from([192, 0, 2, 1])];
+        }
         let (name, node) = (format!("j{number}"), random.random_range(0..2));
         Job { name, namespace, node, network, static_port: has_static_port.then_some(7500 + number), tag, allow }
     };
@@ -132,6 +136,13 @@ impl Rules {
     /// Whether the job at position `called` was asked to answer this caller at this address.
     pub fn admit(&self, jobs: &[Job], caller: Caller, called: usize, way: Way, at: SocketAddr) -> bool {
         let job = &jobs[called];
+        // Like Docker's, a container's default network has only IPv4.
+        let is_by_proxy = matches!(way, Way::HttpRoute(_));
+        let is_from_default = matches!(caller, Caller::Task(source) if jobs[source].network == Network::Default);
+        if at.is_ipv6() && (is_from_default || job.network == Network::Default && !is_by_proxy) {
+            return false;
+        }
+
         match (caller, way) {
             (Caller::Outsider(_), Way::VirtualAddress | Way::Instance) => false,
             (Caller::Outsider(client), Way::KernelPort(door) | Way::HostPort(door) | Way::HttpRoute(door)) => {
@@ -144,10 +155,16 @@ impl Rules {
                     (Way::KernelPort(_), Tag::KernelPortAt(named)) => at == named,
                     _ => is_served,
                 };
-                let firewall = self.firewalls[door.node].as_ref();
+                let passes = |node: usize, interface, port| {
+                    self.firewalls[node].as_ref().is_none_or(|firewall| firewall.admits(interface, client, port))
+                };
+                // Behind a kernel port, such a task has its own port in its own node's firewall.
+                let own_port = job.static_port.filter(|_| job.network == Network::Host && !is_by_proxy);
+                let arrives_at = if door.node == job.node { door.interface } else { "eth0" };
                 is_open
                     && (job.allow.is_empty() || job.allow.contains(&client))
-                    && firewall.is_none_or(|firewall| firewall.admits(door.interface, client, at.port()))
+                    && passes(door.node, door.interface, at.port())
+                    && own_port.is_none_or(|port| passes(job.node, arrives_at, port))
             }
             // Health checks come from the nodes.
             (Caller::Node, way) => job.allow.is_empty() || way == Way::Instance,
@@ -192,7 +209,7 @@ impl Firewall {
         format!(
             "table inet fw {{ chain input {{ type filter hook input priority 0; policy {};
                ct state established,related accept; iif lo accept; meta l4proto ipv6-icmp accept
-               ip saddr {{ 10.77.0.0/27, 10.64.0.0/11 }} accept\n{rules} }}\n}}\n",
+               ip saddr {{ 10.77.0.0/27, 10.64.0.0/16 }} accept\n{rules} }}\n}}\n",
             self.policy
         )
     }

@@ -49,8 +49,9 @@ fn only_what_was_asked_for_answers() -> Result<()> {
     let seed = std::env::var("MESHCTL_SCAN_SEED").map_or(Ok(1), |seed| seed.parse())?;
     let mut random = Random::seed_from_u64(seed);
     let mut scene = Scene::start(&mut random)?;
-    let mut ports: Vec<u16> = scene.calls()?.iter().map(|call| call.at.port()).filter(|port| *port > 1024).collect();
-    ports.dedup();
+    let from_outside =
+        scene.calls()?.into_iter().filter(|call| !matches!(call.way, Way::VirtualAddress | Way::Instance));
+    let ports: Vec<u16> = from_outside.map(|call| call.at.port()).collect();
 
     let mut before = Rules { firewalls: [None, None], trusted_namespace: None, denials: Vec::new() };
     for round in 0..=ROUNDS {
@@ -87,6 +88,7 @@ impl Scene {
         cluster.nodes[OPEN_SIDE].settings = "kernel_port_interfaces = [\"side\"]";
         app::start_with_image(&mut cluster)?;
         cluster.meshctl(&["namespace", "apply", NAMESPACES[1]])?;
+        app::push_image(&cluster, NAMESPACES[1])?;
 
         let jobs = plan::jobs(random, cluster.nodes[0].address.parse()?);
         jobs.iter().try_for_each(|job| submit(&cluster, job))?;
@@ -232,10 +234,8 @@ fn find(cluster: &Cluster, job: &Job) -> Result<Running> {
     if job.network == Network::Host {
         inner.push((Way::Instance, instance.address));
     } else {
-        let listed = wait_for("the instance's network", TIMEOUT, || {
-            let listed = instance.network.sh("ip -o addr show scope global")?;
-            Ok((listed.lines().count() >= 2).then_some(listed))
-        })?;
+        let listed = instance.network.sh("ip -o addr show scope global")?;
+        ensure!(!listed.is_empty(), "{} has no address", job.name);
         for line in listed.lines() {
             let address = line.split_whitespace().nth(3).and_then(|net| net.split('/').next()).context("no address")?;
             inner.push((Way::Instance, SocketAddr::new(address.parse()?, job.static_port.unwrap_or(8080))));

@@ -139,7 +139,9 @@ fn write_config(shop: &Shop) -> Result<PathBuf> {
     shop.meshctl(&["acl", "policy", "apply", "prometheus", &policy])?;
     let token: Value =
         serde_json::from_str(&shop.meshctl(&["acl", "token", "create", "-policy", "prometheus", "-json"])?)?;
-    fs::write(dir.join("consul.token"), token["SecretID"].as_str().context("no SecretID")?)?;
+    for file in ["metrics.token", "consul.token"] {
+        fs::write(dir.join(file), token["SecretID"].as_str().context("no SecretID")?)?;
+    }
     fs::copy(shop.cluster.lab.dir().join(CERTIFICATE), dir.join("ca.pem"))?;
     fs::copy(deploy("prometheus/alerts.yml"), dir.join("alerts.yml"))?;
     let config = fs::read_to_string(deploy("prometheus/prometheus.yml"))?
