@@ -141,7 +141,7 @@ mod tests {
     /// The hashes are part of the pins' names. Change one only together with the layout of its map.
     #[test]
     fn layout_hashes_are_stable() {
-        let expected: [(&str, u64); 64] = [
+        let expected: [(&str, u64); 65] = [
             ("vips", 0x1835_fc57_5235_a468),
             ("policies", 0x8f6c_4737_1d1a_6bf6),
             ("sources", 0x994a_7c3e_b8be_4c96),
@@ -206,6 +206,7 @@ mod tests {
             ("mesh_listeners", 0x20ae_1edb_d348_e665),
             ("mesh_handshakes", 0x92b9_745a_447d_ae16),
             ("mesh_sockets", 0xa7cc_0bd6_b7df_5c43),
+            ("firewall", 0xa847_25a1_6a8d_a683),
         ];
         let actual: [_; maps::NAMES.len()] =
             core::array::from_fn(|i| (maps::NAMES[i], layout_hash(maps::NAMES[i]).unwrap()));

@@ -56,6 +56,7 @@ const NEEDS: &[(&str, Need)] = &[
     ("haproxy", package("haproxy", "haproxy", "stands in for an Application Load Balancer")),
     ("ip", package("iproute2", "ip", "lab networks")),
     ("iperf3", package("iperf3", "iperf3", "throughput through the data path")),
+    ("ipset", package("ipset", "ipset", "lists of addresses in a firewall")),
     ("iptables", package("iptables", "iptables-legacy", "firewall rules beside the agent's")),
     ("java", package("openjdk-17-jdk-headless", "javac", "the compiler and runtime of the java driver's tests")),
     ("keepalived", package("keepalived", "keepalived", "the baseline of an address's failover")),

@@ -115,14 +115,14 @@ fn put_port(bucket: u32, key: u64, port: Be16) {
 ///
 /// On a node with a firewall, every new flow is denied here, and left to [`super::policy::select`].
 #[inline(always)]
-pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
+pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport, uplink: &Uplink) -> Choice {
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
     let cache = CacheHandle::of(hash, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend));
     cache.select(
         l4,
         #[inline(always)]
         || {
-            if super::firewall::is_active() {
+            if uplink.flags & abi::UPLINK_FIREWALL != 0 {
                 return Err(Reason::SourceDenied);
             }
             // A new flow misses the CPU's cache in every table. Starting all loads here lets the

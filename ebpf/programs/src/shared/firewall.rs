@@ -11,7 +11,7 @@ use abi::{
 };
 
 #[inline(always)]
-pub fn is_active() -> bool {
+fn is_active() -> bool {
     UPLINK.get(0).is_some_and(|uplink| uplink.flags & UPLINK_FIREWALL != 0)
 }
 

@@ -159,7 +159,7 @@ fn on_client(frame: &mut impl Frame, ip: Ipv4, l4: Transport) -> Result<Next, Re
     if vip.flags & (VIP_POLICY | VIP_ONLY_IPV6 | VIP_CLUSTER_IP) != 0 || host_sockets::may_own(&vip, &ip, &l4) {
         return tail_call(frame, programs::POLICY).map(Next::Done);
     }
-    let choice = backend_cache::select(&vip, &ip, &l4);
+    let choice = backend_cache::select(&vip, &ip, &l4, uplink);
     if choice.error == Reason::SourceDenied.code() {
         return tail_call(frame, programs::POLICY).map(Next::Done);
     }

@@ -39,6 +39,7 @@ pub use firewall::{
     BlockingChain, ContainerPorts, Direction, ForwardedPort, Handover, HandoverScope, Offload, OtherLinks,
     OverlayAddresses, PublishedPort, RulesetWatch, SavedState, TrackingCause, TransitLinks, arp_competitor,
     closed_addresses, inbound_ruleset, ipv4_subnets, is_link_down, machine_addresses, missing_reservation,
+    read_address_lists,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Neighbour, NextHop};

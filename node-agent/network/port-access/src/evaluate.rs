@@ -231,6 +231,7 @@ impl<'a> Run<'a> {
                     passes_limits &= passes;
                 }
                 Test::Unknown(name) => reservations.unknown = Some(name),
+                Test::Listed { .. } => reservations.unknown = Some("a list that is not of plain addresses"),
                 Test::Within { operand, elements, is_inverted } => {
                     let matched = self.matches(operand, elements);
                     if matched.clients.is_empty() && !is_inverted {

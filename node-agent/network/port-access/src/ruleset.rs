@@ -1,12 +1,17 @@
 //! The rules that an arriving packet passes on its way to a program of the node. Those of nf_tables and of
 //! iptables-legacy have the same form here.
 
+use ipnet::IpNet;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
     pub tables: Vec<Table>,
+    /// Whether it has addresses that come and go without a notification: by a timeout, by a rule, or in an [`AddressList`].
+    pub is_volatile: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,11 +80,26 @@ pub enum Test {
         elements: Arc<[Element]>,
         is_inverted: bool,
     },
+    /// Whether an address is in a list that [`Ruleset::resolve_lists`] has not read.
+    Listed {
+        operand: Operand,
+        list: AddressList,
+        is_inverted: bool,
+    },
     Constant(bool),
     /// A limit on rates or connections, with its result for a client that stays below it.
     Limit(bool),
     /// The name of something that cannot be evaluated.
     Unknown(String),
+}
+
+/// A list that iptables keeps outside its tables.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressList {
+    /// By its index.
+    IpSet(u16),
+    /// A list of `-m recent`. `is_timed`: the rule matches only the members that were seen lately, which is not known here.
+    Recent { name: String, is_timed: bool },
 }
 
 /// An inclusive range of values. Each part of the operand is compared with its own bytes of the bounds.
@@ -118,6 +138,45 @@ pub enum Field {
     Zero,
     /// The name of something that cannot be evaluated.
     Unknown(&'static str),
+}
+
+impl Ruleset {
+    /// Replaces each [`Test::Listed`] with a test for the list's members. `read` returns `None` for a list that it cannot express.
+    pub fn resolve_lists<E>(&mut self, read: impl Fn(&AddressList) -> Result<Option<Vec<IpNet>>, E>) -> Result<(), E> {
+        let mut known = BTreeMap::new();
+        for rule in self.tables.iter_mut().flat_map(|table| table.chains.values_mut().flatten()) {
+            let mut has_timed_list = false;
+            for test in &mut rule.tests {
+                let Test::Listed { operand, list, is_inverted } = test else { continue };
+                self.is_volatile = true;
+                let elements = match known.entry((list.clone(), operand.len())) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) => {
+                        entry.insert(read(list)?.map(|members| elements_of(members, operand.len())))
+                    }
+                };
+                // Whoever is in a timed list may match, so its inverse says nothing about them.
+                let is_timed = matches!(list, AddressList::Recent { is_timed: true, .. });
+                if let Some(elements) = elements.clone().filter(|_| !(is_timed && *is_inverted)) {
+                    has_timed_list |= is_timed;
+                    *test = Test::Within { operand: operand.clone(), elements, is_inverted: *is_inverted };
+                }
+            }
+            rule.tests.extend(has_timed_list.then(|| Test::Unknown("`-m recent --seconds`".to_owned())));
+        }
+        Ok(())
+    }
+}
+
+/// The members whose addresses have this many bytes, in order.
+fn elements_of(mut members: Vec<IpNet>, len: usize) -> Arc<[Element]> {
+    let bytes = |address| match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    members.sort_unstable();
+    let ranges = members.into_iter().map(|member| Element::new(&bytes(member.network()), &bytes(member.broadcast())));
+    ranges.filter(|range| range.low.len() == len).collect()
 }
 
 impl Field {

@@ -50,7 +50,7 @@ fn evaluate(rules: Vec<Rule>, drops: bool) -> Verdicts {
     let hooks = vec![Hook { stage: Stage::Input, priority: 0, chain: "in".to_owned(), devices: Vec::new(), drops }];
     let table = Table { name: "t".to_owned(), family: Family::Both, hooks, chains: [("in".to_owned(), rules)].into() };
     let to = Destination { address: OWN.into(), protocol: 6, interface: "eth0".to_owned(), ifindex: 2 };
-    Ruleset { tables: vec![table] }.evaluate(&to)
+    Ruleset { tables: vec![table], is_volatile: false }.evaluate(&to)
 }
 
 fn random_verdicts(random: &mut ChaCha8Rng) -> Verdicts {
@@ -185,8 +185,8 @@ fn an_allowlist_covers_an_instances_own_address_except_for_nodes() {
 
 #[test]
 fn a_task_in_the_nodes_network_is_covered_at_all_its_addresses() {
-    let registered = Instance { job_id: JobId::default(), ..instance("10.0.0.11", 2222, &["10.0.0.50/32"]) };
-    let opening = Instance { job_id: JobId::default(), ..instance("10.0.0.11", 5432, &[]) };
+    let registered = Instance { job_id: JobId::in_default(""), ..instance("10.0.0.11", 2222, &["10.0.0.50/32"]) };
+    let opening = Instance { job_id: JobId::in_default(""), ..instance("10.0.0.11", 5432, &[]) };
     let instances = [5432, 22].map(|port| instance("10.0.0.11", port, &["10.0.0.50/32"]));
     let admits = allowlists(instances.into_iter().chain([registered, opening]).collect());
     for address in ["10.0.0.11", "203.0.113.5"] {

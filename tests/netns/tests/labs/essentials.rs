@@ -123,6 +123,16 @@ fn another_namespace_is_refused_until_it_is_allowed(cluster: &Cluster) -> Result
     let visitors = app::instances(cluster, "visitor?namespace=staging")?;
     ensure!(visitors.len() == 2, "{} visitors run", visitors.len());
 
+    // Root's commands have every right, and curl has no token.
+    for machine in [&cluster.servers[0].machine, &cluster.nodes[0].machine] {
+        wait_for("the namespace's metrics", TIMEOUT, || {
+            Ok(cluster.meshctl_on(machine, &["operator", "api", "/v1/metrics"])?.contains("visitor").then_some(()))
+        })?;
+        let public = machine.sh("curl -fsS http://127.0.0.1:4646/v1/metrics?format=prometheus")?;
+        let leaked = public.lines().find(|line| line.contains("visitor") || line.contains("staging"));
+        ensure!(public.contains("\"web\"") && leaked.is_none(), "{} shows {leaked:?}", machine.name());
+    }
+
     let db = [app::vip(cluster, "db")?, app::instance(cluster, "db")?.address];
     wait_until_served(&visitors, first_node(cluster, KERNEL_PORT)?)?;
     for to in db {

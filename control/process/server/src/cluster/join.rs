@@ -453,6 +453,18 @@ mod tests {
     }
 
     #[test]
+    fn a_machine_can_join_again_only_when_its_node_is_down() {
+        let with_node = |status| {
+            let node = model::Node { status, ..server_core::state::fixtures::node(1) };
+            Catalog::from_image(CatalogImage { nodes: vec![Arc::new(node)], ..CatalogImage::default() })
+        };
+        let [own, other] = [1, 2].map(|number| Some(IpAddr::from([10, 0, 0, number])));
+        assert!(matches!(check_machine_is_new(&with_node(NodeStatus::Ready), own), Err(JoinError::MachineTaken(_))));
+        assert!(check_machine_is_new(&with_node(NodeStatus::Ready), other).is_ok());
+        assert!(check_machine_is_new(&with_node(NodeStatus::Down), own).is_ok());
+    }
+
+    #[test]
     fn a_used_token_is_valid_again_only_for_the_same_node() {
         let user = |node_id: Option<&str>| {
             let request = pb::JoinRequest { node_id: node_id.map(str::to_owned), ..pb::JoinRequest::default() };

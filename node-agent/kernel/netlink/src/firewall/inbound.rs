@@ -18,6 +18,8 @@ const DORMANT: u32 = 1;
 const SET_FLAGS: u16 = 3;
 const SET_KEY_LEN: u16 = 5;
 const INTERVALS: u32 = 4;
+const TIMEOUTS: u32 = 0x10;
+const DYNAMIC: u32 = 0x20;
 const CONCATENATIONS: u32 = 0x80;
 const LIST_ELEMENTS: u16 = 3;
 const ELEMENT_KEY: u16 = 1;
@@ -30,7 +32,9 @@ const INET_INGRESS: u32 = 5;
 
 /// Reads the tables of nf_tables in the calling thread's network namespace.
 pub fn inbound_ruleset() -> Result<Ruleset, Error> {
-    read().map_err(Error::firewall("read the rules of the node's firewall"))
+    let mut ruleset = read().map_err(Error::firewall("read the rules of the node's firewall"))?;
+    super::read_address_lists(&mut ruleset)?;
+    Ok(ruleset)
 }
 
 fn read() -> io::Result<Ruleset> {
@@ -44,9 +48,11 @@ fn read() -> io::Result<Ruleset> {
         let Chain { family, table, name, drops, priority, devices, .. } = chain;
         hooks.entry((family, table)).or_default().push(Hook { stage, priority, chain: name, devices, drops });
     }
-    let active = hooks.into_iter().filter(|(table, _)| !dormant.contains(table));
-    let tables = active.map(|((family, name), hooks)| read_table(family, name, hooks)).collect::<io::Result<_>>()?;
-    Ok(Ruleset { tables })
+    let mut ruleset = Ruleset::default();
+    for ((family, name), hooks) in hooks.into_iter().filter(|(table, _)| !dormant.contains(table)) {
+        add_table(&mut ruleset, family, name, hooks)?;
+    }
+    Ok(ruleset)
 }
 
 fn stage_of(chain: &Chain) -> Option<Stage> {
@@ -59,8 +65,8 @@ fn stage_of(chain: &Chain) -> Option<Stage> {
 }
 
 /// Reads the chains that the hooks lead to, and their sets.
-fn read_table(family: u8, name: String, hooks: Vec<Hook>) -> io::Result<Table> {
-    let mut sets = TableSets { family, table: &name, known: BTreeMap::new() };
+fn add_table(ruleset: &mut Ruleset, family: u8, name: String, hooks: Vec<Hook>) -> io::Result<()> {
+    let mut sets = TableSets { family, table: &name, known: BTreeMap::new(), is_volatile: false };
     let mut chains: BTreeMap<String, Vec<Rule>> = BTreeMap::new();
     let mut unread: Vec<String> = hooks.iter().map(|hook| hook.chain.clone()).collect();
     while let Some(next) = unread.pop() {
@@ -81,7 +87,9 @@ fn read_table(family: u8, name: String, hooks: Vec<Hook>) -> io::Result<Table> {
         NFPROTO_IPV6 => Family::Ipv6,
         _ => Family::Both,
     };
-    Ok(Table { name, family, hooks, chains })
+    ruleset.is_volatile |= sets.is_volatile;
+    ruleset.tables.push(Table { name, family, hooks, chains });
+    Ok(())
 }
 
 fn add_targets(action: &Action, chains: &mut Vec<String>) {
@@ -96,6 +104,7 @@ struct TableSets<'a> {
     family: u8,
     table: &'a str,
     known: BTreeMap<String, (usize, Arc<[Element]>)>,
+    is_volatile: bool,
 }
 
 impl Sets for TableSets<'_> {
@@ -110,6 +119,7 @@ impl Sets for TableSets<'_> {
             let list = attributes_in(find(attributes, &[LIST_ELEMENTS])?);
             Some(list.map(|element| ListedElement::parse(element.value())).collect::<Vec<_>>())
         })?;
+        self.is_volatile |= flags.unwrap_or_default() & (TIMEOUTS | DYNAMIC) != 0;
         let has_pairs = flags.unwrap_or_default() & (INTERVALS | CONCATENATIONS) == INTERVALS;
         let set: (usize, Arc<[Element]>) =
             (key_len, elements(lists.into_iter().flatten().collect(), key_len, has_pairs).into());

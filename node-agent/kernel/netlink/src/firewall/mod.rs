@@ -17,6 +17,7 @@
 //! machine. So such rules exist only while an allocation or an engine's bridge may need them, and not
 //! if there is a [`Handover`] of all packets.
 
+mod address_lists;
 mod changes;
 mod conntrack;
 mod dnat;
@@ -42,6 +43,7 @@ mod unpublished;
 use crate::error::Error;
 use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysctl};
 use crate::{CONTAINER_MARK, Network, ipv6, node};
+pub use address_lists::read_address_lists;
 pub use changes::RulesetWatch;
 pub use dnat::ForwardedPort;
 pub use foreign::{BlockingChain, Direction, OverlayAddresses};

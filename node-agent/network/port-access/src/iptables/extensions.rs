@@ -1,7 +1,7 @@
 //! The matches and targets of iptables, by their structures in linux/netfilter/xt_*.h.
 
 use super::{address_fields, bytes_at, u8_at, u16_at, u32_at};
-use crate::ruleset::{Action, Element, Field, Rule, Test, masked};
+use crate::ruleset::{Action, AddressList, Element, Field, Operand, Rule, Test, masked};
 
 const SOURCE_PORT: u32 = 0;
 const DESTINATION_PORT: u32 = 2;
@@ -57,8 +57,8 @@ impl Extension<'_> {
             ("hashlimit", revision) => {
                 vec![Test::Limit(u32_at(info, if revision < 2 { 16 } else { 272 }) & 1 << 4 == 0)]
             }
-            // `--set` always matches. Its other modes look for a client that was seen before.
-            ("recent", _) => vec![Test::Limit((u8_at(info, 8) & 2 != 0) != (u8_at(info, 9) != 0))],
+            ("recent", 1) => vec![self.recent()],
+            ("set", 4) => vec![self.ipset()],
             (name, _) => vec![Test::Unknown(format!("`-m {name}`"))],
         };
         rule.tests.extend(tests);
@@ -87,6 +87,37 @@ impl Extension<'_> {
         let states = if self.revision == 1 { u8_at(self.info, 150).into() } else { u32::from(u16_at(self.info, 150)) };
         // Its bits 6 and 7 are for translated connections, and "untracked" follows them.
         state(states & 0xf | states >> 2 & 1 << 6, u16_at(self.info, 148) & STATE != 0)
+    }
+
+    fn recent(&self) -> Test {
+        const SET: u8 = 2;
+        let info = self.info;
+        let (is_added, is_inverted) = (u8_at(info, 8) & SET != 0, u8_at(info, 9) != 0);
+        // `--set` always matches, and `--hitcount` makes a limit on the rate.
+        if is_added || u32_at(info, 4) > 1 {
+            return Test::Limit(is_added != is_inverted);
+        }
+        let name = bytes_at::<200>(info, 10);
+        let name = String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned();
+        let operand = masked(self.address(u8_at(info, 210) == 0), &bytes_at::<16>(info, 212), &[]);
+        Test::Listed { operand, list: AddressList::Recent { name, is_timed: u32_at(info, 0) != 0 }, is_inverted }
+    }
+
+    fn ipset(&self) -> Test {
+        const INVERTED: u8 = 1;
+        const OF_SOURCE: u8 = 2;
+        let info = self.info;
+        let compares_counters = u8_at(info, 16) != 0 || u8_at(info, 32) != 0;
+        if u8_at(info, 2) != 1 || compares_counters {
+            return Test::Unknown("`-m set` beyond one address".to_owned());
+        }
+        let (list, flags) = (AddressList::IpSet(u16_at(info, 0)), u8_at(info, 3));
+        Test::Listed { operand: self.address(flags & OF_SOURCE != 0), list, is_inverted: flags & INVERTED != 0 }
+    }
+
+    fn address(&self, is_source: bool) -> Operand {
+        let ([source, destination], len) = address_fields(self.is_ipv6);
+        Field::NetworkHeader.bytes(if is_source { source } else { destination }, len)
     }
 
     /// The client's address is a unicast one, and the node's is local.

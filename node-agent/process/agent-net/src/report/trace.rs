@@ -149,7 +149,7 @@ mod tests {
     fn a_drop_names_its_cause() {
         assert_eq!(
             dropped(&[Reason::EntryMiss, Reason::SourceDenied]),
-            "dropped (source_refused): The client's address is not allowed to reach the service."
+            "dropped (source_refused): The service's allowlist or the node's firewall excludes the client's address."
         );
     }
 }

@@ -14,16 +14,22 @@ use nix::net::if_::if_nametoindex;
 use nomad_api::routes::{PortKind, RoutePort};
 use port_access::{Allowlists, Clients, Destination, Entries, OwnNode, Ruleset, Verdict, Verdicts};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
+use std::time::Instant;
 use usertext::one_line;
 
 /// A host port at another interface than the uplink takes one nftables rule for each range of clients.
 const FORWARDED_RANGES_MAX: usize = 1024;
+/// Polling for the members of large sets takes at most one part in so many of the time.
+const POLL_TIME_SHARE: u32 = 20;
 
 #[derive(Default)]
 pub(super) struct PortAccess {
     nf_tables: Ruleset,
     legacy: Ruleset,
+    /// When `nf_tables` may be read again without a notification.
+    next_poll: Option<Instant>,
     /// For each of the node's addresses that can have ports, by protocol. The operator's exemptions are not applied.
     verdicts: BTreeMap<Destination, Verdicts>,
     pub allowlists: Allowlists,
@@ -80,7 +86,10 @@ impl Stack {
     /// Reads the rules of nf_tables. If that fails, those from before stay in force.
     pub(super) fn read_nf_tables(&mut self) {
         let access = &mut self.access;
-        let outcome = netlink::inbound_ruleset().map(|found| {
+        let began = Instant::now();
+        let found = netlink::inbound_ruleset();
+        access.next_poll = Some(began + began.elapsed() * POLL_TIME_SHARE);
+        let outcome = found.map(|found| {
             if std::mem::replace(&mut access.nf_tables, found) != access.nf_tables {
                 access.verdicts.clear();
                 self.publisher.changed.intentions = true;
@@ -91,11 +100,18 @@ impl Stack {
             .record(outcome, "failed to follow the node's firewall, so its changes do not apply to jobs' ports");
     }
 
-    /// Likewise for iptables-legacy, of whose changes the kernel sends no notification.
+    /// Reads what changes without a notification.
+    pub(super) fn poll_firewall(&mut self) {
+        if self.access.nf_tables.is_volatile && self.access.next_poll.is_none_or(|next| next <= Instant::now()) {
+            self.read_nf_tables();
+        }
+        self.read_legacy_tables();
+    }
+
+    /// As [`Self::read_nf_tables`], for iptables-legacy.
     pub(super) fn read_legacy_tables(&mut self) {
         let access = &mut self.access;
-        let outcome = bpf_loader::legacy_tables().map(|tables| {
-            let found = Ruleset { tables: tables.iter().map(port_access::iptables::LegacyTable::parse).collect() };
+        let outcome = legacy_ruleset().map(|found| {
             if std::mem::replace(&mut access.legacy, found) != access.legacy {
                 access.verdicts.clear();
                 self.publisher.changed.intentions = true;
@@ -113,7 +129,8 @@ impl Stack {
             return;
         }
         let access = &mut self.access;
-        let ruleset = Ruleset { tables: [access.nf_tables.tables.as_slice(), &access.legacy.tables].concat() };
+        let tables = [access.nf_tables.tables.as_slice(), &access.legacy.tables].concat();
+        let ruleset = Ruleset { tables, ..Ruleset::default() };
         access.verdicts.retain(|to, _| destinations.contains(to));
         for to in destinations {
             access.verdicts.entry(to).or_insert_with_key(|to| ruleset.evaluate(to));
@@ -282,4 +299,11 @@ impl Stack {
         }
         self.config.closed_ports.send_if_modified(|known| std::mem::replace(known, closed.clone()) != closed);
     }
+}
+
+pub(crate) fn legacy_ruleset() -> io::Result<Ruleset> {
+    let tables = bpf_loader::legacy_tables()?.iter().map(port_access::iptables::LegacyTable::parse).collect();
+    let mut ruleset = Ruleset { tables, ..Ruleset::default() };
+    netlink::read_address_lists(&mut ruleset).map_err(io::Error::other)?;
+    Ok(ruleset)
 }

@@ -6,7 +6,7 @@
 //! intentions (`intentions`) and of the firewall (`access`, `port_table`), the service mesh (`mesh`), other networks and regions (`sites`), repairs (`repair`), reports (`reports`) and
 //! `route trace` (`traces`).
 
-mod access;
+pub(crate) mod access;
 mod allocs;
 mod containers;
 mod egress;
@@ -569,7 +569,7 @@ impl Stack {
                 "failed to sync the uplink's VLANs; clients in them may get no replies"
             );
         }
-        self.read_legacy_tables();
+        self.poll_firewall();
         self.limit_transit().await;
         self.check_ports_in_use();
         Ok(())

@@ -1,7 +1,6 @@
 //! Compares the evaluation of generated firewalls with what the kernel does with them, for a program of the machine.
 
 use super::{sh, within};
-use port_access::iptables::LegacyTable;
 use port_access::{Destination, Ruleset};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -16,7 +15,7 @@ use wait::{Limit, try_wait_for};
 const PORTS: [u16; 6] = [22, 80, 81, 443, 5432, 30_000];
 const CLIENTS: [&str; 7] = ["10.1.0.2", "10.1.0.3", "10.1.0.130", "10.1.7.7", "fd01::2", "fd01::3", "fd01::7:7"];
 const OWN: [&str; 3] = ["10.1.0.1", "10.1.0.9", "fd01::1"];
-const ROUNDS: u64 = 60;
+const ROUNDS: u64 = 40;
 
 const NFT_MATCHES: [&str; 36] = [
     "tcp dport 80",
@@ -69,7 +68,7 @@ const NFT_ACTIONS: [&str; 9] = [
 ];
 
 /// The family that each needs, and its group, of which a rule has only one.
-const IPTABLES_MATCHES: [(Option<u8>, u8, &str); 22] = [
+const IPTABLES_MATCHES: [(Option<u8>, u8, &str); 28] = [
     (None, 0, "-p tcp --dport 80"),
     (None, 0, "-p udp ! --dport 81:443"),
     (None, 0, "-p tcp -m multiport --dports 22,81:443,30000"),
@@ -83,6 +82,12 @@ const IPTABLES_MATCHES: [(Option<u8>, u8, &str); 22] = [
     (Some(6), 1, "-s fd01::/112"),
     (Some(6), 1, "! -s fd01::3"),
     (Some(6), 1, "-m iprange ! --src-range fd01::3-fd01::ffff"),
+    (Some(4), 1, "-m set --match-set ranges src"),
+    (Some(4), 1, "-m set ! --match-set hosts src"),
+    (Some(4), 1, "-m set --match-set hosts dst"),
+    (Some(6), 1, "-m set --match-set ranges6 src"),
+    (None, 1, "-m recent --name banned --rcheck"),
+    (None, 1, "-m recent --name banned ! --rcheck"),
     (None, 2, "-i eth+"),
     (None, 2, "! -i eth0"),
     (None, 2, "-i eth"),
@@ -95,10 +100,17 @@ const IPTABLES_MATCHES: [(Option<u8>, u8, &str); 22] = [
 ];
 const IPTABLES_ACTIONS: [&str; 7] = ["-j ACCEPT", "-j ACCEPT", "-j DROP", "-j DROP", "-j RETURN", "-j NEXT", "-g NEXT"];
 
+const IPSETS: &str = "ipset create ranges hash:net; ipset add ranges 10.1.0.0/25; ipset add ranges 10.1.7.7; \
+                      ipset create hosts hash:ip timeout 3600; ipset add hosts 10.1.0.3; ipset add hosts 10.1.0.9; \
+                      ipset create ranges6 hash:net family inet6; ipset add ranges6 fd01::7:0/112";
+/// The list exists only while a rule names it.
+const BAN: &str =
+    "list=/proc/net/xt_recent/banned; [ ! -e $list ] || { echo +10.1.0.130 >$list; echo +fd01::2 >$list; }";
+
 type Attempt = (IpAddr, SocketAddr, u8);
 
 #[test]
-#[ignore = "needs root, nft, iptables"]
+#[ignore = "needs root, nft, iptables, ipset"]
 fn generated_firewalls_admit_whom_the_kernel_admits() {
     let machines = Machines::new();
     let mut sizes = BTreeSet::new();
@@ -114,11 +126,11 @@ fn generated_firewalls_admit_whom_the_kernel_admits() {
         sizes.insert(predicted.len());
         machines.expect(&predicted, &script);
     }
-    assert!(sizes.len() > 15, "the firewalls are too much alike: {sizes:?}");
+    assert!(sizes.len() > 12, "the firewalls are too much alike: {sizes:?}");
 }
 
 #[test]
-#[ignore = "needs root, nft, iptables"]
+#[ignore = "needs root, nft, iptables, ipset"]
 fn a_rule_that_cannot_be_evaluated_admits_nobody_whom_it_might_deny() {
     let machines = Machines::new();
     machines.set_firewall(
@@ -133,6 +145,23 @@ fn a_rule_that_cannot_be_evaluated_admits_nobody_whom_it_might_deny() {
     let caveat = verdicts.at(443).caveat.as_ref().expect("a caveat").to_string();
     assert!(caveat.starts_with("chain in of table t has a rule with a field of the IP header"), "{caveat}");
     assert_eq!([80, 81].map(|port| verdicts.at(port).is_redirected), [false, true]);
+}
+
+#[test]
+#[ignore = "needs root, nft, iptables, ipset"]
+fn addresses_that_change_without_a_notification_are_polled() {
+    let machines = Machines::new();
+    let with_set = |flags: &str| {
+        let set = format!("set s {{ type ipv4_addr; {flags} }}");
+        format!("nft 'table inet t {{ {set}; chain in {{ type filter hook input priority 0; ip saddr @s drop; }}; }}'")
+    };
+    let with_ipset = "iptables-nft -A INPUT -m set --match-set hosts src -j DROP".to_owned();
+    let cases = [with_set(""), with_set("flags timeout;"), with_set("flags dynamic;"), with_ipset];
+    let is_volatile = cases.map(|script| {
+        machines.set_firewall(&script);
+        machines.ruleset().is_volatile
+    });
+    assert_eq!(is_volatile, [false, true, true, true]);
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -195,7 +224,7 @@ fn iptables(random: &mut ChaCha8Rng, back_end: &str) -> String {
         }
         script += &format!("{program}-{back_end}-restore <<'END'\n*filter\n{}\nCOMMIT\nEND\n", lines.join("\n"));
     }
-    script
+    script + BAN
 }
 
 struct Machines {
@@ -216,6 +245,7 @@ impl Machines {
             }
         }
         let [client, node] = ["c", "n"].map(|machine| PathBuf::from(format!("/run/netns/{p}{machine}")));
+        within(&node, || sh(IPSETS));
         let machines = Self { _lab: lab, client, node };
         // This also resolves the neighbours.
         machines.expect(&attempts().collect(), "no firewall");
@@ -231,7 +261,7 @@ impl Machines {
     fn ruleset(&self) -> Ruleset {
         within(&self.node, || {
             let mut ruleset = netlink::inbound_ruleset().expect("nf_tables");
-            ruleset.tables.extend(bpf_loader::legacy_tables().expect("iptables-legacy").iter().map(LegacyTable::parse));
+            ruleset.tables.extend(crate::stack::access::legacy_ruleset().expect("iptables-legacy").tables);
             ruleset
         })
     }

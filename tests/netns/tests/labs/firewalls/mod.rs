@@ -2,6 +2,7 @@
 
 mod plan;
 mod scan;
+mod upgrade;
 
 use anyhow::{Context, Result, ensure};
 use netns::app::{self, App};

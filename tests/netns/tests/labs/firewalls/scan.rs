@@ -63,6 +63,7 @@ fn only_what_was_asked_for_answers() -> Result<()> {
             before = rules;
         }
     }
+    super::upgrade::a_closed_port_is_reported_and_an_upgrade_keeps_it_open(&mut scene.cluster)?;
     scene.cluster.lab.passed();
     Ok(())
 }

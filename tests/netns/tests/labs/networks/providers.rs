@@ -105,6 +105,11 @@ fn a_public_interface_leads_outside_and_has_kernel_ports_only_on_request() -> Re
     let allocation = SocketAddr::new(open[0], paths::PORTS[1]);
     probe::from_app(&cluster.client, allocation, SocketAddr::new(closed[0], paths::PORTS[3]))?;
     wait_for_output(&cluster, &["route"], "the instance at 198.51.100.7, whose route is through eth0")?;
+
+    // Forwarding stays enabled without the agent and its table.
+    cluster.nodes[1].agent.take().context("the agent is not running")?.stop()?;
+    cluster.nodes[1].machine.sh("nft flush ruleset")?;
+    ensure!(cluster.client.sh("curl -sm 2 http://10.75.0.9:8080/").is_err(), "the node has become a router");
     cluster.lab.passed();
     Ok(())
 }

@@ -149,6 +149,18 @@ fn unchanged_files_of_nomad_consul_and_fabio_start_a_cluster() {
     node.run(&[&installation.path("consul"), "reload"]).unwrap();
     wait_for_items(&server, &["localhost:8500/v1/catalog/service/cache"], 1);
 
+    // What a node has neither takes a share of a job's service nor makes a server.
+    let taken = curl(&node, &["-X", "PUT", "-d", r#"{"Name":"web"}"#, "localhost:8500/v1/agent/service/register"]);
+    assert!(taken.is_err_and(|error| error.to_string().contains("400")));
+    let fourth = cluster.add_machine("s4", "10.77.0.24").unwrap();
+    let unexpected = installation.consul(lab, &fourth, &["consul.hcl", "consul-server.json"]).unwrap();
+    let is_refused = || Ok(unexpected.log().contains("expects no server at 10.77.0.24").then_some(()));
+    wait_for("the fourth server to be refused", TIMEOUT, is_refused).unwrap();
+    wait_for_items(&server, &["localhost:4646/v1/status/peers"], 3);
+    server.run(&["env", &format!("NOMAD_TOKEN={token}"), &nomad, "server", "join", "10.77.0.24:8300"]).unwrap();
+    wait_for("the fourth server to join", TIMEOUT, || curl(&fourth, &["localhost:8500/v1/kv/note"]).map(Some)).unwrap();
+    processes.push(unexpected);
+
     // Tasks and routes outlive a restart of Nomad.
     interrupt(client);
     assert!(curl(&cluster.client, &[&url]).unwrap().starts_with("hello from"));
