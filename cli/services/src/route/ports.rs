@@ -31,7 +31,8 @@ fn render(ports: &[RoutePort]) -> String {
         };
         let limits = [
             (port.is_filtered, "firewall"),
-            (port.has_allowlist, "mesh.allow"),
+            (port.has_allowlist, "mesh.allow or intentions"),
+            (port.is_strict, "strict mesh"),
             (port.is_exempt, "(exempt from the firewall)"),
         ];
         let limits: Vec<&str> = limits.into_iter().filter_map(|(applies, name)| applies.then_some(name)).collect();

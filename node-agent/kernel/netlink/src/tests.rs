@@ -458,6 +458,7 @@ fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
             is_udp: false,
             to: "10.64.9.13:8080".parse().expect("an address"),
             allow: allow.map(|range| vec![range.parse().expect("a range")]),
+            allow_by_link: [].into(),
         };
         assert!(dial(80).is_err());
         for allow in [None, Some("192.0.2.0/24")] {
@@ -472,6 +473,13 @@ fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
         assert!(dial(1).is_ok() && dial(1000).is_ok() && dial(1001).is_err());
         network.forward_ports(&[port(Some("198.51.100.0/24"))].into()).expect("forwards");
         assert!(dial(80).is_err(), "only others may");
+        for (link, range, is_admitted) in
+            [("up0", "198.51.100.0/24", false), ("up0", "192.0.2.0/24", true), ("up1", "10.0.0.0/8", true)]
+        {
+            let allow_by_link = [(link.to_owned(), vec![range.parse().expect("a range")])].into();
+            network.forward_ports(&[ForwardedPort { allow_by_link, ..port(None) }].into()).expect("forwards");
+            assert_eq!(dial(80).is_ok(), is_admitted, "{link} admits {range}");
+        }
         network.forward_ports(&[ForwardedPort { is_uplink: true, ..port(None) }].into()).expect("forwards");
         assert!(dial(80).is_err(), "what comes in by the uplink is for the programs");
         let elsewhere = ForwardedPort { link: "up1".to_owned(), is_uplink: true, ..port(None) };

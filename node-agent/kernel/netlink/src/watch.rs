@@ -14,6 +14,7 @@ use std::io;
 // linux/rtnetlink.h
 /// Links, neighbours and traffic control; addresses, routes and interfaces' parameters of both families.
 const GROUPS: [u32; 9] = [1, 3, 4, 5, 9, 7, 11, 24, 25];
+const ADDRESS_GROUPS: [u32; 2] = [5, 9];
 const NEW_LINK: u16 = 16;
 const DEL_LINK: u16 = 17;
 const NEW_ADDRESS: u16 = 20;
@@ -60,16 +61,25 @@ pub struct Changes {
 impl Network {
     /// Starts watching for changes. Must be called in the node's network namespace.
     pub fn watch(&self) -> Result<Watch, Error> {
-        let socket = TokioSocket::new(NETLINK_ROUTE).map_err(Error::Open)?;
-        socket.socket_ref().bind_auto().map_err(Error::Open)?;
-        for group in GROUPS {
-            socket.socket_ref().add_membership(group).map_err(Error::Open)?;
-        }
-        Ok(Watch { socket, own_port: self.port })
+        Watch::open(&GROUPS, self.port)
     }
 }
 
 impl Watch {
+    /// Watches only the addresses of the calling thread's network namespace.
+    pub fn of_addresses() -> Result<Self, Error> {
+        Self::open(&ADDRESS_GROUPS, 0)
+    }
+
+    fn open(groups: &[u32], own_port: u32) -> Result<Self, Error> {
+        let socket = TokioSocket::new(NETLINK_ROUTE).map_err(Error::Open)?;
+        socket.socket_ref().bind_auto().map_err(Error::Open)?;
+        for group in groups {
+            socket.socket_ref().add_membership(*group).map_err(Error::Open)?;
+        }
+        Ok(Self { socket, own_port })
+    }
+
     /// Waits for a change, and combines all pending ones. Can be canceled.
     pub async fn changed(&mut self) -> io::Result<Changes> {
         loop {

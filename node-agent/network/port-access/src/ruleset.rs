@@ -7,6 +7,9 @@ use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+/// The maximum segment size that a client is taken to announce.
+pub const USUAL_MSS: u16 = 1460;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
     pub tables: Vec<Table>,

@@ -74,6 +74,8 @@ pub struct RoutePort {
     pub is_exempt: bool,
     /// Whether `mesh.allow` or intentions keep some clients out.
     pub has_allowlist: bool,
+    /// Whether the mesh's mode `strict` keeps out all clients that `mesh.allow` does not list.
+    pub is_strict: bool,
     /// About a rule of the firewall that does not apply as it is written.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caveat: String,

@@ -118,11 +118,13 @@ fn a_denial_needs_no_mesh(cluster: &Cluster) -> Result<()> {
 /// With a caller on db's node, and one on the other.
 fn another_namespace_is_refused_until_it_is_allowed(cluster: &Cluster) -> Result<()> {
     cluster.meshctl(&["namespace", "apply", "staging"])?;
-    let file = App { count: 2, ..App::named("visitor") }.write(cluster)?;
+    let file = App { count: 2, tags: &["urlprefix-visitor.test/"], ..App::named("visitor") }.write(cluster)?;
     cluster.meshctl(&["job", "run", "-namespace", "staging", &file])?;
     let visitors = app::instances(cluster, "visitor?namespace=staging")?;
     ensure!(visitors.len() == 2, "{} visitors run", visitors.len());
 
+    let request = format!("curl -fsS -m 5 -H host:visitor.test http://{}/", first_node(cluster, INGRESS_PORT)?);
+    wait_for("the namespace's route", TIMEOUT, || cluster.client.sh(&request).map(Some))?;
     // Root's commands have every right, and curl has no token.
     for machine in [&cluster.servers[0].machine, &cluster.nodes[0].machine] {
         wait_for("the namespace's metrics", TIMEOUT, || {

@@ -172,15 +172,15 @@ pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String
 fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
     let services = job.groups.iter().flat_map(TaskGroup::all_services);
     let routes = services.flat_map(|service| &service.tags).filter_map(|tag| route_tags::edge::parse(tag)?.ok());
-    let kernel_ports =
-        routes.filter(|route| route.address.is_none()).map(|route| (route.port.port, route.port.proto.as_str()));
-    let ports: BTreeSet<(u16, &str)> =
-        kernel_ports.chain(job.mapped_static_ports().map(|port| (port, "tcp"))).collect();
+    let kernel_ports = routes.map(|route| (route.port.port, route.port.proto.as_str(), route.address));
+    let ports: BTreeSet<_> = kernel_ports.chain(job.mapped_static_ports().map(|port| (port, "tcp", None))).collect();
 
     let mut warnings = Vec::new();
-    for (port, protocol) in ports {
-        let mut closing =
-            catalog.nodes().iter().filter(|node| node.status.is_reachable() && node.firewall_closes(protocol, port));
+    for (port, protocol, address) in ports {
+        // An address that is no node's own may come to any of them.
+        let only = address.filter(|address| catalog.nodes().iter().any(|node| node.address == *address));
+        let serving = catalog.nodes().iter().filter(|node| only.is_none_or(|only| node.address == only));
+        let mut closing = serving.filter(|node| node.status.is_reachable() && node.firewall_closes(protocol, port));
         let Some(Node { name, .. }) = closing.next().map(AsRef::as_ref) else { continue };
         let others = match closing.count() {
             0 => String::new(),

@@ -94,6 +94,8 @@ impl Catalog {
         if self.registrations.node_service_by_id(node.id, &service.id).is_some_and(|stored| stored.service == *name) {
             return Ok(());
         }
+        // DNS cannot tell names apart that differ only in case.
+        let name = self.services.registered_name(name);
         check_registration(name, self.services.instances_of(name), self.held_routes_of_service(name).is_some())
     }
 

@@ -85,12 +85,34 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let workers = start(&coordinator, sockets)?;
+        if coordinator.options.interfaces.is_some() {
+            let watch =
+                context("watch the machine's addresses", netlink::Watch::of_addresses().map_err(io::Error::other))?;
+            tokio::spawn(watch_addresses(Arc::clone(&coordinator), watch));
+        }
         let terminated = context("install the signal handler", signal(SignalKind::terminate()))?;
         let events = context("take over the control socket", ControlSocket::take_over(directory, handover))?;
         serve_control(&coordinator, directory, events, terminated, workers, certificates.as_ref()).await;
         coordinator.spans.flush();
         Ok(())
     })
+}
+
+/// Closes a new address at once. The next maintenance does it otherwise.
+async fn watch_addresses(coordinator: Arc<Coordinator>, mut watch: netlink::Watch) {
+    let error = loop {
+        follow_addresses(&coordinator);
+        if let Err(error) = watch.changed().await {
+            break error;
+        }
+    };
+    daemon::log_warning!("failed to watch the machine's addresses: {error}");
+}
+
+fn follow_addresses(coordinator: &Coordinator) {
+    if let Err(error) = coordinator.follow_addresses() {
+        daemon::log_warning!("failed to close the listeners at other interfaces; will retry: {error}");
+    }
 }
 
 fn inherited(handover: &mut Handover) -> Vec<(SocketAddr, TcpListener)> {
@@ -177,9 +199,7 @@ async fn serve_control(
             }
             _ = maintenance.tick() => {
                 coordinator.maintain();
-                if let Err(error) = coordinator.follow_addresses() {
-                    daemon::log_warning!("failed to close the listeners at other interfaces; will retry: {error}");
-                }
+                follow_addresses(coordinator);
             }
             _ = poll.tick() => {
                 if let Some(directory) = certificates {

@@ -11,7 +11,7 @@ use super::{IPV4, NFPROTO_IPV4, from, from_link, list, recorded_links};
 use crate::Network;
 use crate::error::Error;
 use ipnet::Ipv4Net;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
 const INCOMING: &str = "incoming";
@@ -32,16 +32,24 @@ pub struct ForwardedPort {
     pub to: SocketAddrV4,
     /// The only clients that may use the port; `None` for all.
     pub allow: Option<Vec<Ipv4Net>>,
+    /// The interfaces at which other clients than those may use it.
+    pub allow_by_link: BTreeMap<String, Vec<Ipv4Net>>,
 }
 
 impl ForwardedPort {
     fn rules(&self) -> Vec<Rule> {
         let at = Match::Destination { at: self.at, is_udp: self.is_udp };
         let rule = |matches| Rule { matches, action: Action::DestinationNat(self.to) };
-        match &self.allow {
-            None => vec![rule(vec![at])],
-            Some(ranges) => ranges.iter().map(|range| rule(vec![at.clone(), Match::Source(*range)])).collect(),
+        let mut rules = Vec::new();
+        for (link, ranges) in &self.allow_by_link {
+            rules.extend(ranges.iter().map(|range| rule(vec![from_link(link), at.clone(), Match::Source(*range)])));
+            rules.push(Rule { matches: vec![from_link(link), at.clone()], action: Action::Accept });
         }
+        match &self.allow {
+            None => rules.push(rule(vec![at])),
+            Some(ranges) => rules.extend(ranges.iter().map(|range| rule(vec![at.clone(), Match::Source(*range)]))),
+        }
+        rules
     }
 }
 

@@ -5,7 +5,7 @@ use super::listing::{find, number, text};
 use super::nftables::DATA_VALUE;
 use crate::message::attributes_in;
 use port_access::iptables::Extension;
-use port_access::ruleset::{Action, Byte, Element, Field, Operand, Rule, Test, constant, masked};
+use port_access::ruleset::{Action, Byte, Element, Field, Operand, Rule, Test, USUAL_MSS, constant, masked};
 use std::io;
 use std::sync::Arc;
 
@@ -18,6 +18,8 @@ const REGISTER_BYTES: usize = 80;
 const NAME_BYTES: u32 = 16;
 /// The flag by which most expressions are negated.
 const INVERTED: u32 = 1;
+const TCP: u8 = 6;
+const MSS_OPTION: u8 = 2;
 
 /// The sets of a table.
 pub trait Sets {
@@ -77,16 +79,20 @@ impl Machine {
             },
             "meta" => match at(1) {
                 Some(register) => self.write(register, &meta(at(2)?))?,
-                None => self.rule.sets_mark |= at(2)? == 3,
+                None => self.set_mark(at(2)?, at(3)?),
             },
             "ct" => match at(1) {
                 Some(register) => self.write(register, &connection(at(2)?))?,
-                None => self.rule.sets_mark |= at(2)? == 3,
+                None => self.set_mark(at(2)?, at(4)?),
             },
             "fib" => self.write(at(1)?, &route(at(2)?, at(3)?))?,
             // Of a header that the packet lacks, only the absence can be read.
             "exthdr" => match (at(1), at(6).unwrap_or_default(), at(5).unwrap_or_default() & 1) {
                 (None, ..) => {}
+                (Some(register), 1, 0) if (find(data, &[2])?, at(3)?) == (&[MSS_OPTION], 2) => {
+                    self.rule.tests.push(Test::equals(Field::Protocol.bytes(0, 1), &[TCP], false));
+                    self.write(register, &constant(&USUAL_MSS.to_be_bytes()))?;
+                }
                 (Some(register), 1, _) => self.write(register, &Field::Unknown("a TCP option").bytes(0, 4))?,
                 (Some(register), _, 1) => self.write(register, &constant(&[0]))?,
                 _ => self.rule.tests.push(Test::Constant(false)),
@@ -142,6 +148,12 @@ impl Machine {
             _ => return None,
         }
         Some(())
+    }
+
+    /// Copying the packet's mark to the connection, or back, changes nothing, because both begin as zero.
+    fn set_mark(&mut self, key: u32, register: u32) {
+        const MARK: u32 = 3;
+        self.rule.sets_mark |= key == MARK && self.read(register, 4) != Some(Field::Mark.bytes(0, 4));
     }
 
     fn add_limit(&mut self, flags: Option<u32>) {

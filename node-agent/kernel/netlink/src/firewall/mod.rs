@@ -52,7 +52,10 @@ pub use inbound::inbound_ruleset;
 use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
-pub use other_links::{OtherLinks, arp_competitor, closed_addresses, ipv4_subnets, is_link_down, machine_addresses};
+pub use other_links::{
+    OtherLinks, arp_competitor, closed_addresses, ipv4_subnets, is_engine_bridge, is_link_down, link_local_addresses,
+    machine_addresses,
+};
 pub use published::PublishedPort;
 use rules::{Action, Match, Rule, State};
 use std::collections::{BTreeMap, BTreeSet};

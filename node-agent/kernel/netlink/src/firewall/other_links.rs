@@ -11,7 +11,7 @@ use nix::ifaddrs::InterfaceAddress;
 use nix::libc::NETLINK_ROUTE;
 use nix::net::if_::{InterfaceFlags, if_indextoname, if_nametoindex};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 // linux/rtnetlink.h, linux/if_link.h
 const NEW_LINK: u16 = 16;
@@ -84,12 +84,24 @@ pub fn machine_addresses() -> Vec<(IpAddr, String)> {
     found
 }
 
+/// The link-local IPv6 addresses of all interfaces but those of nodes.
+pub fn link_local_addresses() -> BTreeSet<IpAddr> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(|entry| !is_of_node(&entry.interface_name));
+    let addresses = entries.filter_map(|entry| Some(entry.address?.as_sockaddr_in6()?.ip()));
+    addresses.filter(Ipv6Addr::is_unicast_link_local).map(IpAddr::V6).collect()
+}
+
 /// The machine's addresses that belong to none of these interfaces, each with its own. Containers in an engine's default
 /// network count as the node, so those bridges are left out too.
 pub fn closed_addresses(open: &BTreeSet<String>) -> BTreeMap<IpAddr, String> {
     let is_open = |link: &String| open.contains(link) || ENGINES.contains(&link.as_str());
     let (opened, others): (Vec<_>, Vec<_>) = machine_addresses().into_iter().partition(|(_, link)| is_open(link));
     others.into_iter().filter(|(address, _)| opened.iter().all(|(other, _)| other != address)).collect()
+}
+
+/// Whether a container engine has made the interface, by its name. What comes from there is of this machine.
+pub fn is_engine_bridge(link: &str) -> bool {
+    ENGINES.contains(&link) || ["br-", "podman", "cni-podman"].iter().any(|prefix| link.starts_with(prefix))
 }
 
 /// Whether the interface exists, but is down or has no carrier.

@@ -331,6 +331,11 @@ impl MeshImage {
         of_ports.map(|(_, port)| port).chain(self.longest_match(addr.into(), Be16::default())).any(is_strict)
     }
 
+    /// Whether the port takes plain TCP only from the clients that `mesh.allow` lists.
+    pub fn is_strict(&self, addr: Ipv4Addr, port: u16) -> bool {
+        self.resolve(addr, port).2 & PORT_STRICT != 0
+    }
+
     /// The port to which this one leads, and its flags.
     fn resolve(&self, addr: Ipv4Addr, port: u16) -> (Be32, Be16, u16) {
         let (addr, port) = match self.longest_match(addr.into(), Be16::new(port)) {

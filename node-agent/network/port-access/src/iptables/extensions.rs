@@ -1,7 +1,7 @@
 //! The matches and targets of iptables, by their structures in linux/netfilter/xt_*.h.
 
 use super::{address_fields, bytes_at, u8_at, u16_at, u32_at};
-use crate::ruleset::{Action, AddressList, Element, Field, Operand, Rule, Test, masked};
+use crate::ruleset::{Action, AddressList, Element, Field, Operand, Rule, Test, USUAL_MSS, masked};
 
 const SOURCE_PORT: u32 = 0;
 const DESTINATION_PORT: u32 = 2;
@@ -49,7 +49,10 @@ impl Extension<'_> {
             }
             ("pkttype", _) => vec![Test::Constant((u32_at(info, 0) == 0) != (u32_at(info, 4) != 0))],
             // Clients are taken to have a route back.
-            ("rpfilter", _) => vec![Test::Constant(u8_at(info, 0) & 4 == 0)],
+            ("rpfilter", _) => vec![Test::Constant(u8_at(info, 0) & 8 == 0)],
+            ("tcpmss", _) => {
+                vec![Test::Constant((u16_at(info, 0)..=u16_at(info, 2)).contains(&USUAL_MSS) != (u8_at(info, 4) != 0))]
+            }
             // These need a protocol or a header that the packet lacks.
             ("icmp" | "icmp6" | "ah" | "esp" | "dst" | "frag" | "hbh" | "mh" | "rt", _) => vec![Test::Constant(false)],
             ("limit" | "quota", _) => vec![Test::Limit(true)],
@@ -69,7 +72,9 @@ impl Extension<'_> {
             "REJECT" => rule.action = Action::Deny,
             "DNAT" | "NETMAP" | "REDIRECT" | "TPROXY" => rule.action = Action::Redirect,
             "SNAT" | "SYNPROXY" => rule.action = Action::Accept,
-            "MARK" | "CONNMARK" => rule.sets_mark = true,
+            "MARK" => rule.sets_mark = true,
+            // Its other modes copy one mark to the other, and both begin as zero.
+            "CONNMARK" => rule.sets_mark = u8_at(self.info, if self.revision < 2 { 12 } else { 14 }) == 0,
             "NOTRACK" => rule.untracks = true,
             "CT" => rule.untracks = u16_at(self.info, 0) & 1 != 0,
             "TRACE" => {}

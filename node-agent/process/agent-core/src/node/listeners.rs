@@ -84,6 +84,11 @@ impl Listeners {
         self.0.iter().filter(is_there).map(|(_, port)| *port).collect()
     }
 
+    /// Those of [`Self::at`] whose sockets have the address's family.
+    pub fn answering_at(&self, node: IpAddr) -> BTreeSet<KernelPort> {
+        Self(self.0.iter().filter(|(bound, _)| bound.is_ipv6() || node.is_ipv4()).copied().collect()).at(node)
+    }
+
     pub fn has_tcp(&self, address: std::net::SocketAddr) -> bool {
         self.at(address.ip()).contains(&KernelPort { port: address.port(), proto: Proto::Tcp })
     }

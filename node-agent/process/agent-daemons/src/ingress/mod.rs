@@ -41,7 +41,7 @@ pub use routing_cache::{load_routing, path as saved_routing};
 use standby::Standby;
 use state::IngressState;
 pub use state::OwnNode;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use supervisor::Supervisor;
@@ -218,8 +218,15 @@ impl Ingress {
         }
     }
 
-    pub async fn metric_families(&self) -> Vec<metrics::Family> {
-        let report = self.report().await;
+    /// Leaves out the routes that lead to a service of one of these namespaces.
+    pub async fn metric_families(&self, hidden_namespaces: &BTreeSet<String>) -> Vec<metrics::Family> {
+        let mut report = self.report().await;
+        if !hidden_namespaces.is_empty() {
+            let is_hidden = |service: &str| hidden_namespaces.contains(model::namespace::split(service).0);
+            for entry in report.routes.iter().filter(|entry| is_hidden(&entry.service)) {
+                report.counts.remove(&entry.src);
+            }
+        }
         let spans = report.spans.as_ref().map(SpanReport::metric_families).unwrap_or_default();
         [ingress::metric_families(&report.counts), report.tls.metric_families(), spans].concat()
     }

@@ -70,9 +70,11 @@ pub(crate) async fn register(
 /// The servers would ignore the registration, which its program could not tell.
 fn check_name_is_free(agent: &ApiState, name: &str) -> Result<(), HttpError> {
     let routing = agent.routing.borrow();
-    let Some(service) = routing.as_ref().and_then(|routing| routing.services.get(name)) else { return Ok(()) };
+    let Some(services) = routing.as_ref().map(|routing| &routing.services) else { return Ok(()) };
+    let in_any_case = || services.values().find(|service| service.name.eq_ignore_ascii_case(name));
+    let Some(service) = services.get(name).or_else(in_any_case) else { return Ok(()) };
     let instances = service.instances.iter().map(AsRef::as_ref);
-    model::service::balancing::check_registration(name, instances, !service.held.tags.is_empty())
+    model::service::balancing::check_registration(&service.name, instances, !service.held.tags.is_empty())
         .map_err(|reason| HttpError::forbidden(reason.to_string()))
 }
 

@@ -50,7 +50,7 @@ pub(super) async fn read(
     request: Parts,
 ) -> HttpResult {
     check_token(&agent, &request).await?;
-    let families = collect_visible(&agent, &agent.authorizer.caller_of(&request)).await?;
+    let families = collect(&agent, &agent.authorizer.caller_of(&request)).await?;
     match query.format.as_str() {
         "prometheus" => Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], query.to_text(&agent, families)?).into_response()),
         "" => json(&nomad_api::metrics(now(), families.into_iter().flat_map(Family::samples).map(gauge).collect())),
@@ -76,23 +76,18 @@ fn gauge(Sample { name, labels, value }: Sample) -> Value {
     serde_json::json!({ "Name": name, "Value": value, "Labels": BTreeMap::from_iter(labels) })
 }
 
-/// Leaves out the namespaces whose metrics are private, unless the caller is known to be allowed to read their jobs.
-async fn collect_visible(agent: &ApiState, caller: &Caller) -> Result<Vec<Family>, HttpError> {
-    let mut families = collect(agent).await?;
+/// The namespaces whose metrics are private, unless the caller is known to be allowed to read their jobs.
+async fn hidden_namespaces(agent: &ApiState, caller: &Caller) -> BTreeSet<String> {
     let restrictions = agent.routing.borrow().as_ref().map(|routing| Arc::clone(&routing.mesh.policy.restrictions));
     let Some(restrictions) = restrictions.filter(|_| agent.authorizer.is_acl_enabled(Api::Nomad)) else {
-        return Ok(families);
+        return BTreeSet::new();
     };
     let decide = async |name: &String| (!agent.authorizer.can_read_jobs(caller, name).await).then(|| name.clone());
-    let hidden: BTreeSet<String> =
-        join_all(restrictions.private_metrics.iter().map(decide)).await.into_iter().flatten().collect();
-    if !hidden.is_empty() {
-        families.iter_mut().for_each(|family| family.hide_namespaces(|namespace| hidden.contains(namespace)));
-    }
-    Ok(families)
+    join_all(restrictions.private_metrics.iter().map(decide)).await.into_iter().flatten().collect()
 }
 
-async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
+async fn collect(agent: &ApiState, caller: &Caller) -> Result<Vec<Family>, HttpError> {
+    let hidden = hidden_namespaces(agent, caller).await;
     let mut families = match agent.data_path.report().await {
         Ok(mut report) => {
             report.notices.extend(agent.service_mesh.load_failures());
@@ -101,7 +96,7 @@ async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
         Err(NetError::Unsupported) => Vec::new(),
         Err(error) => return Err(HttpError::internal(one_line(&error))),
     };
-    families.extend(agent.ingress.metric_families().await);
+    families.extend(agent.ingress.metric_families(&hidden).await);
     families.extend(connect::metric_families(&agent.service_mesh.counts()));
     families.extend(agent.service_mesh.http_events().metric_family());
     families.extend(agent.traffic.metric_families());
@@ -112,6 +107,9 @@ async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
     families.push(avoidance_family(agent.avoidance.count()));
     families.extend(agent_volumes::metric_families(&agent.config().name, &agent.volume_data.conditions()));
     families.extend(telemetry::collect(agent).await);
+    if !hidden.is_empty() {
+        families.iter_mut().for_each(|family| family.hide_namespaces(|namespace| hidden.contains(namespace)));
+    }
     Ok(families)
 }
 
@@ -161,7 +159,7 @@ async fn append_metrics(State(agent): State<ApiState>, request: Request, next: N
     }
     let of_server = axum::body::to_bytes(body, usize::MAX).await;
     let of_server = of_server.map_err(|error| HttpError::internal(error.to_string()))?;
-    let of_node = collect_visible(&agent, &caller).await?;
+    let of_node = collect(&agent, &caller).await?;
     let both = if is_text {
         [&of_server[..], query.to_text(&agent, of_node)?.as_bytes()].concat()
     } else {

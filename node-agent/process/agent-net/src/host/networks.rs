@@ -59,6 +59,14 @@ impl HostNetworkAddresses {
         let allow = (!port.allow.is_empty()).then(|| port.allow.iter().filter_map(ipv4).collect());
         let is_uplink = uplink.addresses.contains(&port.at.ip());
         let link = if is_uplink { &uplink.name } else { self.interfaces.get(at.ip())? }.clone();
-        Some(ForwardedPort { link, is_uplink, at, is_udp: port.proto == Proto::Udp, to, allow })
+        Some(ForwardedPort {
+            link,
+            is_uplink,
+            at,
+            is_udp: port.proto == Proto::Udp,
+            to,
+            allow,
+            allow_by_link: [].into(),
+        })
     }
 }

@@ -75,6 +75,15 @@ impl NodePorts {
         self.held.held.iter().filter(move |(_, seen)| Some(**seen) == last_look).map(|(held, _)| *held)
     }
 
+    /// Likewise at an address for which no ports are held.
+    pub fn in_use_at(&self, address: IpAddr) -> impl Iterator<Item = (IpAddr, KernelPort)> {
+        self.held
+            .previous
+            .iter()
+            .flat_map(move |listeners| listeners.answering_at(address))
+            .map(move |port| (address, port))
+    }
+
     /// Returns whether they have changed.
     pub fn set_redirected(&mut self, ports: BTreeSet<(IpAddr, KernelPort)>) -> bool {
         std::mem::replace(&mut self.redirected, ports) != self.redirected

@@ -16,6 +16,7 @@ use port_access::{Allowlists, Clients, Destination, Entries, OwnNode, Ruleset, V
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 use usertext::one_line;
 
@@ -32,6 +33,8 @@ pub(super) struct PortAccess {
     next_poll: Option<Instant>,
     /// For each of the node's addresses that can have ports, by protocol. The operator's exemptions are not applied.
     verdicts: BTreeMap<Destination, Verdicts>,
+    /// Likewise for the addresses with forwarded ports, by protocol and by the interface at which a client arrives.
+    by_link: BTreeMap<(IpAddr, u8, String), Verdicts>,
     pub allowlists: Allowlists,
     /// What `allowlists` was made for. `None` if the routing has changed since.
     own: Option<OwnNode>,
@@ -68,6 +71,10 @@ impl PortAccess {
     pub fn notices(&self) -> impl Iterator<Item = String> {
         let problems = [&self.nf_tables_problem, &self.legacy_problem, &self.transit_problem, &self.forwarding_problem];
         problems.into_iter().filter_map(Problem::notice)
+    }
+
+    fn ruleset(&self) -> Ruleset {
+        Ruleset { tables: [self.nf_tables.tables.as_slice(), &self.legacy.tables].concat(), ..Ruleset::default() }
     }
 
     /// The ports that the firewall sends elsewhere.
@@ -129,8 +136,8 @@ impl Stack {
             return;
         }
         let access = &mut self.access;
-        let tables = [access.nf_tables.tables.as_slice(), &access.legacy.tables].concat();
-        let ruleset = Ruleset { tables, ..Ruleset::default() };
+        let ruleset = access.ruleset();
+        access.by_link.clear();
         access.verdicts.retain(|to, _| destinations.contains(to));
         for to in destinations {
             access.verdicts.entry(to).or_insert_with_key(|to| ruleset.evaluate(to));
@@ -180,22 +187,22 @@ impl Stack {
         self.access.has_changed = true;
     }
 
-    /// Applies the firewall to the host ports at other interfaces than the uplink, which nftables forwards.
+    /// Applies the firewall to the host ports that nftables forwards for clients at other interfaces than the uplink.
     pub(super) fn restrict_forwarded(&mut self, ports: BTreeSet<ForwardedPort>) -> BTreeSet<ForwardedPort> {
         let mut shortened = None;
-        let restricted = ports.into_iter().map(|mut port| {
-            let number = KernelPort { port: port.at.port(), proto: if port.is_udp { Proto::Udp } else { Proto::Tcp } };
-            let admitted = self.firewall_clients(IpAddr::V4(*port.at.ip()), number).filter(|_| !port.is_uplink);
-            let Some(admitted) = admitted else { return port };
-            let listed = port.allow.take().map(|ranges| Clients::of(ranges.into_iter().map(IpNet::V4)));
-            let both = listed.map_or_else(|| admitted.clone(), |listed| listed.intersection(admitted));
-            let mut ranges =
-                both.ranges().filter_map(|range| if let IpNet::V4(range) = range { Some(range) } else { None });
-            port.allow = Some(ranges.by_ref().take(FORWARDED_RANGES_MAX).collect());
-            shortened = ranges.next().map(|_| port.at).or(shortened);
-            port
-        });
-        let restricted = restricted.collect();
+        let mut restricted = BTreeSet::new();
+        for mut port in ports {
+            let listed = port.allow.as_ref().map(|ranges| Clients::of(ranges.iter().copied().map(IpNet::V4)));
+            for (link, admitted) in self.admitted_by_link(&port) {
+                let both =
+                    listed.as_ref().map_or_else(|| Clients::clone(&admitted), |listed| listed.intersection(&admitted));
+                let mut ranges =
+                    both.ranges().filter_map(|range| if let IpNet::V4(range) = range { Some(range) } else { None });
+                port.allow_by_link.insert(link, ranges.by_ref().take(FORWARDED_RANGES_MAX).collect());
+                shortened = ranges.next().map(|_| port.at).or(shortened);
+            }
+            restricted.insert(port);
+        }
         self.access.forwarding_problem.set(shortened.map(|at| {
             format!(
                 "the firewall admits more than {FORWARDED_RANGES_MAX} ranges of clients at {at}, and the rest is refused; accept \
@@ -203,6 +210,33 @@ impl Stack {
             )
         }));
         restricted
+    }
+
+    /// The interfaces at which the firewall restricts a forwarded port, each with the clients that it admits there.
+    fn admitted_by_link(&mut self, port: &ForwardedPort) -> Vec<(String, Arc<Clients>)> {
+        let access = &mut self.access;
+        let has_rules = !access.nf_tables.tables.is_empty() || !access.legacy.tables.is_empty();
+        if !has_rules || self.config.data_path.firewall_exempt_ports.contains(&port.at.port()) {
+            return Vec::new();
+        }
+        let further = self.interfaces.others.with_ports().map(|further| &further.name);
+        let mut links: BTreeSet<&String> = further.chain(self.interfaces.closed_addresses.values()).collect();
+        // A client at the uplink can address the port of another interface too.
+        links.extend(self.uplink.get().map(|uplink| &uplink.name).filter(|_| !port.is_uplink));
+
+        let protocol = if port.is_udp { Proto::Udp } else { Proto::Tcp }.number();
+        let mut admitted = Vec::new();
+        for link in links.into_iter().filter(|link| !netlink::is_engine_bridge(link)) {
+            let (address, interface) = (IpAddr::V4(*port.at.ip()), link.clone());
+            let key = (address, protocol, interface.clone());
+            if !access.by_link.contains_key(&key) {
+                let ifindex = if_nametoindex(link.as_str()).unwrap_or_default();
+                let verdicts = access.ruleset().evaluate(&Destination { address, protocol, interface, ifindex });
+                access.by_link.insert(key.clone(), verdicts);
+            }
+            admitted.extend(access.by_link[&key].at(port.at.port()).admitted.clone().map(|clients| (key.2, clients)));
+        }
+        admitted
     }
 
     /// The clients from outside the cluster that the firewall admits at a job's port. `None` for all.
@@ -233,9 +267,8 @@ impl Stack {
     /// The node's addresses that can have ports, each with the interface at which its clients arrive.
     fn destinations(&self) -> BTreeSet<Destination> {
         let Some(uplink) = self.uplink.get() else { return BTreeSet::new() };
-        let first_ipv6 = addresses::served_ipv6(&uplink.addresses, self.publisher.image()).0.map(IpAddr::V6);
         let of_pools = self.routing.iter().flat_map(|routing| routing.addresses.assigned.keys().copied());
-        let all = self.served_addresses().into_iter().chain(first_ipv6).chain(of_pools);
+        let all = self.served_addresses().into_iter().chain(self.first_ipv6()).chain(of_pools);
         let mut interfaces: BTreeMap<IpAddr, (&str, u32)> =
             all.map(|address| (address, (&*uplink.name, uplink.ifindex))).collect();
         for (address, name) in self.host_networks.interfaces() {
@@ -254,10 +287,15 @@ impl Stack {
         destinations
     }
 
+    /// The uplink's IPv6 address that shares its ports with the node's own address.
+    pub(super) fn first_ipv6(&self) -> Option<IpAddr> {
+        addresses::served_ipv6(&self.uplink.get()?.addresses, self.publisher.image()).0.map(IpAddr::V6)
+    }
+
     fn own_node(&self) -> OwnNode {
         let mapped = self.allocs.all().flat_map(|alloc| alloc.ports.iter().map(|port| (alloc.address, port.to)));
-        let own =
-            self.interfaces.own_addresses.iter().copied().chain([self.config.address]).chain(self.overlay.address());
+        let of_machine = self.interfaces.own_addresses.iter().chain(&self.interfaces.link_local_addresses);
+        let own = of_machine.copied().chain([self.config.address]).chain(self.overlay.address());
         OwnNode {
             id: self.config.node_id,
             addresses: own.filter(|address| !address.is_loopback()).collect(),

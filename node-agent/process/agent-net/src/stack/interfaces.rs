@@ -32,6 +32,8 @@ pub(super) struct InterfaceState {
     pub closed_addresses: BTreeMap<IpAddr, String>,
     /// Those of all interfaces.
     pub own_addresses: BTreeSet<IpAddr>,
+    /// A program that listens at all addresses answers at these too.
+    pub link_local_addresses: BTreeSet<IpAddr>,
     pub attach_problem: Problem,
     /// A kernel port leads to an instance that is behind another interface.
     pub external_problem: Problem,
@@ -58,14 +60,16 @@ impl InterfaceState {
         state
     }
 
-    /// Returns whether [`Self::closed_addresses`] has changed.
+    /// Returns whether [`Self::closed_addresses`] or [`Self::link_local_addresses`] has changed.
     fn read_addresses(&mut self, config: &NetConfig) -> bool {
         let Some(uplink) = &config.uplink else { return false };
         let all = netlink::machine_addresses();
         self.own_addresses = all.iter().map(|(address, _)| *address).collect();
         let is_closed = |link: &String| link != uplink && !config.data_path.kernel_port_interfaces.contains(link);
         let closed = all.into_iter().filter(|(_, link)| is_closed(link)).collect_map();
+        let link_local = std::mem::replace(&mut self.link_local_addresses, netlink::link_local_addresses());
         std::mem::replace(&mut self.closed_addresses, closed) != self.closed_addresses
+            || link_local != self.link_local_addresses
     }
 
     pub fn attachments(&self) -> Interfaces {

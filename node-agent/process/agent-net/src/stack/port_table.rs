@@ -1,13 +1,13 @@
 //! The table of the node's ports for `meshctl route ports`: who has each, and whom it admits from outside the cluster.
 
 use super::Stack;
-use dataplane::{FrontendSource, KernelPort};
+use dataplane::{FrontendSource, KernelPort, Proto};
 use ipnet::IpNet;
 use model::InstanceNetwork;
 use nomad_api::routes::{PortKind, RoutePort};
 use port_access::Clients;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 #[derive(Clone)]
 struct Owner {
@@ -15,6 +15,8 @@ struct Owner {
     name: String,
     /// The clients that `mesh.allow` or intentions leave. Empty for all.
     allow: Vec<IpNet>,
+    /// Where the port's instance listens, if the mesh guards it.
+    instance: Option<SocketAddr>,
 }
 
 type Owners = BTreeMap<(KernelPort, IpAddr), Owner>;
@@ -26,7 +28,7 @@ impl Stack {
         owners.into_iter().map(|((port, address), owner)| self.row(address, port, owner)).collect()
     }
 
-    fn row(&self, address: IpAddr, port: KernelPort, Owner { kind, name, allow }: Owner) -> RoutePort {
+    fn row(&self, address: IpAddr, port: KernelPort, Owner { kind, name, allow, instance }: Owner) -> RoutePort {
         let is_of_data_path = matches!(kind, PortKind::KernelPort | PortKind::HostPort);
         let verdict = self.access.verdict(address, port);
         let by_firewall = if is_of_data_path {
@@ -36,7 +38,9 @@ impl Stack {
         };
         let all = Clients::all_like(address);
         let mut clients = by_firewall.unwrap_or(&all).clone();
-        if !allow.is_empty() {
+        let is_strict = port.proto == Proto::Tcp
+            && matches!(instance, Some(SocketAddr::V4(at)) if self.mesh.image().is_strict(*at.ip(), at.port()));
+        if !allow.is_empty() || is_strict {
             clients = clients.intersection(&Clients::of(allow.iter().copied()));
         }
         let is_exempt = is_of_data_path && self.config.data_path.firewall_exempt_ports.contains(&port.port);
@@ -51,6 +55,7 @@ impl Stack {
             is_filtered: by_firewall.is_some(),
             is_exempt,
             has_allowlist: !allow.is_empty(),
+            is_strict,
             caveat: caveat.map(ToString::to_string).unwrap_or_default(),
         }
     }
@@ -62,8 +67,9 @@ impl Stack {
         let instances: BTreeMap<u16, &String> =
             local.filter(|one| one.network == InstanceNetwork::Host).map(|one| (one.port, &one.service)).collect();
 
+        let at_first_ipv6 = self.first_ipv6().into_iter().flat_map(|address| self.ports.in_use_at(address));
         let mut owners = Owners::new();
-        for (address, port) in self.ports.in_use() {
+        for (address, port) in self.ports.in_use().chain(at_first_ipv6) {
             let is_own = self.config.binds.iter().chain(&self.config.dns.bind).any(|bind| bind.port() == port.port);
             let (kind, name) = match instances.get(&port.port) {
                 _ if self.access.verdict(address, port).is_some_and(|verdict| verdict.is_redirected) => {
@@ -77,7 +83,8 @@ impl Stack {
             let service = self.routing.as_ref().and_then(|routing| routing.services.get(name));
             let allow =
                 allow.filter(|range| service.is_none_or(|service| *range != IpNet::from(service.vip))).collect();
-            owners.insert((port, address), Owner { kind, name: name.to_owned(), allow });
+            let instance = service.map(|_| SocketAddr::new(self.config.address, port.port));
+            owners.insert((port, address), Owner { kind, name: name.to_owned(), allow, instance });
         }
         owners
     }
@@ -91,7 +98,10 @@ impl Stack {
             let alloc = self.allocs.all().find(|alloc| alloc.address == forwarded.to.ip()).and_then(|alloc| alloc.id);
             let name = alloc.map_or_else(|| forwarded.to.to_string(), |id| format!("allocation {}", id.short()));
             let port = KernelPort { port: forwarded.at.port(), proto: forwarded.proto };
-            owners.insert((port, forwarded.at.ip()), Owner { kind: PortKind::HostPort, name, allow: forwarded.allow });
+            owners.insert(
+                (port, forwarded.at.ip()),
+                Owner { kind: PortKind::HostPort, name, allow: forwarded.allow, instance: Some(forwarded.to) },
+            );
         }
         for service in &compilation.services {
             for frontend in service.frontends.iter().filter(|frontend| frontend.source == FrontendSource::KernelPort) {
@@ -100,16 +110,14 @@ impl Stack {
                 let port = KernelPort { port: frontend.port, proto: frontend.proto };
                 owners.insert(
                     (port, frontend.address),
-                    Owner { kind: PortKind::KernelPort, name: service.name.clone(), allow },
+                    Owner { kind: PortKind::KernelPort, name: service.name.clone(), allow, instance: None },
                 );
             }
         }
 
         // The node's first IPv6 address shares its frontends with the node's own address.
         let image = compilation.image();
-        let first_ipv6 =
-            self.uplink.get().and_then(|uplink| crate::uplink::addresses::served_ipv6(&uplink.addresses, image).0);
-        if let Some(address) = first_ipv6.map(IpAddr::V6) {
+        if let Some(address) = self.first_ipv6() {
             let shared = owners
                 .iter()
                 .filter(|((port, at), _)| *at == self.config.address && dataplane::serves(image, address, *port));

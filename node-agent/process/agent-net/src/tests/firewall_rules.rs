@@ -17,7 +17,7 @@ const CLIENTS: [&str; 7] = ["10.1.0.2", "10.1.0.3", "10.1.0.130", "10.1.7.7", "f
 const OWN: [&str; 3] = ["10.1.0.1", "10.1.0.9", "fd01::1"];
 const ROUNDS: u64 = 40;
 
-const NFT_MATCHES: [&str; 36] = [
+const NFT_MATCHES: [&str; 38] = [
     "tcp dport 80",
     "udp dport 81",
     "tcp dport != 443",
@@ -52,6 +52,8 @@ const NFT_MATCHES: [&str; 36] = [
     "tcp flags & (syn | ack) == syn",
     "fib daddr type local",
     "meta mark 1",
+    "meta mark set ct mark meta mark 0",
+    "tcp option maxseg size 1-535",
     "meta pkttype broadcast",
     "limit rate 100000/second",
 ];
@@ -162,6 +164,19 @@ fn addresses_that_change_without_a_notification_are_polled() {
         machines.ruleset().is_volatile
     });
     assert_eq!(is_volatile, [false, true, true, true]);
+}
+
+#[test]
+#[ignore = "needs root, nft, iptables, ipset"]
+fn usual_checks_of_packets_close_nothing() {
+    let machines = Machines::new();
+    let script = "iptables-nft -t raw -A PREROUTING -m rpfilter --invert -j DROP
+                  iptables-nft -t mangle -A PREROUTING -j CONNMARK --restore-mark
+                  iptables-nft -A INPUT -m mark --mark 0x8000/0x8000 -j DROP
+                  iptables-nft -A INPUT -p tcp --syn -m tcpmss ! --mss 536:65535 -j DROP";
+    machines.set_firewall(script);
+    assert_eq!(machines.predict(), attempts().collect());
+    machines.expect(&attempts().collect(), script);
 }
 
 fn ip(text: &str) -> IpAddr {

@@ -10,6 +10,8 @@ pub const NAMESPACES: [&str; 2] = ["default", "staging"];
 pub const INGRESS_PORT: u16 = 9999;
 /// The one node that lists its second interface in `kernel_port_interfaces`.
 pub const OPEN_SIDE: usize = 0;
+/// The one node that forwards packets of its own accord, as a machine with Docker does.
+pub const ROUTER: usize = 1;
 
 /// The addresses of the machines outside the cluster: behind a router, on the nodes' segment, and behind each node.
 const OUTSIDERS: [&str; 6] = ["10.78.0.2", "2001:db8:78::2", "10.77.0.50", "2001:db8:77::50", "10.90.0.2", "10.91.0.2"];
@@ -91,7 +93,10 @@ pub enum Way {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Door {
     pub node: usize,
+    /// Where the client arrives.
     pub interface: &'static str,
+    /// Whether the address is the uplink's, although that is another interface.
+    pub is_detour: bool,
 }
 
 /// Each network mode and each kind of tag occurs, in random combinations.
@@ -150,8 +155,12 @@ impl Rules {
                 let is_open = match (way, job.tag) {
                     // A task in the node's network listens at all of its addresses.
                     (Way::HostPort(_), _) => {
-                        door.node == job.node && (door.interface == "eth0" || job.network == Network::Host)
+                        door.node == job.node
+                            && (door.interface == "eth0"
+                                || job.network == Network::Host
+                                || door.is_detour && door.node == ROUTER)
                     }
+                    (Way::KernelPort(_), _) if door.is_detour => false,
                     (Way::KernelPort(_), Tag::KernelPortAt(named)) => at == named,
                     _ => is_served,
                 };

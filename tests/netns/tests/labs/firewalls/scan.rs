@@ -80,12 +80,11 @@ impl Scene {
             outsiders.push((machine.clone(), ipv6_counterpart(address).parse()?, None));
         }
         for (node, side) in SIDES.into_iter().enumerate() {
-            outsiders.push((
-                cluster.behind(node, &format!("far{node}"), side)?,
-                format!("{side}.2").parse()?,
-                Some(node),
-            ));
+            let machine = cluster.behind(node, &format!("far{node}"), side)?;
+            machine.sh(&format!("ip route add default via {side}.1"))?;
+            outsiders.push((machine, format!("{side}.2").parse()?, Some(node)));
         }
+        cluster.nodes[plan::ROUTER].machine.sh("sysctl -qw net.ipv4.ip_forward=1")?;
         cluster.nodes[OPEN_SIDE].settings = "kernel_port_interfaces = [\"side\"]";
         app::start_with_image(&mut cluster)?;
         cluster.meshctl(&["namespace", "apply", NAMESPACES[1]])?;
@@ -184,21 +183,27 @@ impl Scene {
     fn ways_from_outside(&self, job: usize, is_ipv6: bool, behind: Option<usize>) -> Result<Vec<(Way, SocketAddr)>> {
         let mut ways = Vec::new();
         for (node, machine) in self.cluster.nodes.iter().enumerate() {
-            let (interface, address) = match behind {
+            let door = |interface, is_detour| Door { node, interface, is_detour };
+            let doors = match behind {
                 Some(own) if own != node => continue,
-                Some(_) => ("side", format!("{}.1", SIDES[node])),
-                None if is_ipv6 => ("eth0", ipv6_counterpart(&machine.address)),
-                None => ("eth0", machine.address.clone()),
+                Some(_) => vec![
+                    (door("side", false), format!("{}.1", SIDES[node])),
+                    (door("side", true), machine.address.clone()),
+                ],
+                None if is_ipv6 => vec![(door("eth0", false), ipv6_counterpart(&machine.address))],
+                None => vec![(door("eth0", false), machine.address.clone())],
             };
-            let (door, address): (Door, IpAddr) = (Door { node, interface }, address.parse()?);
-            let of_tag = match self.jobs[job].tag {
-                Tag::None => None,
-                Tag::KernelPort(port) => Some((Way::KernelPort(door), port)),
-                Tag::KernelPortAt(at) => Some((Way::KernelPort(door), at.port())),
-                Tag::HttpRoute => Some((Way::HttpRoute(door), INGRESS_PORT)),
-            };
-            let ports = of_tag.into_iter().chain([(Way::HostPort(door), self.running[job].host_port)]);
-            ways.extend(ports.map(|(way, port)| (way, SocketAddr::new(address, port))));
+            for (door, address) in doors {
+                let of_tag = match self.jobs[job].tag {
+                    Tag::None => None,
+                    Tag::KernelPort(port) => Some((Way::KernelPort(door), port)),
+                    Tag::KernelPortAt(at) => Some((Way::KernelPort(door), at.port())),
+                    Tag::HttpRoute => Some((Way::HttpRoute(door), INGRESS_PORT)),
+                };
+                let address: IpAddr = address.parse()?;
+                let ports = of_tag.into_iter().chain([(Way::HostPort(door), self.running[job].host_port)]);
+                ways.extend(ports.map(|(way, port)| (way, SocketAddr::new(address, port))));
+            }
         }
         Ok(ways)
     }

@@ -7,7 +7,8 @@ use netns::{Cluster, artifacts, wait_for};
 use std::net::SocketAddr;
 
 const PORT: u16 = 7600;
-const LATE: App<'static> = App { tags: &["urlprefix-:7600 proto=tcp"], ..App::plain("late") };
+const LATE: App<'static> =
+    App { tags: &["urlprefix-10.77.0.12:7600 proto=tcp"], node: Some("n1"), ..App::plain("late") };
 
 /// The second node has an interface `side` that its configuration does not list.
 pub fn a_closed_port_is_reported_and_an_upgrade_keeps_it_open(cluster: &mut Cluster) -> Result<()> {
@@ -29,13 +30,19 @@ pub fn a_closed_port_is_reported_and_an_upgrade_keeps_it_open(cluster: &mut Clus
     ensure!(["kernel port", "late", "nobody", "firewall"].iter().all(|word| row.contains(word)), "{row}");
     ensure!(cluster.client.sh(&format!("curl -sm 1 http://{port}/")).is_err(), "{port} is open");
 
+    mesh::set_mode(cluster, Some("late"), "strict")?;
+    let table = cluster.meshctl(&["route", "ports", "-node", "n1"])?;
+    ensure!(table.lines().any(|row| row.contains("nobody") && row.contains("strict mesh")), "{table}");
+
     // Without this file, the directory is like one of release 0.5.0.
     cluster.nodes[1].agent.take().context("the agent is not running")?.stop()?;
     let data_dir = cluster.agent_dir(1);
     std::fs::remove_file(data_dir.join("closed-by-default"))?;
     cluster.start_agent(1, None)?;
     mesh::wait_for_status(&cluster.client, port, "/", 200)?;
-    let doctor = node.command(&[&artifacts::binary(), "doctor", "-data-dir"]).arg(&data_dir).output()?;
+    let config = cluster.lab.dir().join("doctor.hcl");
+    std::fs::write(&config, format!("data_dir = {data_dir:?}\n"))?;
+    let doctor = node.command(&[&artifacts::binary(), "doctor", "-config"]).arg(&config).output()?;
     let printed = String::from_utf8_lossy(&doctor.stdout);
     for setting in [r#"firewall_exempt_ports = "7600""#, r#"interfaces = ["side"]"#] {
         ensure!(printed.contains(setting), "doctor does not list {setting}: {doctor:?}");

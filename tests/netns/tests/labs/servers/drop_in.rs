@@ -150,8 +150,8 @@ fn unchanged_files_of_nomad_consul_and_fabio_start_a_cluster() {
     wait_for_items(&server, &["localhost:8500/v1/catalog/service/cache"], 1);
 
     // What a node has neither takes a share of a job's service nor makes a server.
-    let taken = curl(&node, &["-X", "PUT", "-d", r#"{"Name":"web"}"#, "localhost:8500/v1/agent/service/register"]);
-    assert!(taken.is_err_and(|error| error.to_string().contains("400")));
+    let taken = curl(&node, &["-X", "PUT", "-d", r#"{"Name":"WEB"}"#, "localhost:8500/v1/agent/service/register"]);
+    assert!(taken.is_err_and(|error| error.to_string().contains("403")));
     let fourth = cluster.add_machine("s4", "10.77.0.24").unwrap();
     let unexpected = installation.consul(lab, &fourth, &["consul.hcl", "consul-server.json"]).unwrap();
     let is_refused = || Ok(unexpected.log().contains("expects no server at 10.77.0.24").then_some(()));
