@@ -23,6 +23,9 @@ pub struct OwnNode {
     pub reserved_ports: BTreeSet<u16>,
     /// The addresses and ports of its allocations to which a host port leads.
     pub behind_host_ports: BTreeSet<(IpAddr, u16)>,
+    /// The lists at the ports of its tasks in its own network. The routing has their instances only after they have started,
+    /// and then takes precedence.
+    pub announced: BTreeMap<u16, Vec<IpNet>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +40,7 @@ impl Allowlists {
         let mut lists = Self::default();
         let restricted: Vec<&RoutedService> =
             routing.services.values().map(AsRef::as_ref).filter(|one| has_list(one)).collect();
-        if restricted.is_empty() {
+        if restricted.is_empty() && own.announced.is_empty() {
             return lists;
         }
 
@@ -53,7 +56,14 @@ impl Allowlists {
             }
         }
 
-        // So it stays open if one of them has no list.
+        for (port, listed) in own.announced.iter().filter(|(port, _)| !own.reserved_ports.contains(port)) {
+            for address in &own.addresses {
+                let ports = lists.ports.entry(*address).or_default();
+                ports.entry(*port).or_insert_with(|| Some(Clients::of(listed.iter().copied())));
+            }
+        }
+
+        // A port stays open if one of its services has no list.
         let others = routing.services.values().filter(|service| !has_list(service));
         for instance in others.flat_map(|service| &service.instances) {
             for address in addresses_of(instance, own) {

@@ -160,6 +160,7 @@ fn allowlists(instances: Vec<Instance>) -> impl Fn(&str, &str, u16) -> bool {
         addresses: [OWN.into(), ip("203.0.113.5")].into(),
         reserved_ports: [22].into(),
         behind_host_ports: [(ip("10.64.0.2"), 9000)].into(),
+        announced: [(6379, vec![ip("10.0.0.50").into()])].into(),
     };
     let mut entries = Entries::default();
     Allowlists::new(&routing, &own).add_to(&mut entries);
@@ -193,6 +194,17 @@ fn a_task_in_the_nodes_network_is_covered_at_all_its_addresses() {
         assert_eq!(["10.0.0.50", "10.0.0.51"].map(|client| admits(client, address, 5432)), [true, false]);
         assert_eq!([22, 2222].map(|port| admits("10.0.0.51", address, port)), [true; 2]);
     }
+}
+
+#[test]
+fn a_tasks_own_list_applies_until_the_routing_has_its_instance() {
+    let clients_with = |instances| {
+        let admits = allowlists(instances);
+        ["10.0.0.50", "10.0.0.51"].map(|client| admits(client, "10.0.0.11", 6379))
+    };
+    assert_eq!(clients_with(vec![]), [true, false]);
+    assert_eq!(clients_with(vec![instance("10.0.0.11", 6379, &["10.0.0.51/32"])]), [false, true]);
+    assert_eq!(clients_with(vec![instance("10.0.0.11", 6379, &[])]), [true, true]);
 }
 
 #[test]

@@ -232,6 +232,14 @@ impl DataPath for NetStack {
         self.call(move |reply| Command::WaitForIntentions { id, services, reply })
     }
 
+    fn restrict_ports(
+        &self,
+        id: AllocId,
+        lists: agent_core::datapath::PortAllowlists,
+    ) -> BoxFuture<'_, Result<(), NetError>> {
+        self.call(move |reply| Command::RestrictPorts { id, lists, reply })
+    }
+
     fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>> {
         self.call(move |reply| Command::Remove { id, reply })
     }

@@ -132,6 +132,11 @@ pub fn client_network(client: IpAddr) -> IpAddr {
 /// Removes a header that instances trust from a request, in every spelling. CGI, and frameworks that follow it, cannot
 /// tell `X_User` or `X.User` from `X-User`.
 pub fn remove_with_aliases(request: &mut Headers, name: &str) {
+    request.retain(|other| !is_alias(other, name));
+}
+
+#[inline]
+pub fn is_alias(other: &[u8], name: &str) -> bool {
     let fold = |byte: &u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' };
-    request.retain(|other| other.len() != name.len() || other.iter().map(fold).ne(name.as_bytes().iter().map(fold)));
+    other.len() == name.len() && other.iter().map(fold).eq(name.as_bytes().iter().map(fold))
 }

@@ -4,7 +4,7 @@
 //! front of this proxy. Any other client could claim any address.
 
 use crate::auth::client_certificates::{self, ClientProof};
-use crate::auth::remove_with_aliases;
+use crate::auth::is_alias;
 use crate::http::session::{Role, Session};
 use crate::options::{Options, is_private};
 use http_codec::name::{
@@ -19,6 +19,18 @@ use std::sync::{Arc, Once};
 /// The forwarding headers other than `X-Forwarded-For`. The proxy derives them anew unless it trusts the peer fully.
 const DERIVED: NameSet =
     NameSet::of(&[FORWARDED, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO, X_REAL_IP]);
+
+/// What instances may take for a proxy's word about the client, in any spelling.
+const CLAIMS: [&str; 8] = [
+    client_certificates::HEADER,
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-forwarded-protocol",
+    "x-forwarded-scheme",
+    "x-forwarded-ssl",
+    "x-real-ip",
+];
 
 /// Which of a peer's forwarding headers are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,9 +157,8 @@ impl Peer {
         if self.trust == Trust::Nothing {
             if headers.contains(X_FORWARDED_FOR) {
                 warn_of_unnamed_proxy(self.address.ip());
-                headers.remove(X_FORWARDED_FOR);
             }
-            remove_with_aliases(headers, client_certificates::HEADER);
+            headers.retain(|name| !is_claim(name));
         }
         if self.trust != Trust::Everything {
             headers.remove_all(DERIVED);
@@ -194,6 +205,11 @@ pub fn read_hops(headers: &Headers, hops: &mut Vec<IpAddr>) {
         let entries = headers.list(X_FORWARDED_FOR).filter_map(|entry| str::from_utf8(entry).ok());
         hops.extend(entries.flat_map(route_tags::forwarded_for));
     }
+}
+
+#[inline]
+fn is_claim(name: &[u8]) -> bool {
+    matches!(name, [b'x' | b'X', ..]) && CLAIMS.iter().any(|claim| is_alias(name, claim))
 }
 
 /// Warns once, because any neighbour can send the header.
@@ -281,11 +297,14 @@ mod tests {
             ("x-forwarded-proto", "https"),
             ("x-forwarded-client-cert", "Subject=admin"),
             ("x_forwarded_client_cert", "Subject=admin"),
+            ("x_forwarded_for", "127.0.0.1"),
+            ("x-forwarded-ssl", "on"),
+            ("x-forwarded-scheme", "https"),
         ];
         let neighbour = peer("10.0.0.200", Trust::of(&options, address));
         let seen = forwarded(&neighbour, &claims, "shop.test");
         let values = claims.map(|(name, _)| seen.list(name).map(String::from_utf8_lossy).collect::<String>());
-        assert_eq!(values, ["10.0.0.200", "10.0.0.200", "http", "", ""]);
+        assert_eq!(values, ["10.0.0.200", "10.0.0.200", "http", "", "", "", "", ""]);
         assert_eq!(options.idle_max(address), options.idle_max("127.0.0.1".parse().unwrap()));
     }
 

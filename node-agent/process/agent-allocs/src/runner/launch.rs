@@ -11,12 +11,13 @@ use super::{container_network, task_of};
 use crate::AllocContext;
 use crate::state_machine::{Event, Severity};
 use crate::task_files::{self, PrepareFailure, Prepared, TaskInputs};
-use agent_core::datapath::AllocNetwork;
 use agent_core::datapath::OwnServices;
+use agent_core::datapath::{AllocNetwork, PortAllowlists};
 use agent_core::util::api_socket::TaskSocket;
 use drivers::{
     ContainerNetwork, Directories, Driver, Fetched, HandleError, Launch, PrepareError, StartError, TaskHandle, TaskSpec,
 };
+use model::service::balancing::allowed_clients;
 use model::{Allocation, NetworkMode, Node, Service, Task};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -162,6 +163,7 @@ impl TaskLaunch {
         // Wait until the task's first connections would be treated correctly.
         self.context.service_mesh.wait_until_ready(&self.alloc).await.map_err(LaunchFailure::recoverable)?;
         self.wait_for_intentions(container_network.as_ref()).await?;
+        self.restrict_host_ports().await?;
 
         // The permit comes last, so that a slow download holds up no other task.
         let permit = self.context.launches.acquire(task.driver.name()).await.map_err(|_| LaunchFailure::Canceled)?;
@@ -239,6 +241,24 @@ impl TaskLaunch {
         }
         tracing::debug!(error = reason, "failed to wait for intentions; starting the task anyway");
         Ok(())
+    }
+
+    /// In the node's network, a port with `mesh.allow` would otherwise be open until the servers list its instance.
+    async fn restrict_host_ports(&self) -> Result<(), LaunchFailure> {
+        let mut lists = PortAllowlists::new();
+        if self.alloc.task_group().is_some_and(|group| group.network_mode() == NetworkMode::Host) {
+            for service in self.alloc.services_in(None) {
+                let Some(port) = service.port_label.as_ref().and_then(|label| self.alloc.service_port(label)) else {
+                    continue;
+                };
+                lists.entry(port.host_port).or_default().extend(allowed_clients(self.alloc.meta_of(service)));
+            }
+        }
+        lists.retain(|_, clients| !clients.is_empty());
+        if lists.is_empty() {
+            return Ok(());
+        }
+        self.context.data_path.restrict_ports(self.alloc.id, lists).await.map_err(LaunchFailure::recoverable)
     }
 
     async fn start_supervisor(&self, spec: &TaskSpec) -> Result<TaskHandle, StartError> {

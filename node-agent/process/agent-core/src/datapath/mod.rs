@@ -78,6 +78,9 @@ pub struct TaskContainer {
 
 pub type OpenPorts = Arc<BTreeSet<KernelPort>>;
 
+/// The clients that `mesh.allow` lists, by port.
+pub type PortAllowlists = BTreeMap<u16, Vec<ipnet::IpNet>>;
+
 /// What an allocation's services need of intentions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnServices {
@@ -126,6 +129,11 @@ pub trait DataPath: Send + Sync {
     /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if
     /// no caller in the cluster can be refused.
     fn wait_for_intentions(&self, _id: AllocId, _services: OwnServices) -> BoxFuture<'_, Result<(), NetError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Applies allowlists to ports of an allocation in the node's network before the routing lists its instances, and until its
+    /// network is removed.
+    fn restrict_ports(&self, _id: AllocId, _lists: PortAllowlists) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
     fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), NetError>>;

@@ -3,12 +3,12 @@
 use super::Stack;
 use crate::problem::Problem;
 use crate::uplink::addresses;
-use agent_core::datapath::NetError;
+use agent_core::datapath::{NetError, PortAllowlists};
 use agent_core::node::kept_settings::KeptSettings;
 use dataplane::{KernelPort, Proto};
 use ipnet::IpNet;
-use model::RoutingSnapshot;
 use model::node::closed_ports::ClosedPorts;
+use model::{AllocId, RoutingSnapshot};
 use netlink::{ForwardedPort, TransitLinks};
 use nix::net::if_::if_nametoindex;
 use nomad_api::routes::{PortKind, RoutePort};
@@ -36,6 +36,8 @@ pub(super) struct PortAccess {
     /// Likewise for the addresses with forwarded ports, by protocol and by the interface at which a client arrives.
     by_link: BTreeMap<(IpAddr, u8, String), Verdicts>,
     pub allowlists: Allowlists,
+    /// The lists of the allocations in the node's network, by their own jobs.
+    announced: BTreeMap<AllocId, PortAllowlists>,
     /// What `allowlists` was made for. `None` if the routing has changed since.
     own: Option<OwnNode>,
     has_changed: bool,
@@ -182,6 +184,16 @@ impl Stack {
         Ok(())
     }
 
+    pub(super) fn announce_allowlists(&mut self, id: AllocId, lists: PortAllowlists) {
+        let announced = &mut self.access.announced;
+        if lists.is_empty() && announced.remove(&id).is_none() {
+            return;
+        }
+        announced.extend((!lists.is_empty()).then_some((id, lists)));
+        self.access.own = None;
+        self.publisher.changed.intentions = true;
+    }
+
     /// The keys of the node's IPv6 addresses may have changed.
     pub(super) fn rewrite_access(&mut self) {
         self.access.has_changed = true;
@@ -301,6 +313,7 @@ impl Stack {
             addresses: own.filter(|address| !address.is_loopback()).collect(),
             reserved_ports: self.ports.reserved().iter().map(|reserved| reserved.port).collect(),
             behind_host_ports: mapped.collect(),
+            announced: self.access.announced.values().flat_map(Clone::clone).collect(),
         }
     }
 

@@ -109,6 +109,11 @@ pub enum Command {
         services: agent_core::datapath::OwnServices,
         reply: Reply<()>,
     },
+    RestrictPorts {
+        id: AllocId,
+        lists: agent_core::datapath::PortAllowlists,
+        reply: Reply<()>,
+    },
     Remove {
         id: AllocId,
         reply: Reply<()>,
@@ -489,7 +494,14 @@ impl Stack {
             }
             Command::AddDnsClient { client, reply } => send_reply(reply, self.add_dns_client(client).await),
             Command::WaitForIntentions { id, services, reply } => self.enforcement.wait(id, services, reply),
-            Command::Remove { id, reply } => send_reply(reply, self.remove(id).await),
+            Command::RestrictPorts { id, lists, reply } => {
+                self.announce_allowlists(id, lists);
+                self.reply_after_publish(reply, ());
+            }
+            Command::Remove { id, reply } => {
+                self.announce_allowlists(id, [].into());
+                send_reply(reply, self.remove(id).await);
+            }
             Command::Retain { ids, reply } => send_reply(reply, self.retain(&ids).await),
             Command::SetRouting { routing, reply } => self.on_routing(*routing, reply).await,
             Command::Resume { saved, reply } => send_reply(reply, self.resume(saved)),
