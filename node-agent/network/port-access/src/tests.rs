@@ -143,7 +143,7 @@ fn instance(address: &str, port: u16, allow: &[&str]) -> Instance {
 
 /// Each instance gets a service of its own. Port 9000 of the allocations has a host port.
 fn allowlists(instances: Vec<Instance>) -> impl Fn(&str, &str, u16) -> bool {
-    let id = instances[0].node_id;
+    let id = fixtures::instance().node_id;
     let node = RoutedNode {
         id,
         address: OWN.into(),
