@@ -9,6 +9,7 @@
 //!
 //! A pure library: the agent supplies the input and writes the result to the kernel.
 
+pub mod allowlists;
 pub mod compile;
 pub mod connections;
 pub mod egress;

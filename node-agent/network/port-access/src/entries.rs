@@ -50,12 +50,12 @@ impl Entries {
     }
 
     /// Restricts ports of an instance to these clients and the nodes.
-    pub(crate) fn add_instance(&mut self, key: Be32, ports: RangeInclusive<u16>, admitted: Option<&Clients>) {
+    pub fn add_instance(&mut self, key: Be32, ports: RangeInclusive<u16>, admitted: Option<&Clients>) {
         let value = admitted.map_or(ALLOW, |admitted| self.add_list(admitted));
         self.add_range(|port| instance_key(key, Be16::new(port)), ports, value);
     }
 
-    pub(crate) fn set_nodes(&mut self, addresses: &Clients) {
+    pub fn set_nodes(&mut self, addresses: &Clients) {
         self.add_clients(NODES, addresses);
     }
 

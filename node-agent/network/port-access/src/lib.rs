@@ -3,13 +3,12 @@
 //! ```text
 //! the node's firewall ──> Ruleset ── evaluate ──> Verdicts for each address ──┐
 //!                                                                             ├──> Entries of the kernel's map
-//! services' `mesh.allow` ──────────> Allowlists for each instance ────────────┘
+//! services' `mesh.allow` ──────────> lists by `dataplane::allowlists` ────────┘
 //! ```
 //!
 //! Packets for kernel ports and host ports never reach netfilter. So the firewall's rules are evaluated here, for all
 //! clients and ports at once, as if a program of the node listened at the port.
 
-mod allowlists;
 mod clients;
 mod entries;
 mod evaluate;
@@ -19,7 +18,6 @@ pub mod ruleset;
 #[cfg(test)]
 mod tests;
 
-pub use allowlists::{Allowlists, OwnNode};
 pub use clients::Clients;
 pub use entries::{Entries, EntryKey};
 pub use evaluate::{Caveat, Verdict, Verdicts};

@@ -3,13 +3,11 @@
 use crate::clients::number;
 use crate::ruleset::{Action, Element, Family, Field, Hook, Rule, Stage, Table, Test};
 use crate::*;
-use abi::firewall::{ALLOW, DENY, NODES, instance_key, list_key, port_key};
-use abi::{Be16, Be32, VipKey};
-use model::{Balancing, EVERY_PORT, Instance, InstanceNetwork, JobId, RoutedNode, RoutedService, RoutingSnapshot};
+use abi::firewall::{ALLOW, DENY, list_key, port_key};
+use abi::{Be16, VipKey};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
 
 const OWN: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 11);
 
@@ -133,83 +131,4 @@ fn clients_are_described_by_the_shorter_list() {
     assert_eq!(describe(&Clients::default()), "nobody");
     assert_eq!(describe(&clients(&["10.0.0.0/8", "192.0.2.7/32"])), "10.0.0.0/8, 192.0.2.7");
     assert_eq!(describe(&all.without(&clients(&["100.64.0.0/10"]))), "all but 100.64.0.0/10");
-}
-
-fn instance(address: &str, port: u16, allow: &[&str]) -> Instance {
-    let balancing = Balancing { allow: clients(allow).ranges().collect(), ..Balancing::default() };
-    let network = if address.starts_with("10.64.") { InstanceNetwork::Bridge } else { InstanceNetwork::Host };
-    Instance { address: ip(address), port, network, balancing, vip_port: None, ..fixtures::instance() }
-}
-
-/// Each instance gets a service of its own. Port 9000 of the allocations has a host port.
-fn allowlists(instances: Vec<Instance>) -> impl Fn(&str, &str, u16) -> bool {
-    let id = fixtures::instance().node_id;
-    let node = RoutedNode {
-        id,
-        address: OWN.into(),
-        blocks: vec!["10.64.0.0/24".parse().unwrap()],
-        ..fixtures::routed_node()
-    };
-    let mut routing = RoutingSnapshot { nodes: [Arc::new(node)].into(), ..RoutingSnapshot::default() };
-    for (number, instance) in (1..).zip(instances) {
-        let service = RoutedService::new(format!("s{number}"), [10, 43, 0, number], vec![instance]);
-        routing.services.insert(service.name.clone(), Arc::new(service));
-    }
-    let own = OwnNode {
-        id,
-        addresses: [OWN.into(), ip("203.0.113.5")].into(),
-        reserved_ports: [22].into(),
-        behind_host_ports: [(ip("10.64.0.2"), 9000)].into(),
-        announced: [(6379, vec![ip("10.0.0.50").into()])].into(),
-    };
-    let mut entries = Entries::default();
-    Allowlists::new(&routing, &own).add_to(&mut entries);
-    move |client, to, port| {
-        let key = instance_key(Be32::from(to.parse::<Ipv4Addr>().unwrap()), Be16::new(port));
-        match look_up(&entries, key, ip(client)).unwrap_or(ALLOW) {
-            ALLOW => true,
-            list => is_in_list(&entries, list, ip(client)) || is_in_list(&entries, NODES, ip(client)),
-        }
-    }
-}
-
-#[test]
-fn an_allowlist_covers_an_instances_own_address_except_for_nodes() {
-    let admits =
-        allowlists(vec![instance("10.64.0.2", 5432, &["10.0.0.0/24"]), instance("10.64.0.2", 9000, &["10.0.0.0/24"])]);
-    let at =
-        |port| ["10.0.0.50", "10.64.0.1", "10.64.0.3", "192.0.2.1"].map(|client| admits(client, "10.64.0.2", port));
-    assert_eq!(at(5432), [true, true, false, false]);
-    assert_eq!(at(9000), [true, true, true, false], "its host port admits the allocations of listed nodes");
-    assert_eq!(at(80), [true; 4]);
-}
-
-#[test]
-fn a_task_in_the_nodes_network_is_covered_at_all_its_addresses() {
-    let registered = Instance { job_id: JobId::in_default(""), ..instance("10.0.0.11", 2222, &["10.0.0.50/32"]) };
-    let opening = Instance { job_id: JobId::in_default(""), ..instance("10.0.0.11", 5432, &[]) };
-    let instances = [5432, 22].map(|port| instance("10.0.0.11", port, &["10.0.0.50/32"]));
-    let admits = allowlists(instances.into_iter().chain([registered, opening]).collect());
-    for address in ["10.0.0.11", "203.0.113.5"] {
-        assert_eq!(["10.0.0.50", "10.0.0.51"].map(|client| admits(client, address, 5432)), [true, false]);
-        assert_eq!([22, 2222].map(|port| admits("10.0.0.51", address, port)), [true; 2]);
-    }
-}
-
-#[test]
-fn a_tasks_own_list_applies_until_the_routing_has_its_instance() {
-    let clients_with = |instances| {
-        let admits = allowlists(instances);
-        ["10.0.0.50", "10.0.0.51"].map(|client| admits(client, "10.0.0.11", 6379))
-    };
-    assert_eq!(clients_with(vec![]), [true, false]);
-    assert_eq!(clients_with(vec![instance("10.0.0.11", 6379, &["10.0.0.51/32"])]), [false, true]);
-    assert_eq!(clients_with(vec![instance("10.0.0.11", 6379, &[])]), [true, true]);
-}
-
-#[test]
-fn a_port_stays_open_for_a_service_without_a_list() {
-    let every_port = Instance { vip_port: Some(EVERY_PORT), ..instance("10.64.0.2", 0, &[]) };
-    let admits = allowlists(vec![instance("10.64.0.2", 5432, &["127.0.0.1/32"]), every_port]);
-    assert!(admits("10.64.0.3", "10.64.0.2", 5432));
 }

@@ -97,7 +97,8 @@ impl Extension<'_> {
     fn recent(&self) -> Test {
         const SET: u8 = 2;
         let info = self.info;
-        let (is_added, is_inverted) = (u8_at(info, 8) & SET != 0, u8_at(info, 9) != 0);
+        let is_added = u8_at(info, 8) & SET != 0;
+        let is_inverted = u8_at(info, 9) != 0;
         // `--set` always matches, and `--hitcount` makes a limit on the rate.
         if is_added || u32_at(info, 4) > 1 {
             return Test::Limit(is_added != is_inverted);
@@ -116,7 +117,8 @@ impl Extension<'_> {
         if u8_at(info, 2) != 1 || compares_counters {
             return Test::Unknown("`-m set` beyond one address".to_owned());
         }
-        let (list, flags) = (AddressList::IpSet(u16_at(info, 0)), u8_at(info, 3));
+        let list = AddressList::IpSet(u16_at(info, 0));
+        let flags = u8_at(info, 3);
         Test::Listed { operand: self.address(flags & OF_SOURCE != 0), list, is_inverted: flags & INVERTED != 0 }
     }
 

@@ -5,6 +5,7 @@ use crate::problem::Problem;
 use crate::uplink::addresses;
 use agent_core::datapath::{NetError, PortAllowlists};
 use agent_core::node::kept_settings::KeptSettings;
+use dataplane::allowlists::{Allowlists, OwnNode};
 use dataplane::{KernelPort, Proto};
 use ipnet::IpNet;
 use model::node::closed_ports::ClosedPorts;
@@ -12,7 +13,7 @@ use model::{AllocId, RoutingSnapshot};
 use netlink::{ForwardedPort, TransitLinks};
 use nix::net::if_::if_nametoindex;
 use nomad_api::routes::{PortKind, RoutePort};
-use port_access::{Allowlists, Clients, Destination, Entries, OwnNode, Ruleset, Verdict, Verdicts};
+use port_access::{Clients, Destination, Entries, Ruleset, Verdict, Verdicts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -239,7 +240,8 @@ impl Stack {
         let protocol = if port.is_udp { Proto::Udp } else { Proto::Tcp }.number();
         let mut admitted = Vec::new();
         for link in links.into_iter().filter(|link| !netlink::is_engine_bridge(link)) {
-            let (address, interface) = (IpAddr::V4(*port.at.ip()), link.clone());
+            let address = IpAddr::V4(*port.at.ip());
+            let interface = link.clone();
             let key = (address, protocol, interface.clone());
             if !access.by_link.contains_key(&key) {
                 let ifindex = if_nametoindex(link.as_str()).unwrap_or_default();

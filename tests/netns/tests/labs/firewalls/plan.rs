@@ -119,7 +119,8 @@ pub fn jobs(random: &mut Random, first_node: IpAddr) -> Vec<Job> {
         if random.random_bool(0.35) {
             allow = vec![outsider(random), outsider(random), IpAddr::from([192, 0, 2, 1])];
         }
-        let (name, node) = (format!("j{number}"), random.random_range(0..2));
+        let name = format!("j{number}");
+        let node = random.random_range(0..2);
         Job { name, namespace, node, network, static_port: has_static_port.then_some(7500 + number), tag, allow }
     };
     (0..8).map(job).collect()

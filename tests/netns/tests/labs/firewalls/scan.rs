@@ -135,7 +135,8 @@ impl Scene {
     fn compare(&self, rules: &Rules) -> Result<()> {
         let calls = self.calls()?;
         let start = |call: &Call<'_>| {
-            let (at, path) = (call.at, format!("/{}", self.jobs[call.job].name));
+            let at = call.at;
+            let path = format!("/{}", self.jobs[call.job].name);
             call.from.enter(move || Connection::open(at, CALL_TIMEOUT).ok()?.get(&path).ok())
         };
         let threads = calls.iter().map(start).collect::<Result<Vec<_>>>()?;
