@@ -14,12 +14,12 @@ use std::{
 };
 
 use abi::{
-    Backend, Be16, Be32, CacheBucket, CachedEndpoint, CachedNode, DnsAnswer, DnsName, Ip6, Node, RingHead,
-    UPLINK_READY, Uplink, VipBucket, VipKey, VipValue, maps, programs,
+    Backend, Be16, Be32, CacheBucket, CachedEndpoint, CachedNode, DnsAnswer, DnsName, Ip6, Node, RingHead, Source,
+    UPLINK_READY, Uplink, VipBucket, VipKey, VipValue, firewall, maps, programs,
 };
 use aya::{
     Ebpf, EbpfLoader, Pod, TestRun, TestRunOptions,
-    maps::{Array, HashMap, Map, MapData, PerCpuArray, ProgramArray},
+    maps::{Array, HashMap, LpmTrie, Map, MapData, PerCpuArray, ProgramArray, lpm_trie::Key},
     programs::{SchedClassifier, Xdp},
 };
 use bench_report::{Report, Row, Series};
@@ -173,9 +173,29 @@ const MANY: &[Case] = &[Case {
     ..PLAIN
 }];
 
+/// Measured at a kernel port of a node whose firewall admits a list of clients.
+const BEHIND_FIREWALL: &[Case] = &[
+    Case {
+        name: "established, 1 flow, to the tunnel, with a firewall",
+        headers: || to_vip(80, TCP, ACK),
+        moves: WRAPS,
+        action: TX,
+        ..PLAIN
+    },
+    Case {
+        name: "new TCP flow, to the tunnel, with a firewall that admits 1,000 ranges",
+        headers: || to_vip(80, TCP, SYN),
+        flows: 1 << 20,
+        moves: WRAPS,
+        action: TX,
+        ..PLAIN
+    },
+];
+
 fn main() -> Result<()> {
     let chosen: Vec<String> = env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
-    let is_known = |word: &&String| CASES.iter().chain(MANY).any(|case| case.name.contains(word.as_str()));
+    let is_known =
+        |word: &&String| CASES.iter().chain(MANY).chain(BEHIND_FIREWALL).any(|case| case.name.contains(word.as_str()));
     if let Some(word) = chosen.iter().find(|word| !is_known(word)) {
         return Err(format!("no row has `{word}` in its name: try `new`, `established`, `reply` or `DNS`").into());
     }
@@ -187,11 +207,16 @@ fn main() -> Result<()> {
     }
     let mut report = Report::new("datapath");
     let mut new_to_tunnel = None;
-    for (entry_bits, cases) in [(ENTRY_BITS, CASES), (20, MANY)] {
+    for (entry_bits, cases, has_firewall) in
+        [(ENTRY_BITS, CASES, false), (20, MANY, false), (ENTRY_BITS, BEHIND_FIREWALL, true)]
+    {
         if !cases.iter().any(|case| wanted(&case)) {
             continue;
         }
         let mut bench = Bench::load(OBJECT, entry_bits)?;
+        if has_firewall {
+            bench.add_firewall()?;
+        }
         for case in cases.iter().filter(wanted) {
             let Cost { net, empty } = bench.measure(case)?;
             let row = Row::cost(case.name, UNIT, Series::one("meshctl", net));
@@ -204,7 +229,9 @@ fn main() -> Result<()> {
                 None => row,
             });
         }
-        report.add(bench.memory(entry_bits)?);
+        if !has_firewall {
+            report.add(bench.memory(entry_bits)?);
+        }
     }
     Ok(report.finish()?)
 }
@@ -361,6 +388,28 @@ impl Bench {
         let mut leases = self.array::<[u64; 3]>("dns_leases")?;
         let slot = packet::FlowHash::of_client(client).bucket() % leases.len();
         Ok(leases.set(slot, &[u64::from(client.raw()) << 32 | u64::from(node.raw()), u64::MAX, 0], 0)?)
+    }
+
+    /// Makes port 80 one of the node's own, and restricts it to the clients' range and 999 others.
+    fn add_firewall(&mut self) -> Result<()> {
+        const LIST: u32 = 3;
+        let mut uplink: Uplink = self.array(maps::UPLINK)?.get(&0, 0)?;
+        uplink.flags |= abi::UPLINK_FIREWALL;
+        self.array(maps::UPLINK)?.set(0, &uplink, 0)?;
+        let port = VipKey { addr: Be32::from_bytes(VIP), port: Be16::new(80), proto: TCP, pad: 0 };
+        self.array(maps::VIPS)?.set(port.buckets().0, &VipBucket::default(), 0)?;
+        self.add_frontend(port, VipValue { frontend: 1, flags: abi::VIP_NODE_ADDR, ring: 1 })?;
+
+        let mut trie: LpmTrie<_, Source, u32> =
+            self.object.map_mut(maps::FIREWALL).ok_or("a map is missing")?.try_into()?;
+        let of_port = Source { frontend: firewall::port_key(&port, false), addr: Ip6::default() };
+        trie.insert(&Key::new(u32::from(firewall::ADDRESS_BITS) + 16, of_port), &LIST, 0)?;
+        for number in 0..1000 {
+            let network = Be32::from_bytes((u32::from_be_bytes(CLIENT) + (number << 17)).to_be_bytes());
+            let range = Source { frontend: firewall::list_key(LIST), addr: Ip6::MAPPED.map_ipv4(network) };
+            trie.insert(&Key::new(u32::from(firewall::LIST_BITS) + 96 + 16, range), &firewall::ALLOW, 0)?;
+        }
+        Ok(())
     }
 
     fn add_frontend(&mut self, key: VipKey, value: VipValue) -> Result<()> {
