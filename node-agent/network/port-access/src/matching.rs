@@ -163,7 +163,7 @@ impl Packet<'_> {
                 Part::Known(bytes)
             }
             [Value::Client(..), ..] if is_prefix(&bytes) => Part::Client(bytes),
-            [Value::Client(..), ..] => Part::Unknown("a mask that is no prefix"),
+            [Value::Client(..), ..] => Part::Unknown("a non-contiguous mask"),
             _ => Part::Known(bytes),
         }
     }
