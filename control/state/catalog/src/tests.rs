@@ -521,6 +521,25 @@ fn an_empty_plan_from_an_older_view_ends_no_wait_for_capacity() {
 }
 
 #[test]
+fn an_empty_plan_that_has_missed_a_stop_completes_no_evaluation() {
+    let mut log = Log::running();
+    let empty = log.new_eval("web");
+    let stopping = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![stopping.clone()]));
+    let stop = cluster_state::PlannedStop { alloc_id: alloc_id(1), reason: "moved".to_owned(), client: None };
+    let stop = Plan { snapshot_index: log.state.index(), ..plan_of(&stopping, Vec::new(), vec![stop]) };
+    log.must(Command::UpsertEvals(vec![Evaluation {
+        trigger: cluster_state::EvalTrigger::AllocUpdate,
+        ..empty.clone()
+    }]));
+    let plan = Plan { snapshot_index: log.state.index(), ..plan_of(&empty, Vec::new(), Vec::new()) };
+
+    log.must(Command::ApplyPlan { plan: Box::new(stop), follow_up: None });
+    log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    assert_eq!(log.state.evals().get(empty.id).unwrap().status, EvalStatus::Pending);
+}
+
+#[test]
 fn a_resubmission_with_an_older_view_ends_no_wait_for_capacity() {
     let (mut log, _, old_view) = waiting_for_capacity();
     let eval = log.new_eval("web");
@@ -572,7 +591,16 @@ fn a_plan_replaces_no_allocation_as_lost_whose_node_is_back() {
         client: Some(ClientStatus::Lost),
     };
     let second = Allocation { ports: ports(20_002), ..placement(&log, "web", 1, 2) };
-    let plan = Plan { snapshot_index: log.state.index(), ..plan_of(&eval, vec![second], vec![lost]) };
+    let plan = Plan { snapshot_index: log.state.index(), ..plan_of(&eval, vec![second.clone()], vec![lost.clone()]) };
+    let applied = log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
+    assert_eq!(applied.dropped, [alloc_id(1), alloc_id(2)]);
+
+    // Nor does it update another allocation in its stead.
+    log.apply_plan("web", vec![second], Vec::new());
+    let eval = log.new_eval("web");
+    log.must(Command::UpsertEvals(vec![eval.clone()]));
+    let stops = plan_of(&eval, Vec::new(), vec![lost]);
+    let plan = Plan { snapshot_index: log.state.index(), in_place: vec![alloc_id(2)], ..stops };
     let applied = log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
     assert_eq!(applied.dropped, [alloc_id(1), alloc_id(2)]);
 }

@@ -35,7 +35,7 @@ impl Catalog {
             other.status == EvalStatus::Pending && other.created_at_index > plan.snapshot_index
         };
         let has_missed_news = self.rules().gates_by_default
-            && (self.evals.of_job(&job.id).any(is_unseen) || self.evals.is_blocked_since(plan));
+            && (self.evals.of_job(&job.id).any(is_unseen) || self.evals.is_plan_superseded(plan));
         let is_outdated = self.is_outdated(plan) || has_missed_news;
         self.register_job(at, job, eval)?;
 
@@ -58,7 +58,7 @@ impl Catalog {
         if let Some(follow_up) = follow_up.filter(|follow_up| follow_up.job_id != plan.job_id) {
             return Err(Refusal::EvalMismatch { id: follow_up.id, job_id: follow_up.job_id.clone() });
         }
-        if self.rules().gates_by_default && self.evals.is_blocked_since(plan) {
+        if self.rules().gates_by_default && self.evals.is_plan_superseded(plan) {
             // An evaluation that was woken has to run again.
             if eval.status == EvalStatus::Blocked {
                 self.evals.conclude(at, &mut self.indexes, &eval, plan, false);
@@ -147,17 +147,19 @@ impl Catalog {
         let job_changed = |stored: &Arc<JobRecord>| stored.job_modified_at_index > plan.snapshot_index;
         self.jobs.record(&plan.job_id).is_some_and(job_changed)
             || (self.rules().rejects_stale_plans
-                && (self.evals.is_plan_superseded(plan) || self.deployments.predates_promotion(plan)))
+                && ((!plan.is_noop() && self.evals.is_plan_superseded(plan))
+                    || self.deployments.predates_promotion(plan)))
             || (self.rules().gates_by_default && (self.has_missed_failure(plan) || self.has_missed_return(plan)))
     }
 
-    /// Whether the plan replaces an allocation as lost whose node is back. The replacement would be a copy too many.
+    /// Whether the plan replaces an allocation as lost whose node is back. The replacement, whether new or updated in place,
+    /// would be a copy too many.
     fn has_missed_return(&self, plan: &Plan) -> bool {
         let is_back = |stop: &PlannedStop| {
             let alloc = self.allocs.live_of_job(&plan.job_id, stop.alloc_id);
             stop.client.is_some() && alloc.is_some_and(|alloc| !self.nodes.has_lost_node_of(&alloc))
         };
-        !plan.placements.is_empty() && plan.stops.iter().any(is_back)
+        (!plan.placements.is_empty() || !plan.in_place.is_empty()) && plan.stops.iter().any(is_back)
     }
 
     /// Whether the plan stops an instance that serves, and may have counted on another that has failed since. A node that

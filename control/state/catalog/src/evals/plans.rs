@@ -21,23 +21,12 @@ impl Evals {
         Ok(eval.clone())
     }
 
-    /// Whether another plan for the job took effect, at least in part, after the state that this one
-    /// was made from. Together, the two might stop more allocations than an update or a drain allows.
-    /// This happens only to plans in flight during a change of leader.
+    /// Whether another plan for the job took effect, at least in part, after the state that this one was made from. Together,
+    /// the two might stop more allocations than an update or a drain allows. Even an empty plan would end an evaluation
+    /// that has to follow the other one. This happens only to plans in flight during a change of leader.
     pub(crate) fn is_plan_superseded(&self, plan: &Plan) -> bool {
-        let is_later = |eval: &Arc<Evaluation>| {
-            eval.snapshot_index != Index::default() && eval.modified_at_index > plan.snapshot_index
-        };
-        !plan.is_noop() && self.of_job(&plan.job_id).any(is_later)
-    }
-
-    /// Whether a plan that this one has not seen waits for capacity, or for its evaluation to run again. Even an empty plan
-    /// would end that wait.
-    pub(crate) fn is_blocked_since(&self, plan: &Plan) -> bool {
-        self.of_job(&plan.job_id).any(|eval| {
-            let is_to_repeat = eval.status == EvalStatus::Pending && eval.snapshot_index != Index::default();
-            (eval.status == EvalStatus::Blocked || is_to_repeat) && eval.modified_at_index > plan.snapshot_index
-        })
+        self.of_job(&plan.job_id)
+            .any(|eval| eval.snapshot_index != Index::default() && eval.modified_at_index > plan.snapshot_index)
     }
 
     /// Concludes the evaluation: complete, or blocked if something waits for capacity. If parts of the
