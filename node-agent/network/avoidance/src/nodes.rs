@@ -228,7 +228,10 @@ impl Nodes {
             if !self.answered_at.contains_key(&suspect.address) && context.now == suspect.since + 2 {
                 suspect.port = open_port_of(context, *id);
             }
-            actions.extend(suspect.port.map(Action::Connect));
+            // A caller's failure at the port cannot be told from a probe's, and a node that is cut off has to notice it.
+            if self.ticks_without_witness < ISOLATION || context.now.is_multiple_of(INTERVAL) {
+                actions.extend(suspect.port.map(Action::Connect));
+            }
         }
     }
 

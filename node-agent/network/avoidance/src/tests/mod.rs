@@ -181,6 +181,22 @@ fn the_ingress_of_a_lone_survivor_ends_with_its_own_instance() {
 }
 
 #[test]
+fn a_node_that_is_cut_off_just_after_a_distant_node_has_died_avoids_it() {
+    // It has had no reason to probe most nodes, and so it also tries their instances' ports.
+    for dead in 1..16 {
+        let mut world = World::new(16, 1);
+        let ours_and_theirs = routing(16, [instance(0), instance(dead)]);
+        world.machines[0].detector.on_routing(ours_and_theirs);
+        world.machines[0].has_clients = true;
+        world.isolate(dead);
+        world.run(400);
+        world.isolate(0);
+        world.run(9000);
+        assert_eq!(world.blamed_by(0), [dead]);
+    }
+}
+
+#[test]
 fn a_node_that_the_servers_take_out_of_the_routing_keeps_its_own_instances_while_they_run() {
     let mut world = World::new(3, 1);
     let detector = &mut world.machines[0].detector;

@@ -197,8 +197,8 @@ impl World {
         let avoided = self.blamed_by(number);
         for target in (0..self.machines.len()).filter(|target| !avoided.contains(target)) {
             let routing = self.machines[number].detector.routing();
-            let listed = InstanceKey::of(&instance(target)).find_active(routing).map(|listed| listed.address);
-            let address = SocketAddr::new(listed.unwrap_or(instance(target).address), 8080);
+            let Some(listed) = InstanceKey::of(&instance(target)).find_active(routing) else { continue };
+            let address = SocketAddr::new(listed.address, 8080);
             let is_lost = self.machines[number].has_scanner || self.tunnel_cuts.contains(&(target, number));
             if is_lost || self.connect(number, address) != Some(PortState::Open) {
                 let machine = &mut self.machines[number];
