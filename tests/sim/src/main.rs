@@ -35,6 +35,9 @@ enum Command {
         from: u64,
         #[arg(long, default_value = "1000")]
         seeds: u64,
+        /// Print every change of this job's allocations, and of the nodes
+        #[arg(long, value_name = "JOB")]
+        trace: Option<String>,
     },
     /// Run servers with deliberate bugs: each bug must be detected, and nothing may be found without it
     Mutations {
@@ -47,7 +50,7 @@ enum Command {
 fn main() -> ExitCode {
     match Options::parse().command {
         Command::Soak { seconds, from, consensus_only } => soak(Duration::from_secs(seconds), from, consensus_only),
-        Command::Cluster { from, seeds } => survey(from, seeds),
+        Command::Cluster { from, seeds, trace } => survey(from, seeds, trace.map(|job| &*job.leak())),
         Command::Mutations { from } => mutations(from),
     }
 }
@@ -84,10 +87,10 @@ fn run_cluster(seed: u64) -> Result<(), Violation> {
     cluster::run(seed, Setup::of(seed)).map(drop)
 }
 
-fn survey(from: u64, seeds: u64) -> ExitCode {
+fn survey(from: u64, seeds: u64, traced_job: Option<&'static str>) -> ExitCode {
     let violations = AtomicU64::new(0);
     try_many(from, seeds, |seed| {
-        if let Err(Violation { invariant, what }) = run_cluster(seed) {
+        if let Err(Violation { invariant, what }) = cluster::run(seed, Setup { traced_job, ..Setup::of(seed) }) {
             violations.fetch_add(1, Ordering::Relaxed);
             println!("seed {seed}: {invariant}: {what}");
         }

@@ -108,7 +108,7 @@ impl World {
         let was_lost = |id| before.allocs().get(id).is_some_and(|old| !old.is_live());
         let live = self.catalog.allocs().of_node(id).filter(|alloc| alloc.is_live());
         self.summary.returned += live.filter(|alloc| was_lost(alloc.id)).count();
-        self.record(self.judge_return_as_client(number, &before));
+        self.record(self.judge_return_as_client(&before));
         self.send_reports(number);
 
         if before.nodes().get(id).is_some_and(|node| !node.status.is_reachable()) {

@@ -28,6 +28,7 @@ mod nodes;
 mod routing;
 mod scenario;
 mod tasks;
+mod trace;
 
 pub use jobs::Defects;
 pub use machines::Fault;
@@ -82,6 +83,8 @@ pub struct Setup {
     pub crash_rate: f64,
     pub disturbance_percent: u32,
     pub activity_percent: u32,
+    /// Print every change of this job's allocations, and of the nodes.
+    pub traced_job: Option<&'static str>,
 }
 
 impl Default for Setup {
@@ -96,6 +99,7 @@ impl Default for Setup {
             crash_rate: 0.002,
             disturbance_percent: 4,
             activity_percent: 100,
+            traced_job: None,
         }
     }
 }
@@ -349,6 +353,9 @@ impl World {
             .for_each(|(name, index)| self.broker.quota_changed(name, index));
         self.record(invariants::quota_overrun(&before, &self.catalog));
         for change in self.catalog.changes_since(&before) {
+            if let Some(job) = self.setup.traced_job {
+                self.trace(job, &envelope.command, &change);
+            }
             match &change {
                 Change::Evaluation(Row { after: Some(eval), .. }) => {
                     self.notify_broker(eval);

@@ -18,7 +18,7 @@ impl World {
         let Step { view, before, .. } = *step;
         // The deadline of a drain is a person's wish.
         let is_due = |id: &AllocId| before.allocs().get(*id).is_some_and(|alloc| step.is_past_drain_deadline(alloc));
-        let served = self.staying(job, before, None);
+        let served = self.staying(job, before);
         // A plan cannot know of an instance that has begun to serve since its node's last report.
         let is_known = |id: &AllocId| view.allocs().get(*id).is_some_and(|alloc| alloc.is_healthy());
         if served.iter().any(is_due) || !served.iter().any(is_known) {
@@ -28,27 +28,26 @@ impl World {
     }
 
     /// What a node has kept while it was given up is stopped unless the servers take it back.
-    pub(in crate::cluster) fn judge_return_as_client(&self, number: usize, before: &Catalog) -> Option<Violation> {
+    pub(in crate::cluster) fn judge_return_as_client(&self, before: &Catalog) -> Option<Violation> {
         let mut jobs = self.catalog.jobs().iter().map(|job| &job.id);
-        jobs.find_map(|job| self.judge_change(job, &self.staying(job, before, Some(number)), "a node's return"))
+        jobs.find_map(|job| self.judge_change(job, &self.staying(job, before), "a node's return"))
     }
 
     fn judge_change(&self, id: &JobId, served: &[AllocId], what: &str) -> Option<Violation> {
         let job = self.catalog.jobs().get(id).filter(|job| is_plain(job) && !job.stopped && job.groups[0].count > 0)?;
         let is_news = self.harmed_at.get(id).is_some_and(|at| self.now.since(self.leads_since.max(*at)) < NEWS_TIME);
-        if served.is_empty() || is_news || !self.staying(id, &self.catalog, None).is_empty() {
+        if served.is_empty() || is_news || !self.staying(id, &self.catalog).is_empty() {
             return None;
         }
         let what = format!("{what} has stopped the last instance of {id} v{}: {}", job.version, self.history(id));
         Some(violation("a client that was served stays served", what))
     }
 
-    /// The instances that serve, and that their agents will not stop by this catalog. The agent of `returning` is taken not to
-    /// have a session yet.
-    fn staying(&self, job: &JobId, catalog: &Catalog, returning: Option<usize>) -> Vec<AllocId> {
+    /// The instances that serve, and that their agents will not stop by this catalog.
+    fn staying(&self, job: &JobId, catalog: &Catalog) -> Vec<AllocId> {
         let mut serving = Vec::new();
-        for (number, machine) in self.network.machines.iter().enumerate() {
-            let is_away = returning == Some(number) || is_given_up(machine, catalog);
+        for machine in &self.network.machines {
+            let is_away = is_given_up(machine, catalog);
             let of_job = machine.processes.values().filter(|one| one.alloc.job_id() == job && one.serves(self.now));
             let stays = |alloc: &&Allocation| match catalog.allocs().get(alloc.id) {
                 // An update in place may break it.

@@ -47,11 +47,19 @@ fn check_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Result<(), Vi
     let versions = || copies.iter().filter_map(|alloc| alloc.task_group()).chain([group]);
     let count = versions().map(|group| group.count).max().unwrap_or(0);
     let surge = versions().map(surge).max().unwrap_or(0);
-    if copies.len() <= (count + surge) as usize {
+    // New canaries do not wait until the gate has let the predecessors of promoted ones go.
+    let has_canaries = copies.iter().any(|alloc| alloc.is_canary());
+    let is_succeeded = |old: &&&Allocation| copies.iter().any(|new| is_promoted_beside(new, old));
+    let leaving = if has_canaries { copies.iter().filter(is_succeeded).count() } else { 0 };
+    if copies.len() - leaving <= (count + surge) as usize {
         return Ok(());
     }
     let what = format!("{}: count {count}, surge {surge}: {}", job.id, super::described(&copies));
     Err(violation("a group runs no more copies than it may", what))
+}
+
+fn is_promoted_beside(new: &Allocation, old: &Allocation) -> bool {
+    new.previous == Some(old.id) && new.has_served && !new.is_canary()
 }
 
 /// How many copies may run in addition to the count during an update and a drain.
