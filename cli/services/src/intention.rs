@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{Reply, table};
 use consul_api::{Intention, IntentionCheck};
+use nomad_api::ServiceRegistrationListStub;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::process::ExitCode;
@@ -68,6 +69,20 @@ impl ServicePair {
         format!("/v1/connect/intentions/{route}?source={source}&destination={destination}")
     }
 
+    /// An intention may precede its services, so an unknown name is no error. A token may also be unable to list them.
+    fn warn_of_misspellings(&self, endpoint: &Endpoint) {
+        let local_source = Some(&self.source).filter(|_| self.source_region.is_none());
+        for qualified in local_source.into_iter().chain([&self.destination]) {
+            let (namespace, name) = qualified.split_once('/').unwrap_or(("default", qualified));
+            let listed = endpoint.with_namespace(namespace).get::<Vec<ServiceRegistrationListStub>>("/v1/services");
+            let Ok(listed) = listed else { continue };
+            let services = listed.iter().flat_map(|list| &list.services).map(|service| service.service_name.as_str());
+            if let Some(meant) = meant_service(name, services) {
+                eprintln!("Warning: no service is named `{name}`, and the intention does not apply to `{meant}`");
+            }
+        }
+    }
+
     fn label(&self) -> String {
         format!("{} => {}", self.full_source(), self.destination)
     }
@@ -88,6 +103,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
             endpoint
                 .put::<IgnoredAny>(&pair.path("exact"), &json!({ "Action": action, "Description": description }))?;
             println!("Created: {} ({action})", pair.label());
+            pair.warn_of_misspellings(endpoint);
         }
         Command::Delete { pair } => {
             endpoint.delete::<IgnoredAny>(&pair.path("exact"))?;
@@ -106,6 +122,15 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The service that an unknown name resembles.
+fn meant_service<'a>(name: &str, mut services: impl Iterator<Item = &'a str> + Clone) -> Option<&'a str> {
+    if name == "*" || services.clone().any(|service| service == name) {
+        return None;
+    }
+    let similar = document::nearest(services.clone(), name);
+    services.find(|service| service.eq_ignore_ascii_case(name)).or(similar)
 }
 
 /// A source as the API takes it. `region` is empty for the own one.
@@ -128,4 +153,16 @@ fn intention_table(intentions: Vec<Intention>) -> String {
         cells![source, action, destination, intention.precedence, intention.description]
     });
     table(["Source", "Action", "Destination", "Precedence", "Description"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unknown_name_that_resembles_a_service_is_a_misspelling() {
+        let meant = |name| meant_service(name, ["db", "billing", "web"].into_iter());
+        assert_eq!(["DB", "biling"].map(meant), [Some("db"), Some("billing")]);
+        assert_eq!(["db", "*", "search"].map(meant), [None; 3]);
+    }
 }

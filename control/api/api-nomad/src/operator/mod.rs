@@ -2,6 +2,7 @@
 
 pub(crate) mod autopilot;
 pub(crate) mod ca;
+mod exposure;
 pub(crate) mod keyring;
 pub(crate) mod raft;
 pub(crate) mod scheduler;

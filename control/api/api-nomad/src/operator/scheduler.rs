@@ -1,5 +1,6 @@
 //! The scheduler configuration, and its effect on jobs that are registered.
 
+use super::exposure;
 use api_core::operator::update_settings;
 use api_core::request::AppState;
 use api_core::request::body::RequestBody;
@@ -10,11 +11,10 @@ use axum::http::StatusCode;
 use catalog::Catalog;
 use cluster_state::{Algorithm, Command, Rebalance, SchedulerSettings, Table};
 use http_util::read_body;
-use model::{Job, Node, TaskGroup};
+use model::Job;
 use nomad_api::replies;
 use serde::Deserialize;
 use server::raft::api_index;
-use std::collections::BTreeSet;
 
 pub(crate) async fn settings(State(state): AppState, options: QueryOptions) -> ApiResult {
     blocking_query(&state, &options, &[Table::Cluster], |catalog| {
@@ -163,35 +163,10 @@ pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String
         .flatten()
         .chain(routes)
         .chain(taken)
-        .chain(firewall_warnings(catalog, job))
+        .chain(exposure::firewall_warnings(catalog, job))
+        .chain(exposure::misspelled_settings(job))
         .collect::<Vec<_>>()
         .join("\n")
-}
-
-/// Warns of the job's kernel ports and static ports that the firewall of a node closes to all clients outside the cluster.
-fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
-    let services = job.groups.iter().flat_map(TaskGroup::all_services);
-    let routes = services.flat_map(|service| &service.tags).filter_map(|tag| route_tags::edge::parse(tag)?.ok());
-    let kernel_ports = routes.map(|route| (route.port.port, route.port.proto.as_str(), route.address));
-    let ports: BTreeSet<_> = kernel_ports.chain(job.mapped_static_ports().map(|port| (port, "tcp", None))).collect();
-
-    let mut warnings = Vec::new();
-    for (port, protocol, address) in ports {
-        // An address that is no node's own may come to any of them.
-        let only = address.filter(|address| catalog.nodes().iter().any(|node| node.address == *address));
-        let serving = catalog.nodes().iter().filter(|node| only.is_none_or(|only| node.address == only));
-        let mut closing = serving.filter(|node| node.status.is_reachable() && node.firewall_closes(protocol, port));
-        let Some(Node { name, .. }) = closing.next().map(AsRef::as_ref) else { continue };
-        let others = match closing.count() {
-            0 => String::new(),
-            more => format!(" and of {more} more"),
-        };
-        warnings.push(format!(
-            "The firewall of node {name}{others} closes port {port}/{protocol} to clients outside the cluster. Open it there \
-             if they need it; `meshctl route ports -node {name}` shows whom each port admits"
-        ));
-    }
-    warnings
 }
 
 /// Warns if no node is in the job's pool. This is no error, because a pool that was scaled down has
