@@ -1,11 +1,14 @@
 //! `meshctl alloc fs` and `meshctl alloc logs`: files in an allocation's directory, and its tasks' output.
 
+use super::frames::frames;
 use super::{Access, resolve_alloc_or_job, single_task};
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 use cli_base::client::{Endpoint, encode};
 use cli_base::output::{CopyEnd, api_time, copy, human_bytes, table};
 use nomad_api::replies::AllocFileInfo;
+use std::io::{Cursor, Write};
+use std::sync::mpsc;
 use std::thread;
 
 /// The assumed length of a line, for servers that cannot count lines.
@@ -72,11 +75,11 @@ pub struct FsOptions {
 
 impl TailOptions {
     fn query(&self) -> String {
-        let follow = self.follow;
+        let form = if self.follow { "follow=true" } else { "follow=false&plain=true" };
         match (self.tail, self.c) {
-            (false, _) => format!("follow={follow}"),
-            (true, Some(bytes)) => format!("follow={follow}&origin=end&offset={bytes}"),
-            (true, None) => format!("follow={follow}&origin=end&lines={}&offset={}", self.n, self.n * LINE_BYTES),
+            (false, _) => form.to_owned(),
+            (true, Some(bytes)) => format!("{form}&origin=end&offset={bytes}"),
+            (true, None) => format!("{form}&origin=end&lines={}&offset={}", self.n, self.n * LINE_BYTES),
         }
     }
 }
@@ -88,24 +91,49 @@ pub fn logs(endpoint: &Endpoint, options: &LogOptions) -> Result<()> {
     let path = |kind: &str| {
         let id = &alloc.id;
         let task = encode(&task);
-        format!("/v1/client/fs/logs/{id}?task={task}&type={kind}&plain=true&{}", options.window.query())
+        format!("/v1/client/fs/logs/{id}?task={task}&type={kind}&{}", options.window.query())
     };
     let both = match (options.stdout, options.stderr) {
         (false, false) => options.window.follow,
         (stdout, stderr) => stdout && stderr,
     };
+    let follow = options.window.follow;
     if !both {
         let kind = if options.stderr { "stderr" } else { "stdout" };
-        return copy(endpoint.open(&path(kind))?, std::io::stdout()).map(drop);
+        return print(endpoint, &path(kind), follow, std::io::stdout()).map(drop);
     }
-    let stderr_endpoint = endpoint.clone();
-    let errors = path("stderr");
-    let errors = thread::spawn(move || copy(stderr_endpoint.open(&errors)?, std::io::stderr()));
-    if copy(endpoint.open(&path("stdout"))?, std::io::stdout())? == CopyEnd::OutputClosed {
-        return Ok(());
+
+    // If either stream breaks, the command fails at once, and does not seem to go on following both.
+    let (ended, ends) = mpsc::channel();
+    let outputs: [(&str, Box<dyn Write + Send>); 2] =
+        [("stdout", Box::new(std::io::stdout())), ("stderr", Box::new(std::io::stderr()))];
+    for (kind, output) in outputs {
+        let endpoint = endpoint.clone();
+        let path = path(kind);
+        let ended = ended.clone();
+        thread::spawn(move || ended.send((kind, print(&endpoint, &path, follow, output))));
     }
-    let errors = errors.join().map(|copied| copied.map(drop));
-    errors.unwrap_or_else(|_| bail!("failed to read the task's standard error"))
+    drop(ended);
+    for (kind, end) in ends {
+        if end? == CopyEnd::OutputClosed && kind == "stdout" {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// A stream that is followed comes in frames.
+fn print(endpoint: &Endpoint, path: &str, follow: bool, mut output: impl Write) -> Result<CopyEnd> {
+    let body = endpoint.open(path)?;
+    if !follow {
+        return copy(body, output);
+    }
+    for frame in frames(body) {
+        if copy(Box::new(Cursor::new(frame?.data()?)), &mut output)? == CopyEnd::OutputClosed {
+            return Ok(CopyEnd::OutputClosed);
+        }
+    }
+    Ok(CopyEnd::Complete)
 }
 
 pub fn show(endpoint: &Endpoint, options: &FsOptions) -> Result<()> {
@@ -118,8 +146,8 @@ pub fn show(endpoint: &Endpoint, options: &FsOptions) -> Result<()> {
         let files: Vec<AllocFileInfo> = endpoint.get(&format!("/v1/client/fs/ls/{id}?path={path}"))?;
         println!("{}", listing(&files, options.plain));
     } else {
-        let stream = format!("/v1/client/fs/stream/{id}?path={path}&plain=true&{}", options.window.query());
-        copy(endpoint.open(&stream)?, std::io::stdout())?;
+        let stream = format!("/v1/client/fs/stream/{id}?path={path}&{}", options.window.query());
+        print(endpoint, &stream, options.window.follow, std::io::stdout())?;
     }
     Ok(())
 }
@@ -131,4 +159,19 @@ fn listing(files: &[AllocFileInfo], plain: bool) -> String {
         cells![file.file_mode, size, api_time(Some(&file.mod_time)), name]
     });
     table(["Mode", "Size", "Modified Time", "Name"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use cli_base::client::mock::recording_api_with;
+
+    #[test]
+    fn a_followed_stream_prints_its_data_and_no_heartbeats() {
+        let frames = r#"{}{"File":"a","Offset":4,"Data":"b25lCg=="}{}{"File":"a","FileEvent":"file truncated"}"#;
+        let (endpoint, _requests) = recording_api_with(&[("200 OK", frames)]);
+        let mut printed = Vec::new();
+        print(&endpoint, "/", true, &mut printed).unwrap();
+        assert_eq!(printed, b"one\n");
+    }
 }

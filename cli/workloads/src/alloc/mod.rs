@@ -1,6 +1,7 @@
 //! `meshctl alloc`: inspects an allocation, and restarts, signals or stops it.
 
 pub(crate) mod exec;
+pub(crate) mod frames;
 mod fs;
 pub mod port_forward;
 pub mod status;

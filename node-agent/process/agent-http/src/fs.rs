@@ -160,6 +160,7 @@ impl Format {
     fn write(self, chunk: Chunk) -> Bytes {
         match self {
             Format::Plain => Bytes::from(chunk.data),
+            Format::Framed(_) if chunk == Chunk::default() => Bytes::from_static(b"{}"),
             Format::Framed(directory) => Bytes::from(frame(&chunk, directory).to_string()),
         }
     }

@@ -2,12 +2,9 @@
 
 use super::lines::{Lines, Style};
 use super::selection::Log;
-use anyhow::{Context, Result};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use crate::alloc::frames::frames;
+use anyhow::Result;
 use cli_base::client::{Endpoint, encode, is_not_found};
-use serde::Deserialize;
-use std::io::BufReader;
 
 /// The assumed length of a line, for Nomad, which cannot count lines.
 const LINE_BYTES: u64 = 120;
@@ -37,14 +34,6 @@ pub(super) struct Reader {
     lines: Lines,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Frame {
-    file: String,
-    offset: u64,
-    data: String,
-}
-
 impl Reader {
     pub fn new(log: Log, start: Start, style: Style) -> Self {
         Self { lines: Lines::new(&log.to_string(), style), log, start }
@@ -62,9 +51,9 @@ impl Reader {
             Err(error) if is_not_found(&error) && until == Until::Now => return print(self.lines.finish()),
             body => body?,
         };
-        for frame in serde_json::Deserializer::from_reader(BufReader::new(body)).into_iter() {
-            let frame: Frame = frame.context("the connection to the node was lost")?;
-            let data = STANDARD.decode(frame.data).context("invalid log data")?;
+        for frame in frames(body) {
+            let frame = frame?;
+            let data = frame.data()?;
             if let Some(file) = frame.file.rsplit('.').next().and_then(|number| number.parse().ok()) {
                 self.start = Start::At { file, offset: frame.offset };
             }
@@ -89,6 +78,8 @@ impl Reader {
 mod tests {
     use super::super::selection::tests::{ALL, alloc};
     use super::*;
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
     use cli_base::client::mock::recording_api_with;
 
     #[test]

@@ -9,11 +9,13 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const CHUNK_BYTES: usize = 32 * 1024;
 /// How often a followed file is checked for new output.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
+/// Load balancers close connections that carry nothing for a minute or two.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where reading begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub struct Extent {
     pub follow: bool,
 }
 
-/// The result of one read, with its position.
+/// The result of one read, with its position. The default value is a heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
     pub data: Vec<u8>,
@@ -81,6 +83,7 @@ struct Reader<S, W, H> {
 
 impl<S: Source, W: Fn(Chunk) -> Bytes, H> Reader<S, W, H> {
     async fn next(&mut self) -> Option<io::Result<Bytes>> {
+        let heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
         while self.left > 0 {
             let chunk = match self.read().await? {
                 Ok(chunk) => chunk,
@@ -92,6 +95,9 @@ impl<S: Source, W: Fn(Chunk) -> Bytes, H> Reader<S, W, H> {
             }
             if !self.follow || !self.source.as_ref()?.may_grow() {
                 return None;
+            }
+            if Instant::now() >= heartbeat_at {
+                return Some(Ok((self.write)(Chunk::default())));
             }
             sleep(FOLLOW_INTERVAL).await;
         }
@@ -443,6 +449,19 @@ mod tests {
         let long = format!("\n{}\n", "x".repeat(3 * CHUNK_BYTES));
         harness.write(4, &long);
         assert_eq!(harness.read(Origin::Lines(1), u64::MAX).await, long[1..]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_of_a_quiet_log_gets_heartbeats() {
+        let harness = Harness::new();
+        harness.write(0, "");
+        let log = harness.open("server", Origin::Start(0), true).expect("it opens");
+        let write = |chunk: Chunk| (chunk == Chunk::default()).to_string().into();
+        let mut body = body(log, Extent { follow: true, ..ALL }, write, ());
+        for _ in 0..2 {
+            let frame = tokio::time::timeout(Duration::from_secs(30), body.frame()).await.expect("a heartbeat");
+            assert_eq!(frame.unwrap().unwrap().into_data().unwrap(), "true");
+        }
     }
 
     #[tokio::test]
