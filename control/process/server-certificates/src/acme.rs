@@ -22,6 +22,8 @@ use std::time::Duration;
 /// How the CA is polled. An order that takes longer is continued at the next attempt.
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(90));
 const TOKEN_BYTES_MAX: usize = 256;
+/// The seconds before each repetition after a 404.
+const MISSING_PAUSES: [u64; 3] = [1, 2, 4];
 
 pub(super) struct AcmeIssuer {
     config: config::Acme,
@@ -38,13 +40,34 @@ struct StoredOrder {
     index: Index,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attempt {
+    Repeatable,
+    Last,
+}
+
+/// Let's Encrypt reads from replicas that lag, so a new order, authorization or certificate may be missing for a moment.
+pub(super) async fn repeat_while_missing<T, F>(attempt: impl Fn(Attempt) -> F) -> Result<T, SourceError>
+where
+    F: Future<Output = Result<T, SourceError>>,
+{
+    for pause in MISSING_PAUSES {
+        match attempt(Attempt::Repeatable).await {
+            Err(error) if error.is_not_found() => tracing::info!(%error, "the CA lacks part of an order; will retry"),
+            outcome => return outcome,
+        }
+        tokio::time::sleep(Duration::from_secs(pause)).await;
+    }
+    attempt(Attempt::Last).await
+}
+
 impl Issuer for AcmeIssuer {
     fn id(&self) -> &str {
         &self.config.directory
     }
 
     async fn issue(&self, host: &str) -> Result<Issued, SourceError> {
-        let outcome = self.fulfil(host).await;
+        let outcome = repeat_while_missing(|attempt| self.fulfil(host, attempt)).await;
         if matches!(outcome, Err(SourceError::AccountLost)) {
             self.store.delete(&account_path()).await?;
         }
@@ -69,9 +92,9 @@ impl AcmeIssuer {
         Self { config, store, feed, registration: tokio::sync::Mutex::default() }
     }
 
-    async fn fulfil(&self, host: &str) -> Result<Issued, SourceError> {
+    async fn fulfil(&self, host: &str, attempt: Attempt) -> Result<Issued, SourceError> {
         let account = self.account().await?;
-        let StoredOrder { mut order, key, index } = match self.resume(&account, host).await? {
+        let StoredOrder { mut order, key, index } = match self.resume(&account, host, attempt).await? {
             Some(resumed) => resumed,
             None => self.place(&account, host).await?,
         };
@@ -119,12 +142,18 @@ impl AcmeIssuer {
     }
 
     /// The order of an earlier attempt or leader, if it can still succeed.
-    async fn resume(&self, account: &Account, host: &str) -> Result<Option<StoredOrder>, SourceError> {
+    async fn resume(
+        &self,
+        account: &Account,
+        host: &str,
+        attempt: Attempt,
+    ) -> Result<Option<StoredOrder>, SourceError> {
         let Stored { index, value: stored } = self.store.get(&order_path(host));
         if item(&stored, "account") != account.key_thumbprint() {
             return Ok(None);
         }
         let mut order = match account.order(item(&stored, "url").to_owned()).await.map_err(SourceError::from) {
+            Err(error) if error.is_not_found() && attempt == Attempt::Repeatable => return Err(error),
             // CAs delete orders that have expired.
             Err(error @ SourceError::AcmeRefused(_)) if error.retry() == Retry::Refused => return Ok(None),
             order => order?,

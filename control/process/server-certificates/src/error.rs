@@ -55,6 +55,10 @@ pub(super) enum Retry {
 }
 
 impl SourceError {
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::AcmeRefused(problem) if problem.status == Some(404))
+    }
+
     pub fn retry(&self) -> Retry {
         match self {
             Self::AcmeTransport(error) => error.retry(),

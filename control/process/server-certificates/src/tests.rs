@@ -1,5 +1,6 @@
 //! Tests the decisions about certificates, and what nodes are sent. `tests/netns` runs them against real CAs.
 
+use super::acme::{Attempt, repeat_while_missing};
 use super::acme_http::{AcmeHttp, take_retry_after};
 use super::error::{Retry, SourceError};
 use super::feed;
@@ -154,6 +155,22 @@ async fn a_broken_ca_costs_limited_time_and_memory() {
     ] {
         let error = register_at_broken_ca(response).await;
         assert!(error.to_string().contains(text) && error.retry() == retry, "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_404_is_repeated_and_only_three_times() {
+    for (status, failures, is_issued, expected) in [(404, 2, true, 3), (404, 9, false, 4), (403, 9, false, 1)] {
+        let attempts = std::cell::RefCell::new(Vec::new());
+        let outcome = repeat_while_missing(|attempt| {
+            attempts.borrow_mut().push(attempt);
+            let problem = serde_json::from_value(json!({ "status": status })).unwrap();
+            let fails = attempts.borrow().len() <= failures;
+            std::future::ready(if fails { Err(SourceError::AcmeRefused(problem)) } else { Ok(()) })
+        });
+        assert_eq!(outcome.await.is_ok(), is_issued);
+        let attempts = attempts.into_inner();
+        assert_eq!((attempts.len(), attempts.contains(&Attempt::Last)), (expected, expected == 4));
     }
 }
 
