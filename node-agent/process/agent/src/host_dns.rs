@@ -213,7 +213,10 @@ fn dnsmasq_settings() -> String {
 fn binds_overlay_address(settings: &str) -> bool {
     let has = |start: &str| settings.lines().any(|line| line.starts_with(start));
     let is_limited = has("except-interface=lo") || (has("listen-address=") && !has("interface="));
-    (has("bind-interfaces") || has("bind-dynamic")) && !is_limited
+    // Fedora's default. It means `interface=lo` with `bind-interfaces`, unless something else says where to listen.
+    let is_told_where = ["interface=", "except-interface=", "listen-address=", "auth-server="].into_iter().any(has);
+    let is_host_only = has("local-service=host") && !is_told_where;
+    (has("bind-interfaces") || has("bind-dynamic") || is_host_only) && !is_limited
 }
 
 /// Only a nameserver on this machine can reach the agent's port.
@@ -291,6 +294,9 @@ mod tests {
         for (settings, expected) in [
             ("#bind-interfaces\ninterface=eth0", false),
             ("bind-dynamic", true),
+            ("local-service=host", true),
+            ("local-service=host\ninterface=eth0", false),
+            ("local-service", false),
             ("bind-interfaces\nlisten-address=127.0.0.1", false),
             ("bind-interfaces\nlisten-address=127.0.0.1\ninterface=eth0", true),
         ] {
