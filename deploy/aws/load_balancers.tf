@@ -4,9 +4,13 @@ locals {
 
   ingress_target = { port = local.ports.ingress, health_port = local.ports.health, health_path = "/health" }
 
+  # An ALB takes gRPC only by HTTPS, and refuses to send it to a target group for HTTP/1.1. This rule comes last.
+  grpc_target = merge(local.ingress_target, { grpc = true, priority = 50000 })
+
   targets = {
     for name, lb in var.load_balancers : name => merge(
       { (local.default_target) = local.ingress_target },
+      { for key in ["_grpc"] : key => local.grpc_target if lb.type == "application" && lb.https != null },
       {
         for service, port in lb.kernel_ports :
         service => merge(port, { health_port = local.ports.health, health_path = "/health/${service}" })

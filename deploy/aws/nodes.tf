@@ -41,6 +41,11 @@ data "aws_iam_policy_document" "nodes" {
   }
 }
 
+locals {
+  # An NLB takes minutes to register a target, and goes on using one for up to 40 s after it has found it unhealthy.
+  datacenters_with_nlb = flatten([for lb in var.load_balancers : lb.datacenters if lb.type == "network"])
+}
+
 module "nodes" {
   source   = "./modules/group"
   for_each = var.datacenters
@@ -67,6 +72,7 @@ module "nodes" {
   setup_script       = each.value.setup_script
   tags               = local.tags
   launch_timeout     = 900
+  warmup             = contains(local.datacenters_with_nlb, each.key) ? 300 : 30
 
   # The reference to the servers also orders the groups: nodes need servers to join, and to drain at `destroy`.
   instance_tags = { meshctl-datacenter = each.key, meshctl-server-group = module.servers.group_name }
@@ -86,6 +92,9 @@ module "nodes" {
     datacenter   = each.key
     server_query = local.server_query
     telemetry    = local.serves_metrics
+
+    # An ALB notices a failing health check within 10 s.
+    shutdown_delay = contains(local.datacenters_with_nlb, each.key) ? "60s" : "20s"
 
     # The module's own permissions are not meant for jobs.
     artifact_credentials = length(each.value.policy_arns) > 0 ? ["s3"] : []

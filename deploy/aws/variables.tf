@@ -150,6 +150,24 @@ variable "load_balancers" {
   validation {
     condition = alltrue(flatten([
       for lb in var.load_balancers : [
+        for values in [for port in lb.kernel_ports : concat(port.hosts, port.paths)] :
+        length(values) <= 5 && length(regexall("[*?]", join("", values))) <= 5 && alltrue([for value in values : length(value) <= 128])
+      ]
+    ]))
+    error_message = "An ALB's rule takes five hosts and paths in all, with five wildcards in all, and 128 characters in each."
+  }
+
+  validation {
+    condition = alltrue([
+      for priorities in [for lb in var.load_balancers : [for port in lb.kernel_ports : port.priority if port.priority != null]] :
+      length(distinct(priorities)) == length(priorities) && alltrue([for n in priorities : n >= 1 && n < 50000 && n == floor(n)])
+    ])
+    error_message = "The priorities of an ALB's kernel ports must be different whole numbers from 1 to 49,999."
+  }
+
+  validation {
+    condition = alltrue(flatten([
+      for lb in var.load_balancers : [
         for port in lb.kernel_ports : port.priority == null && length(concat(port.hosts, port.paths)) == 0
       ] if lb.type == "network"
     ]))

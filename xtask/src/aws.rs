@@ -57,6 +57,8 @@ pub fn run(stage: Stage, binary: Option<PathBuf>) -> Result<()> {
         step("the roles' permissions", || audit::check_roles(&state))?;
         step("a failed wait cannot taint the servers", || audit::check_capacity_waits(&state))?;
         step("NLBs keep the connections of a draining node", || audit::check_target_groups(&state))?;
+        step("a refresh waits for NLBs", || audit::check_warmups(&state))?;
+        step("ALBs with HTTPS pass gRPC on in HTTP/2", || audit::check_grpc_rules(&state))?;
         step("only the issuer's two documents are public", || audit::check_public_objects(&state))?;
         step("shellcheck on the user data", || audit::check_user_data(&state))?;
         if stage == Stage::Lab {

@@ -17,6 +17,11 @@ override_module {
   outputs = { group_name = "test-servers", role_name = "test-servers" }
 }
 
+override_module {
+  target  = module.nodes
+  outputs = { group_name = "test-nodes", role_name = "test-nodes" }
+}
+
 variables {
   name        = "test"
   vpc_id      = "vpc-1"
@@ -40,6 +45,91 @@ run "invalid_values" {
   }
 
   expect_failures = [var.name, var.servers, var.snapshots, var.mesh_mtls, var.load_balancers]
+}
+
+run "a_rule_with_six_values" {
+  command = plan
+
+  variables {
+    datacenters = { dc1 = {} }
+
+    load_balancers = {
+      web = {
+        datacenters = ["dc1"]
+        subnet_ids  = ["subnet-1"]
+
+        kernel_ports = {
+          api = { port = 80, priority = 1, hosts = ["a.test", "b.test", "c.test"], paths = ["/a", "/b", "/c"] }
+        }
+      }
+    }
+  }
+
+  expect_failures = [var.load_balancers, data.aws_iam_policy_document.servers]
+}
+
+run "a_rule_with_six_wildcards" {
+  command = plan
+
+  variables {
+    datacenters = { dc1 = {} }
+
+    load_balancers = {
+      web = {
+        datacenters = ["dc1"]
+        subnet_ids  = ["subnet-1"]
+
+        kernel_ports = {
+          api = { port = 80, priority = 1, paths = ["/*/*/*", "/a/?/?/?"] }
+        }
+      }
+    }
+  }
+
+  expect_failures = [var.load_balancers, data.aws_iam_policy_document.servers]
+}
+
+run "two_rules_with_one_priority" {
+  command = plan
+
+  variables {
+    datacenters = { dc1 = {} }
+
+    load_balancers = {
+      web = {
+        datacenters = ["dc1"]
+        subnet_ids  = ["subnet-1"]
+
+        kernel_ports = {
+          api = { port = 80, priority = 1, paths = ["/a"] }
+          web = { port = 81, priority = 1, paths = ["/b"] }
+        }
+      }
+    }
+  }
+
+  expect_failures = [var.load_balancers, data.aws_iam_policy_document.servers]
+}
+
+run "a_priority_out_of_range" {
+  command = plan
+
+  variables {
+    datacenters = { dc1 = {} }
+
+    load_balancers = {
+      web = {
+        datacenters = ["dc1"]
+        subnet_ids  = ["subnet-1"]
+
+        kernel_ports = {
+          api = { port = 80, priority = 0, paths = ["/a"] }
+        }
+      }
+    }
+  }
+
+  expect_failures = [var.load_balancers, data.aws_iam_policy_document.servers]
 }
 
 run "a_job_role_for_many_jobs" {

@@ -66,6 +66,37 @@ pub fn check_target_groups(state: &State) -> Result<String> {
     Ok(format!("{checked} target groups"))
 }
 
+pub fn check_warmups(state: &State) -> Result<String> {
+    let nlb_groups = state.all("", "aws_lb_target_group").filter(|group| group.text("protocol") == "TCP");
+    let nlb_groups: Vec<&str> = nlb_groups.map(|group| group.text("arn")).collect();
+    for group in state.all("", "aws_autoscaling_group") {
+        let registered = array(&group.attributes["target_group_arns"]);
+        let has_nlb = registered.iter().any(|arn| nlb_groups.contains(&string(arn)));
+        let warmup = &group.attributes["default_instance_warmup"];
+        ensure!(*warmup == if has_nlb { 300 } else { 30 }, "{} has a warm-up of {warmup} s", group.module);
+    }
+    Ok(String::new())
+}
+
+pub fn check_grpc_rules(state: &State) -> Result<String> {
+    let listeners = state.all("", "aws_lb_listener").filter(|listener| listener.text("protocol") == "HTTPS");
+    let of_nodes = listeners.filter(|listener| listener.module.contains("load_balancers"));
+    let mut checked = 0;
+    for listener in of_nodes {
+        let mut groups = state.all(&listener.module, "aws_lb_target_group");
+        let group = groups.find(|group| group.attributes["protocol_version"] == "HTTP2");
+        let group = group.with_context(|| format!("{} has no target group for HTTP/2", listener.module))?;
+        let is_for_grpc = |rule: &Resource| {
+            rule.attributes["action"][0]["target_group_arn"] == group.text("arn")
+                && rule.attributes["condition"][0]["http_header"][0]["http_header_name"] == "content-type"
+        };
+        ensure!(state.all(&listener.module, "aws_lb_listener_rule").any(is_for_grpc), "no rule for gRPC");
+        checked += 1;
+    }
+    ensure!(checked > 0, "the state has no ALB with HTTPS");
+    Ok(String::new())
+}
+
 pub fn check_public_objects(state: &State) -> Result<String> {
     for block in state.all("", "aws_s3_bucket_public_access_block") {
         let is_issuer = block.text("bucket") == bucket(state, block.cluster(), "issuer")?.text("id");

@@ -134,8 +134,7 @@ resource "aws_autoscaling_group" "this" {
   # Not "ELB": a node fails those checks while it is drained or a service is down, and a new machine would not help.
   health_check_type = "EC2"
 
-  # Time for load balancers to find a new machine healthy before an old one leaves.
-  default_instance_warmup = 30
+  default_instance_warmup = var.warmup
 
   # A wait that fails or is interrupted taints the group, and the next `apply` then tries to replace it. The servers may
   # have formed a cluster meanwhile, so only nodes are waited for. They cannot join before the servers are up.

@@ -70,6 +70,12 @@ variable "security_group_ids" {
   type        = list(string)
 }
 
+variable "warmup" {
+  description = "Seconds for load balancers to find a new machine healthy before an old one leaves."
+  type        = number
+  default     = 30
+}
+
 variable "target_group_arns" {
   description = "Target groups in which the machines are registered."
   type        = list(string)

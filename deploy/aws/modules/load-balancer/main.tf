@@ -53,6 +53,7 @@ resource "aws_lb_target_group" "this" {
   vpc_id               = var.vpc_id
   port                 = each.value.port
   protocol             = local.is_alb ? (each.value.https ? "HTTPS" : "HTTP") : (each.value.udp ? "UDP" : "TCP")
+  protocol_version     = each.value.grpc ? "HTTP2" : null
   deregistration_delay = var.idle_timeout
   preserve_client_ip   = local.is_alb || each.value.udp ? null : var.preserve_client_ip
   tags                 = merge(var.tags, { Name = "${var.name}-${trimprefix(each.key, "_")}" })
@@ -146,6 +147,18 @@ resource "aws_lb_listener_rule" "this" {
     content {
       path_pattern {
         values = condition.value
+      }
+    }
+  }
+
+  # Not gRPC-Web, which browsers may send in HTTP/1.1.
+  dynamic "condition" {
+    for_each = each.value.grpc ? [["application/grpc", "application/grpc+*"]] : []
+
+    content {
+      http_header {
+        http_header_name = "content-type"
+        values           = condition.value
       }
     }
   }

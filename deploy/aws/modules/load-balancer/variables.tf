@@ -58,6 +58,7 @@ variable "targets" {
     health_path = string
     https       = optional(bool, false)
     udp         = optional(bool, false)
+    grpc        = optional(bool, false)
     priority    = optional(number)
     hosts       = optional(list(string), [])
     paths       = optional(list(string), [])

@@ -114,7 +114,9 @@ fn a_node_avoids_what_is_dead_without_a_server() -> Result<()> {
     lab.inject(Fault::Freeze, victim)?;
     wait_for_route(&lab.cluster, "its agent reports a failing check")?;
     wait_until_all_work(&loads)?;
-    mesh::wait_for_status(&lab.cluster.client, port(&lab.cluster, 0, 9998)?, "/health", 200)?;
+    let admin = port(&lab.cluster, 0, 9998)?;
+    mesh::wait_for_status(&lab.cluster.client, admin, "/health", 200)?;
+    lab.cluster.client.sh(&format!("curl -fsS -m 10 --http2-prior-knowledge http://{admin}/health"))?;
     lab.heal()?;
     lab.cluster.lab.passed();
     Ok(())

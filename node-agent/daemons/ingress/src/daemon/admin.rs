@@ -10,10 +10,10 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, LOCATION};
-use hyper::server::conn::http1;
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Uri};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -64,6 +64,18 @@ async fn serve_connection(
         let uri = request.uri().clone();
         async move { Ok::<_, Infallible>(handle(&coordinator, peer, &uri).await) }
     });
+    let is_http2 = tokio::select! {
+        is_http2 = timeout(IDLE_TIMEOUT, begins_as_http2(&stream)) => is_http2,
+        () = until_shutdown(&mut shutdown) => Ok(false),
+    };
+    let Ok(is_http2) = is_http2 else { return };
+    if is_http2 {
+        // A health check has a connection of its own, which ends long before this.
+        let connection = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
+        let _ = timeout(IDLE_TIMEOUT, connection).await;
+        return;
+    }
+
     let mut http = http1::Builder::new();
     let http = http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
@@ -73,6 +85,12 @@ async fn serve_connection(
         () = until_shutdown(&mut shutdown) => connection.as_mut().graceful_shutdown(),
     }
     let _ = connection.await;
+}
+
+/// An ALB checks a target group for gRPC in HTTP/2, without an upgrade (RFC 9113, section 3.3).
+async fn begins_as_http2(stream: &TcpStream) -> bool {
+    let mut start = [0; 3];
+    stream.peek(&mut start).await.is_ok() && start == *b"PRI"
 }
 
 async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Response<Full<Bytes>> {
