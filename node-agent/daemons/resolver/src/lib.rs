@@ -14,6 +14,7 @@
 mod client_limit;
 mod egress;
 mod embedded;
+mod engine_networks;
 mod failures;
 mod forwarder;
 mod framing;

@@ -1,6 +1,7 @@
 //! Decides who answers a query: the newest zone, another nameserver, or the servers.
 
 use crate::egress::Granter;
+use crate::engine_networks::EngineNetworks;
 use crate::failures::FailedLookups;
 use crate::forwarder::{Forwarded, Forwarder, PendingForward, Upstream};
 use crate::protocol::{ClientNamespaces, EgressNames};
@@ -59,8 +60,7 @@ impl ResolverState {
         self.namespaces.0.get(&client.to_canonical()).map(String::as_str)
     }
 
-    /// Whether a query to the address `listener` gets any response. The overlay address is for workloads and nodes, although any
-    /// neighbour can route to it. Other addresses are the operator's choice.
+    /// [`Responder::admits`], as far as the cluster knows the client.
     pub fn admits(&self, listener: IpAddr, client: IpAddr) -> bool {
         let is_in_range = |address: &IpAddr| self.allocs.iter().any(|range| range.contains(address));
         let client = client.to_canonical();
@@ -108,6 +108,7 @@ pub struct Responder {
     pub failures: Arc<FailedLookups>,
     /// The directory with the agent's socket.
     socket_dir: Arc<PathBuf>,
+    engine_networks: Arc<EngineNetworks>,
 }
 
 /// How to answer a query.
@@ -122,7 +123,21 @@ pub enum Reply {
 impl Responder {
     pub fn new(state: StateWatch, forwarder: Forwarder, socket_dir: &Path) -> Self {
         let socket_dir = Arc::new(socket_dir.to_owned());
-        Self { state, seeds: Arc::default(), queries: Arc::default(), forwarder, failures: Arc::default(), socket_dir }
+        Self {
+            state,
+            seeds: Arc::default(),
+            queries: Arc::default(),
+            forwarder,
+            failures: Arc::default(),
+            socket_dir,
+            engine_networks: Arc::default(),
+        }
+    }
+
+    /// Whether a query to the address `listener` gets any response. The overlay address is for workloads and nodes, although any
+    /// neighbour can route to it. Other addresses are the operator's choice.
+    pub fn admits(&self, state: &ResolverState, listener: IpAddr, client: IpAddr) -> bool {
+        state.admits(listener, client) || self.engine_networks.contains(client)
     }
 
     /// Counts this many queries, and returns the data to answer them from.

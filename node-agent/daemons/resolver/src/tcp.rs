@@ -52,7 +52,7 @@ pub async fn serve(listener: TcpListener, responder: Responder, mut stopped: one
 
 async fn serve_connection(mut stream: TcpStream, client: IpAddr, responder: &Responder) -> io::Result<()> {
     let listener = stream.local_addr()?.ip();
-    if responder.state_for(0).is_some_and(|state| !state.admits(listener, client)) {
+    if responder.state_for(0).is_some_and(|state| !responder.admits(&state, listener, client)) {
         return Err(io::Error::other("the client is outside the cluster"));
     }
     for _ in 0..QUERIES_PER_CONNECTION_MAX {

@@ -38,8 +38,8 @@ pub use error::Error;
 pub use firewall::{
     BlockingChain, ContainerPorts, Direction, ForwardedPort, Handover, HandoverScope, Offload, OtherLinks,
     OverlayAddresses, PublishedPort, RulesetWatch, SavedState, TrackingCause, TransitLinks, arp_competitor,
-    closed_addresses, inbound_ruleset, ipv4_subnets, is_engine_bridge, is_link_down, link_local_addresses,
-    machine_addresses, missing_reservation, read_address_lists,
+    closed_addresses, engine_subnets, inbound_ruleset, ipv4_subnets, is_engine_bridge, is_link_down,
+    link_local_addresses, machine_addresses, missing_reservation, read_address_lists,
 };
 pub use ipv6::{AllocIpv6, NodeIpv6, has_ipv6};
 pub use neighbours::{Neighbour, NextHop};

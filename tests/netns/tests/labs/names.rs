@@ -58,6 +58,19 @@ fn the_first_call_of_a_container_arrives(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Containers that an earlier release has started, or whose engine remaps users, ask from such a network.
+fn only_an_engines_network_may_ask_the_overlay_address(cluster: &Cluster) -> Result<()> {
+    let node = &cluster.nodes[0].machine;
+    let listed = node.sh("ip -4 -brief address show lo to 10.64.0.0/11")?;
+    let overlay = listed.split([' ', '/']).find(|word| word.starts_with("10.")).context("no overlay address")?;
+    node.sh("ip link add podman7 type bridge && ip address add 172.30.0.1/24 dev podman7 && ip link set podman7 up")?;
+    node.sh("ip link add br-lan type bridge && ip address add 172.31.0.1/24 dev br-lan && ip link set br-lan up")?;
+    let ask_from = |source: &str| node.sh(&format!("dig +short +tries=1 +time=1 -b {source} @{overlay} web.cluster"));
+    wait_for("an answer", START_TIMEOUT, || ask_from("172.30.0.1").map(Some))?;
+    ensure!(ask_from("172.31.0.1").is_err(), "another network got an answer");
+    node.sh("ip link delete podman7 && ip link delete br-lan").map(drop)
+}
+
 #[test]
 #[ignore = "needs lab, docker, dnsmasq"]
 fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
@@ -97,6 +110,7 @@ fn tasks_resolve_both_kinds_of_names_also_without_the_agent() -> Result<()> {
     };
     all_resolve()?;
     the_first_call_of_a_container_arrives(&cluster)?;
+    only_an_engines_network_may_ask_the_overlay_address(&cluster)?;
     cluster.meshctl(&["alloc", "exec", "-job", "exec-host", "dig", "web.clustr"])?;
     wait_for("a failure of the task's own nameserver", START_TIMEOUT, || {
         let listed = cluster.meshctl(&["route", "unmatched"])?;

@@ -89,7 +89,7 @@ impl Worker {
         };
         let state = self.responder.state_for(count);
         for (request, endpoints) in self.inbox.datagrams() {
-            if state.as_ref().is_some_and(|state| !state.admits(self.address, endpoints.client.ip())) {
+            if state.as_ref().is_some_and(|state| !self.responder.admits(state, self.address, endpoints.client.ip())) {
                 tracing::debug!(client = %endpoints.client, "ignoring a DNS query from outside the cluster");
                 continue;
             }

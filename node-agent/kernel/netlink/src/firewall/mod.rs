@@ -53,8 +53,8 @@ use nftables::{Batch, Chain, FORWARD, Hook, POSTROUTING, chains};
 pub use offloads::Offload;
 use ordered::CollectMap;
 pub use other_links::{
-    OtherLinks, arp_competitor, closed_addresses, ipv4_subnets, is_engine_bridge, is_link_down, link_local_addresses,
-    machine_addresses,
+    OtherLinks, arp_competitor, closed_addresses, engine_subnets, ipv4_subnets, is_engine_bridge, is_link_down,
+    link_local_addresses, machine_addresses,
 };
 pub use published::PublishedPort;
 use rules::{Action, Match, Rule, State};

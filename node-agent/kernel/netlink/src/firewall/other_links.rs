@@ -101,7 +101,17 @@ pub fn closed_addresses(open: &BTreeSet<String>) -> BTreeMap<IpAddr, String> {
 
 /// Whether a container engine has made the interface, by its name. What comes from there is of this machine.
 pub fn is_engine_bridge(link: &str) -> bool {
-    ENGINES.contains(&link) || ["br-", "podman", "cni-podman"].iter().any(|prefix| link.starts_with(prefix))
+    // Docker appends the start of the network's id. An operator's `br-lan` leads outside.
+    let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    ENGINES.contains(&link)
+        || link.strip_prefix("br-").is_some_and(is_network_id)
+        || ["podman", "cni-podman"].iter().any(|prefix| link.starts_with(prefix))
+}
+
+/// The IPv4 subnets of the containers that engines keep behind NAT.
+pub fn engine_subnets() -> Vec<Ipv4Net> {
+    let entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    entries.filter(|entry| is_engine_bridge(&entry.interface_name)).filter_map(ipv4_subnet).collect()
 }
 
 /// Whether the interface exists, but is down or has no carrier.
@@ -128,10 +138,11 @@ pub fn arp_competitor(uplink: &str) -> Option<String> {
 }
 
 pub fn ipv4_subnets(name: &str) -> Vec<Ipv4Net> {
-    let subnet = |entry: InterfaceAddress| {
-        Ipv4Net::with_netmask(entry.address?.as_sockaddr_in()?.ip(), entry.netmask?.as_sockaddr_in()?.ip()).ok()
-    };
-    entries_of(name).filter_map(subnet).collect()
+    entries_of(name).filter_map(ipv4_subnet).collect()
+}
+
+fn ipv4_subnet(entry: InterfaceAddress) -> Option<Ipv4Net> {
+    Ipv4Net::with_netmask(entry.address?.as_sockaddr_in()?.ip(), entry.netmask?.as_sockaddr_in()?.ip()).ok()
 }
 
 fn entries_of(name: &str) -> impl Iterator<Item = InterfaceAddress> {
@@ -151,4 +162,15 @@ pub(super) fn bridges() -> BTreeSet<String> {
 fn is_of_node(link: &str) -> bool {
     let digits = link.strip_prefix("mc").and_then(|rest| rest.get(..4));
     digits.is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operators_bridge_is_no_engines() {
+        assert_eq!(["docker0", "br-3f2a9c01d4e7", "podman1"].map(is_engine_bridge), [true; 3]);
+        assert_eq!(["br-lan", "br-ex", "br0"].map(is_engine_bridge), [false; 3]);
+    }
 }
