@@ -4,6 +4,7 @@
 //! ways ends in a denial.
 
 use crate::clients::Clients;
+use crate::marks::{Certainty, MarkedClients, Marks, reads_marks};
 use crate::matching::{Destination, Matched, Packet};
 use crate::ruleset::{Action, Byte, Element, Family, Hook, Rule, Ruleset, Stage, Table, Test};
 use std::collections::BTreeMap;
@@ -133,6 +134,7 @@ impl fmt::Display for Caveat {
 /// The way of the packets for one port.
 struct Run<'a> {
     packet: Packet<'a>,
+    marked: MarkedClients,
     /// Results by the address of a set's elements and by operand.
     large_sets: &'a mut BTreeMap<(usize, Vec<Byte>), Rc<Matched>>,
     denied: Clients,
@@ -153,6 +155,14 @@ struct Passage<'t> {
     returned: Clients,
 }
 
+/// The clients that pass a rule's tests.
+struct Hit<'r> {
+    clients: Clients,
+    reservations: Reservations<'r>,
+    /// Whether they do so while they stay below its limits.
+    passes_limits: bool,
+}
+
 /// What is special about a rule's match.
 #[derive(Clone, Copy, Default)]
 struct Reservations<'r> {
@@ -163,7 +173,8 @@ struct Reservations<'r> {
 impl<'a> Run<'a> {
     fn new(to: &'a Destination, port: u16, large_sets: &'a mut BTreeMap<(usize, Vec<Byte>), Rc<Matched>>) -> Self {
         Self {
-            packet: Packet { to, port, last_equal_port: u16::MAX, connection_state: INVALID, is_marked: false },
+            packet: Packet { to, port, last_equal_port: u16::MAX, connection_state: INVALID, marks: Marks::NONE },
+            marked: MarkedClients::new(Clients::all_like(to.address)),
             large_sets,
             denied: Clients::default(),
             is_redirected: false,
@@ -214,18 +225,39 @@ impl<'a> Run<'a> {
     }
 
     fn rule(&mut self, passage: &mut Passage<'_>, rule: &Rule) {
-        if rule.action == Action::Continue && !rule.sets_mark && !rule.untracks {
-            return;
+        // All tests read the marks from before the rule.
+        let has_effect = rule.action != Action::Continue || rule.untracks;
+        let hit = if has_effect { self.hit(&passage.left, &rule.tests) } else { None };
+        if let Some(change) = &rule.marks
+            && let Some(marked) = self.hit(&passage.left, &rule.tests[..change.after_tests])
+            && marked.passes_limits
+        {
+            let certainty = if marked.reservations.unknown.is_some() { Certainty::Possible } else { Certainty::Sure };
+            self.marked.change(&mut self.packet, change, &marked.clients, certainty);
         }
 
+        let Some(Hit { clients, reservations, passes_limits }) = hit else { return };
+        if passes_limits {
+            if rule.untracks {
+                self.is_untracked = true;
+                self.packet.connection_state = UNTRACKED;
+            }
+            self.act(passage, &rule.action, clients, reservations);
+        } else if rule.action != Action::Continue {
+            self.limit.get_or_insert_with(|| passage.caveat(None));
+        }
+    }
+
+    /// `None` if no client passes the tests.
+    fn hit<'r>(&mut self, arriving: &Clients, tests: &'r [Test]) -> Option<Hit<'r>> {
         // The tests are evaluated before any set is intersected, because most rules are for other ports.
         let mut reservations = Reservations::default();
         let mut passes_limits = true;
         let mut conditions = Vec::new();
-        for test in &rule.tests {
+        for test in tests {
             match test {
                 Test::Constant(true) => {}
-                Test::Constant(false) => return,
+                Test::Constant(false) => return None,
                 Test::Limit(passes) => {
                     reservations.has_limit = true;
                     passes_limits &= passes;
@@ -235,7 +267,7 @@ impl<'a> Run<'a> {
                 Test::Within { operand, elements, is_inverted } => {
                     let matched = self.matches(operand, elements);
                     if matched.clients.is_empty() && !is_inverted {
-                        return;
+                        return None;
                     }
                     reservations.unknown = reservations.unknown.or(matched.doubt);
                     if matched.doubt.is_none() || !is_inverted {
@@ -244,27 +276,17 @@ impl<'a> Run<'a> {
                 }
             }
         }
-        let mut hit = passage.left.clone();
+        let mut hit = arriving.clone();
         for (matched, is_inverted) in conditions {
             hit = if is_inverted { hit.without(&matched.clients) } else { hit.intersection(&matched.clients) };
         }
-        if hit.is_empty() {
-            return;
-        }
-
-        if passes_limits {
-            self.packet.is_marked |= rule.sets_mark;
-            if rule.untracks {
-                self.is_untracked = true;
-                self.packet.connection_state = UNTRACKED;
-            }
-            self.act(passage, &rule.action, hit, reservations);
-        } else if rule.action != Action::Continue {
-            self.limit.get_or_insert_with(|| passage.caveat(None));
-        }
+        (!hit.is_empty()).then_some(Hit { clients: hit, reservations, passes_limits })
     }
 
     fn matches(&mut self, operand: &[Byte], elements: &[Element]) -> Rc<Matched> {
+        if reads_marks(operand) {
+            return Rc::new(self.marked.matches(&mut self.packet, operand, elements));
+        }
         if elements.len() <= SMALL_SET_MAX || !Packet::is_fixed(operand) {
             return Rc::new(self.packet.matches(operand, elements));
         }

@@ -13,6 +13,7 @@ mod clients;
 mod entries;
 mod evaluate;
 pub mod iptables;
+mod marks;
 mod matching;
 pub mod ruleset;
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Finds the clients for whose first packet an operand lies in a range.
 
 use crate::clients::{Clients, number};
-use crate::ruleset::{Byte, Element, Field};
+use crate::marks::{Mark, Marks, reads_marks};
+use crate::ruleset::{Byte, Element, Field, Operand};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
@@ -30,7 +31,8 @@ pub(crate) struct Packet<'a> {
     /// All comparisons so far have the same result for the ports from `port` to this one.
     pub last_equal_port: u16,
     pub connection_state: u32,
-    pub is_marked: bool,
+    /// Those of the clients that are being looked at.
+    pub marks: Marks,
 }
 
 /// The clients that pass a test.
@@ -77,7 +79,20 @@ impl Packet<'_> {
 
     /// Whether the result for this operand is the same for all ports, whatever rules have done to the packet.
     pub fn is_fixed(operand: &[Byte]) -> bool {
-        !operand.iter().any(|byte| matches!(byte.field, Field::TransportHeader | Field::Mark | Field::ConnectionState))
+        !reads_marks(operand)
+            && !operand.iter().any(|byte| matches!(byte.field, Field::TransportHeader | Field::ConnectionState))
+    }
+
+    /// The exclusive or of these operands. `None` if it is not known, or differs between clients or ports.
+    pub fn mark(&mut self, operands: &[Operand]) -> Mark {
+        let mut mark = [0; 4];
+        for operand in operands {
+            for (place, byte) in mark.iter_mut().zip(operand) {
+                let Value::Known(value) = self.value(*byte) else { return None };
+                *place ^= value;
+            }
+        }
+        Some(mark)
     }
 
     fn matches_element(
@@ -196,9 +211,10 @@ impl Packet<'_> {
             Field::Protocol => of(&[self.to.protocol]),
             Field::InterfaceName => of(self.to.interface.as_bytes()),
             Field::InterfaceIndex => of(&self.to.ifindex.to_ne_bytes()),
-            Field::Mark if self.is_marked => Value::Unknown("a mark"),
+            Field::Mark => self.marks.packet.map_or(Value::Unknown("a computed mark"), |mark| of(&mark)),
+            Field::ConnectionMark => self.marks.connection.map_or(Value::Unknown("a computed mark"), |mark| of(&mark)),
             Field::ConnectionState => of(&self.connection_state.to_ne_bytes()),
-            Field::Mark | Field::Zero => Value::Known(0),
+            Field::Zero => Value::Known(0),
             Field::Unknown(name) => Value::Unknown(name),
         }
     }

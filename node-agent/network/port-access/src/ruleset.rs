@@ -55,9 +55,18 @@ pub enum Stage {
 pub struct Rule {
     pub tests: Vec<Test>,
     pub action: Action,
-    pub sets_mark: bool,
+    pub marks: Option<MarkChange>,
     /// Whether it exempts the packet from connection tracking.
     pub untracks: bool,
+}
+
+/// The marks that a rule gives a packet and its connection. Each is the exclusive or of its operands, which read the earlier marks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MarkChange {
+    /// How many of the rule's tests a packet has to pass for that.
+    pub after_tests: usize,
+    pub packet: Vec<Operand>,
+    pub connection: Vec<Operand>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,6 +145,7 @@ pub enum Field {
     InterfaceName,
     InterfaceIndex,
     Mark,
+    ConnectionMark,
     ConnectionState,
     /// Only zeroes. With [`Byte::xor`], it gives any constant.
     Zero,
@@ -221,6 +231,15 @@ impl Test {
 }
 
 impl Rule {
+    /// The marks that the rule sets, for a statement at its present end to change.
+    pub fn change_marks(&mut self) -> &mut MarkChange {
+        self.marks.get_or_insert_with(|| MarkChange {
+            after_tests: self.tests.len(),
+            packet: vec![Field::Mark.bytes(0, 4)],
+            connection: vec![Field::ConnectionMark.bytes(0, 4)],
+        })
+    }
+
     /// Makes this a rule that hands its packets to something that may drop them.
     pub fn may_deny(&mut self, name: &str) {
         self.tests.push(Test::Unknown(name.to_owned()));

@@ -20,6 +20,8 @@ const NAME_BYTES: u32 = 16;
 const INVERTED: u32 = 1;
 const TCP: u8 = 6;
 const MSS_OPTION: u8 = 2;
+/// The key of a mark, in `meta` and in `ct`.
+const MARK: u32 = 3;
 
 /// The sets of a table.
 pub trait Sets {
@@ -78,12 +80,14 @@ impl Machine {
                 None => self.rule.may_deny("a change of the packet"),
             },
             "meta" => match at(1) {
-                Some(register) => self.write(register, &meta(at(2)?))?,
-                None => self.set_mark(at(2)?, at(3)?),
+                Some(register) => self.write(register, &self.as_set(meta(at(2)?)))?,
+                None if at(2)? == MARK => self.rule.change_marks().packet = vec![self.read(at(3)?, 4)?],
+                None => {}
             },
             "ct" => match at(1) {
-                Some(register) => self.write(register, &connection(at(2)?))?,
-                None => self.set_mark(at(2)?, at(4)?),
+                Some(register) => self.write(register, &self.as_set(connection(at(2)?)))?,
+                None if at(2)? == MARK => self.rule.change_marks().connection = vec![self.read(at(4)?, 4)?],
+                None => {}
             },
             "fib" => self.write(at(1)?, &route(at(2)?, at(3)?))?,
             // Of a header that the packet lacks, only the absence can be read.
@@ -150,10 +154,13 @@ impl Machine {
         Some(())
     }
 
-    /// Copying the packet's mark to the connection, or back, changes nothing, because both begin as zero.
-    fn set_mark(&mut self, key: u32, register: u32) {
-        const MARK: u32 = 3;
-        self.rule.sets_mark |= key == MARK && self.read(register, 4) != Some(Field::Mark.bytes(0, 4));
+    /// Replaces a mark with what the rule has set it to so far.
+    fn as_set(&self, operand: Operand) -> Operand {
+        match (&self.rule.marks, operand[0].field) {
+            (Some(marks), Field::Mark) => marks.packet.concat(),
+            (Some(marks), Field::ConnectionMark) => marks.connection.concat(),
+            _ => operand,
+        }
     }
 
     fn add_limit(&mut self, flags: Option<u32>) {
@@ -219,7 +226,7 @@ fn header(base: u32) -> Field {
 fn meta(key: u32) -> Operand {
     match key {
         1 => Field::EtherType.bytes(0, 2),
-        3 => Field::Mark.bytes(0, 4),
+        MARK => Field::Mark.bytes(0, 4),
         4 => Field::InterfaceIndex.bytes(0, 4),
         6 => Field::InterfaceName.bytes(0, NAME_BYTES),
         15 => Field::Family.bytes(0, 1),
@@ -236,7 +243,7 @@ fn connection(key: u32) -> Operand {
         0 => Field::ConnectionState.bytes(0, 4),
         // A first packet has the original direction, and no status.
         1 | 2 => constant(&[0; 4]),
-        3 => Field::Mark.bytes(0, 4),
+        MARK => Field::ConnectionMark.bytes(0, 4),
         _ => Field::Unknown("`ct` beyond the state").bytes(0, NAME_BYTES),
     }
 }

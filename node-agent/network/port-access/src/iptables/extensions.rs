@@ -1,7 +1,9 @@
 //! The matches and targets of iptables, by their structures in linux/netfilter/xt_*.h.
 
 use super::{address_fields, bytes_at, u8_at, u16_at, u32_at};
-use crate::ruleset::{Action, AddressList, Element, Field, Operand, Rule, Test, USUAL_MSS, masked};
+use crate::ruleset::{
+    Action, AddressList, Element, Field, MarkChange, Operand, Rule, Test, USUAL_MSS, constant, masked,
+};
 
 const SOURCE_PORT: u32 = 0;
 const DESTINATION_PORT: u32 = 2;
@@ -44,7 +46,8 @@ impl Extension<'_> {
             ("addrtype", _) => self.address_types(),
             ("iprange", 1) => self.address_ranges(),
             ("mark" | "connmark", 1) => {
-                let mark = masked(Field::Mark.bytes(0, 4), &bytes_at::<4>(info, 4), &[]);
+                let field = if self.name == "mark" { Field::Mark } else { Field::ConnectionMark };
+                let mark = masked(field.bytes(0, 4), &bytes_at::<4>(info, 4), &[]);
                 vec![Test::equals(mark, &bytes_at::<4>(info, 0), u8_at(info, 8) != 0)]
             }
             ("pkttype", _) => vec![Test::Constant((u32_at(info, 0) == 0) != (u32_at(info, 4) != 0))],
@@ -72,14 +75,35 @@ impl Extension<'_> {
             "REJECT" => rule.action = Action::Deny,
             "DNAT" | "NETMAP" | "REDIRECT" | "TPROXY" => rule.action = Action::Redirect,
             "SNAT" | "SYNPROXY" => rule.action = Action::Accept,
-            "MARK" => rule.sets_mark = true,
-            // Its other modes copy one mark to the other, and both begin as zero.
-            "CONNMARK" => rule.sets_mark = u8_at(self.info, if self.revision < 2 { 12 } else { 14 }) == 0,
+            "MARK" => {
+                let kept = bits(Field::Mark, !u32_at(self.info, 4));
+                rule.change_marks().packet = vec![kept, constant(&bytes_at::<4>(self.info, 0))];
+            }
+            "CONNMARK" => self.change_connection_mark(rule.change_marks()),
             "NOTRACK" => rule.untracks = true,
             "CT" => rule.untracks = u16_at(self.info, 0) & 1 != 0,
             "TRACE" => {}
             name if HARMLESS.contains(&name) => {}
             name => rule.may_deny(&format!("`-j {name}`")),
+        }
+    }
+
+    /// linux/netfilter/xt_connmark.h
+    fn change_connection_mark(&self, marks: &mut MarkChange) {
+        const SET: u8 = 0;
+        const SAVE: u8 = 1;
+        let connection_mask = u32_at(self.info, 4);
+        let packet_mask = u32_at(self.info, 8);
+        let kept = bits(Field::ConnectionMark, !connection_mask);
+        let is_shifted = self.revision >= 2 && u8_at(self.info, 13) != 0;
+        match u8_at(self.info, if self.revision < 2 { 12 } else { 14 }) {
+            _ if is_shifted => {
+                marks.packet = vec![Field::Unknown("a shifted mark").bytes(0, 4)];
+                marks.connection = marks.packet.clone();
+            }
+            SET => marks.connection = vec![kept, constant(&bytes_at::<4>(self.info, 0))],
+            SAVE => marks.connection = vec![kept, bits(Field::Mark, packet_mask)],
+            _ => marks.packet = vec![bits(Field::Mark, !packet_mask), bits(Field::ConnectionMark, connection_mask)],
         }
     }
 
@@ -188,4 +212,9 @@ fn multiport(info: &[u8]) -> Test {
 
 fn state(states: u32, is_inverted: bool) -> Test {
     Test::equals(masked(Field::ConnectionState.bytes(0, 4), &states.to_ne_bytes(), &[]), &[0; 4], !is_inverted)
+}
+
+/// These bits of a mark.
+fn bits(mark: Field, mask: u32) -> Operand {
+    masked(mark.bytes(0, 4), &mask.to_ne_bytes(), &[])
 }

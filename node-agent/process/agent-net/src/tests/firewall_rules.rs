@@ -17,7 +17,7 @@ const CLIENTS: [&str; 7] = ["10.1.0.2", "10.1.0.3", "10.1.0.130", "10.1.7.7", "f
 const OWN: [&str; 3] = ["10.1.0.1", "10.1.0.9", "fd01::1"];
 const ROUNDS: u64 = 40;
 
-const NFT_MATCHES: [&str; 38] = [
+const NFT_MATCHES: [&str; 40] = [
     "tcp dport 80",
     "udp dport 81",
     "tcp dport != 443",
@@ -52,17 +52,22 @@ const NFT_MATCHES: [&str; 38] = [
     "tcp flags & (syn | ack) == syn",
     "fib daddr type local",
     "meta mark 1",
+    "meta mark & 4 == 4",
+    "ct mark != 0",
     "meta mark set ct mark meta mark 0",
     "tcp option maxseg size 1-535",
     "meta pkttype broadcast",
     "limit rate 100000/second",
 ];
-const NFT_ACTIONS: [&str; 9] = [
+const NFT_ACTIONS: [&str; 12] = [
     "accept",
     "accept",
     "drop",
     "drop",
     "counter",
+    "meta mark set 1",
+    "meta mark set mark | 4",
+    "ct mark set mark",
     "return",
     "jump NEXT",
     "goto NEXT",
@@ -164,6 +169,33 @@ fn addresses_that_change_without_a_notification_are_polled() {
         machines.ruleset().is_volatile
     });
     assert_eq!(is_volatile, [false, true, true, true]);
+}
+
+#[test]
+#[ignore = "needs root, nft, iptables, ipset"]
+fn a_mark_concerns_only_the_clients_that_have_got_it() {
+    let machines = Machines::new();
+    let with_iptables = |program: &str| {
+        format!(
+            "{program} -A INPUT -s 10.1.0.0/25 -j MARK --set-xmark 0x15/0xff
+             {program} -A INPUT -s 10.1.0.3 -j MARK --set-xmark 0x2/0xf
+             {program} -A INPUT -j CONNMARK --save-mark --nfmask 0xf --ctmask 0xf
+             {program} -A INPUT -s 10.1.7.7 -j CONNMARK --set-mark 0x12
+             {program} -A INPUT -p tcp -m connmark --mark 5 -j DROP
+             {program} -A INPUT -j CONNMARK --restore-mark
+             {program} -A INPUT -p udp -m mark --mark 0x12 -j DROP"
+        )
+    };
+    let with_nft = "nft 'table inet t { chain pre { type filter hook prerouting priority -150; \
+                    ip saddr 10.1.0.2 meta mark set 5 tcp dport 80 accept; ip6 saddr fd01::3 ct mark set 5; }; \
+                    chain in { type filter hook input priority 0; meta l4proto icmpv6 accept; meta mark 5 drop; \
+                    meta mark set ct mark meta mark 5 udp dport 81 drop; }; }'";
+    for script in [with_nft.to_owned(), with_iptables("iptables-nft"), with_iptables("iptables-legacy")] {
+        machines.set_firewall(&script);
+        let predicted = machines.predict();
+        assert!(predicted.len() < attempts().count(), "it denies nothing: {script}");
+        machines.expect(&predicted, &script);
+    }
 }
 
 #[test]
