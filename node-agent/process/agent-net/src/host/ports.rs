@@ -123,7 +123,11 @@ impl NodePorts {
         image: &MapImage,
         listed: impl Iterator<Item = (IpAddr, u16)>,
     ) -> BTreeSet<KernelPort> {
-        let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
+        // The entry of the node's own address also stands for its first IPv6 address, but may leave that to a program.
+        let is_frontend = |address: IpAddr, port| match address {
+            IpAddr::V4(_) => dataplane::is_frontend(image, address, port),
+            IpAddr::V6(_) => dataplane::serves(image, address, port),
+        };
         let now = Instant::now();
         let listening = dataplane::instance_ports(image);
         let mut free = self.held.refresh(now, self.holders(), served, is_frontend);
@@ -201,8 +205,7 @@ struct HeldPorts {
 
 impl HeldPorts {
     /// Updates the ports held at the node's `own` addresses, and returns those that became free at one. Programs that
-    /// listen on a port that `is_frontend` came later than the service that has it, and do not count. At a
-    /// single IPv6 address they do, as the service has the port at all others.
+    /// listen on a port that `is_frontend` came later than the service that has it, and do not count.
     fn refresh(
         &mut self,
         now: Instant,
@@ -213,7 +216,8 @@ impl HeldPorts {
         let lasting = holders.without_transient_udp(self.previous.as_ref());
         self.previous = Some(holders);
         self.last_look = Some(now);
-        self.held_ipv6.extend(lasting.at_specific_ipv6().map(|held| (held, now)));
+        let came_first = |(address, port): &(Ipv6Addr, KernelPort)| !is_frontend((*address).into(), *port);
+        self.held_ipv6.extend(lasting.at_specific_ipv6().filter(came_first).map(|held| (held, now)));
         self.held_ipv6.retain(|_, seen| now.duration_since(*seen) < HOLD_TIME);
         let here = own.iter().flat_map(|address| lasting.at(*address).into_iter().map(move |port| (*address, port)));
         let (shadowed, held): (BTreeSet<_>, BTreeSet<_>) =
@@ -342,19 +346,21 @@ mod tests {
     }
 
     #[test]
-    fn a_program_at_one_ipv6_address_gets_its_port_even_from_a_service() {
+    fn a_program_at_one_ipv6_address_keeps_its_port_only_if_it_came_first() {
         let mut held = HeldPorts::default();
         let start = Instant::now();
         let https = set(Proto::Tcp, &[443]);
         let address: Ipv6Addr = "2001:db8::7".parse().expect("an address");
         let listens = || https.iter().map(|port| (address.into(), *port)).collect();
         let mut refresh = |secs, holders| {
-            held.refresh(start + Duration::from_secs(secs), holders, &[OWN.into()], |_, port| https.contains(&port));
+            let is_frontend = |at: IpAddr, _| at.is_ipv4() || secs > 300;
+            held.refresh(start + Duration::from_secs(secs), holders, &[OWN.into()], is_frontend);
             (held.held.len(), held.held_ipv6.keys().map(|(address, _)| *address).collect::<Vec<_>>())
         };
         assert_eq!(refresh(0, listens()), (0, vec![address]));
         assert_eq!(refresh(299, Listeners::default()), (0, vec![address]), "it may be restarting");
         assert_eq!(refresh(300, Listeners::default()), (0, vec![]));
+        assert_eq!(refresh(301, listens()), (0, vec![]), "the service has it by now");
     }
 
     #[test]
