@@ -93,6 +93,7 @@ impl LocalInstance {
         // Check both of the caller's claims: its own address, and the service at the address that it asks for.
         let caller = verified_caller(shared, tables, request)?;
         let target = choose_target(shared, tables, request, address)?;
+        let target = target.map(|chosen| opening_target(tables, source, chosen, address).unwrap_or(chosen));
 
         // Find out where the instance listens, and which intentions protect it. A port of no service has none.
         let prefix = tables.settings.ipv6_prefix.map(MappedIpv6Prefix::from_bytes);
@@ -268,6 +269,30 @@ fn choose_target<'a>(
     let detail = format!("asked for {address}, which is an instance of `{}`", actual.protection.service);
     shared.refusals.lock().record(source, destination, MeshRefusal::WrongIdentity, Some(peer.ip()), &detail);
     Err(Answer::WrongTarget)
+}
+
+/// Another service of the allocation that opens the port to a caller whom `chosen` denies, as a published port of Compose does.
+/// The kernel decides likewise for callers on this node, and without the mesh.
+fn opening_target<'a>(
+    tables: &'a Tables,
+    source: &str,
+    chosen: &LocalTarget,
+    address: SocketAddr,
+) -> Option<&'a Arc<LocalTarget>> {
+    let is_denied = tables.verdict(source, &chosen.protection) == IntentionVerdict::Deny
+        && !tables.has_path_intention(source, &chosen.protection.service);
+    // In the node's network, anybody can name a port. Another region is confined to what is exported.
+    if !is_denied || chosen.netns.is_host() || split_caller(source).0.is_some() {
+        return None;
+    }
+    tables.local.targets_at(address).find(|other| {
+        let is_opened =
+            other.target.is_published || tables.intentions.of(source, &other.protection.service) == Some(true);
+        has_own_port(other)
+            && Arc::ptr_eq(&other.netns, &chosen.netns)
+            && is_opened
+            && tables.verdict(source, &other.protection) == IntentionVerdict::Allow
+    })
 }
 
 fn has_own_port(local: &LocalTarget) -> bool {

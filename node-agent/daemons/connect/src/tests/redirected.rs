@@ -310,6 +310,20 @@ async fn a_node_answers_for_ports_of_no_service_without_opening_those_of_service
 
 #[tokio::test]
 #[ignore = "needs root, ip"]
+async fn a_port_is_open_if_another_service_of_the_allocation_publishes_it() {
+    let mut cluster = Cluster::running().await;
+    cluster.server.allow("*", "db", false);
+    let published = Target { is_published: true, ..target(cluster.db, "db-5432") };
+    cluster.server.alloc("db").targets.push(published);
+    cluster.sync().await;
+    cluster.call().await.expect("the port is published");
+    cluster.server.allow("*", "db-5432", false);
+    cluster.sync().await;
+    assert!(cluster.call().await.is_err(), "both of its services deny the caller");
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip"]
 async fn an_instance_of_another_service_is_refused() {
     let mut cluster = Cluster::running().await;
     let other = SocketAddr::from((DB, 6379));
