@@ -71,7 +71,7 @@ impl ServicePair {
 
     /// An intention may precede its services, so an unknown name is no error. A token may also be unable to list them.
     fn warn_of_misspellings(&self, endpoint: &Endpoint) {
-        let local_source = Some(&self.source).filter(|_| self.source_region.is_none());
+        let local_source = self.source_region.is_none().then_some(&self.source);
         for qualified in local_source.into_iter().chain([&self.destination]) {
             let (namespace, name) = qualified.split_once('/').unwrap_or(("default", qualified));
             let listed = endpoint.with_namespace(namespace).get::<Vec<ServiceRegistrationListStub>>("/v1/services");

@@ -60,6 +60,11 @@ impl Proto {
     }
 }
 
+/// Whether the instance gets datagrams at its service's virtual address.
+pub fn accepts_udp(instance: &model::Instance) -> bool {
+    instance.balancing.has_udp_socket || instance.tags.iter().any(|tag| enables_udp(tag))
+}
+
 /// Whether a tag says that its instance accepts UDP.
 pub fn enables_udp(tag: &str) -> bool {
     tag.trim() == "proto=udp"

@@ -941,6 +941,17 @@ fn a_udp_instance_is_marked_until_its_socket_is_bound() {
 }
 
 #[test]
+fn an_instance_accepts_udp_once_its_node_has_seen_such_a_socket() {
+    let mut log = Log::running();
+    for (udp_port, expected) in [(8081, false), (8080, true)] {
+        let mut update = log.update_of(alloc_id(1), ClientStatus::Running);
+        update.task_states.get_mut("main").unwrap().change_findings(|found| found.udp_ports = vec![udp_port]);
+        assert_eq!(log.update(1, vec![update]), []);
+        assert_eq!(route_tags::edge::accepts_udp(log.state.services().instances_of("web").next().unwrap()), expected);
+    }
+}
+
+#[test]
 fn a_canary_is_not_placed_after_its_deployment_has_ended() {
     let mut log = Log::running_job(job("web", 1));
     let mut changed = job("web", 1);

@@ -67,7 +67,7 @@ pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use sock_diag::closed::ClosedSockets;
 pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
 pub use sock_diag::listeners::{
-    accept_queues, alloc_listeners, alloc_listeners_where, lists_udp_sockets, tcp_listeners,
+    accept_queues, alloc_listeners, alloc_listeners_where, lists_udp_sockets, tcp_listeners, udp_ports,
 };
 pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
 pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};

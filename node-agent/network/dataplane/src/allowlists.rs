@@ -3,10 +3,13 @@
 
 use abi::{Be32, Ip6};
 use ipnet::IpNet;
-use model::{EVERY_PORT, Instance, InstanceNetwork, NodeId, RoutedService, RoutingSnapshot, overlay_address};
+use model::{
+    EVERY_PORT, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedNodes, RoutedService, RoutingSnapshot,
+    overlay_address,
+};
 use port_access::{Clients, Entries};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 /// A reply to a datagram cannot be told from a call, so a list for every port leaves out those of clients.
@@ -48,9 +51,11 @@ impl Allowlists {
             let listed = service.balancing().allow;
             for instance in &service.instances {
                 let admitted = admitted_at(instance, service, &listed, routing, own);
-                for address in addresses_of(instance, own) {
-                    let known = lists.ports.entry(address).or_default().entry(port_of(instance)).or_default();
-                    *known = Some(known.take().unwrap_or_default().union(&admitted));
+                for address in addresses_of(instance, routing, own) {
+                    lists.admit(address, port_of(instance), &admitted);
+                }
+                for at in tunnelled_host_ports(instance, routing, own) {
+                    lists.admit(at.ip(), at.port(), &with_allocations(&admitted, routing.nodes.get(own.id)));
                 }
             }
         }
@@ -65,12 +70,17 @@ impl Allowlists {
         // A port stays open if one of its services has no list.
         let others = routing.services.values().filter(|service| !has_list(service));
         for instance in others.flat_map(|service| &service.instances) {
-            for address in addresses_of(instance, own) {
+            for address in addresses_of(instance, routing, own) {
                 let Some(ports) = lists.ports.get_mut(&address) else { continue };
                 if port_of(instance) == EVERY_PORT {
                     ports.values_mut().for_each(|admitted| *admitted = None);
                 }
                 ports.insert(port_of(instance), None);
+            }
+            for at in tunnelled_host_ports(instance, routing, own) {
+                if let Some(ports) = lists.ports.get_mut(&at.ip()) {
+                    ports.remove(&at.port());
+                }
             }
         }
         lists.ports.retain(|_, ports| ports.values().any(Option::is_some));
@@ -81,6 +91,11 @@ impl Allowlists {
         let all = of_nodes.chain(own.addresses.iter().copied()).chain(routing.addresses.assigned.keys().copied());
         lists.nodes = Clients::of(all.map(IpNet::from));
         lists
+    }
+
+    fn admit(&mut self, address: IpAddr, port: u16, clients: &Clients) {
+        let known = self.ports.entry(address).or_default().entry(port).or_default();
+        *known = Some(known.take().unwrap_or_default().union(clients));
     }
 
     /// Whether a change of this service may change the lists.
@@ -129,7 +144,7 @@ fn port_of(instance: &Instance) -> u16 {
 }
 
 /// Anybody can register a service at any port, which must neither close nor open that.
-fn addresses_of(instance: &Instance, own: &OwnNode) -> Vec<IpAddr> {
+fn addresses_of(instance: &Instance, routing: &RoutingSnapshot, own: &OwnNode) -> Vec<IpAddr> {
     let is_bridged = instance.network == InstanceNetwork::Bridge;
     let is_nodes_port = !is_bridged && (instance.port == 0 || own.reserved_ports.contains(&instance.port));
     let has_no_port = instance.port == 0 && instance.vip_port != Some(EVERY_PORT);
@@ -140,8 +155,21 @@ fn addresses_of(instance: &Instance, own: &OwnNode) -> Vec<IpAddr> {
         // Such a task usually listens at all of the node's addresses.
         InstanceNetwork::Host if instance.node_id == own.id => own.addresses.iter().copied().collect(),
         InstanceNetwork::External if !own.addresses.contains(&instance.address) => Vec::new(),
-        _ => vec![instance.address],
+        _ => at_overlay_address(instance, &routing.nodes)
+            .map(|at| at.ip())
+            .into_iter()
+            .chain([instance.address])
+            .collect(),
     }
+}
+
+/// Where else a task in its node's network answers, as it usually listens at all addresses. The nameserver's port there is the
+/// node's, whatever a job says.
+pub(crate) fn at_overlay_address(instance: &Instance, nodes: &RoutedNodes) -> Option<SocketAddr> {
+    const DNS_PORT: u16 = 53;
+    let node = nodes.get(instance.node_id).filter(|node| node.address == instance.address)?;
+    let listens = instance.network == InstanceNetwork::Host && ![0, DNS_PORT].contains(&instance.port);
+    overlay_address(&node.blocks).filter(|_| listens).map(|address| SocketAddr::new(address, instance.port))
 }
 
 fn admitted_at(
@@ -157,15 +185,30 @@ fn admitted_at(
     if !own.behind_host_ports.contains(&(instance.address, instance.port)) {
         return admitted;
     }
-    // A host port admits the allocations of the nodes that the list admits, and they keep their addresses.
-    let listed_nodes = routing.nodes.iter().filter(|node| admitted.contains(node.address));
+    with_allocations(&admitted, routing.nodes.iter().map(AsRef::as_ref))
+}
+
+/// A host port admits the allocations of those of these nodes that the list admits, and they keep their addresses.
+fn with_allocations<'a>(admitted: &Clients, nodes: impl IntoIterator<Item = &'a RoutedNode>) -> Clients {
+    let listed_nodes = nodes.into_iter().filter(|node| admitted.contains(node.address));
     admitted.union(&Clients::of(listed_nodes.flat_map(|node| node.blocks.iter().copied())))
+}
+
+/// The host ports of an instance on another node, if the mesh may carry connections past their frontends.
+fn tunnelled_host_ports(instance: &Instance, routing: &RoutingSnapshot, own: &OwnNode) -> Vec<SocketAddr> {
+    if instance.node_id == own.id || instance.network != InstanceNetwork::Bridge {
+        return Vec::new();
+    }
+    let Some(alloc) = routing.mesh.allocs.get(&instance.alloc_id) else { return Vec::new() };
+    let Some(node) = routing.nodes.get(instance.node_id) else { return Vec::new() };
+    let ports = alloc.ports.iter().filter(|port| port.host_port != 0 && port.to == instance.port);
+    ports.map(|port| SocketAddr::new(port.host_address.unwrap_or(node.address), port.host_port)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{Balancing, JobId, RoutedNode};
+    use model::{Balancing, JobId, MeshAlloc, MeshPort};
     use std::net::Ipv4Addr;
     use std::sync::Arc;
 
@@ -196,6 +239,20 @@ mod tests {
             let service = RoutedService::new(format!("s{number}"), [10, 43, 0, number], vec![instance]);
             routing.services.insert(service.name.clone(), Arc::new(service));
         }
+        let blocks = vec!["10.64.1.0/24".parse().unwrap()];
+        let other =
+            RoutedNode { id: NodeId::from_random(99), address: ip("10.0.0.12"), blocks, ..fixtures::routed_node() };
+        let ports = vec![MeshPort { host_port: 7053, host_address: None, to: 53, service: None }];
+        let in_mesh = MeshAlloc {
+            id: fixtures::instance().alloc_id,
+            node_id: other.id,
+            namespace: String::new(),
+            address: None,
+            identities: Vec::new(),
+            ports,
+        };
+        routing.mesh.allocs.insert(in_mesh.id, Arc::new(in_mesh));
+        routing.nodes = routing.nodes.iter().cloned().chain([Arc::new(other)]).collect();
         let own = OwnNode {
             id,
             addresses: [OWN.into(), ip("203.0.113.5")].into(),
@@ -223,6 +280,18 @@ mod tests {
     }
 
     #[test]
+    fn the_mesh_carries_no_unlisted_allocation_to_another_nodes_host_port() {
+        let admitted_with = |range| {
+            let admits =
+                allowlists(vec![Instance { node_id: NodeId::from_random(99), ..instance("10.64.1.2", 53, &[range]) }]);
+            ["10.64.0.3", "10.64.0.4"].map(|client| admits(client, "10.0.0.12", 7053))
+        };
+        assert_eq!(admitted_with("10.0.0.100/32"), [false, false]);
+        assert_eq!(admitted_with("10.64.0.3/32"), [true, false]);
+        assert_eq!(admitted_with("10.0.0.11/32"), [true, true], "their node is listed");
+    }
+
+    #[test]
     fn a_task_in_the_nodes_network_is_covered_at_all_its_addresses() {
         let registered = Instance { job_id: JobId::in_default(""), ..instance("10.0.0.11", 2222, &["10.0.0.50/32"]) };
         let opening = Instance { job_id: JobId::in_default(""), ..instance("10.0.0.11", 5432, &[]) };
@@ -232,6 +301,14 @@ mod tests {
             assert_eq!(["10.0.0.50", "10.0.0.51"].map(|client| admits(client, address, 5432)), [true, false]);
             assert_eq!([22, 2222].map(|port| admits("10.0.0.51", address, port)), [true; 2]);
         }
+    }
+
+    #[test]
+    fn a_task_in_another_nodes_network_is_covered_at_that_nodes_overlay_address() {
+        let elsewhere =
+            |port| Instance { node_id: NodeId::from_random(99), ..instance("10.0.0.12", port, &["10.0.0.50/32"]) };
+        let admits = allowlists(vec![elsewhere(5432), elsewhere(53)]);
+        assert_eq!([5432, 53].map(|port| admits("10.64.0.3", "10.64.1.1", port)), [false, true]);
     }
 
     #[test]

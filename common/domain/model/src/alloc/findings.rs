@@ -22,6 +22,8 @@ pub struct Findings {
     /// dual-stack socket appears once for each family. An attached container has its own, and the group's first other main task
     /// those of the group's network.
     pub listeners: Vec<SocketAddr>,
+    /// The ports of its services at which it receives datagrams from others.
+    pub udp_ports: Vec<u16>,
     /// The task spends a considerable part of its time waiting because of its hard CPU limit.
     pub is_throttled: bool,
     /// The last destination that the allocation's egress policy has denied, if that was recently.
@@ -132,10 +134,19 @@ impl Allocation {
     /// Where the network with this address listens, as far as the node has reported that. An address that is no
     /// container's stands for the group's network.
     pub fn listeners_at(&self, address: IpAddr) -> impl Iterator<Item = SocketAddr> {
+        self.findings_at(address).flat_map(|findings| findings.listeners.iter().copied())
+    }
+
+    /// See [`Findings::udp_ports`].
+    pub fn has_udp_socket(&self, at: SocketAddr) -> bool {
+        self.findings_at(at.ip()).any(|findings| findings.udp_ports.contains(&at.port()))
+    }
+
+    fn findings_at(&self, address: IpAddr) -> impl Iterator<Item = &Findings> {
         let container = self.task_states.values().find_map(|state| state.address.filter(|own| *own == address));
         let running = self.task_states.values().filter(|state| state.phase == TaskPhase::Running);
         let in_network = running.filter(move |state| state.address == container);
-        in_network.filter_map(|state| state.findings.as_deref()).flat_map(|findings| findings.listeners.iter().copied())
+        in_network.filter_map(|state| state.findings.as_deref())
     }
 
     /// The address families in which others can reach a port. `None` if no such listener is known.

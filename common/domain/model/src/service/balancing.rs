@@ -52,6 +52,10 @@ pub struct Balancing {
     pub has_static_port: bool,
     /// The instance accepts UDP and has no check, and no socket has been seen at its port yet.
     pub is_unbound: bool,
+    /// A UDP socket has been seen at the instance's port.
+    pub has_udp_socket: bool,
+    /// The port at the node's address that leads to the instance, if the catalog shows it at another address.
+    pub hidden_host_port: Option<u16>,
 }
 
 /// The address families that a service's instances listen on.
@@ -256,6 +260,8 @@ impl Balancing {
             is_canary: self.is_canary && other.is_canary,
             has_static_port: self.has_static_port && other.has_static_port,
             is_unbound: self.is_unbound && other.is_unbound,
+            has_udp_socket: self.has_udp_socket || other.has_udp_socket,
+            hidden_host_port: None,
         }
     }
 }

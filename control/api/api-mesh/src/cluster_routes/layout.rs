@@ -244,7 +244,7 @@ fn vips<'a>(service: &'a RoutedService, ipv6_prefix: Option<MappedIpv6Prefix>) -
         ports.extend(with_protos(declared.port, declared.accepts_udp).map(|port| (port, Vec::new())));
     }
     for instance in &service.instances {
-        let accepts_udp = instance.tags.iter().any(|tag| edge::enables_udp(tag));
+        let accepts_udp = edge::accepts_udp(instance);
         for port in instance.vip_port.into_iter().flat_map(|port| with_protos(port, accepts_udp)) {
             ports.entry(port).or_default().push(instance);
         }

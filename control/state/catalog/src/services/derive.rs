@@ -6,8 +6,9 @@ use crate::{ApplyContext, Catalog};
 use model::interpolation::{has_references, within_budget};
 use model::service::validation::SERVICE_BYTES_MAX;
 use model::{
-    AddressMode, Advertised, AllocId, Allocation, Balancing, ClientStatus, DesiredStatus, Families, Health, Index,
-    Instance, InstanceNetwork, NetworkMode, Node, NodeId, Service, Task, TaskGroup, TaskPhase, Timestamp, namespace,
+    AddressMode, Advertised, AllocId, AllocatedPort, Allocation, Balancing, ClientStatus, DesiredStatus, Families,
+    Health, Index, Instance, InstanceNetwork, NetworkMode, Node, NodeId, Service, Task, TaskGroup, TaskPhase,
+    Timestamp, namespace,
 };
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,10 +196,19 @@ fn instance(
         rules.marks_starting_instances && !alloc.has_served && alloc.service_health(service) == Health::Critical;
     balancing.is_canary = rules.marks_starting_instances && alloc.is_canary();
     balancing.has_static_port = rules.marks_static_ports && alloc.has_static_port(service);
+    balancing.has_udp_socket = alloc.has_udp_socket((address, port).into());
     balancing.is_unbound = rules.gates_by_default
         && alloc.awaited_port().is_some()
         && alloc.families_of_port((address, port).into()).is_none()
         && tags.iter().any(|tag| route_tags::edge::enables_udp(tag));
+    let advertised_addr = advertised_addr(alloc, node, group, service, network);
+    if rules.gates_by_default && network == InstanceNetwork::Bridge {
+        let published = service.port_label.as_ref().and_then(|label| alloc.port(label));
+        let is_hidden = |port: &&AllocatedPort| {
+            port.address.is_none() && advertised_addr != Some(Advertised::Address(port.socket_addr(node.address)))
+        };
+        balancing.hidden_host_port = published.filter(is_hidden).map(|port| port.host_port);
+    }
 
     Some(Instance {
         service: namespace::key(alloc.job_id().namespace(), &alloc.service_name(node, service)?).into_owned(),
@@ -218,7 +228,7 @@ fn instance(
         modified_at_index: modified,
         balancing: service.with_connect(balancing),
         meta: meta.into_owned(),
-        advertised_addr: advertised_addr(alloc, node, group, service, network),
+        advertised_addr,
         connect_port: alloc.inbound_port(service),
     })
 }

@@ -81,6 +81,24 @@ pub fn alloc_listeners_where(
     .map_err(InterfaceError::Sockets)
 }
 
+/// Those of these ports at which a UDP socket receives datagrams from other machines.
+pub fn udp_ports(netns: Option<&Path>, ports: &BTreeSet<u16>) -> Result<BTreeSet<u16>, InterfaceError> {
+    let list = || {
+        let mut found = BTreeSet::new();
+        for &port in ports.iter().filter(|port| **port != ALL_PORTS && lists_udp_sockets()) {
+            each_listener(PROTO_UDP, port, |socket| {
+                found.extend(accepted_addresses(socket).filter(|at| !at.ip().is_loopback()).map(|at| at.port()));
+            })?;
+        }
+        Ok(found)
+    };
+    match netns {
+        Some(netns) => in_netns(netns, list)?,
+        None => list(),
+    }
+    .map_err(InterfaceError::Sockets)
+}
+
 /// How many TCP connections the kernel has established at each of these ports that no process has accepted yet. Ports
 /// without any are left out.
 pub fn accept_queues(netns: Option<&Path>, ports: &BTreeSet<u16>) -> Result<BTreeMap<u16, u32>, InterfaceError> {

@@ -511,9 +511,9 @@ fn vip_key(addr: Be32, port: KernelPort) -> VipKey {
     VipKey { addr, port: Be16::new(port.port), proto: port.proto.number(), pad: 0 }
 }
 
-/// Protocols of an instance: always TCP, and UDP if one of its tags says so.
+/// Protocols of an instance: always TCP, and UDP if it accepts that.
 fn protos(instance: &Instance) -> impl Iterator<Item = Proto> + use<> {
-    let udp = instance.tags.iter().any(|tag| tags::enables_udp(tag));
+    let udp = tags::accepts_udp(instance);
     [Some(Proto::Tcp), udp.then_some(Proto::Udp)].into_iter().flatten()
 }
 

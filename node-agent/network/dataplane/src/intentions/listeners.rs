@@ -1,13 +1,15 @@
 //! The addresses and ports at which callers reach the instances of services.
 
+use crate::allowlists::at_overlay_address;
 use crate::compile::be32;
+use crate::snapshot::{Snapshot, Uplink};
 use crate::tags;
 use abi::Be32;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use model::{EVERY_PORT, Instance, InstanceNetwork, RoutedNodes, RoutedService, RoutedServices, Visibility};
+use model::{EVERY_PORT, Instance, InstanceNetwork, NodeId, RoutedNodes, RoutedService, RoutedServices, Visibility};
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,18 +31,42 @@ pub(super) struct Listeners {
     by_service: OrdMap<String, Arc<BTreeSet<Listener>>>,
     /// Each with the name of the service that has it.
     by_address: OrdSet<(Listener, String)>,
+    /// This node's addresses besides its own and that in the overlay.
+    further_addresses: BTreeSet<IpAddr>,
 }
 
 impl Listeners {
-    /// Follows the services, and returns the addresses whose listeners have changed.
-    pub fn update(&mut self, services: &RoutedServices, nodes: &RoutedNodes) -> BTreeSet<Be32> {
-        let mut addresses = BTreeSet::new();
+    /// Follows the services, and returns the addresses whose listeners have changed. `moved` are the nodes whose addresses
+    /// have changed.
+    pub fn update(
+        &mut self,
+        services: &RoutedServices,
+        snapshot: &Snapshot,
+        mut moved: BTreeSet<NodeId>,
+    ) -> BTreeSet<Be32> {
+        let further = snapshot.uplink.as_ref().map(further_addresses).unwrap_or_default();
+        if further != self.further_addresses {
+            self.further_addresses = further;
+            moved.insert(snapshot.node_id);
+        }
         let previous = std::mem::replace(&mut self.services, services.clone());
+        let mut changed = BTreeSet::new();
         for change in previous.diff(services) {
-            let (name, new) = match change {
-                DiffItem::Add(name, new) | DiffItem::Update { new: (name, new), .. } => (name, of_service(new, nodes)),
-                DiffItem::Remove(name, _) => (name, BTreeSet::new()),
-            };
+            let (DiffItem::Add(name, _) | DiffItem::Update { new: (name, _), .. } | DiffItem::Remove(name, _)) = change;
+            changed.insert(name);
+        }
+        if !moved.is_empty() {
+            let has_moved = |one: &Arc<Instance>| one.network == InstanceNetwork::Host && moved.contains(&one.node_id);
+            let affected = services.iter().filter(|(_, service)| service.instances.iter().any(has_moved));
+            changed.extend(affected.map(|(name, _)| name));
+        }
+
+        let mut addresses = BTreeSet::new();
+        for name in changed {
+            let new = services
+                .get(name)
+                .map(|service| of_service(service, snapshot, &self.further_addresses))
+                .unwrap_or_default();
             let old = self.by_service.remove(name).unwrap_or_default();
             for gone in old.difference(&new) {
                 self.by_address.remove(&(gone.clone(), name.clone()));
@@ -74,12 +100,23 @@ impl Listeners {
     }
 }
 
-fn of_service(service: &RoutedService, nodes: &RoutedNodes) -> BTreeSet<Listener> {
+fn further_addresses(uplink: &Uplink) -> BTreeSet<IpAddr> {
+    let open = uplink.secondary_addresses.iter().chain(&uplink.network_addresses).copied().map(IpAddr::V4);
+    open.chain(uplink.closed_addresses.keys().copied()).collect()
+}
+
+fn of_service(service: &RoutedService, snapshot: &Snapshot, further: &BTreeSet<IpAddr>) -> BTreeSet<Listener> {
+    let nodes = &snapshot.routing.nodes;
     let mut listeners = BTreeSet::new();
     for instance in &service.instances {
         let visibility = tags::visibility(instance);
         let is_registered = instance.is_registered();
-        for at in addresses_of(instance, nodes) {
+        let mut addresses = addresses_of(instance, nodes);
+        if let Some(overlay) = at_overlay_address(instance, nodes) {
+            let here = further.iter().filter(|_| instance.node_id == snapshot.node_id);
+            addresses.extend(here.map(|address| SocketAddr::new(*address, instance.port)).chain([overlay]));
+        }
+        for at in addresses {
             let Some(address) = be32(at.ip()) else { continue };
             let service = service.name.clone();
             listeners.insert(Listener { address, port: at.port(), service, visibility, is_registered });
@@ -113,5 +150,7 @@ fn addresses_of(instance: &Instance, nodes: &RoutedNodes) -> Vec<SocketAddr> {
     if is_at_node && advertised.port() != 0 && !advertised.ip().is_loopback() {
         addresses.push(advertised);
     }
+    let hidden = nodes.get(instance.node_id).zip(instance.balancing.hidden_host_port);
+    addresses.extend(hidden.map(|(node, port)| SocketAddr::new(node.address, port)));
     addresses
 }

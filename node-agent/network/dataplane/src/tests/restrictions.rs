@@ -75,7 +75,12 @@ impl World {
                 is_lost: false,
             });
             one.port = SERVICE_PORT;
-            one.advertised_addr = Some(Advertised::Address((node(node_number).address, host_port(host)).into()));
+            // Containers in the default network mode are listed at their host ports, and groups in mode `bridge` are not.
+            if host % 2 == 0 {
+                one.advertised_addr = Some(Advertised::Address((node(node_number).address, host_port(host)).into()));
+            } else {
+                one.balancing.hidden_host_port = Some(host_port(host));
+            }
             one.balancing.has_static_port = task.has_static_port;
             let tag = format!("urlprefix-:{} proto=tcp", 5000 + u16::from(node_number * 10 + host));
             one.tags = Vec::from_iter(task.has_kernel_port.then_some(tag));
@@ -270,4 +275,30 @@ fn the_entries_of_an_address_do_not_grow_with_the_services_of_a_namespace() {
         snapshot.routing.allocs.insert(id, Arc::new(other));
     }
     assert_eq!(entries(&snapshot), few);
+}
+
+#[test]
+fn a_task_in_its_nodes_network_is_closed_at_each_known_address_of_the_node() {
+    let task = |namespace| Task { namespace, service: Some("db"), has_static_port: false, has_kernel_port: false };
+    let tasks = [((1, 2), task("staging")), ((1, 3), task("shop")), ((2, 3), task("shop"))].into();
+    let mut snapshot = World { tasks, allowed: BTreeSet::new(), intentions: BTreeMap::new() }.snapshot(1);
+    let in_host = |number| Instance {
+        network: InstanceNetwork::Host,
+        address: node(number).address,
+        port: 5432,
+        ..instance("db@shop", number, 9)
+    };
+    snapshot
+        .routing
+        .services
+        .insert("db@shop".to_owned(), Arc::new(service("db@shop", 4, vec![in_host(1), in_host(2)])));
+    let first = fresh(&snapshot);
+
+    // The node gets a further interface later.
+    snapshot.uplink.as_mut().unwrap().closed_addresses.insert(ip("172.17.0.1"), "docker0".to_owned());
+    let compiled = compile(&snapshot, &first.indices);
+    for to in ["10.77.0.11", "10.64.1.1", "172.17.0.1", "10.77.0.12", "10.64.2.1"] {
+        let admits = |caller| may_connect(compiled.image(), address(caller), ip(to), 5432);
+        assert_eq!([(1, 2), (1, 3)].map(admits), [false, true], "{to}");
+    }
 }

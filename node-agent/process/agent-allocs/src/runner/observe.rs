@@ -140,6 +140,7 @@ impl Runner {
                 let observation = Observation {
                     silent_port,
                     listeners: listeners.unwrap_or_default(),
+                    udp_ports: udp_ports(netns.clone(), ports.all).await,
                     is_throttled: meter.is_throttled,
                     denied_egress: denied_egress(&*data_path, egress).await,
                     stalled_port,
@@ -261,6 +262,19 @@ async fn listeners(netns: Option<PathBuf>, ports: NetworkPorts, published: &[Soc
         Err(error) => tracing::debug!(%error, "failed to list the allocation's listeners"),
     }
     None
+}
+
+/// Empty if they cannot be read.
+async fn udp_ports(netns: Option<PathBuf>, ports: BTreeSet<u16>) -> Vec<u16> {
+    if ports.is_empty() {
+        return Vec::new();
+    }
+    match tokio::task::spawn_blocking(move || bpf_loader::udp_ports(netns.as_deref(), &ports)).await {
+        Ok(Ok(found)) => return found.into_iter().collect(),
+        Ok(Err(error)) => tracing::debug!(error = one_line(&error), "failed to list the allocation's UDP sockets"),
+        Err(error) => tracing::debug!(%error, "failed to list the allocation's UDP sockets"),
+    }
+    Vec::new()
 }
 
 /// Empty if they cannot be read.

@@ -71,6 +71,7 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observation {
     pub listeners: Vec<SocketAddr>,
+    pub udp_ports: Vec<u16>,
     pub is_throttled: bool,
     pub denied_egress: Option<SocketAddr>,
     pub stalled_port: Option<u16>,

@@ -25,6 +25,7 @@ impl AllocStateMachine {
             findings.killed_processes = observation.killed_processes.max(known);
             findings.full_volume = observation.full_volume;
             findings.listeners = observation.listeners;
+            findings.udp_ports = observation.udp_ports;
             findings.is_throttled = observation.is_throttled;
             findings.denied_egress = observation.denied_egress;
         });

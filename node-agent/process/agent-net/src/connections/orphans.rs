@@ -92,9 +92,9 @@ impl OrphanedSockets {
 fn gone_udp_instances(service: Option<&RoutedService>) -> BTreeSet<SocketAddrV4> {
     let mut gone = BTreeSet::new();
     for instance in service.iter().flat_map(|service| &service.instances).filter(|instance| !instance.is_active()) {
-        if let Instance { address: IpAddr::V4(address), port, tags, .. } = &**instance
+        if let Instance { address: IpAddr::V4(address), port, .. } = &**instance
             && matches!(Failing::of(instance), Some(Failing::Gone | Failing::CutOff))
-            && tags.iter().any(|tag| dataplane::tags::enables_udp(tag))
+            && dataplane::tags::accepts_udp(instance)
         {
             gone.insert(SocketAddrV4::new(*address, *port));
         }

@@ -63,7 +63,8 @@ impl PortAccess {
     pub fn on_routing(&mut self, old: Option<&RoutingSnapshot>, new: &RoutingSnapshot, has_new_nodes: bool) {
         let is_affected = old.is_none_or(|old| {
             let mut changed = old.services_changed(new).flat_map(|(old, new)| old.into_iter().chain(new));
-            (!self.allowlists.is_empty() && (has_new_nodes || old.addresses != new.addresses))
+            (!self.allowlists.is_empty()
+                && (has_new_nodes || old.addresses != new.addresses || old.mesh.allocs != new.mesh.allocs))
                 || changed.any(|service| self.allowlists.depend_on(service))
         });
         if is_affected {

@@ -344,6 +344,8 @@ impl ToPb<pb::Balancing> for Balancing {
             is_canary: self.is_canary,
             has_static_port: self.has_static_port,
             is_unbound: self.is_unbound,
+            has_udp_socket: self.has_udp_socket,
+            hidden_host_port: self.hidden_host_port.map(u32::from),
             connect: connect::to_mode(self.connect).into(),
             protocol: self.protocol.map(|protocol| protocol.as_str().to_owned()),
         }
@@ -371,6 +373,8 @@ impl ToModel<Balancing> for pb::Balancing {
             is_canary: self.is_canary,
             has_static_port: self.has_static_port,
             is_unbound: self.is_unbound,
+            has_udp_socket: self.has_udp_socket,
+            hidden_host_port: self.hidden_host_port.map(|port| number(port, "hidden_host_port")).transpose()?,
             connect: connect::mode(self.connect),
             protocol: self.protocol.and_then(|text| text.parse().ok()),
         })
