@@ -794,6 +794,12 @@ impl IntentionKey {
     pub const PORT_BITS: u32 = 64;
     /// Length in bits of a whole key.
     pub const BITS: u32 = 96;
+    /// Linux gives clients ports from this one on. They are those whose first bit is set.
+    pub const CLIENT_PORT_MIN: u16 = 1 << 15;
+    /// The verdict for an identity that may not connect.
+    pub const DENIED: u32 = 0;
+    /// The verdict for an identity that may use both protocols.
+    pub const ALLOWED: u32 = 1;
 }
 
 impl Slots {
@@ -855,7 +861,8 @@ pub mod maps {
         /// removed, and a restarted agent replaces all.
         WORKLOADS "workloads" LpmTrie<Be32, u32> WORKLOADS_MAX = 131_072;
         /// `prefix, IntentionKey -> 1` for identities that may connect, 0 for others. A prefix without the identity is
-        /// for all that have no entry of their own.
+        /// for all that have no entry of their own. The number of TCP or UDP allows that protocol, and leaves the other
+        /// one to the entries for all ports.
         INTENTIONS "intentions" LpmTrie<IntentionKey, u32> INTENTIONS_MAX = 262_144;
         /// `prefix, EgressKey -> 1` for what an egress policy lists. An allocation with a policy also has a 0 for its
         /// address alone. Not preallocated.

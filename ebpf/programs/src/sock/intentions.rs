@@ -22,7 +22,7 @@ use crate::{
         tuple::SocketTuple,
     },
 };
-use abi::{Be16, Be32, IntentionKey, Ip6, PROTO_TCP, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
+use abi::{Be16, Be32, IntentionKey, Ip6, PROTO_TCP, PROTO_UDP, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
 use aya_ebpf::{
     bindings::{
         bpf_sk_lookup,
@@ -67,7 +67,7 @@ fn is_lookup_allowed(ctx: &SkLookupContext) -> bool {
 
     // Then the intentions do.
     let Some([client, server]) = addresses(&tuple) else { return true };
-    if is_allowed(client, server, tuple.local_port) {
+    if is_allowed(client, server, tuple.local_port, proto, End::Receiver) {
         return true;
     }
     events::set_packet(
@@ -150,10 +150,17 @@ pub fn is_needed() -> bool {
     UPLINK.get(0).is_some_and(|uplink| uplink.flags & UPLINK_INTENTIONS != 0)
 }
 
+/// The socket at which a call is judged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    Sender,
+    Receiver,
+}
+
 /// Whether a client may connect to an allocation's port. Nodes and external clients always may, and
 /// an allocation may connect to itself.
 #[inline(always)]
-pub fn is_allowed(client: Be32, addr: Be32, port: Be16) -> bool {
+pub fn is_allowed(client: Be32, addr: Be32, port: Be16, proto: u8, end: End) -> bool {
     if client == addr {
         return true;
     }
@@ -164,12 +171,17 @@ pub fn is_allowed(client: Be32, addr: Be32, port: Be16) -> bool {
     }
     // An intention for the port takes precedence over one for all ports of the address.
     let for_port = intention_for(addr, port, source);
-    let intention = if for_port == UNPROTECTED { intention_for(addr, Be16::default(), source) } else { for_port };
-    intention != DENIED
+    if for_port == IntentionKey::DENIED {
+        return false;
+    }
+    if for_port == IntentionKey::ALLOWED || for_port == proto as u32 {
+        return true;
+    }
+    // Only the receiver can tell that a datagram is a reply, by its connected socket.
+    let may_be_reply = end == End::Sender && proto == PROTO_UDP && port.get() >= IntentionKey::CLIENT_PORT_MIN;
+    may_be_reply || intention_for(addr, Be16::default(), source) != IntentionKey::DENIED
 }
 
-/// The value in [`INTENTIONS`] for an identity that may not connect.
-const DENIED: u32 = 0;
 /// The result of [`intention_for`] if no intention protects the port.
 const UNPROTECTED: u32 = u32::MAX;
 

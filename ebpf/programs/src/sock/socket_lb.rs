@@ -346,7 +346,7 @@ pub fn check_intentions<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
     if intentions::is_needed()
         && let Some(source) = netns_address(ctx)
         && let Some((addr, port)) = N::destination(ctx)
-        && !intentions::is_allowed(source, addr, port)
+        && !intentions::is_allowed(source, addr, port, protocol(ctx), intentions::End::Sender)
     {
         let l4 = Transport { src_port: Be16::default(), dst_port: port, proto: protocol(ctx), flags: 0 };
         events::set_packet(source, addr, &l4);

@@ -214,6 +214,9 @@ pub struct Target {
     /// Whether callers of every namespace may use it.
     #[serde(default)]
     pub is_published: bool,
+    /// Whether it leaves TCP to the allocation's service with all ports.
+    #[serde(default)]
+    pub is_udp_only: bool,
     /// Set if this is a terminating gateway, which leads there and not to `to`.
     #[serde(default)]
     pub external: Option<External>,

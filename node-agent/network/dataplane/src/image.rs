@@ -1,7 +1,7 @@
 //! The content of the kernel maps as a value. [`crate::compile()`] produces the intended one, the
 //! present one is read from the maps, and [`diff`] determines what has to be written.
 
-use crate::intentions::{Verdicts, Workloads};
+use crate::intentions::{Verdict, Verdicts, Workloads};
 use crate::tags::Proto;
 use abi::{Backend, Be32, Endpoint, IntentionKey, Ip6, Node, Policy, RingHead, Source, Uplink, VipKey, VipValue};
 use std::cmp::Reverse;
@@ -161,7 +161,7 @@ pub enum Write {
     RemoveSource(Source, u8),
     SetWorkload(Be32, u8, u32),
     RemoveWorkload(Be32, u8),
-    SetIntention(IntentionKey, u8, bool),
+    SetIntention(IntentionKey, u8, Verdict),
     RemoveIntention(IntentionKey, u8),
     SetVip(VipKey, VipValue),
     RemoveVip(VipKey),
@@ -218,11 +218,11 @@ fn set_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>
     verdicts.sort_by_key(|((attempt, len), _)| (attempt.port.get() == model::EVERY_PORT, Reverse(*len)));
     let mut exceptions = Vec::new();
     let mut defaults = Vec::new();
-    for (key @ (attempt, len), allowed) in verdicts {
+    for (key @ (attempt, len), verdict) in verdicts {
         // A port's first verdict takes it out of those for all ports.
         let is_new_port = attempt.port.get() != model::EVERY_PORT && !present.intentions.contains_key(key);
         let is_exception = u32::from(*len) > IntentionKey::PORT_BITS || is_new_port;
-        if is_exception { &mut exceptions } else { &mut defaults }.push(Write::SetIntention(*attempt, *len, *allowed));
+        if is_exception { &mut exceptions } else { &mut defaults }.push(Write::SetIntention(*attempt, *len, *verdict));
     }
 
     let identities = changed(&present.workloads, &wanted.workloads);

@@ -132,7 +132,7 @@ impl Explainer<'_> {
         };
         let maps = (&self.image.workloads, &self.image.intentions);
         let is_new = is_syn || proto == Proto::Udp;
-        let (identity, allowed) = intentions::verdict(maps, self.map_key(src), addr, port).filter(|_| is_new)?;
+        let (identity, allowed) = intentions::verdict(maps, self.map_key(src), addr, port, proto).filter(|_| is_new)?;
 
         let services = self.compilation.map(|compilation| compilation.indices.intentions.services_of(identity));
         let client = match services {

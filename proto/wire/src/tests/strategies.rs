@@ -1783,7 +1783,11 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
 }
 
 fn routed_alloc() -> impl Strategy<Value = RoutedAlloc> {
-    let guarded = (any::<u16>(), word()).prop_map(|(port, service)| GuardedPort { port, service });
+    let guarded = (any::<u16>(), word(), any::<Option<u8>>()).prop_map(|(port, service, only_protocol)| GuardedPort {
+        port,
+        service,
+        only_protocol,
+    });
     (uuid(), any::<IpAddr>(), vec(word(), 0..3), vec(guarded, 0..3), word(), vec(any::<u16>(), 0..3), any::<bool>())
         .prop_map(|(id, address, services, guarded, namespace, open_ports, is_lost)| RoutedAlloc {
             id: AllocId(id),

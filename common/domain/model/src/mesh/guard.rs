@@ -33,6 +33,25 @@ pub struct GuardedPort {
     pub port: u16,
     /// A [`key()`].
     pub service: String,
+    /// See [`Service::only_protocol`].
+    pub only_protocol: Option<u8>,
+}
+
+/// In a service's `meta`: `tcp` or `udp`. Compose sets it for a published port.
+pub const ONLY_PROTOCOL_KEY: &str = "meshctl_only_protocol";
+pub const IPPROTO_TCP: u8 = 6;
+pub const IPPROTO_UDP: u8 = 17;
+
+impl Service {
+    /// The number of the only protocol that this service opens its port for. About the other one, the allocation's service
+    /// with all ports decides.
+    pub fn only_protocol(&self) -> Option<u8> {
+        match self.meta.get(ONLY_PROTOCOL_KEY)?.as_str() {
+            "tcp" => Some(IPPROTO_TCP),
+            "udp" => Some(IPPROTO_UDP),
+            _ => None,
+        }
+    }
 }
 
 /// The access restrictions on a service's port.
@@ -65,8 +84,7 @@ impl Allocation {
         let mut routed = Vec::new();
         for (id, address, container) in networks {
             let guarded = self.services_in(container).filter(|service| service.is_guarded());
-            let guarded = guarded
-                .filter_map(|service| Some(GuardedPort { port: self.guarded_port(service)?, service: name(service) }));
+            let guarded = guarded.filter_map(|service| self.guarded_port(service));
             routed.push(RoutedAlloc {
                 id,
                 address,
@@ -103,17 +121,20 @@ impl Allocation {
     /// instances are registered. A `mesh.allow` that refers to node attributes is resolved by the servers only.
     pub fn port_guards(&self, container: Option<&str>) -> Vec<PortGuard> {
         let guards = self.services_in(container).filter_map(|service| {
-            let name = key(self.job_id().namespace(), &service.name).into_owned();
-            let at = GuardedPort { port: self.guarded_port(service)?, service: name };
+            let at = self.guarded_port(service)?;
             let allow = balancing::allowed_clients(self.meta_of(service));
             Some(PortGuard { at, is_enforced: service.is_guarded(), allow })
         });
         guards.filter(|guard| guard.is_enforced || !guard.allow.is_empty()).collect()
     }
 
-    fn guarded_port(&self, service: &Service) -> Option<u16> {
+    fn guarded_port(&self, service: &Service) -> Option<GuardedPort> {
         let port = self.port(service.port_label.as_ref()?)?.to;
-        Some(if service.has_every_port() { EVERY_PORT } else { port })
+        Some(GuardedPort {
+            port: if service.has_every_port() { EVERY_PORT } else { port },
+            service: key(self.job_id().namespace(), &service.name).into_owned(),
+            only_protocol: service.only_protocol(),
+        })
     }
 }
 

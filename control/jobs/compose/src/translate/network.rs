@@ -12,6 +12,7 @@ use crate::plan::{Kind, Port};
 use crate::problem::Result;
 use model::alloc::{TCP_ONLY, UDP_ONLY};
 use model::job::driver::builtin::{HEALTHCHECK, NO_PORT};
+use model::mesh::guard::ONLY_PROTOCOL_KEY;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -82,8 +83,14 @@ impl Draft<'_> {
             };
             let tags: Vec<String> = routes.texts()?.into_iter().map(route_tag).collect();
             let name = format!("{}-http", self.id);
-            let meta = if has_address { self.admit(&name, Audience::Everybody) } else { None };
-            self.group.add(catalog_service(&name, port, &tags).map("meta", meta.as_slice()).add(&check));
+            let mut meta = Vec::new();
+            if has_address {
+                meta.extend(self.admit(&name, Audience::Everybody));
+                if !tags.iter().any(|tag| tag.contains("proto=udp")) {
+                    meta.push((ONLY_PROTOCOL_KEY, quote("tcp")));
+                }
+            }
+            self.group.add(catalog_service(&name, port, &tags).map("meta", &meta).add(&check));
         }
         Ok(())
     }
@@ -184,6 +191,9 @@ impl Draft<'_> {
             let name = format!("{}-port-{target}", self.id);
             let mut meta = vec![("mesh.allow", quote("0.0.0.0/0, ::/0"))];
             meta.extend(self.admit(&name, Audience::Everybody));
+            if let [only] = Vec::from_iter(&protocols)[..] {
+                meta.push((ONLY_PROTOCOL_KEY, quote(only)));
+            }
             let mut block = Block::new("service");
             block.text("name", &name).text("port", &label).map("meta", &meta);
             services.push(block);
@@ -206,6 +216,7 @@ impl Draft<'_> {
             meta.push(("mesh.app_protocol", quote("http")));
         }
         meta.extend(self.admit(&name, if is_local { Audience::OwnNetworks } else { Audience::Everybody }));
+        meta.push((ONLY_PROTOCOL_KEY, quote(&port.protocol)));
 
         let mut block = catalog_service(&name, port.target, &[port.tag()]);
         block.map("meta", &meta);

@@ -93,6 +93,7 @@ impl LocalInstance {
         // Check both of the caller's claims: its own address, and the service at the address that it asks for.
         let caller = verified_caller(shared, tables, request)?;
         let target = choose_target(shared, tables, request, address)?;
+        let target = target.map(|chosen| target_for_tcp(tables, chosen, address));
         let target = target.map(|chosen| opening_target(tables, source, chosen, address).unwrap_or(chosen));
 
         // Find out where the instance listens, and which intentions protect it. A port of no service has none.
@@ -271,6 +272,15 @@ fn choose_target<'a>(
     Err(Answer::WrongTarget)
 }
 
+/// `chosen`, unless that opens its port only for UDP.
+fn target_for_tcp<'a>(tables: &'a Tables, chosen: &'a Arc<LocalTarget>, address: SocketAddr) -> &'a Arc<LocalTarget> {
+    if !chosen.target.is_udp_only {
+        return chosen;
+    }
+    let mut others = tables.local.targets_at(address);
+    others.find(|other| !has_own_port(other) && Arc::ptr_eq(&other.netns, &chosen.netns)).unwrap_or(chosen)
+}
+
 /// Another service of the allocation that opens the port to a caller whom `chosen` denies, as a published port of Compose does.
 /// The kernel decides likewise for callers on this node, and without the mesh.
 fn opening_target<'a>(
@@ -289,6 +299,7 @@ fn opening_target<'a>(
         let is_opened =
             other.target.is_published || tables.intentions.of(source, &other.protection.service) == Some(true);
         has_own_port(other)
+            && !other.target.is_udp_only
             && Arc::ptr_eq(&other.netns, &chosen.netns)
             && is_opened
             && tables.verdict(source, &other.protection) == IntentionVerdict::Allow

@@ -34,6 +34,7 @@ pub fn target(address: SocketAddr, service: &str) -> Target {
         to_ipv6: None,
         enforce: false,
         is_published: false,
+        is_udp_only: false,
         external: None,
     }
 }
@@ -320,6 +321,10 @@ async fn a_port_is_open_if_another_service_of_the_allocation_publishes_it() {
     cluster.server.allow("*", "db-5432", false);
     cluster.sync().await;
     assert!(cluster.call().await.is_err(), "both of its services deny the caller");
+    let for_udp = Target { is_published: true, is_udp_only: true, ..target(cluster.db, "db-udp") };
+    cluster.server.alloc("db").targets.push(for_udp);
+    cluster.sync().await;
+    assert!(cluster.call().await.is_err(), "a port that is published for UDP opens no tunnel");
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ use aya::{
     },
     programs::ProgramFd,
 };
-use dataplane::{MapDelta, MapImage, Ring, Write, mesh::MeshWrite};
+use dataplane::{MapDelta, MapImage, Ring, Write, intentions::Verdict, mesh::MeshWrite};
 
 use crate::{
     FlowPressure, KernelError,
@@ -176,9 +176,9 @@ impl Maps {
             Write::RemoveWorkload(addr, len) => {
                 removed(name::WORKLOADS, self.workloads.remove(&Key::new((*len).into(), *addr)))
             }
-            Write::SetIntention(attempt, len, allowed) => {
+            Write::SetIntention(attempt, len, verdict) => {
                 let key = Key::new((*len).into(), *attempt);
-                self.intentions.insert(&key, &u32::from(*allowed), 0).map_err(on_map(name::INTENTIONS))
+                self.intentions.insert(&key, &verdict.word(), 0).map_err(on_map(name::INTENTIONS))
             }
             Write::RemoveIntention(attempt, len) => {
                 removed(name::INTENTIONS, self.intentions.remove(&Key::new((*len).into(), *attempt)))
@@ -331,7 +331,7 @@ impl Maps {
             workloads: prefixes(name::WORKLOADS, &self.workloads)?,
             intentions: prefixes(name::INTENTIONS, &self.intentions)?
                 .into_iter()
-                .map(|(key, allowed)| (key, allowed != 0))
+                .map(|(key, word)| (key, Verdict::of_word(word)))
                 .collect(),
         })
     }

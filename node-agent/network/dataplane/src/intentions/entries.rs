@@ -4,8 +4,9 @@
 
 use super::identities::{Caller, NAMESPACE_BITS, namespace_of};
 use super::ports::Protection;
-use super::{HOST_LEN, Intentions, Verdicts, Workloads};
+use super::{HOST_LEN, Intentions, Verdict, Verdicts, Workloads};
 use crate::compile::be32;
+use crate::tags::Proto;
 use abi::{Be16, Be32, IntentionKey, WORKLOAD_NO_SERVICE, WORKLOAD_NODE, maps};
 use model::mesh::restrictions::unnamed_in;
 use model::namespace::split;
@@ -14,8 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const PORT_BITS: u8 = IntentionKey::PORT_BITS as u8;
 const IDENTITY_BITS: u8 = IntentionKey::BITS as u8;
-/// Linux gives clients ports from this one on. They are those whose first bit is set.
-const CLIENT_PORTS: u16 = 1 << 15;
+const CLIENT_PORTS: u16 = IntentionKey::CLIENT_PORT_MIN;
 const CLIENT_PORTS_BITS: u8 = HOST_LEN + 1;
 
 #[derive(Debug, Default)]
@@ -92,7 +92,9 @@ impl Intentions {
             };
             capacity = left;
             if protected.admits_replies {
-                entries.verdicts.insert((attempt(addr, CLIENT_PORTS, 0), CLIENT_PORTS_BITS), true);
+                entries
+                    .verdicts
+                    .insert((attempt(addr, CLIENT_PORTS, 0), CLIENT_PORTS_BITS), Verdict::AllowOnly(Proto::Udp));
             }
             ports.extend(protected.by_port.into_iter().map(|(port, protection)| (addr, port, protection)));
         }
@@ -103,6 +105,8 @@ impl Intentions {
         for (addr, port, protection) in ports {
             let verdicts = evaluated.entry(self.without_needless_names(&protection));
             let verdicts = verdicts.or_insert_with_key(|protection| self.evaluate(protection, &named, is_known));
+            let allowed = protection.only_protocol.map_or(Verdict::Allow, Verdict::AllowOnly);
+            let verdict_for = |is_allowed: bool| if is_allowed { allowed } else { Verdict::Deny };
             let fits = verdicts.exceptions.len() <= capacity;
             if !fits || !is_known {
                 entries.overflowed.extend(services_of(&protection));
@@ -110,13 +114,13 @@ impl Intentions {
             if !fits {
                 // The port denies everybody, unless its own node can still decide.
                 let is_left_to_others = protection.guards.is_empty() && !self.is_own(addr);
-                entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), is_left_to_others);
+                entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdict_for(is_left_to_others));
                 continue;
             }
             capacity -= verdicts.exceptions.len();
-            entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdicts.default);
+            entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdict_for(verdicts.default));
             for (identity, len, is_allowed) in &verdicts.exceptions {
-                entries.verdicts.insert((attempt(addr, port, *identity), *len), *is_allowed);
+                entries.verdicts.insert((attempt(addr, port, *identity), *len), verdict_for(*is_allowed));
             }
         }
     }
@@ -133,7 +137,7 @@ impl Intentions {
                 && policy.audits(service) == policy.audits(&typical);
             targets.insert((if is_typical { typical } else { service.clone() }, *visibility));
         }
-        Protection { guards: protection.guards.clone(), targets }
+        Protection { guards: protection.guards.clone(), targets, only_protocol: None }
     }
 
     /// `named`: the callers that may differ from the others in their namespace.
@@ -169,14 +173,14 @@ impl Intentions {
         PortVerdicts { default, exceptions }
     }
 
-    fn admits(&self, Protection { guards, targets }: &Protection, sources: &[String]) -> bool {
+    fn admits(&self, Protection { guards, targets, .. }: &Protection, sources: &[String]) -> bool {
         let passes = |guard: &String| self.rules.as_ref().is_some_and(|rules| rules.allow_caller(sources, guard));
         let reaches = |(service, visibility): &(String, _)| self.mesh.refusal(sources, service, *visibility).is_none();
         (guards.is_empty() || guards.iter().any(passes)) && (targets.is_empty() || targets.iter().any(reaches))
     }
 }
 
-fn services_of(Protection { guards, targets }: &Protection) -> impl Iterator<Item = String> {
+fn services_of(Protection { guards, targets, .. }: &Protection) -> impl Iterator<Item = String> {
     let named = targets.iter().map(|(service, _)| service).filter(|service| !split(service).1.is_empty());
     guards.iter().chain(named).cloned()
 }
@@ -185,12 +189,13 @@ fn attempt(addr: Be32, port: u16, source: u32) -> IntentionKey {
     IntentionKey { addr, port: Be16::new(port), pad: 0, source }
 }
 
-/// Looks up a connection attempt as the programs do. `None` if intentions do not apply to it.
+/// Looks up a connection attempt as the receiver's program does. `None` if intentions do not apply to it.
 pub(crate) fn verdict(
     (workloads, verdicts): (&Workloads, &Verdicts),
     client: Be32,
     addr: Be32,
     port: u16,
+    proto: Proto,
 ) -> Option<(u32, bool)> {
     // The client's identity is that of the longest prefix that matches its address.
     let prefix =
@@ -208,7 +213,11 @@ pub(crate) fn verdict(
             (attempt(addr, port, 0), PORT_BITS),
             (attempt(addr, port & CLIENT_PORTS, 0), CLIENT_PORTS_BITS),
         ];
-        keys.iter().find_map(|key| verdicts.get(key))
+        match keys.iter().find_map(|key| verdicts.get(key))? {
+            Verdict::Deny => Some(false),
+            Verdict::Allow => Some(true),
+            Verdict::AllowOnly(only) => (*only == proto).then_some(true),
+        }
     };
-    at(port).or_else(|| at(EVERY_PORT)).map(|allowed| (identity, *allowed))
+    at(port).or_else(|| at(EVERY_PORT)).map(|is_allowed| (identity, is_allowed))
 }

@@ -12,6 +12,7 @@ pub(crate) use entries::verdict;
 
 use crate::compile::be32;
 use crate::snapshot::Snapshot;
+use crate::tags::Proto;
 use abi::{Be32, IntentionKey};
 use identities::{Caller, Identities, Novelty};
 use imbl::OrdSet;
@@ -29,7 +30,34 @@ use std::sync::Arc;
 /// Entries of the map `workloads`: identities by address and prefix length.
 pub type Workloads = BTreeMap<(Be32, u8), u32>;
 /// Entries of the map `intentions`: whether an attempt succeeds, by its key and prefix length.
-pub type Verdicts = BTreeMap<(IntentionKey, u8), bool>;
+pub type Verdicts = BTreeMap<(IntentionKey, u8), Verdict>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Deny,
+    Allow,
+    /// The entries for all ports decide about the other protocol.
+    AllowOnly(Proto),
+}
+
+impl Verdict {
+    /// Its value in the map.
+    pub fn word(self) -> u32 {
+        match self {
+            Self::Deny => IntentionKey::DENIED,
+            Self::Allow => IntentionKey::ALLOWED,
+            Self::AllowOnly(proto) => proto.number().into(),
+        }
+    }
+
+    pub fn of_word(word: u32) -> Self {
+        match word {
+            IntentionKey::DENIED => Self::Deny,
+            IntentionKey::ALLOWED => Self::Allow,
+            number => Self::AllowOnly(Proto::of(number as u8)),
+        }
+    }
+}
 
 /// Prefix length of a single address.
 const HOST_LEN: u8 = 32;
@@ -42,9 +70,9 @@ pub struct EnforcedIntentions {
 }
 
 impl EnforcedIntentions {
-    /// Whether the programs would refuse a new connection.
+    /// Whether the programs would refuse a new TCP connection.
     pub fn denies(&self, client: Ipv4Addr, to: SocketAddrV4) -> bool {
-        let found = verdict((&self.workloads, &self.verdicts), client.into(), (*to.ip()).into(), to.port());
+        let found = verdict((&self.workloads, &self.verdicts), client.into(), (*to.ip()).into(), to.port(), Proto::Tcp);
         found.is_some_and(|(_, is_allowed)| !is_allowed)
     }
 }

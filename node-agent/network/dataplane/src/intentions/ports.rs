@@ -2,6 +2,7 @@
 
 use super::Intentions;
 use super::listeners::Listener;
+use crate::tags::Proto;
 use abi::Be32;
 use model::mesh::restrictions::unnamed_in;
 use model::namespace::split;
@@ -16,6 +17,8 @@ pub(super) struct Protection {
     pub guards: BTreeSet<String>,
     /// Services to which only [`model::Restrictions`] apply.
     pub targets: BTreeSet<(String, Visibility)>,
+    /// Set if the guards open the port for one protocol, and leave the other to those of all ports.
+    pub only_protocol: Option<Proto>,
 }
 
 #[derive(Debug, Default)]
@@ -23,7 +26,7 @@ pub(super) struct ProtectedPorts {
     /// [`EVERY_PORT`] stands for all that are not listed.
     pub by_port: BTreeMap<u16, Protection>,
     /// Only the namespace closes the ports that are not listed. The kernel cannot tell a reply to a datagram from a call, so the
-    /// upper half of the ports, where clients have theirs, stays open.
+    /// upper half of the ports, where clients have theirs, stays open for UDP.
     pub admits_replies: bool,
 }
 
@@ -32,7 +35,10 @@ impl Intentions {
         let guards = self.guards_at(address);
         let mut ports = ProtectedPorts::default();
         for (port, services) in &guards {
-            ports.by_port.entry(*port).or_default().guards.clone_from(services);
+            let only_protocol = self.only_protocol_at(address, *port).filter(|_| guards.contains_key(&EVERY_PORT));
+            ports
+                .by_port
+                .insert(*port, Protection { guards: services.clone(), only_protocol, ..Protection::default() });
         }
         if !self.mesh.policy.restrictions.apply {
             return ports;
@@ -63,7 +69,9 @@ impl Intentions {
         for (port, targets) in targets {
             if has_every_port || guards.contains_key(&port) || self.can_refuse(&targets) {
                 let guards = guards.get(&port).or(guards.get(&EVERY_PORT)).cloned().unwrap_or_default();
-                ports.by_port.insert(port, Protection { guards, targets });
+                let protection = ports.by_port.entry(port).or_default();
+                protection.guards = guards;
+                protection.targets = targets;
             }
         }
         ports
@@ -75,6 +83,14 @@ impl Intentions {
             ports.entry(guarded.port).or_default().insert(guarded.service.clone());
         }
         ports
+    }
+
+    /// The protocol for which all guards of a single port open it, if that is only one.
+    fn only_protocol_at(&self, address: Be32, port: u16) -> Option<Proto> {
+        let guards = self.at(address).flat_map(|alloc| &alloc.guarded).filter(|guard| guard.port == port);
+        let mut protocols = guards.map(|guard| guard.only_protocol);
+        let first = protocols.next()??;
+        (port != EVERY_PORT && protocols.all(|other| other == Some(first))).then(|| Proto::of(first))
     }
 
     fn targets_at(&self, address: Be32) -> BTreeMap<u16, BTreeSet<(String, Visibility)>> {

@@ -17,7 +17,11 @@ fn rules(rules: impl IntoIterator<Item = Rule>) -> Option<Arc<ConnectRules>> {
 
 /// The allocation `host` of node `number`. All services that it guards are at one port.
 fn alloc(id: u128, number: u8, host: u8, services: &[&str], guarded: &[(u16, &str)]) -> RoutedAlloc {
-    let port = |(port, service): &(u16, &str)| GuardedPort { port: *port, service: (*service).to_owned() };
+    let port = |(port, service): &(u16, &str)| GuardedPort {
+        port: *port,
+        service: (*service).to_owned(),
+        only_protocol: None,
+    };
     RoutedAlloc {
         id: AllocId::from_random(id),
         address: IpAddr::V4(Ipv4Addr::new(10, 64, number, host)),
@@ -34,8 +38,12 @@ fn with_allocs(snapshot: &mut Snapshot, allocs: impl IntoIterator<Item = RoutedA
 }
 
 pub(super) fn may_connect(image: &MapImage, client: IpAddr, to: IpAddr, port: u16) -> bool {
+    may_call(image, client, to, port, Proto::Tcp)
+}
+
+pub(super) fn may_call(image: &MapImage, client: IpAddr, to: IpAddr, port: u16, proto: Proto) -> bool {
     let [client, to] = [client, to].map(|address| crate::compile::be32(address).expect("IPv4"));
-    verdict((&image.workloads, &image.intentions), client, to, port).is_none_or(|(_, allowed)| allowed)
+    verdict((&image.workloads, &image.intentions), client, to, port, proto).is_none_or(|(_, allowed)| allowed)
 }
 
 /// Clients and destinations: allocations, a node's own address, and one outside.
@@ -172,6 +180,27 @@ fn only_a_compose_service_admits_a_caller_that_its_node_has_not_heard_of() {
         let admits = |client| may_connect(compilation.image(), ip(client), ip("10.64.1.2"), 8080);
         assert_eq!(["10.64.2.2", "10.64.2.3", "10.64.2.4"].map(admits), [true, false, admits_unknown], "{source}");
     }
+}
+
+#[test]
+fn a_port_that_is_published_for_one_protocol_stays_closed_for_the_other() {
+    let admitted_with = |published: &[Proto]| {
+        let mut snapshot = snapshot(Vec::new());
+        snapshot.rules = rules([rule("api", "logs", true), rule(ANY, "logs", false), rule(ANY, "logs-514", true)]);
+        let mut callee = alloc(1, 1, 2, &["logs", "logs-514"], &[(0, "logs")]);
+        for proto in published {
+            let only_protocol = Some(proto.number());
+            callee.guarded.push(GuardedPort { port: 514, service: "logs-514".to_owned(), only_protocol });
+        }
+        with_allocs(&mut snapshot, [callee, alloc(2, 2, 2, &["api"], &[]), alloc(3, 2, 3, &["other"], &[])]);
+        let compilation = fresh(&snapshot);
+        ["10.64.2.2", "10.64.2.3"].map(|client| {
+            [Proto::Tcp, Proto::Udp].map(|proto| may_call(compilation.image(), ip(client), ip("10.64.1.2"), 514, proto))
+        })
+    };
+    assert_eq!(admitted_with(&[Proto::Udp]), [[true, true], [false, true]]);
+    assert_eq!(admitted_with(&[Proto::Tcp]), [[true, true], [true, false]]);
+    assert_eq!(admitted_with(&[Proto::Tcp, Proto::Udp]), [[true; 2]; 2]);
 }
 
 #[test]

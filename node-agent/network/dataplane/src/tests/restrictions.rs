@@ -1,6 +1,6 @@
 //! Compares the maps of two nodes with a plain model of who may call what, for generated namespaces, jobs and intentions.
 
-use super::intentions::may_connect;
+use super::intentions::{may_call, may_connect};
 use super::*;
 use model::{Advertised, MeshPolicy, Restrictions, RoutedAlloc, RoutedIntention, namespace};
 
@@ -40,7 +40,7 @@ impl World {
         let is_open =
             caller.namespace == called.namespace || self.allowed.contains(&(caller.namespace, called.namespace));
         let Some(service) = called.key().filter(|_| port == SERVICE_PORT) else {
-            return is_open || port == OPEN_PORT || port == CLIENT_PORT;
+            return is_open || port == OPEN_PORT;
         };
         let source = caller.key().unwrap_or_default();
         let intention = |from: &str, to: &str| self.intentions.get(&(from.to_owned(), to.to_owned())).copied();
@@ -231,6 +231,13 @@ fn two_namespaces() -> World {
     let task = |namespace| Task { namespace, service: Some("db"), has_static_port: false, has_kernel_port: false };
     let tasks = [((1, 2), task("shop")), ((2, 2), task("shop")), ((2, 3), task("staging"))].into();
     World { tasks, allowed: BTreeSet::new(), intentions: BTreeMap::new() }
+}
+
+#[test]
+fn another_namespace_reaches_the_ports_of_clients_only_with_datagrams() {
+    let image = fresh(&two_namespaces().snapshot(1)).image().clone();
+    let admits = |proto| may_call(&image, address((2, 3)), address((1, 2)), CLIENT_PORT, proto);
+    assert_eq!([Proto::Tcp, Proto::Udp].map(admits), [false, true]);
 }
 
 #[test]

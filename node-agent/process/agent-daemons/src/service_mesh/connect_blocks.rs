@@ -105,6 +105,7 @@ impl Gateways<'_> {
                 to_ipv6: None,
                 enforce: true,
                 is_published: false,
+                is_udp_only: false,
                 external: Some(external),
             }
         };

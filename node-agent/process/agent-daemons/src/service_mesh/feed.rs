@@ -316,6 +316,7 @@ fn host_target(address: SocketAddr, service: &str) -> Target {
         to_ipv6: None,
         enforce: false,
         is_published: true,
+        is_udp_only: false,
         external: None,
     }
 }

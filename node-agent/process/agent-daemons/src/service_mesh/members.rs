@@ -291,6 +291,7 @@ impl Member {
             to_ipv6: mapped.filter(|_| behind_sidecar.is_none()).map(|mapped| (mapped, port).into()),
             enforce: service.connect.is_some() || service.is_guarded(),
             is_published: visibility == model::Visibility::Published,
+            is_udp_only: service.only_protocol() == Some(model::mesh::guard::IPPROTO_UDP),
             external: None,
         };
         let serves_all = requested_vip_port(self.alloc.meta_of(service)) == Ok(Some(EVERY_PORT));

@@ -261,7 +261,7 @@ fn port(host_port: u16) -> NetworkRequest {
 
 /// As [`port`], where the service behind it restricts its clients.
 fn guarded(host_port: u16, service: &str, is_enforced: bool, allow: &[&str]) -> NetworkRequest {
-    let at = GuardedPort { port: 8080, service: service.to_owned() };
+    let at = GuardedPort { port: 8080, service: service.to_owned(), only_protocol: None };
     let allow = allow.iter().map(|range| range.parse().expect("a range")).collect();
     NetworkRequest { guards: vec![PortGuard { at, is_enforced, allow }], ..port(host_port) }
 }
@@ -894,7 +894,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     echo(&inside(0));
     let services = ["db", "web", "", "web", "api", ""];
     let alloc = |number: usize| {
-        let guarded = [8080, 8082].map(|port| GuardedPort { port, service: "db".to_owned() });
+        let guarded = [8080, 8082].map(|port| GuardedPort { port, service: "db".to_owned(), only_protocol: None });
         let alloc = RoutedAlloc {
             id: id(number as u128),
             address: address(number),

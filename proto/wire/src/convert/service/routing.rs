@@ -199,7 +199,7 @@ impl ToModel<RoutedService> for pb::RoutedService {
 
 message! { RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded, namespace, open_ports, is_lost } }
 
-message! { GuardedPort = pb::GuardedPort { port, service } }
+message! { GuardedPort = pb::GuardedPort { port, service, only_protocol } }
 
 message! { HeldRoutes = pb::HeldRoutes { tags, allow } }
 message! { HeldRoute = pb::HeldRoute { job_id, service, tag, allow } }
