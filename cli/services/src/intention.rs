@@ -106,8 +106,13 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
             pair.warn_of_misspellings(endpoint);
         }
         Command::Delete { pair } => {
+            let existed = endpoint.get_optional::<IgnoredAny>(&pair.path("exact"))?.is_some();
             endpoint.delete::<IgnoredAny>(&pair.path("exact"))?;
-            println!("Deleted: {}", pair.label());
+            if existed {
+                println!("Deleted: {}", pair.label());
+            } else {
+                println!("There is no intention {}; `meshctl intention list` shows those that exist", pair.label());
+            }
         }
         Command::Check { pair } => {
             if !endpoint.get::<IntentionCheck>(&pair.path("check"))?.allowed {

@@ -10,7 +10,10 @@ use compose::{
 };
 use model::job::data::IMAGE_VOLUMES;
 use nomad_api::replies::JobHealth;
-use nomad_api::{AllocationListStub, HostVolumeStub, Job, JobListStub, JobRegisterRequest, JobSubmission, VolumeClaim};
+use nomad_api::{
+    AllocationListStub, HostVolumeStub, Job, JobListStub, JobRegisterRequest, JobRegisterResponse, JobSubmission,
+    VolumeClaim,
+};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -196,7 +199,14 @@ impl Deployed {
         let source = service.job_file.clone();
         let submission = Some(JobSubmission { source, format: "hcl2".to_owned(), ..JobSubmission::default() });
         let request = JobRegisterRequest { job: Some(Job::as_written(&service.job)), submission, ..Default::default() };
-        self.endpoint.put::<IgnoredAny>("/v1/jobs", &request).map(drop)
+        let reply: JobRegisterResponse = self.endpoint.put("/v1/jobs", &request)?;
+
+        // Those about the job itself would name settings that a Compose file does not have.
+        let of_job = request.job.iter().flat_map(Job::warnings).collect::<Vec<_>>();
+        for warning in reply.warnings.lines().filter(|line| !of_job.iter().any(|known| known == line)) {
+            eprintln!("{}: warning: {warning}", service.name);
+        }
+        Ok(())
     }
 
     /// Replaces the job's instances that have ended, whatever its `restart` says.

@@ -9,12 +9,11 @@
 //! typed problem of its service and does not affect other routes.
 
 use crate::tag::{Excerpt, Tag};
+use model::mesh::guard::{IPPROTO_TCP, IPPROTO_UDP};
 use model::{ConnectionPolicy, ConnectionPolicyError, Instance, Visibility};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use thiserror::Error;
 
-const IPPROTO_TCP: u8 = 6;
-const IPPROTO_UDP: u8 = 17;
 pub(crate) const POOL_OPTION: &str = "pool=";
 
 /// A layer 4 route: flows to this port of the nodes' own addresses go to the instances with the tag.
@@ -90,6 +89,11 @@ pub enum TagProblem {
     Proto(Excerpt),
     #[error("the option `{0}` is not supported yet for TCP routes; remove it")]
     Option(Excerpt),
+    #[error(
+        "`{0}` does not restrict a kernel port, so the port stays closed; list its clients in the service's meta \
+         instead, as in `\"mesh.allow\" = \"10.0.0.0/8\"`"
+    )]
+    Access(Excerpt),
     #[error("invalid option `{0}`: {1}")]
     Value(Excerpt, ConnectionPolicyError),
     #[error("invalid option `{0}`: UDP has no connections; remove it or write proto=tcp")]
@@ -195,6 +199,7 @@ fn check_option(option: &str, proto: Proto) -> Result<(), TagProblem> {
     match ConnectionPolicy::default().with(key, value) {
         Ok(_) if proto == Proto::Tcp => Ok(()),
         Ok(_) => Err(TagProblem::NeedsTcp(Excerpt::of(option))),
+        Err(_) if matches!(key, "allow" | "deny") => Err(TagProblem::Access(Excerpt::of(option))),
         Err(ConnectionPolicyError::UnknownKey) => Err(TagProblem::Option(Excerpt::of(option))),
         Err(error) => Err(TagProblem::Value(Excerpt::of(option), error)),
     }
@@ -244,7 +249,9 @@ mod tests {
             let tag = format!("urlprefix-{address}:80 proto=tcp");
             assert_eq!(problem(&tag), Some(TagProblem::Address(excerpt(address))));
         }
-        assert_eq!(problem("urlprefix-:80 proto=tcp allow=ip:10.0.0.0/8"), Some(option("allow=ip:10.0.0.0/8")));
+        assert_eq!(problem("urlprefix-:80 proto=tcp strip=/a"), Some(option("strip=/a")));
+        let guarded = problem("urlprefix-:80 proto=tcp allow=ip:10.0.0.0/8").expect("a problem").to_string();
+        assert!(guarded.contains("mesh.allow") && !guarded.contains("remove"), "{guarded}");
         assert_eq!(parse("urlprefix-:80 proto=tcp pxyproto=true"), None, "the ingress has to write a header");
     }
 

@@ -305,11 +305,19 @@ fn duration(text: &str) -> Option<Duration> {
 fn ranges(text: &str) -> Result<Vec<IpNet>, &str> {
     let range = |text: &str| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
     let named = text.split(',').map(str::trim);
-    let mut ranges =
-        named.map(|text| range(text).map(|range| range.trunc()).ok_or(text)).collect::<Result<Vec<_>, _>>()?;
+    let mut ranges = named.map(|text| range(text).map(canonical).ok_or(text)).collect::<Result<Vec<_>, _>>()?;
     ranges.sort_unstable();
     ranges.dedup();
     Ok(ranges)
+}
+
+/// Without host bits, and as IPv4 if it is written like `::ffff:10.0.0.1`, as programs with an IPv6 socket log their clients.
+fn canonical(range: IpNet) -> IpNet {
+    let range = range.trunc();
+    match range.addr().to_canonical() {
+        address @ IpAddr::V4(_) if range.addr().is_ipv6() => IpNet::new_assert(address, range.prefix_len() - 96),
+        _ => range,
+    }
 }
 
 #[cfg(test)]
@@ -352,6 +360,7 @@ mod tests {
     fn an_allow_list_restricts_address_families() {
         let families = |pairs: &[(&str, &str)]| parse(pairs).map(|balancing| balancing.families);
         assert_eq!(families(&[("mesh.allow", "2001:db8::1")]), Ok(Families::Ipv6));
+        assert_eq!(ranges("::ffff:10.0.0.100, ::ffff:10.1.0.0/112"), ranges("10.0.0.100, 10.1.0.0/16"));
         assert_eq!(families(&[("mesh.allow", "10.0.0.0/8, 2001:db8::/32")]), Ok(Families::Both));
         let both = [("mesh.allow", "10.0.0.0/8, 2001:db8::/32"), ("mesh.families", "ipv6")];
         assert_eq!(families(&both), Ok(Families::Ipv6));

@@ -3,6 +3,7 @@
 use catalog::Catalog;
 use model::{Balancing, Job, Node, TaskGroup};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// Warns of the job's kernel ports and static ports that the firewall of a node closes to all clients outside the cluster.
 pub(super) fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
@@ -29,7 +30,7 @@ pub(super) fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
         }
     }
 
-    let mut warnings = Vec::new();
+    let mut warnings = host_network_warnings(catalog, job);
     for ((port, protocol), names) in closing {
         let Some(name) = names.first() else { continue };
         let others = match names.len() - 1 {
@@ -40,6 +41,35 @@ pub(super) fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
             "The firewall of node {name}{others} closes port {port}/{protocol} to clients outside the cluster. Open it there \
              if they need it; `meshctl route ports -node {name}` shows whom each port admits"
         ));
+    }
+    warnings
+}
+
+/// A kernel port's clients pass the firewall a second time at a task in the node's network.
+fn host_network_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for group in &job.groups {
+        for service in group.all_services().filter(|service| !group.serves_in_overlay(service)) {
+            let Some(route) = service.tags.iter().find_map(|tag| route_tags::edge::parse(tag)?.ok()) else { continue };
+            let Some(port) = group.ports().iter().find(|port| Some(&port.label) == service.port_label.as_ref()) else {
+                continue;
+            };
+            let protocol = route.port.proto.as_str();
+            let closes_it = |node: &&Arc<Node>| {
+                let number = port.static_port.unwrap_or(*node.inventory.ports.dynamic.start());
+                node.status.is_reachable()
+                    && node.firewall_closes(protocol, number)
+                    && scheduler::may_run(job, group, node)
+            };
+            let Some(node) = catalog.nodes().iter().find(closes_it) else { continue };
+            let closed =
+                port.static_port.map_or("its dynamic ports".to_owned(), |port| format!("port {port}/{protocol}"));
+            warnings.push(format!(
+                "The firewall of node {} closes {closed}, where service `{}` listens in the node's network. Open that too, or \
+                 port {} serves no client outside the cluster from there",
+                node.name, service.name, route.port.port
+            ));
+        }
     }
     warnings
 }
@@ -67,7 +97,6 @@ mod tests {
     use super::*;
     use cluster_state::CatalogImage;
     use model::{Network, NetworkMode, PortRequest, Service};
-    use std::sync::Arc;
 
     #[test]
     fn a_static_port_is_judged_only_where_the_job_may_run() {
@@ -81,6 +110,22 @@ mod tests {
             firewall_warnings(&catalog, &job).len()
         };
         assert_eq!(["edge", "default"].map(warnings_in), [1, 0]);
+    }
+
+    #[test]
+    fn a_kernel_port_is_judged_again_at_a_task_in_the_nodes_network() {
+        let mut node = server::state::fixtures::node(1);
+        node.attributes.insert("unique.network.closed_ports.tcp".to_owned(), "7601-65535".to_owned());
+        let catalog = Catalog::from_image(CatalogImage { nodes: vec![Arc::new(node)], ..CatalogImage::default() });
+        let warnings_in = |mode| {
+            let port = PortRequest { label: "http".to_owned(), static_port: None, to: None, host_network: None };
+            let tags = vec!["urlprefix-:7600 proto=tcp".to_owned()];
+            let services = vec![Service { tags, ..Service::named("web", Some("http")) }];
+            let group = TaskGroup { network: Some(Network::of(mode, vec![port])), services, ..TaskGroup::named("web") };
+            firewall_warnings(&catalog, &Job { groups: vec![group], ..Job::named("web") }).concat()
+        };
+        assert!(warnings_in(NetworkMode::Host).contains("closes its dynamic ports"));
+        assert_eq!(warnings_in(NetworkMode::Bridge), "");
     }
 
     #[test]

@@ -327,7 +327,11 @@ impl Stack {
         let is_used = |port: &RoutePort| {
             port.kind == PortKind::KernelPort || port.kind == PortKind::HostPort && port.proto == "tcp"
         };
-        let restricted = self.port_table().into_iter().filter(|port| is_used(port) && port.is_filtered);
+        let is_restricted = |row: &RoutePort| {
+            let proto = if row.proto == "udp" { Proto::Udp } else { Proto::Tcp };
+            self.firewall_clients(row.address, KernelPort { port: row.port, proto }).is_some()
+        };
+        let restricted = self.port_table().into_iter().filter(|port| is_used(port) && is_restricted(port));
         let kept = KeptSettings {
             firewall_exempt_ports: restricted.map(|port| port.port).collect(),
             ..KeptSettings::default()

@@ -38,6 +38,10 @@ impl Stack {
         };
         let all = Clients::all_like(address);
         let mut clients = by_firewall.unwrap_or(&all).clone();
+        let at_tasks = self.admitted_at_tasks(&name, address, port.proto).filter(|_| kind == PortKind::KernelPort);
+        if let Some(admitted) = &at_tasks {
+            clients = clients.intersection(admitted);
+        }
         let is_strict = port.proto == Proto::Tcp
             && matches!(instance, Some(SocketAddr::V4(at)) if self.mesh.image().is_strict(*at.ip(), at.port()));
         if !allow.is_empty() || is_strict {
@@ -52,12 +56,27 @@ impl Stack {
             kind,
             owner: name,
             clients: clients.describe(&all),
-            is_filtered: by_firewall.is_some(),
+            is_filtered: by_firewall.is_some() || at_tasks.is_some(),
             is_exempt,
             has_allowlist: !allow.is_empty(),
             is_strict,
             caveat: caveat.map(ToString::to_string).unwrap_or_default(),
         }
+    }
+
+    /// The clients that the firewall admits at a service's instances, if all of them are in this node's own network.
+    fn admitted_at_tasks(&self, service: &str, address: IpAddr, proto: Proto) -> Option<Clients> {
+        let instances = &self.routing.as_ref()?.services.get(service)?.instances;
+        let mut admitted = None;
+        for instance in instances {
+            if instance.network != InstanceNetwork::Host || instance.node_id != self.config.node_id {
+                return None;
+            }
+            let clients =
+                self.access.verdict(address, KernelPort { port: instance.port, proto })?.admitted.as_deref()?;
+            admitted = Some(clients.union(&admitted.unwrap_or_default()));
+        }
+        admitted
     }
 
     /// The ports that the node's own stack serves.
