@@ -192,7 +192,7 @@ mod tests {
         let ports = vec![AllocatedPort { label: "http".to_owned(), host_port: 20_001, to: 8080, address: None }];
         let alloc = Allocation { ports, ..Allocation::pending(id, eval, node, job, "web", Timestamp::from_secs(1)) };
         let guard = |port, service: &str, is_enforced, allow: &[&str]| PortGuard {
-            at: GuardedPort { port, service: service.to_owned() },
+            at: GuardedPort { port, service: service.to_owned(), only_protocol: None },
             is_enforced,
             allow: allow.iter().map(|range| range.parse().expect("a range")).collect(),
         };
