@@ -21,8 +21,11 @@ const DERIVED: NameSet =
     NameSet::of(&[FORWARDED, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO, X_REAL_IP]);
 
 /// What instances may take for a proxy's word about the client, in any spelling.
-const CLAIMS: [&str; 8] = [
+const CLAIMS: [&str; 13] = [
     client_certificates::HEADER,
+    "client-ip",
+    "front-end-https",
+    "x-client-ip",
     "x-forwarded-for",
     "x-forwarded-host",
     "x-forwarded-proto",
@@ -30,6 +33,8 @@ const CLAIMS: [&str; 8] = [
     "x-forwarded-scheme",
     "x-forwarded-ssl",
     "x-real-ip",
+    "x-scheme",
+    "x-url-scheme",
 ];
 
 /// Which of a peer's forwarding headers are trusted.
@@ -209,7 +214,8 @@ pub fn read_hops(headers: &Headers, hops: &mut Vec<IpAddr>) {
 
 #[inline]
 fn is_claim(name: &[u8]) -> bool {
-    matches!(name, [b'x' | b'X', ..]) && CLAIMS.iter().any(|claim| is_alias(name, claim))
+    matches!(name, [b'x' | b'X' | b'f' | b'F', ..] | [b'c' | b'C', b'l' | b'L', ..])
+        && CLAIMS.iter().any(|claim| is_alias(name, claim))
 }
 
 /// Warns once, because any neighbour can send the header.
@@ -300,11 +306,13 @@ mod tests {
             ("x_forwarded_for", "127.0.0.1"),
             ("x-forwarded-ssl", "on"),
             ("x-forwarded-scheme", "https"),
+            ("x-scheme", "https"),
+            ("client-ip", "127.0.0.1"),
         ];
         let neighbour = peer("10.0.0.200", Trust::of(&options, address));
         let seen = forwarded(&neighbour, &claims, "shop.test");
         let values = claims.map(|(name, _)| seen.list(name).map(String::from_utf8_lossy).collect::<String>());
-        assert_eq!(values, ["10.0.0.200", "10.0.0.200", "http", "", "", "", "", ""]);
+        assert_eq!(values, ["10.0.0.200", "10.0.0.200", "http", "", "", "", "", "", "", ""]);
         assert_eq!(options.idle_max(address), options.idle_max("127.0.0.1".parse().unwrap()));
     }
 
