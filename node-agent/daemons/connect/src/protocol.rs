@@ -172,12 +172,14 @@ pub struct AllocListeners {
     pub exposed_paths: Vec<ExposedPath>,
     /// The listeners of its ingress gateways.
     pub ingress: Vec<GatewayListener>,
-    /// Its overlay address. Tunnels reach all ports there.
+    /// Its overlay address.
     pub address: Option<IpAddr>,
     /// Its namespace, which closes the ports that are no service's.
     pub namespace: String,
     /// Those of them that stay open; see [`model::Allocation::open_ports`].
     pub open_ports: Vec<u16>,
+    /// Tunnels reach no other ports than those and the services', as for a container in the default network mode.
+    pub has_only_listed_ports: bool,
     /// Redirected connections are made as the first of these that intentions allow.
     pub identities: Vec<String>,
     /// Whether to listen for the connections that the kernel redirects.

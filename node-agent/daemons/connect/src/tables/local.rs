@@ -20,6 +20,7 @@ struct LocalAlloc {
     /// What stands for its ports that are no service's.
     unnamed: Arc<str>,
     open_ports: Vec<u16>,
+    has_only_listed_ports: bool,
 }
 
 pub struct LocalTarget {
@@ -35,7 +36,15 @@ impl Local {
         if let Some(address) = address {
             let unnamed = unnamed_in(&alloc.namespace).into();
             let open_ports = alloc.open_ports.clone();
-            self.allocs.insert(address, LocalAlloc { netns: Arc::clone(netns), unnamed, open_ports });
+            self.allocs.insert(
+                address,
+                LocalAlloc {
+                    netns: Arc::clone(netns),
+                    unnamed,
+                    open_ports,
+                    has_only_listed_ports: alloc.has_only_listed_ports,
+                },
+            );
         }
         self.add_targets(netns, address, &alloc.targets);
     }
@@ -68,7 +77,11 @@ impl Local {
     /// The network and the protection of an allocation's port that is no service's.
     pub fn unnamed_port(&self, address: SocketAddr) -> Option<(&Arc<Netns>, Protection)> {
         let alloc = self.allocs.get(&address.ip())?;
-        let closed_as = (!alloc.open_ports.contains(&address.port())).then(|| Arc::clone(&alloc.unnamed));
+        let is_listed = alloc.open_ports.contains(&address.port());
+        if alloc.has_only_listed_ports && !is_listed {
+            return None;
+        }
+        let closed_as = (!is_listed).then(|| Arc::clone(&alloc.unnamed));
         let protection = Protection { service: Arc::default(), closed_as, enforce: false, admits_infrastructure: true };
         Some((&alloc.netns, protection))
     }

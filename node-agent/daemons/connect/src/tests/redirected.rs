@@ -160,6 +160,21 @@ async fn a_vip_is_retried_at_another_instance_but_an_instances_address_is_not() 
 
 #[tokio::test]
 #[ignore = "needs root, ip"]
+async fn no_tunnel_reaches_a_port_that_a_container_does_not_list() {
+    let mut cluster = Cluster::running().await;
+    let unlisted = SocketAddr::from((DB, 8083));
+    reverse(listen_at(unlisted.port()).await);
+    cluster.call_instance(unlisted).await.expect("a group in mode bridge has all its ports");
+    cluster.server.alloc("db").has_only_listed_ports = true;
+    cluster.sync().await;
+    assert!(cluster.call_instance(unlisted).await.is_err());
+    cluster.server.alloc("db").open_ports.push(unlisted.port());
+    cluster.sync().await;
+    cluster.call_instance(unlisted).await.expect("the port is listed");
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip"]
 async fn permissive_falls_back_to_plain_where_a_node_is_not_ready_and_strict_never_does() {
     let unready: [fn(&mut Cluster); 4] = [
         |cluster| node_on(&mut cluster.caller, "n1").tunnel_port = None,

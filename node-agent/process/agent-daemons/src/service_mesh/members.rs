@@ -225,6 +225,7 @@ impl Member {
             address: network.address,
             namespace: self.alloc.job_id().namespace().to_owned(),
             open_ports: self.alloc.open_ports(Some(task)),
+            has_only_listed_ports: true,
             redirected: true,
             targets: services.flat_map(|service| self.targets(service, network.address, environment)).collect(),
             ..AllocListeners::default()
