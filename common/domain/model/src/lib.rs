@@ -87,7 +87,7 @@ pub use job::{
     PortRequest, PreStop, REGION_DEFAULT, Resources, Task, TaskGroup,
 };
 pub use mesh::entry::{ConfigEntry, StoredEntries};
-pub use mesh::guard::{GuardedPort, PortGuard, RoutedAlloc};
+pub use mesh::guard::{AnnouncedPort, GuardedPort, PortGuard, RoutedAlloc};
 pub use mesh::identity::{
     INGRESS_IDENTITY, ServiceIdentity, is_infrastructure, is_reserved, job_identity, node_identity,
 };

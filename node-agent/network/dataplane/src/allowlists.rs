@@ -28,6 +28,8 @@ pub struct OwnNode {
     /// The lists at the ports of its tasks in its own network. The routing has their instances only after they have started,
     /// and then takes precedence.
     pub announced: BTreeMap<u16, Vec<IpNet>>,
+    /// Likewise for its allocations with an address, by that address and the port.
+    pub unlisted: Vec<(IpAddr, u16, Vec<IpNet>)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,7 +44,7 @@ impl Allowlists {
         let mut lists = Self::default();
         let restricted: Vec<&RoutedService> =
             routing.services.values().map(AsRef::as_ref).filter(|one| has_list(one)).collect();
-        if restricted.is_empty() && own.announced.is_empty() {
+        if restricted.is_empty() && own.announced.is_empty() && own.unlisted.is_empty() {
             return lists;
         }
 
@@ -60,6 +62,10 @@ impl Allowlists {
             }
         }
 
+        for (address, port, listed) in &own.unlisted {
+            let admitted = past_host_port(Clients::of(listed.iter().copied()), (*address, *port), routing, own);
+            lists.admit(*address, *port, &admitted);
+        }
         for (port, listed) in own.announced.iter().filter(|(port, _)| !own.reserved_ports.contains(port)) {
             for address in &own.addresses {
                 let ports = lists.ports.entry(*address).or_default();
@@ -181,8 +187,12 @@ fn admitted_at(
 ) -> Clients {
     // An allocation that is chosen as its own backend sees the service as its client.
     let ranges = listed.iter().chain(&instance.balancing.allow).copied().chain([service.vip.into()]);
-    let admitted = Clients::of(ranges);
-    if !own.behind_host_ports.contains(&(instance.address, instance.port)) {
+    past_host_port(Clients::of(ranges), (instance.address, instance.port), routing, own)
+}
+
+/// Adds the clients that a host port lets through to this address and port.
+fn past_host_port(admitted: Clients, at: (IpAddr, u16), routing: &RoutingSnapshot, own: &OwnNode) -> Clients {
+    if !own.behind_host_ports.contains(&at) {
         return admitted;
     }
     with_allocations(&admitted, routing.nodes.iter().map(AsRef::as_ref))
@@ -259,6 +269,7 @@ mod tests {
             reserved_ports: [22].into(),
             behind_host_ports: [(ip("10.64.0.2"), 9000)].into(),
             announced: [(6379, vec![ip("10.0.0.50").into()])].into(),
+            unlisted: vec![(ip("10.64.0.9"), 6379, vec![ip("10.64.0.3").into()])],
         };
         let lists = Allowlists::new(&routing, &own);
         move |client, to, port| {
@@ -320,6 +331,12 @@ mod tests {
         assert_eq!(clients_with(vec![]), [true, false]);
         assert_eq!(clients_with(vec![instance("10.0.0.11", 6379, &["10.0.0.51/32"])]), [false, true]);
         assert_eq!(clients_with(vec![instance("10.0.0.11", 6379, &[])]), [true, true]);
+    }
+
+    #[test]
+    fn an_allocations_list_applies_before_the_routing_has_its_instance() {
+        let admits = allowlists(vec![]);
+        assert_eq!(["10.64.0.3", "10.64.0.4"].map(|client| admits(client, "10.64.0.9", 6379)), [true, false]);
     }
 
     #[test]

@@ -1792,6 +1792,13 @@ fn routed_alloc() -> impl Strategy<Value = RoutedAlloc> {
         .prop_map(|(id, address, services, guarded, namespace, open_ports, is_lost)| RoutedAlloc {
             id: AllocId(id),
             address,
+            announced_ports: Vec::from_iter(services.iter().zip(&open_ports).map(|(service, port)| AnnouncedPort {
+                service: service.clone(),
+                port: *port,
+                node_id: NodeId(id),
+                host_port: port.checked_sub(30_000),
+                is_static: is_lost,
+            })),
             services,
             guarded,
             namespace,

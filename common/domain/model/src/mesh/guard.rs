@@ -2,7 +2,7 @@
 //! the service mesh (`mesh.intentions = "enforce"`), and `mesh.allow` names clients.
 
 use crate::alloc::{Allocation, ClientStatus};
-use crate::ids::AllocId;
+use crate::ids::{AllocId, NodeId};
 use crate::job::NetworkMode;
 use crate::namespace::key;
 use crate::service::{EVERY_PORT, Service, balancing};
@@ -24,6 +24,19 @@ pub struct RoutedAlloc {
     pub open_ports: Vec<u16>,
     /// The servers have given it up, so another allocation may have its address by now.
     pub is_lost: bool,
+    pub announced_ports: Vec<AnnouncedPort>,
+}
+
+/// Where a service will listen. Its instance is listed only after its task has started, which is too late to refuse callers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AnnouncedPort {
+    /// A [`key()`].
+    pub service: String,
+    pub port: u16,
+    pub node_id: NodeId,
+    /// At the node's own address.
+    pub host_port: Option<u16>,
+    pub is_static: bool,
 }
 
 /// A port that accepts only clients that an intention allows.
@@ -93,9 +106,27 @@ impl Allocation {
                 namespace: self.job_id().namespace().to_owned(),
                 open_ports: self.open_ports(container),
                 is_lost: self.client == ClientStatus::Lost,
+                announced_ports: self.announced_ports(container),
             });
         }
         routed
+    }
+
+    fn announced_ports(&self, container: Option<&str>) -> Vec<AnnouncedPort> {
+        let published = self.published_ports();
+        let mut ports = Vec::new();
+        for service in self.services_in(container) {
+            let Some(port) = service.port_label.as_ref().and_then(|label| self.service_port(label)) else { continue };
+            let at_node = published.iter().find(|one| one.label == port.label && one.address.is_none());
+            ports.push(AnnouncedPort {
+                service: key(self.job_id().namespace(), &service.name).into_owned(),
+                port: port.to,
+                node_id: self.node_id,
+                host_port: at_node.map(|one| one.host_port),
+                is_static: self.has_static_port(service),
+            });
+        }
+        ports
     }
 
     /// The ports of a container, or with `None` of the group's own network, to which a host port leads and that are no service's.
@@ -142,7 +173,7 @@ impl Allocation {
 mod tests {
     use super::*;
     use crate::alloc::AllocatedPort;
-    use crate::ids::{EvalId, NodeId};
+    use crate::ids::EvalId;
     use crate::job::{Job, TaskGroup};
     use crate::time::Timestamp;
     use std::sync::Arc;

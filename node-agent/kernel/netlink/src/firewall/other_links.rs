@@ -51,7 +51,8 @@ impl Network {
         for (former, index) in &before.indices {
             let Ok(name) = if_indextoname(*index) else { continue };
             let name = name.to_string_lossy().into_owned();
-            if name == *former {
+            // The name of a deleted interface is empty.
+            if name.is_empty() || name == *former {
                 continue;
             }
             for family in [&IPV4, &IPV6] {

@@ -28,9 +28,9 @@ pub(crate) struct Entries {
 
 /// The verdicts for one port.
 struct PortVerdicts {
-    default: bool,
+    default: Verdict,
     /// By identity and the length of the key.
-    exceptions: Vec<(u32, u8, bool)>,
+    exceptions: Vec<(u32, u8, Verdict)>,
 }
 
 impl Intentions {
@@ -105,8 +105,6 @@ impl Intentions {
         for (addr, port, protection) in ports {
             let verdicts = evaluated.entry(self.without_needless_names(&protection));
             let verdicts = verdicts.or_insert_with_key(|protection| self.evaluate(protection, &named, is_known));
-            let allowed = protection.only_protocol.map_or(Verdict::Allow, Verdict::AllowOnly);
-            let verdict_for = |is_allowed: bool| if is_allowed { allowed } else { Verdict::Deny };
             let fits = verdicts.exceptions.len() <= capacity;
             if !fits || !is_known {
                 entries.overflowed.extend(services_of(&protection));
@@ -114,13 +112,14 @@ impl Intentions {
             if !fits {
                 // The port denies everybody, unless its own node can still decide.
                 let is_left_to_others = protection.guards.is_empty() && !self.is_own(addr);
-                entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdict_for(is_left_to_others));
+                let verdict = if is_left_to_others { Verdict::Allow } else { Verdict::Deny };
+                entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdict);
                 continue;
             }
             capacity -= verdicts.exceptions.len();
-            entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdict_for(verdicts.default));
-            for (identity, len, is_allowed) in &verdicts.exceptions {
-                entries.verdicts.insert((attempt(addr, port, *identity), *len), verdict_for(*is_allowed));
+            entries.verdicts.insert((attempt(addr, port, 0), PORT_BITS), verdicts.default);
+            for (identity, len, verdict) in &verdicts.exceptions {
+                entries.verdicts.insert((attempt(addr, port, *identity), *len), *verdict);
             }
         }
     }
@@ -137,24 +136,29 @@ impl Intentions {
                 && policy.audits(service) == policy.audits(&typical);
             targets.insert((if is_typical { typical } else { service.clone() }, *visibility));
         }
-        Protection { guards: protection.guards.clone(), targets, only_protocol: None }
+        Protection { guards: protection.guards.clone(), targets, only_protocol: protection.only_protocol.clone() }
     }
 
     /// `named`: the callers that may differ from the others in their namespace.
     fn evaluate(&self, protection: &Protection, named: &[(&Caller, u32)], is_known: bool) -> PortVerdicts {
-        let may = |sources: &[String]| self.admits(protection, sources);
         // A node without its agent or the servers knows no new allocation, and must go on serving them. So only a guard that
         // somebody has asked for refuses an unknown caller. Its own node applies the other rules.
-        let of_guards = Protection { guards: protection.guards.clone(), ..Protection::default() };
+        let of_guards = Protection { targets: BTreeSet::new(), ..protection.clone() };
         let is_in_network = protection.guards.iter().any(|guard| self.named.in_networks.contains(guard));
-        let of_unknown = is_known && (is_in_network || self.admits(&of_guards, &Caller::default().sources()));
-        let of_namespaces: BTreeMap<u32, bool> =
-            self.identities.namespaces().map(|(name, number)| (number, may(&[unnamed_in(name)]))).collect();
+        let of_unknown = match (is_known, is_in_network) {
+            (false, _) => Verdict::Deny,
+            (true, true) => Verdict::Allow,
+            (true, false) => self.judge(&of_guards, &Caller::default().sources()),
+        };
+        let namespaces = self.identities.namespaces();
+        let of_namespaces: BTreeMap<u32, Verdict> =
+            namespaces.map(|(name, number)| (number, self.judge(protection, &[unnamed_in(name)]))).collect();
 
         // The default is the verdict that leaves fewer exceptions.
-        let differing = of_namespaces.values().filter(|verdict| **verdict != of_unknown).count();
-        let is_inverted = is_known && differing > of_namespaces.len() - differing + 1;
-        let default = of_unknown != is_inverted;
+        let count = |verdict: Verdict| of_namespaces.values().filter(|other| **other == verdict).count();
+        let opposite = if of_unknown == Verdict::Deny { Verdict::Allow } else { Verdict::Deny };
+        let is_inverted = is_known && count(opposite) > count(of_unknown) + 1;
+        let default = if is_inverted { opposite } else { of_unknown };
         let mut exceptions = Vec::new();
         if is_inverted {
             exceptions.push((WORKLOAD_NO_SERVICE, IDENTITY_BITS, of_unknown));
@@ -165,7 +169,7 @@ impl Intentions {
             }
         }
         for (caller, identity) in named {
-            let verdict = may(&caller.sources());
+            let verdict = self.judge(protection, &caller.sources());
             if of_namespaces.get(&namespace_of(*identity)) != Some(&verdict) {
                 exceptions.push((*identity, IDENTITY_BITS, verdict));
             }
@@ -173,10 +177,23 @@ impl Intentions {
         PortVerdicts { default, exceptions }
     }
 
-    fn admits(&self, Protection { guards, targets, .. }: &Protection, sources: &[String]) -> bool {
-        let passes = |guard: &String| self.rules.as_ref().is_some_and(|rules| rules.allow_caller(sources, guard));
+    fn judge(&self, Protection { guards, targets, only_protocol }: &Protection, sources: &[String]) -> Verdict {
         let reaches = |(service, visibility): &(String, _)| self.mesh.refusal(sources, service, *visibility).is_none();
-        (guards.is_empty() || guards.iter().any(passes)) && (targets.is_empty() || targets.iter().any(reaches))
+        if !targets.is_empty() && !targets.iter().any(reaches) {
+            return Verdict::Deny;
+        }
+        if guards.is_empty() {
+            return Verdict::Allow;
+        }
+
+        // The caller gets the protocols of all guards that admit it.
+        let passes = |guard: &&String| self.rules.as_ref().is_some_and(|rules| rules.allow_caller(sources, guard));
+        let mut protocols = guards.iter().filter(passes).map(|guard| only_protocol.get(guard));
+        match protocols.next() {
+            None => Verdict::Deny,
+            Some(Some(first)) if protocols.all(|other| other == Some(first)) => Verdict::AllowOnly(*first),
+            Some(_) => Verdict::Allow,
+        }
     }
 }
 

@@ -7,7 +7,10 @@ use crate::tags;
 use abi::Be32;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use model::{EVERY_PORT, Instance, InstanceNetwork, NodeId, RoutedNodes, RoutedService, RoutedServices, Visibility};
+use model::{
+    AllocId, EVERY_PORT, Instance, InstanceNetwork, NodeId, RoutedAlloc, RoutedAllocs, RoutedNodes, RoutedService,
+    RoutedServices, Visibility,
+};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -22,25 +25,34 @@ pub(super) struct Listener {
     pub visibility: Visibility,
     /// The instance is no job's.
     pub is_registered: bool,
+    /// Only the allocation is known so far, and not its instance.
+    pub is_announced: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Owner {
+    Service(String),
+    Alloc(AllocId),
 }
 
 /// Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Listeners {
     services: RoutedServices,
-    by_service: OrdMap<String, Arc<BTreeSet<Listener>>>,
-    /// Each with the name of the service that has it.
-    by_address: OrdSet<(Listener, String)>,
+    allocs: RoutedAllocs,
+    by_owner: OrdMap<Owner, Arc<BTreeSet<Listener>>>,
+    by_address: OrdSet<(Listener, Owner)>,
     /// This node's addresses besides its own and that in the overlay.
     further_addresses: BTreeSet<IpAddr>,
 }
 
 impl Listeners {
-    /// Follows the services, and returns the addresses whose listeners have changed. `moved` are the nodes whose addresses
+    /// Follows the services and the allocations, and returns the addresses whose listeners have changed. `moved` are the nodes whose addresses
     /// have changed.
     pub fn update(
         &mut self,
         services: &RoutedServices,
+        allocs: &RoutedAllocs,
         snapshot: &Snapshot,
         mut moved: BTreeSet<NodeId>,
     ) -> BTreeSet<Be32> {
@@ -67,20 +79,50 @@ impl Listeners {
                 .get(name)
                 .map(|service| of_service(service, snapshot, &self.further_addresses))
                 .unwrap_or_default();
-            let old = self.by_service.remove(name).unwrap_or_default();
-            for gone in old.difference(&new) {
-                self.by_address.remove(&(gone.clone(), name.clone()));
-                addresses.insert(gone.address);
-            }
-            for added in new.difference(&old) {
-                self.by_address.insert((added.clone(), name.clone()));
-                addresses.insert(added.address);
-            }
-            if !new.is_empty() {
-                self.by_service.insert(name.clone(), Arc::new(new));
-            }
+            self.replace(Owner::Service(name.clone()), new, &mut addresses);
         }
+        self.update_allocs(allocs, &snapshot.routing.nodes, &moved, &mut addresses);
         addresses
+    }
+
+    fn update_allocs(
+        &mut self,
+        allocs: &RoutedAllocs,
+        nodes: &RoutedNodes,
+        moved: &BTreeSet<NodeId>,
+        addresses: &mut BTreeSet<Be32>,
+    ) {
+        let previous = std::mem::replace(&mut self.allocs, allocs.clone());
+        let mut changed = BTreeSet::new();
+        for change in previous.diff(allocs) {
+            let (DiffItem::Add(id, _) | DiffItem::Update { new: (id, _), .. } | DiffItem::Remove(id, _)) = change;
+            changed.insert(*id);
+        }
+        if !moved.is_empty() {
+            let has_moved =
+                |alloc: &&Arc<RoutedAlloc>| alloc.announced_ports.iter().any(|port| moved.contains(&port.node_id));
+            changed.extend(allocs.values().filter(has_moved).map(|alloc| alloc.id));
+        }
+        for id in changed {
+            let new = allocs.get(&id).map(|alloc| of_alloc(alloc, nodes)).unwrap_or_default();
+            self.replace(Owner::Alloc(id), new, addresses);
+        }
+    }
+
+    /// Adds the addresses whose listeners change to `addresses`.
+    fn replace(&mut self, owner: Owner, new: BTreeSet<Listener>, addresses: &mut BTreeSet<Be32>) {
+        let old = self.by_owner.remove(&owner).unwrap_or_default();
+        for gone in old.difference(&new) {
+            self.by_address.remove(&(gone.clone(), owner.clone()));
+            addresses.insert(gone.address);
+        }
+        for added in new.difference(&old) {
+            self.by_address.insert((added.clone(), owner.clone()));
+            addresses.insert(added.address);
+        }
+        if !new.is_empty() {
+            self.by_owner.insert(owner, Arc::new(new));
+        }
     }
 
     pub fn at(&self, address: Be32) -> impl Iterator<Item = &Listener> {
@@ -90,8 +132,9 @@ impl Listeners {
             service: String::new(),
             visibility: Visibility::Namespace,
             is_registered: false,
+            is_announced: false,
         };
-        let later = self.by_address.range((first, String::new())..).map(|(listener, _)| listener);
+        let later = self.by_address.range((first, Owner::Service(String::new()))..).map(|(listener, _)| listener);
         later.take_while(move |listener| listener.address == address)
     }
 
@@ -119,11 +162,42 @@ fn of_service(service: &RoutedService, snapshot: &Snapshot, further: &BTreeSet<I
         for at in addresses {
             let Some(address) = be32(at.ip()) else { continue };
             let service = service.name.clone();
-            listeners.insert(Listener { address, port: at.port(), service, visibility, is_registered });
+            listeners.insert(Listener {
+                address,
+                port: at.port(),
+                service,
+                visibility,
+                is_registered,
+                is_announced: false,
+            });
         }
         if let Some((address, port)) = be32(instance.address).zip(instance.connect_port) {
             let visibility = Visibility::Published;
-            listeners.insert(Listener { address, port, service: String::new(), visibility, is_registered });
+            listeners.insert(Listener {
+                address,
+                port,
+                service: String::new(),
+                visibility,
+                is_registered,
+                is_announced: false,
+            });
+        }
+    }
+    listeners
+}
+
+/// A lost allocation has none, because another one may have its ports by now.
+fn of_alloc(alloc: &RoutedAlloc, nodes: &RoutedNodes) -> BTreeSet<Listener> {
+    let mut listeners = BTreeSet::new();
+    for announced in alloc.announced_ports.iter().filter(|_| !alloc.is_lost) {
+        let visibility = tags::visibility_of_port(announced.is_static, &[]);
+        let at_node = nodes.get(announced.node_id).map(|node| node.address).zip(announced.host_port);
+        for (address, port) in at_node.into_iter().chain([(alloc.address, announced.port)]) {
+            let Some(address) = be32(address).filter(|_| !address.is_loopback() && port != EVERY_PORT) else {
+                continue;
+            };
+            let service = announced.service.clone();
+            listeners.insert(Listener { address, port, service, visibility, is_registered: false, is_announced: true });
         }
     }
     listeners

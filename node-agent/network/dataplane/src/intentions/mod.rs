@@ -144,8 +144,10 @@ impl Intentions {
         let of_allocs = self.update_allocs(&routing.allocs);
         let no_services = RoutedServices::new();
         let services = if self.mesh.policy.restrictions.apply { &routing.services } else { &no_services };
+        let no_allocs = RoutedAllocs::new();
+        let allocs = if self.mesh.policy.restrictions.apply { &routing.allocs } else { &no_allocs };
         let moved = node_changes.iter().filter(|change| change.affects_addresses()).map(|change| change.id).collect();
-        let mut addresses = self.listeners.update(services, snapshot, moved);
+        let mut addresses = self.listeners.update(services, allocs, snapshot, moved);
         addresses.extend(&of_allocs);
 
         // The rules and the nodes' blocks concern every protected port.

@@ -17,8 +17,8 @@ pub(super) struct Protection {
     pub guards: BTreeSet<String>,
     /// Services to which only [`model::Restrictions`] apply.
     pub targets: BTreeSet<(String, Visibility)>,
-    /// Set if the guards open the port for one protocol, and leave the other to those of all ports.
-    pub only_protocol: Option<Proto>,
+    /// The guards that open the port for one protocol, and leave the other to those of all ports.
+    pub only_protocol: BTreeMap<String, Proto>,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +35,11 @@ impl Intentions {
         let guards = self.guards_at(address);
         let mut ports = ProtectedPorts::default();
         for (port, services) in &guards {
-            let only_protocol = self.only_protocol_at(address, *port).filter(|_| guards.contains_key(&EVERY_PORT));
+            let only_protocol = if *port != EVERY_PORT && guards.contains_key(&EVERY_PORT) {
+                self.only_protocols_at(address, *port)
+            } else {
+                BTreeMap::new()
+            };
             ports
                 .by_port
                 .insert(*port, Protection { guards: services.clone(), only_protocol, ..Protection::default() });
@@ -85,12 +89,9 @@ impl Intentions {
         ports
     }
 
-    /// The protocol for which all guards of a single port open it, if that is only one.
-    fn only_protocol_at(&self, address: Be32, port: u16) -> Option<Proto> {
+    fn only_protocols_at(&self, address: Be32, port: u16) -> BTreeMap<String, Proto> {
         let guards = self.at(address).flat_map(|alloc| &alloc.guarded).filter(|guard| guard.port == port);
-        let mut protocols = guards.map(|guard| guard.only_protocol);
-        let first = protocols.next()??;
-        (port != EVERY_PORT && protocols.all(|other| other == Some(first))).then(|| Proto::of(first))
+        guards.filter_map(|guard| Some((guard.service.clone(), Proto::of(guard.only_protocol?)))).collect()
     }
 
     fn targets_at(&self, address: Be32) -> BTreeMap<u16, BTreeSet<(String, Visibility)>> {
@@ -99,8 +100,15 @@ impl Intentions {
         let of_jobs = self.listeners.at(address).filter(|listener| !listener.is_registered);
         let ports_of_jobs: BTreeSet<u16> = of_jobs.map(|listener| listener.port).collect();
 
+        // An instance tells more than its allocation: its tags, and its name if that has references.
+        let listed = self.listeners.at(address).filter(|listener| !listener.is_registered && !listener.is_announced);
+        let listed_ports: BTreeSet<u16> = listed.map(|listener| listener.port).collect();
+
         let mut ports: BTreeMap<u16, BTreeSet<(String, Visibility)>> = BTreeMap::new();
-        for Listener { port, service, visibility, is_registered, .. } in self.listeners.at(address) {
+        for Listener { port, service, visibility, is_registered, is_announced, .. } in self.listeners.at(address) {
+            if *is_announced && listed_ports.contains(port) {
+                continue;
+            }
             if !is_registered || !(is_allocs || ports_of_jobs.contains(port)) {
                 ports.entry(*port).or_default().insert((service.clone(), *visibility));
             }

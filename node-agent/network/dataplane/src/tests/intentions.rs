@@ -30,6 +30,7 @@ fn alloc(id: u128, number: u8, host: u8, services: &[&str], guarded: &[(u16, &st
         namespace: "default".to_owned(),
         open_ports: Vec::new(),
         is_lost: false,
+        announced_ports: Vec::new(),
     }
 }
 
@@ -184,13 +185,15 @@ fn only_a_compose_service_admits_a_caller_that_its_node_has_not_heard_of() {
 
 #[test]
 fn a_port_that_is_published_for_one_protocol_stays_closed_for_the_other() {
-    let admitted_with = |published: &[Proto]| {
+    let admitted_with = |published: &[(&str, Proto)]| {
         let mut snapshot = snapshot(Vec::new());
-        snapshot.rules = rules([rule("api", "logs", true), rule(ANY, "logs", false), rule(ANY, "logs-514", true)]);
-        let mut callee = alloc(1, 1, 2, &["logs", "logs-514"], &[(0, "logs")]);
-        for proto in published {
+        let private = ["logs", "local"].map(|service| [rule("api", service, true), rule(ANY, service, false)]);
+        let public = [rule(ANY, "tcp", true), rule(ANY, "udp", true)];
+        snapshot.rules = rules(private.into_iter().flatten().chain(public));
+        let mut callee = alloc(1, 1, 2, &["logs"], &[(0, "logs")]);
+        for (service, proto) in published {
             let only_protocol = Some(proto.number());
-            callee.guarded.push(GuardedPort { port: 514, service: "logs-514".to_owned(), only_protocol });
+            callee.guarded.push(GuardedPort { port: 514, service: (*service).to_owned(), only_protocol });
         }
         with_allocs(&mut snapshot, [callee, alloc(2, 2, 2, &["api"], &[]), alloc(3, 2, 3, &["other"], &[])]);
         let compilation = fresh(&snapshot);
@@ -198,9 +201,10 @@ fn a_port_that_is_published_for_one_protocol_stays_closed_for_the_other() {
             [Proto::Tcp, Proto::Udp].map(|proto| may_call(compilation.image(), ip(client), ip("10.64.1.2"), 514, proto))
         })
     };
-    assert_eq!(admitted_with(&[Proto::Udp]), [[true, true], [false, true]]);
-    assert_eq!(admitted_with(&[Proto::Tcp]), [[true, true], [true, false]]);
-    assert_eq!(admitted_with(&[Proto::Tcp, Proto::Udp]), [[true; 2]; 2]);
+    assert_eq!(admitted_with(&[("udp", Proto::Udp)]), [[true, true], [false, true]]);
+    assert_eq!(admitted_with(&[("tcp", Proto::Tcp)]), [[true, true], [true, false]]);
+    assert_eq!(admitted_with(&[("tcp", Proto::Tcp), ("udp", Proto::Udp)]), [[true; 2]; 2]);
+    assert_eq!(admitted_with(&[("local", Proto::Tcp), ("udp", Proto::Udp)]), [[true, true], [false, true]]);
 }
 
 #[test]

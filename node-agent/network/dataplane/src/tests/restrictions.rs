@@ -73,6 +73,7 @@ impl World {
                 namespace: task.namespace.to_owned(),
                 open_ports: vec![OPEN_PORT],
                 is_lost: false,
+                announced_ports: Vec::new(),
             });
             one.port = SERVICE_PORT;
             // Containers in the default network mode are listed at their host ports, and groups in mode `bridge` are not.
@@ -238,6 +239,30 @@ fn another_namespace_reaches_the_ports_of_clients_only_with_datagrams() {
     let image = fresh(&two_namespaces().snapshot(1)).image().clone();
     let admits = |proto| may_call(&image, address((2, 3)), address((1, 2)), CLIENT_PORT, proto);
     assert_eq!([Proto::Tcp, Proto::Udp].map(admits), [false, true]);
+}
+
+#[test]
+fn a_denial_applies_before_the_instance_is_listed() {
+    let mut world = two_namespaces();
+    world.tasks.get_mut(&(1, 2)).unwrap().service = Some("web");
+    world.intentions.insert(("web@shop".to_owned(), "db@shop".to_owned()), false);
+    let mut snapshot = world.snapshot(1);
+    snapshot.routing.services.remove("db@shop");
+    let id = instance("db@shop", 2, 2).alloc_id;
+    let announced = model::AnnouncedPort {
+        service: "db@shop".to_owned(),
+        port: SERVICE_PORT,
+        node_id: node(2).id,
+        host_port: Some(host_port(2)),
+        is_static: false,
+    };
+    let starting =
+        RoutedAlloc { announced_ports: vec![announced], ..RoutedAlloc::clone(&snapshot.routing.allocs[&id]) };
+    snapshot.routing.allocs.insert(id, Arc::new(starting));
+    let image = fresh(&snapshot).image().clone();
+    for (to, port) in [(address((2, 2)), SERVICE_PORT), (node(2).address, host_port(2))] {
+        assert!(!may_connect(&image, address((1, 2)), to, port), "{to}");
+    }
 }
 
 #[test]

@@ -104,6 +104,7 @@ pub fn network_request(alloc: &Allocation, address: Option<IpAddr>) -> NetworkRe
     NetworkRequest {
         container: None,
         namespace: own_namespace(alloc),
+        job: Some(alloc.job_id().clone()),
         egress: group.and_then(|group| group.egress_policy(alloc.job_id().namespace())),
         ports: alloc.published_ports(),
         disable_socket_lb: group.is_some_and(TaskGroup::socket_lb_disabled),

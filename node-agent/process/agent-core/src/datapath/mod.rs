@@ -55,6 +55,7 @@ pub struct NetworkRequest {
     pub container: Option<TaskContainer>,
     /// That of the job, unless it is `default`.
     pub namespace: Option<String>,
+    pub job: Option<model::JobId>,
     pub ports: Vec<AllocatedPort>,
     /// Do not redirect the allocation's sockets to service instances when they connect; balance each packet
     /// instead.

@@ -48,8 +48,12 @@ impl LocalAlloc {
         Self { id: Some(alloc_id), address, netns, ifindex, mac, host_mac, cookie, ports, guards, set_up: Some(set_up) }
     }
 
+    pub fn request(&self) -> Option<&NetworkRequest> {
+        self.set_up.as_ref().map(|set_up| &set_up.request)
+    }
+
     pub fn container(&self) -> Option<&TaskContainer> {
-        self.set_up.as_ref()?.request.container.as_ref()
+        self.request()?.container.as_ref()
     }
 
     /// The allocation to which the network belongs.
@@ -67,7 +71,7 @@ impl LocalAlloc {
     }
 
     /// The allowlists of services whose instances here are not in the routing, by port.
-    fn allow(&self, routing: &RoutingSnapshot) -> Vec<(u16, Vec<IpNet>)> {
+    pub fn allow(&self, routing: &RoutingSnapshot) -> Vec<(u16, Vec<IpNet>)> {
         let is_listed = |guard: &PortGuard| {
             let service = routing.services.get(&guard.at.service);
             let mut instances = service.into_iter().flat_map(|service| &service.instances);
@@ -89,6 +93,7 @@ impl LocalAlloc {
             namespace: String::new(),
             open_ports: Vec::new(),
             is_lost: false,
+            announced_ports: Vec::new(),
         };
         Some(routed).filter(|routed| !routed.guarded.is_empty())
     }

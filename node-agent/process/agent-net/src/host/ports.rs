@@ -5,7 +5,7 @@ use crate::problem::Problem;
 use agent_core::datapath::{TUNNEL_PORT, WIREGUARD_PORT};
 use agent_core::node::listeners::Listeners;
 use dataplane::{KernelPort, MapImage, Proto};
-use model::AllocatedPort;
+use model::{AllocatedPort, JobId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -29,6 +29,8 @@ pub struct NodePorts {
     /// The ports that the node's firewall redirects, which count as those of programs.
     redirected: BTreeSet<(IpAddr, KernelPort)>,
     saved: Option<SavedPorts>,
+    /// The host ports whose allocations have ended, with the job and the time.
+    released: BTreeMap<SocketAddr, (JobId, Instant)>,
     /// Programs that external clients cannot reach, because a service or allocation had their port first.
     shadowed_problem: Problem,
 }
@@ -44,6 +46,7 @@ impl NodePorts {
             held,
             redirected: BTreeSet::new(),
             saved: None,
+            released: BTreeMap::new(),
             shadowed_problem,
         }
     }
@@ -98,6 +101,19 @@ impl NodePorts {
     /// Ports that other programs hold at a single IPv6 address.
     pub fn held_ipv6(&self) -> BTreeSet<(Ipv6Addr, KernelPort)> {
         self.held.held_ipv6.keys().copied().collect()
+    }
+
+    /// Keeps the ports for the job's next allocation, as long as a restarting program keeps its own.
+    pub fn release(&mut self, ports: &[AllocatedPort], job: &JobId) {
+        let now = Instant::now();
+        self.released.retain(|_, (_, at)| now.duration_since(*at) < HOLD_TIME);
+        self.released.extend(ports.iter().map(|port| (port.socket_addr(self.address), (job.clone(), now))));
+    }
+
+    /// Whether the job has had the port until recently.
+    pub fn was_jobs(&self, port: &AllocatedPort, job: &JobId) -> bool {
+        let released = self.released.get(&port.socket_addr(self.address));
+        released.is_some_and(|(owner, at)| owner == job && at.elapsed() < HOLD_TIME)
     }
 
     /// The first of an allocation's ports that is taken at its address.

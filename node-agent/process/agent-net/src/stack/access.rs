@@ -156,7 +156,7 @@ impl Stack {
     pub(super) fn publish_access(&mut self, routing: &RoutingSnapshot) -> Result<(), NetError> {
         self.keep_served_ports();
         if self.access.own.is_none() || !self.access.allowlists.is_empty() {
-            let own = self.own_node();
+            let own = self.own_node(routing);
             if self.access.own.as_ref() != Some(&own) {
                 let allowlists = Allowlists::new(routing, &own);
                 self.access.has_changed |=
@@ -192,6 +192,11 @@ impl Stack {
             return;
         }
         announced.extend((!lists.is_empty()).then_some((id, lists)));
+        self.review_allowlists();
+    }
+
+    /// Makes the next publication compute the allowlists again.
+    pub(super) fn review_allowlists(&mut self) {
         self.access.own = None;
         self.publisher.changed.intentions = true;
     }
@@ -307,7 +312,11 @@ impl Stack {
         addresses::served_ipv6(&self.uplink.get()?.addresses, self.publisher.image()).0.map(IpAddr::V6)
     }
 
-    fn own_node(&self) -> OwnNode {
+    fn own_node(&self, routing: &RoutingSnapshot) -> OwnNode {
+        let mut unlisted = Vec::new();
+        for alloc in self.allocs.all() {
+            unlisted.extend(alloc.allow(routing).into_iter().map(|(port, clients)| (alloc.address, port, clients)));
+        }
         let mapped = self.allocs.all().flat_map(|alloc| alloc.ports.iter().map(|port| (alloc.address, port.to)));
         let of_machine = self.interfaces.own_addresses.iter().chain(&self.interfaces.link_local_addresses);
         let own = of_machine.copied().chain([self.config.address]).chain(self.overlay.address());
@@ -317,6 +326,7 @@ impl Stack {
             reserved_ports: self.ports.reserved().iter().map(|reserved| reserved.port).collect(),
             behind_host_ports: mapped.collect(),
             announced: self.access.announced.values().flat_map(Clone::clone).collect(),
+            unlisted,
         }
     }
 

@@ -7,8 +7,7 @@ use crate::allocs::endpoints::{LocalAlloc, SetUp};
 use crate::connections::orphans;
 use agent_core::datapath::{AllocNetwork, NetError, NetworkRequest};
 use agent_daemons::resolver::DnsClient;
-use model::AllocId;
-use model::namespace;
+use model::{AllocId, AllocatedPort, namespace};
 use netlink::KernelState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -95,6 +94,9 @@ impl Stack {
         let alloc = LocalAlloc::new(SetUp { request: spec, attachment, attached }, cookie);
         let before = self.allocs.get(&id.short());
         self.publisher.changed.intentions |= [Some(&alloc), before].into_iter().flatten().any(LocalAlloc::is_enforcing);
+        if alloc.guards.iter().any(|guard| !guard.allow.is_empty()) {
+            self.review_allowlists();
+        }
         if self.allocs.set(id, alloc) {
             self.publisher.changed.endpoints.insert(address);
         }
@@ -113,13 +115,22 @@ impl Stack {
     }
 
     /// Refuses host ports on which another program listens, because packets to them would go to the
-    /// allocation instead. An allocation that already runs keeps its ports.
+    /// allocation instead. An allocation that already runs keeps its ports, and so does its job: the program came later.
     fn check_ports(&self, id: AllocId, spec: &NetworkRequest) -> Result<(), NetError> {
         let takes_ports = self.uplink.get().is_some() || spec.container.is_some();
         if !takes_ports || spec.ports.is_empty() || self.allocs.get(&id.short()).is_some() {
             return Ok(());
         }
-        self.ports.conflict(&spec.ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
+        let siblings = self.allocs.all().filter_map(LocalAlloc::request).filter(|other| other.job == spec.job);
+        let served: Vec<&AllocatedPort> = siblings.flat_map(|other| &other.ports).collect();
+        let mut new_ports = spec.ports.clone();
+        if let Some(job) = &spec.job {
+            new_ports.retain(|port| {
+                !served.iter().any(|other| other.as_host_port() == port.as_host_port())
+                    && !self.ports.was_jobs(port, job)
+            });
+        }
+        self.ports.conflict(&new_ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
     }
 
     /// Completes an allocation's network again. A new veth also needs its programs, and another entry in the maps.
@@ -211,6 +222,9 @@ impl Stack {
 
     fn unregister(&mut self, short_id: &str) -> Result<(), NetError> {
         let Some(alloc) = self.allocs.remove(short_id) else { return Ok(()) };
+        if let Some(job) = alloc.request().and_then(|request| request.job.as_ref()) {
+            self.ports.release(&alloc.ports, job);
+        }
         self.publisher.changed.endpoints.insert(alloc.address);
         self.publisher.changed.intentions |= alloc.is_enforcing();
         let cookie = alloc.cookie.or_else(|| bpf_loader::netns_cookie(&alloc.netns).ok());

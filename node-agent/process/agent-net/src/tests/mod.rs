@@ -401,6 +401,15 @@ async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
         let created = one.create_network(id, port(taken)).await;
         assert!(matches!(created, Err(NetError::PortInUse(refused)) if refused == taken));
     }
+    let of_job = |name: &str| NetworkRequest { job: Some(model::JobId::in_default(name)), ..port(7210) };
+    let [first, successor] = [2, 3].map(|number| AllocId::from_random(number << 120));
+    one.create_network(first, of_job("web")).await.expect("a free port");
+    let latecomer = within(&node, || std::net::TcpListener::bind("0.0.0.0:7210").expect("no socket holds the port"));
+    one.remove_network(first).await.expect("removed");
+    assert!(matches!(one.create_network(successor, of_job("other")).await, Err(NetError::PortInUse(7210))));
+    one.create_network(successor, of_job("web")).await.expect("its job had the port before the program");
+    one.remove_network(successor).await.expect("removed");
+    drop(latecomer);
     let alloc_net =
         one.create_network(id, port(50_051)).await.expect("a port that the kernel gives to connections is one, too");
     let reserved = || std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_reserved_ports").expect("a parameter");
@@ -903,6 +912,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
             namespace: "default".to_owned(),
             open_ports: Vec::new(),
             is_lost: false,
+            announced_ports: Vec::new(),
         };
         (!services[number].is_empty()).then(|| (alloc.id, Arc::new(alloc)))
     };

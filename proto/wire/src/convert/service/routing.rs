@@ -8,9 +8,9 @@ use crate::pb;
 use cluster_state::HeldRoute;
 use model::discovery::builtin::RoutedServers;
 use model::{
-    Addresses, ExternalNode, Generation, GuardedPort, HeldRoutes, Instance, MappedIpv6Prefix, PreparedQuery,
-    RoutedAlloc, RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling, Standby,
-    VipPort,
+    Addresses, AnnouncedPort, ExternalNode, Generation, GuardedPort, HeldRoutes, Instance, MappedIpv6Prefix,
+    PreparedQuery, RoutedAlloc, RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling,
+    Standby, VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -197,7 +197,11 @@ impl ToModel<RoutedService> for pb::RoutedService {
     }
 }
 
-message! { RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded, namespace, open_ports, is_lost } }
+message! {
+    RoutedAlloc = pb::RoutedAlloc { id, address, services, guarded, namespace, open_ports, is_lost, announced_ports }
+}
+
+message! { AnnouncedPort = pb::AnnouncedPort { service, port, node_id, host_port, is_static } }
 
 message! { GuardedPort = pb::GuardedPort { port, service, only_protocol } }
 
