@@ -174,7 +174,8 @@ pub fn is_allowed(client: Be32, addr: Be32, port: Be16, proto: u8, end: End) -> 
     if for_port == IntentionKey::DENIED {
         return false;
     }
-    if for_port == IntentionKey::ALLOWED || for_port == proto as u32 {
+    // Not compared with `ALLOWED` itself: the compiler would return that very register, whose range kernel 6.1 does not know.
+    if for_port < PROTO_TCP as u32 || for_port == proto as u32 {
         return true;
     }
     // Only the receiver can tell that a datagram is a reply, by its connected socket.
