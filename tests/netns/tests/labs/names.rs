@@ -63,12 +63,15 @@ fn only_an_engines_network_may_ask_the_overlay_address(cluster: &Cluster) -> Res
     let node = &cluster.nodes[0].machine;
     let listed = node.sh("ip -4 -brief address show lo to 10.64.0.0/11")?;
     let overlay = listed.split([' ', '/']).find(|word| word.starts_with("10.")).context("no overlay address")?;
-    node.sh("ip link add podman7 type bridge && ip address add 172.30.0.1/24 dev podman7 && ip link set podman7 up")?;
-    node.sh("ip link add br-lan type bridge && ip address add 172.31.0.1/24 dev br-lan && ip link set br-lan up")?;
+    for (bridge, address) in [("podman7", "172.30.0.1"), ("br-lan", "172.31.0.1")] {
+        node.sh(&format!("ip link add {bridge} up type bridge"))?;
+        node.sh(&format!("ip address add {address}/24 dev {bridge}"))?;
+    }
     let ask_from = |source: &str| node.sh(&format!("dig +short +tries=1 +time=1 -b {source} @{overlay} web.cluster"));
     wait_for("an answer", START_TIMEOUT, || ask_from("172.30.0.1").map(Some))?;
     ensure!(ask_from("172.31.0.1").is_err(), "another network got an answer");
-    node.sh("ip link delete podman7 && ip link delete br-lan").map(drop)
+    node.sh("ip link delete podman7")?;
+    node.sh("ip link delete br-lan").map(drop)
 }
 
 #[test]

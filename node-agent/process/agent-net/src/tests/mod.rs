@@ -515,7 +515,7 @@ async fn an_address_that_comes_to_a_node_is_served_at_once() {
 
 #[tokio::test(flavor = "current_thread")]
 #[ignore = "needs root, ebpf, ip"]
-async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
+async fn a_program_at_one_ipv6_address_keeps_its_port_there_from_a_later_service() {
     let lab = NetStackLab::new();
     sh(&format!(
         "ip -n {0}c addr add 2001:db8::50/64 dev u0 nodad
@@ -524,6 +524,8 @@ async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
     ));
     let ipv6_prefix = Some(MappedIpv6Prefix::of_cluster(b"one address"));
     let routing = |generation, instances| RoutingSnapshot { ipv6_prefix, ..lab.routing(generation, instances) };
+    let listener = within(&lab.netns("n1"), || TcpListener::bind("[2001:db8::12]:80")).expect("listens");
+    greet(listener, "own");
     let one = lab.start(1);
     let client = lab.netns("c");
     one.set_routing(routing(1, Vec::new())).await.expect("routed");
@@ -532,12 +534,7 @@ async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
     serve(&alloc_net.netns.expect("a namespace"), "a1");
     let instances = vec![lab.instance(1, id, alloc_net.address.expect("an address"))];
     one.set_routing(routing(2, instances)).await.expect("routed");
-    assert_eq!(answers(&client, "[2001:db8::12]:80"), set(["a1 2001:db8::50"]));
-    let listener = within(&lab.netns("n1"), || TcpListener::bind("[2001:db8::12]:80")).expect("listens");
-    greet(listener, "own");
-    wait_for("the service to give up the port", Limit::secs(10).without_pause(), || {
-        fetch(&client, "[2001:db8::12]:80").is_ok_and(|answer| answer == "own 2001:db8::50")
-    });
+    assert_eq!(answers(&client, "[2001:db8::12]:80"), set(["own 2001:db8::50"]));
     assert_eq!(answers(&client, "[2001:db8::11]:80"), set(["a1 2001:db8::50"]));
 }
 
