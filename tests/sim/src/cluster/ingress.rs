@@ -151,10 +151,7 @@ impl World {
                 let address = SocketAddr::new(target.address, target.port);
                 let owner = self.network.number_of(target.node_id);
                 if answers(target) {
-                    // A change that is still on its way may list the instance as critical.
-                    let mut listed = self.catalog.services().instances_of_alloc(target.alloc_id).iter();
-                    let is_current = listed.all(|one| one.modified_at_index <= target.modified_at_index);
-                    ingress.used.extend((owner == number && is_current).then_some(target.alloc_id));
+                    ingress.used.extend((owner == number).then_some(target.alloc_id));
                 } else if !self.network.connects(number, owner)
                     || port_state(&self.network.machines[owner], target.port, self.now) == PortState::Closed
                 {
