@@ -111,7 +111,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
             if existed {
                 println!("Deleted: {}", pair.label());
             } else {
-                println!("There is no intention {}; `meshctl intention list` shows those that exist", pair.label());
+                println!("Intention not found: {}; see `meshctl intention list`", pair.label());
             }
         }
         Command::Check { pair } => {
