@@ -1,7 +1,6 @@
 //! Clients that send requests to every machine's ingress. The agent's real avoidance decides where they go.
 
 use super::machines::{Fault, Machine};
-use super::tasks::Process;
 use super::{STEP, World, violation};
 use crate::Violation;
 use avoidance::{Action, Cause, Detector, InstanceKey, LocalHealth, Message, PortState, TICK};
@@ -161,9 +160,8 @@ impl World {
             }
         }
 
-        // Judge the failures. An instance that fails its checks may be listed as critical, which only the servers undo.
-        let is_sound = |process: &Process| process.serves(self.now) && process.is_healthy();
-        ingress.used.retain(|id| machine.processes.get(id).is_some_and(is_sound));
+        // Judge the failures.
+        ingress.used.retain(|id| machine.processes.get(id).is_some_and(|process| process.serves(self.now)));
         let is_wanted = |id: &&AllocId| {
             let known = self.catalog.allocs().get(**id);
             known.is_some_and(|known| known.is_healthy()) && machine.processes[*id].alloc.desired == DesiredStatus::Run
