@@ -127,7 +127,8 @@ pub(super) fn nomad_client() -> Vec<Route> {
             "/v1/client/fs/logs/{id}",
             fs::logs,
             "The stdout or stderr (`?type`) of `?task`. `?until_end` ends `?follow` with the allocation, and \
-             `?resume=FILE.OFFSET` continues after a frame.",
+             `?resume=FILE.OFFSET` continues after a frame. Without `?plain`, a quiet stream gets an empty frame \
+             every 10 s.",
         ),
     ]
 }
