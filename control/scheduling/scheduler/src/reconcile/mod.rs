@@ -342,6 +342,8 @@ impl<'a> Reconciler<'_, 'a> {
         let feasibility = Feasibility::new(&job, group);
         self.reconcile_reconnected(group, &mut of_group);
 
+        let canaries = of_group.iter().filter(|alloc| alloc.is_canary() && alloc.job.version == job.version);
+        let tested_slots: BTreeSet<u32> = canaries.map(|canary| canary.slot).collect();
         let mut stand_ins = Vec::new();
         let mut old_canaries = Vec::new();
         for alloc in of_group {
@@ -365,7 +367,9 @@ impl<'a> Reconciler<'_, 'a> {
             };
 
             // A slot has one place for the newest version, and one for an allocation that waits for the rollout.
+            // Beside a canary, an older one waits even if it could adopt the newest version at once.
             let place = match change {
+                Some(Update::Immediate) if tested_slots.contains(&alloc.slot) => &mut slot.outdated,
                 None | Some(Update::Immediate) => &mut slot.current,
                 Some(Update::Rolled | Update::Replaced) => &mut slot.outdated,
             };
