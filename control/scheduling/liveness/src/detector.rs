@@ -383,15 +383,17 @@ impl FailureDetector {
 
     /// A lossy network may drop three probes in a row, and there is no second prober that contradicts.
     fn delay_single_reports(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &mut [ProbeSummary]) {
-        // Both doubts begin together.
-        let is_alone =
-            |probes: &ProbeSummary| probes.reporting == probes.unanswered && probes.reporting + probes.doubted == 1;
+        // A doubted prober confirms nothing. If it is the only one, both doubts begin together.
+        let is_alone = |probes: &ProbeSummary| match probes.reporting {
+            0 => probes.doubted > 0,
+            reporting => reporting == 1 && probes.unanswered == 1,
+        };
         let blamed = nodes.iter().zip(&*summaries).filter(|(_, probes)| is_alone(probes));
         track_since(&mut self.single_report_since, now, blamed.map(|(node, _)| node.id));
         for (node, probes) in nodes.iter().zip(summaries) {
             let since = self.single_report_since.get(&node.id);
             if since.is_some_and(|since| now.saturating_sub(*since) < DOUBTED_FOR) {
-                (probes.reporting, probes.unanswered) = (0, 0);
+                *probes = ProbeSummary { reporting: 0, unanswered: 0, never_answered: 0, ..*probes };
             }
         }
     }
@@ -773,6 +775,24 @@ mod tests {
         nodes[3].link = None;
         assert_eq!(evaluated(&mut detector, &mut nodes, seconds(60), seconds(62))[3], NodeStatus::Disconnected);
         assert_eq!(evaluated(&mut detector, &mut nodes, seconds(62), seconds(63))[3], NodeStatus::Down);
+    }
+
+    #[test]
+    fn a_prober_that_is_cut_off_itself_does_not_confirm_a_few_lost_probes() {
+        let millis = Duration::from_millis;
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let mut nodes = probing(false);
+        let agentless = nodes[0].id;
+        nodes[0].link = None;
+        // The second node has no result on the first, and the last one reaches nobody but stays a prober.
+        nodes[1].report.as_mut().unwrap().answering.remove(&agentless);
+        nodes[1].report.as_mut().unwrap().unreachable.clear();
+        assert_eq!(evaluated(&mut detector, &mut nodes, millis(0), millis(20_000))[0], NodeStatus::Suspect);
+
+        let report = nodes[2].report.as_mut().unwrap();
+        report.unreachable.extend(report.answering.take(&agentless));
+        assert_eq!(evaluated(&mut detector, &mut nodes, millis(20_000), millis(20_700))[0], NodeStatus::Suspect);
+        assert_eq!(evaluated(&mut detector, &mut nodes, millis(20_700), millis(21_200))[0], NodeStatus::Disconnected);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::Violation;
 use crate::cluster::agents::DIAL_DELAY_MAX;
-use crate::cluster::machines::{Machine, ring_of};
+use crate::cluster::machines::{Machine, Network, ring_of};
 use crate::cluster::{START, World, violation};
 use liveness::MassFailure;
 use model::{NodeStatus, NodeStatusChange};
@@ -94,7 +94,10 @@ impl World {
     fn about(&self, machine: &Machine, invariant: &'static str, detail: &str) -> Violation {
         let number = self.network.number_of(machine.id);
         let faults: Vec<_> = self.network.machines.iter().take(10).map(|machine| machine.fault).collect();
-        let cuts = &self.network.cuts;
-        violation(invariant, format!("n{number} at {:?}: {detail}; {faults:?}, {cuts:?}", self.now.since(START)))
+        let Network { cuts, loss, .. } = &self.network;
+        let report_of = |id| (self.network.number_of(id), &self.network.machine(id).session);
+        let probers: Vec<_> = ring_of(&self.catalog).probers(machine.id).into_iter().map(report_of).collect();
+        let state = format!("{faults:?}, {cuts:?}, loss {loss}, probers {probers:?}");
+        violation(invariant, format!("n{number} at {:?}: {detail}; {state}", self.now.since(START)))
     }
 }
