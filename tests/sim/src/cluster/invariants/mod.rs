@@ -71,10 +71,12 @@ impl Step<'_> {
 
     fn keeps_floor(&self, id: &JobId, group: &TaskGroup) -> Result<bool, Violation> {
         let works = working(self.after, id, group);
-        // Only allocations that were healthy when the plan was made count. Canaries hold no slot.
+        // Only allocations that were healthy when the plan was made count. Canaries hold no slot, and a slot whose node no
+        // peer reaches is already unavailable. The client's invariant covers those.
         let worked = |alloc: &&Arc<Allocation>| {
-            let then = self.view.allocs().get(alloc.id);
-            alloc.group == group.name && alloc.is_healthy() && then.is_some_and(|then| then.is_healthy())
+            let then = self.view.allocs().get(alloc.id).filter(|then| then.is_healthy());
+            let is_reached = self.view.nodes().get(alloc.node_id).is_some_and(|node| node.status.is_reachable());
+            alloc.group == group.name && alloc.is_healthy() && then.is_some() && is_reached
         };
         // If a newer allocation had taken over the slot and has ended since, stopping the old one caused no gap.
         let ended = self.ended_by_itself(id, group);
