@@ -3,8 +3,9 @@
 use crate::instances::Instances;
 use crate::nodes::Nodes;
 use crate::reports::{self, Reports};
+use crate::verdict;
 use crate::{Action, Body, Cause, Context, FailedConnections, InstanceKey, LocalHealth, Message, PortState, Verdicts};
-use model::{Instance, InstanceNetwork, NodeId, RoutedService, RoutingSnapshot};
+use model::{Health, Instance, InstanceNetwork, NodeId, RoutedService, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,6 +24,8 @@ pub struct Detector {
     silent: (BTreeSet<NodeId>, Vec<InstanceKey>),
     /// When each port was last probed, unless it has accepted since.
     probed_at: BTreeMap<SocketAddr, u64>,
+    /// Own instances that the routing lists as critical, and whose checks have passed while no server could hear of it.
+    recovered: BTreeSet<InstanceKey>,
     actions: Vec<Action>,
 }
 
@@ -37,6 +40,7 @@ impl Detector {
             listed: BTreeMap::new(),
             silent: Default::default(),
             probed_at: BTreeMap::new(),
+            recovered: BTreeSet::new(),
             actions: Vec::new(),
         }
     }
@@ -61,6 +65,24 @@ impl Detector {
         }
         verdicts.extend(self.silent.1.iter().map(|key| (key.clone(), Cause::NodeSilent)));
         verdicts
+    }
+
+    /// The routing by which the node is to forward.
+    pub fn effective_routing(&self, verdicts: &Verdicts) -> RoutingSnapshot {
+        verdict::apply(&verdict::with_recovered(&self.context.routing, &self.recovered), verdicts)
+    }
+
+    /// Looks for own instances that have recovered, and returns whether they have changed. With a session, the servers soon
+    /// list them as passing, so only those of the time without it are kept until then.
+    pub fn review_recovered(&mut self, has_session: bool) -> bool {
+        let critical = self.own_instances().filter(|instance| instance.health == Health::Critical);
+        let recovered: BTreeSet<InstanceKey> = critical
+            .map(|instance| InstanceKey::of(instance))
+            .filter(|key| self.reports.health.passing.contains(key) && (!has_session || self.recovered.contains(key)))
+            .collect();
+        let has_changed = recovered != self.recovered;
+        self.recovered = recovered;
+        has_changed
     }
 
     pub fn take_actions(&mut self) -> Vec<Action> {

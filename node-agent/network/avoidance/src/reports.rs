@@ -25,6 +25,8 @@ pub struct LocalHealth {
     /// The allocations that have not ended, and the registered services.
     pub present: BTreeSet<AllocId>,
     pub failing: Verdicts,
+    /// The instances whose tasks run, and whose checks have all run without a failure.
+    pub passing: BTreeSet<InstanceKey>,
 }
 
 #[derive(Default)]

@@ -92,6 +92,19 @@ pub fn apply(routing: &RoutingSnapshot, verdicts: &Verdicts) -> RoutingSnapshot 
     applied
 }
 
+/// The routing in which these instances pass their checks.
+pub(crate) fn with_recovered(routing: &RoutingSnapshot, recovered: &BTreeSet<InstanceKey>) -> RoutingSnapshot {
+    let mut applied = routing.clone();
+    for key in recovered {
+        let Some(service) = applied.services.get_mut(&key.service) else { continue };
+        let instances = &mut Arc::make_mut(service).instances;
+        if let Some(instance) = instances.iter_mut().find(|instance| InstanceKey::of(instance) == *key) {
+            Arc::make_mut(instance).health = Health::Passing;
+        }
+    }
+    applied
+}
+
 fn without_failing(service: &RoutedService, verdicts: &Verdicts) -> RoutedService {
     let failing_of = |instance: &Instance| verdicts.get(&InstanceKey::of(instance)).map(|cause| cause.failing());
     let serving = service.instances.iter().filter(|instance| is_serving(instance));

@@ -69,18 +69,23 @@ impl HealthSource {
             .present
             .extend(reports.values().filter(|report| !report.client.is_terminal()).map(|report| report.alloc_id));
         for definition in self.definitions.borrow_and_update().iter() {
-            let failure = reports.get(&definition.key.alloc).and_then(|report| definition.failure(report));
+            let report = reports.get(&definition.key.alloc);
+            let failure = report.and_then(|report| definition.failure(report));
             if let Some(cause) = failure.or(is_node_critical.then_some(Cause::CheckFailed)) {
                 health.failing.insert(definition.key.clone(), cause);
+            } else if report.is_some_and(|report| definition.is_covered_by(report)) {
+                health.passing.insert(definition.key.clone());
             }
         }
 
         for service in registered.services.values() {
             let alloc = service.instance_id();
             health.present.insert(alloc);
+            let key = InstanceKey { service: service.service.clone(), alloc, port: service.port };
             if is_node_critical || service.health() == Health::Critical {
-                let key = InstanceKey { service: service.service.clone(), alloc, port: service.port };
                 health.failing.insert(key, Cause::CheckFailed);
+            } else {
+                health.passing.insert(key);
             }
         }
         health
@@ -97,6 +102,12 @@ impl Definition {
         }
         let mut checks = self.checks.iter().filter_map(|id| report.checks.get(id));
         checks.any(|check| check.health == Health::Critical).then_some(Cause::CheckFailed)
+    }
+
+    /// Whether the report has a state for each of its tasks, and a result for each of its checks.
+    fn is_covered_by(&self, report: &AllocUpdate) -> bool {
+        self.tasks.iter().all(|name| report.task_states.get(name).is_some())
+            && self.checks.iter().all(|id| report.checks.get(id).is_some())
     }
 
     /// One for each port at which the servers may list the service.

@@ -148,6 +148,10 @@ impl Worker {
         self.status.add_failed(self.detector.take_failed_connections());
 
         let has_session = self.sources.session.borrow().connected_to.is_some();
+        if self.detector.review_recovered(has_session) {
+            self.publish(self.detector.verdicts());
+        }
+
         let own = self.sources.node.borrow().id;
         let announcements = self.announcer.on_tick(self.detector.routing(), own, &mut self.fences.fencer);
         for action in self.fences.on_tick(has_session).into_iter().chain(announcements) {
@@ -197,7 +201,7 @@ impl Worker {
     }
 
     fn publish(&mut self, verdicts: Verdicts) {
-        let effective = avoidance::apply(self.detector.routing(), &verdicts);
+        let effective = self.detector.effective_routing(&verdicts);
         self.status.update(&verdicts, self.detector.routing(), &effective);
         self.effective.send_replace(Some(effective));
         self.saved_verdicts.set(&verdicts.clone().into_iter().collect());

@@ -5,7 +5,7 @@ use super::{STEP, World, violation};
 use crate::Violation;
 use avoidance::{Action, Cause, Detector, InstanceKey, LocalHealth, Message, PortState, TICK};
 use dataplane::sites::is_serving;
-use model::{AllocId, DesiredStatus, Generation, Instance, Node, RoutingSnapshot, Timestamp};
+use model::{AllocId, DesiredStatus, Generation, Instance, Node, Timestamp};
 use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -73,12 +73,16 @@ impl World {
         let live = machine.processes.values().filter(|process| process.is_live());
         let mut health = LocalHealth { present: live.map(|process| process.alloc.id).collect(), ..Default::default() };
         for instance in ingress.detector.own_instances() {
-            if let Some(process) = machine.processes.get(&instance.alloc_id).filter(|process| !process.is_healthy()) {
+            let Some(process) = machine.processes.get(&instance.alloc_id) else { continue };
+            if process.is_healthy() {
+                health.passing.extend(process.is_checked().then(|| InstanceKey::of(instance)));
+            } else {
                 let cause = if process.is_running() { Cause::CheckFailed } else { Cause::Restarting };
                 health.failing.insert(InstanceKey::of(instance), cause);
             }
         }
         ingress.detector.on_local_health(health);
+        ingress.detector.review_recovered(machine.session.is_some());
         self.perform(number);
     }
 
@@ -131,7 +135,7 @@ impl World {
         if !machine.acts() {
             return None;
         }
-        let routing: RoutingSnapshot = avoidance::apply(ingress.detector.routing(), &ingress.detector.verdicts());
+        let routing = ingress.detector.effective_routing(&ingress.detector.verdicts());
         let answers = |instance: &Instance| {
             let owner = self.network.number_of(instance.node_id);
             let process = self.network.machines[owner].processes.get(&instance.alloc_id);

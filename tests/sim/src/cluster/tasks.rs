@@ -79,6 +79,11 @@ impl Process {
         self.is_running() && !self.awaits_port() && self.report.checks.values().all(|one| one.health == Health::Passing)
     }
 
+    /// Whether each of its checks has run.
+    pub fn is_checked(&self) -> bool {
+        check_ids(&self.alloc).all(|id| self.report.checks.get(&id).is_some())
+    }
+
     pub fn is_due_to_crash(&self, now: Timestamp) -> bool {
         let serves_since = self.changed_at.max(self.listens_at);
         self.is_running() && self.defect == Some(Defect::Crashes) && now.since(serves_since) >= CRASHES_AFTER

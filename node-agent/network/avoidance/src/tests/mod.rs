@@ -197,6 +197,25 @@ fn a_node_that_is_cut_off_just_after_a_distant_node_has_died_avoids_it() {
 }
 
 #[test]
+fn an_own_instance_that_recovers_without_a_server_serves_until_it_fails_again() {
+    let mut world = World::new(3, 1);
+    let detector = &mut world.machines[0].detector;
+    let key = crate::InstanceKey::of(&instance(0));
+    detector.on_routing(routing(3, [model::Instance { health: model::Health::Critical, ..instance(0) }]));
+
+    // Whether its checks pass, whether there is a session, and whether it gets connections.
+    let steps =
+        [(true, true, false), (false, false, false), (true, false, true), (true, true, true), (false, true, false)];
+    for (is_passing, has_session, serves) in steps {
+        let passing = is_passing.then(|| key.clone()).into_iter().collect();
+        detector.on_local_health(crate::LocalHealth { present: [key.alloc].into(), passing, ..Default::default() });
+        detector.review_recovered(has_session);
+        let effective = detector.effective_routing(&detector.verdicts());
+        assert_eq!(key.find_active(&effective).is_some(), serves, "{is_passing} {has_session}");
+    }
+}
+
+#[test]
 fn a_node_that_the_servers_take_out_of_the_routing_keeps_its_own_instances_while_they_run() {
     let mut world = World::new(3, 1);
     let detector = &mut world.machines[0].detector;

@@ -127,8 +127,9 @@ impl World {
     /// Tells a node's agent how its instance is.
     pub fn report(&mut self, number: usize, cause: Option<Cause>) {
         let key = InstanceKey::of(&instance(number));
-        let health =
-            LocalHealth { present: [key.alloc].into(), failing: cause.map(|cause| (key, cause)).into_iter().collect() };
+        let present = [key.alloc].into();
+        let failing = cause.map(|cause| (key, cause)).into_iter().collect();
+        let health = LocalHealth { present, failing, ..LocalHealth::default() };
         self.machines[number].detector.on_local_health(health);
         self.perform(number);
     }
