@@ -76,6 +76,11 @@ pub trait SockAddr {
     fn source(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
         Self::destination(ctx)
     }
+    /// The key and the port under which rules know the destination, which may be any address of another node.
+    #[inline(always)]
+    fn judged_destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        Self::destination(ctx)
+    }
     /// The key and the port of a destination that is one of this node's further IPv6 addresses.
     #[inline(always)]
     fn external_destination(_: &SockAddrContext) -> Option<(Be32, Be16)> {
@@ -317,10 +322,10 @@ fn cookie(ctx: &SockAddrContext) -> u64 {
 
 /// Judges a connection to an address that is no frontend, such as an instance's own.
 #[inline(always)]
-fn check_direct<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
+pub fn check_direct<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
     if firewall::has_allowlists()
         && let Some(source) = netns_address(ctx)
-        && let Some((addr, port)) = N::destination(ctx)
+        && let Some((addr, port)) = N::judged_destination(ctx)
         && !passes_allowlist(source, addr, port)
     {
         return DENY;
@@ -345,7 +350,7 @@ pub fn passes_allowlist(source: Be32, addr: Be32, port: Be16) -> bool {
 pub fn check_intentions<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
     if intentions::is_needed()
         && let Some(source) = netns_address(ctx)
-        && let Some((addr, port)) = N::destination(ctx)
+        && let Some((addr, port)) = N::judged_destination(ctx)
         && !intentions::is_allowed(source, addr, port, protocol(ctx), intentions::End::Sender)
     {
         let l4 = Transport { src_port: Be16::default(), dst_port: port, proto: protocol(ctx), flags: 0 };

@@ -42,6 +42,11 @@ impl SockAddr for Inet6 {
     }
 
     #[inline(always)]
+    fn judged_destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        Some(Self::destination(ctx).unwrap_or_else(|| (address(ctx).surrogate(), port(ctx))))
+    }
+
+    #[inline(always)]
     fn external_destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
         let surrogate = address(ctx).surrogate();
         (external_addrs::lookup(surrogate) == Some(address(ctx))).then(|| (surrogate, port(ctx)))

@@ -125,10 +125,7 @@ impl Allowlists {
 
     pub fn add_to(&self, entries: &mut Entries) {
         for (address, ports) in &self.ports {
-            let key = match *address {
-                IpAddr::V4(address) => Be32::from(address),
-                IpAddr::V6(address) => Ip6::from(address).surrogate(),
-            };
+            let key = key_of(*address);
             for (port, admitted) in ports {
                 let range = if *port == EVERY_PORT { SERVER_PORTS } else { *port..=*port };
                 entries.add_instance(key, range, admitted.as_ref());
@@ -137,6 +134,14 @@ impl Allowlists {
         if !self.is_empty() {
             entries.set_nodes(&self.nodes);
         }
+    }
+}
+
+/// The key under which the maps have the rules of an address.
+pub(crate) fn key_of(address: IpAddr) -> Be32 {
+    match address {
+        IpAddr::V4(address) => address.into(),
+        IpAddr::V6(address) => Ip6::from(address).surrogate(),
     }
 }
 
@@ -161,21 +166,26 @@ fn addresses_of(instance: &Instance, routing: &RoutingSnapshot, own: &OwnNode) -
         // Such a task usually listens at all of the node's addresses.
         InstanceNetwork::Host if instance.node_id == own.id => own.addresses.iter().copied().collect(),
         InstanceNetwork::External if !own.addresses.contains(&instance.address) => Vec::new(),
-        _ => at_overlay_address(instance, &routing.nodes)
-            .map(|at| at.ip())
-            .into_iter()
-            .chain([instance.address])
-            .collect(),
+        _ => {
+            let Some(overlay) = at_overlay_address(instance, &routing.nodes) else { return vec![instance.address] };
+            let further = routing.nodes.get(instance.node_id).into_iter().flat_map(|node| &node.further_addresses);
+            let elsewhere = further.copied().filter(|address| !own.addresses.contains(address));
+            elsewhere.chain([overlay.ip(), instance.address]).collect()
+        }
     }
 }
 
-/// Where else a task in its node's network answers, as it usually listens at all addresses. The nameserver's port there is the
-/// node's, whatever a job says.
+/// Where else a task in its node's network answers, as it usually listens at all addresses.
 pub(crate) fn at_overlay_address(instance: &Instance, nodes: &RoutedNodes) -> Option<SocketAddr> {
-    const DNS_PORT: u16 = 53;
     let node = nodes.get(instance.node_id).filter(|node| node.address == instance.address)?;
-    let listens = instance.network == InstanceNetwork::Host && ![0, DNS_PORT].contains(&instance.port);
-    overlay_address(&node.blocks).filter(|_| listens).map(|address| SocketAddr::new(address, instance.port))
+    overlay_address_at(node, instance.port).filter(|_| instance.network == InstanceNetwork::Host)
+}
+
+/// The nameserver's port at that address is the node's, whatever a job says.
+pub(crate) fn overlay_address_at(node: &RoutedNode, port: u16) -> Option<SocketAddr> {
+    const DNS_PORT: u16 = 53;
+    let address = overlay_address(&node.blocks).filter(|_| ![0, DNS_PORT].contains(&port))?;
+    Some(SocketAddr::new(address, port))
 }
 
 fn admitted_at(

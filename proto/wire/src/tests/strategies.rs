@@ -1725,6 +1725,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
     let node = (uuid(), word(), any::<IpAddr>(), vec(net(), 0..2), node_status()).prop_map(
         |(id, name, address, blocks, status)| RoutedNode {
             is_awaited: status == NodeStatus::Suspect,
+            further_addresses: blocks.iter().map(|block| block.addr()).collect(),
             id: NodeId(id),
             datacenter: name.clone(),
             zone: name.clone(),

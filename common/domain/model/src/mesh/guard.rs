@@ -7,13 +7,14 @@ use crate::job::NetworkMode;
 use crate::namespace::key;
 use crate::service::{EVERY_PORT, Service, balancing};
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// An allocation or a container with an address of its own, reduced to what is needed to enforce intentions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoutedAlloc {
     /// For a container, its [`Allocation::network_id`].
     pub id: AllocId,
+    /// Unspecified for tasks in their node's network, which only announce ports.
     pub address: IpAddr,
     /// The [`key()`]s of all its services, sorted.
     pub services: Vec<String>,
@@ -110,6 +111,32 @@ impl Allocation {
             });
         }
         routed
+    }
+
+    /// Announces the ports of the services whose tasks are in their node's network, if there are any.
+    pub fn routed_in_node(&self) -> Option<RoutedAlloc> {
+        self.task_group().filter(|group| group.network_mode() == NetworkMode::Host)?;
+        let mut announced_ports = Vec::new();
+        for service in self.services_in(None) {
+            let port = service.port_label.as_ref().and_then(|label| self.port(label));
+            announced_ports.extend(port.filter(|port| port.address.is_none()).map(|port| AnnouncedPort {
+                service: key(self.job_id().namespace(), &service.name).into_owned(),
+                port: port.host_port,
+                node_id: self.node_id,
+                host_port: Some(port.host_port),
+                is_static: self.has_static_port(service),
+            }));
+        }
+        (!announced_ports.is_empty()).then(|| RoutedAlloc {
+            id: self.id,
+            address: Ipv4Addr::UNSPECIFIED.into(),
+            services: Vec::new(),
+            guarded: Vec::new(),
+            namespace: self.job_id().namespace().to_owned(),
+            open_ports: Vec::new(),
+            is_lost: false,
+            announced_ports,
+        })
     }
 
     fn announced_ports(&self, container: Option<&str>) -> Vec<AnnouncedPort> {

@@ -435,6 +435,7 @@ mod tests {
             meta: BTreeMap::new(),
             mtu: None,
             is_awaited: false,
+            further_addresses: Vec::new(),
         };
         let nodes = [1, 2, 3].map(|number| Arc::new(node(number, NodeStatus::Ready))).into();
         let before = RoutingSnapshot { nodes, ..RoutingSnapshot::default() };

@@ -24,6 +24,8 @@ pub struct RoutedNode {
     pub mtu: Option<NonZeroU32>,
     /// The node is known only from a lost cluster, and is believed to work; see [`crate::AWAITING_REJOIN`].
     pub is_awaited: bool,
+    /// The machine's addresses besides `address`, at which its host ports and its tasks may answer too.
+    pub further_addresses: Vec<IpAddr>,
 }
 
 impl RoutedNode {
@@ -51,6 +53,11 @@ impl RoutedNode {
 
     /// The node attribute that [`Self::mtu`] comes from.
     pub const MTU_ATTRIBUTE: &str = "unique.network.mtu";
+
+    /// The node attribute that [`Self::further_addresses`] come from, separated by commas.
+    pub const FURTHER_ADDRESSES_ATTRIBUTE: &str = "unique.network.further_addresses";
+    /// Each address costs every node an entry for each protected port of the machine.
+    pub const FURTHER_ADDRESSES_MAX: usize = 32;
 
     /// Whether the address is the node's own, or in one of its blocks.
     pub fn owns_address(&self, address: IpAddr) -> bool {

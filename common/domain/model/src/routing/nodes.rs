@@ -101,7 +101,7 @@ impl<'a> NodeChange<'a> {
     }
 
     pub fn affects_addresses(&self) -> bool {
-        self.affects(|node| (node.address, &node.blocks))
+        self.affects(|node| (node.address, &node.blocks, &node.further_addresses))
     }
 
     pub fn is_status_only(&self) -> bool {

@@ -314,6 +314,9 @@ impl Catalog {
             placed.push(alloc.id);
             self.claim_resources(&alloc);
             self.claim_sticky_volumes(at, &alloc);
+            if self.restrictions().apply && !self.routed_alloc(&alloc).is_empty() {
+                self.indexes.routing = at.index;
+            }
             self.allocs.by_id.insert(alloc.id, alloc);
         }
 

@@ -159,11 +159,15 @@ impl Catalog {
         let routed_external_nodes = self.routes_external_nodes();
         let routed_servers = self.feature_level >= features::ROUTED_SERVERS;
         let had_route_owners = self.feature_level >= features::ROUTE_OWNERS;
+        let routed_further_addresses = self.routes_further_addresses();
         let before = std::mem::replace(&mut self.feature_level, level);
         // The rest of this command already follows the rules of the new level.
         let at = ApplyContext { feature_level: level, ..at };
 
-        // Servers and external nodes become part of the routing data at certain levels.
+        // Servers, external nodes and further addresses become part of the routing data at certain levels.
+        if !routed_further_addresses && self.nodes.iter().any(|node| !self.further_addresses(node).is_empty()) {
+            self.indexes.routing = at.index;
+        }
         if !routed_servers {
             self.on_routed_servers_changed(at);
         }

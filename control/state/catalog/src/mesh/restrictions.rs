@@ -68,7 +68,11 @@ impl Catalog {
         } else {
             alloc.is_live() && alloc.task_group().is_some_and(|group| group.all_services().next().is_some())
         };
-        if is_routed { alloc.routed() } else { Vec::new() }
+        let mut routed = if is_routed { alloc.routed() } else { Vec::new() };
+        if self.mesh.restrictions.apply && alloc.is_live() {
+            routed.extend(alloc.routed_in_node());
+        }
+        routed
     }
 
     /// Writes the settings by which calls that worked at the level `before` go on working.

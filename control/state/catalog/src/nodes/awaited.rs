@@ -50,6 +50,9 @@ impl Catalog {
 /// What other nodes know of a node. It has no resources until its agent registers.
 fn placeholder(at: ApplyContext, routed: &RoutedNode) -> Node {
     let mtu = routed.mtu.map(|mtu| (RoutedNode::MTU_ATTRIBUTE.to_owned(), mtu.to_string()));
+    let further: Vec<String> = routed.further_addresses.iter().map(ToString::to_string).collect();
+    let further =
+        (!further.is_empty()).then(|| (RoutedNode::FURTHER_ADDRESSES_ATTRIBUTE.to_owned(), further.join(",")));
     Node {
         id: routed.id,
         name: routed.name.clone(),
@@ -57,7 +60,7 @@ fn placeholder(at: ApplyContext, routed: &RoutedNode) -> Node {
         pool: "default".to_owned(),
         class: String::new(),
         address: routed.address,
-        attributes: mtu.into_iter().collect(),
+        attributes: mtu.into_iter().chain(further).collect(),
         meta: routed.meta.clone(),
         resources: Default::default(),
         inventory: Default::default(),

@@ -175,7 +175,9 @@ impl Catalog {
         // Most changes of a node, such as a drain, do not concern other agents.
         let routed_before = self.nodes.get(node.id).map(|existing| routed_node(existing));
         let routing_changed = routed_before.as_ref() != Some(&routed_node(&node));
-        if routing_changed || self.renames_mesh_allocs(&node) {
+        let further_before = self.nodes.get(node.id).map(|existing| self.further_addresses(existing));
+        let has_other_addresses = further_before.unwrap_or_default() != self.further_addresses(&node);
+        if routing_changed || has_other_addresses || self.renames_mesh_allocs(&node) {
             self.indexes.routing = at.index;
         }
 

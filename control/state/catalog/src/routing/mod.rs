@@ -62,7 +62,18 @@ impl Catalog {
 
     fn route_node(&self, node: &Node) -> RoutedNode {
         let is_awaited = node.status == NodeStatus::Suspect && self.nodes.is_awaiting_rejoin(node.id);
-        RoutedNode { is_awaited, ..routed_node(node) }
+        RoutedNode { is_awaited, further_addresses: self.further_addresses(node), ..routed_node(node) }
+    }
+
+    /// Those that agents are told of.
+    pub(crate) fn further_addresses(&self, node: &Node) -> Vec<IpAddr> {
+        let listed = node.attributes.get(RoutedNode::FURTHER_ADDRESSES_ATTRIBUTE);
+        let addresses = listed.filter(|_| self.routes_further_addresses()).into_iter().flat_map(|list| list.split(','));
+        addresses.filter_map(|address| address.parse().ok()).take(RoutedNode::FURTHER_ADDRESSES_MAX).collect()
+    }
+
+    pub(crate) fn routes_further_addresses(&self) -> bool {
+        self.feature_level >= features::CLOSED_BY_DEFAULT
     }
 
     fn routes_servers(&self) -> bool {
@@ -133,6 +144,13 @@ impl Routing {
     fn nodes(&self, catalog: &Catalog) -> (Vec<RoutedNode>, Vec<NodeId>) {
         let mut changed = Vec::new();
         let mut removed = Vec::new();
+        if self.seen.routes_further_addresses() != catalog.routes_further_addresses() {
+            changed.extend(catalog.nodes.iter().map(|node| catalog.route_node(node)));
+            changed.retain(|node| self.state.nodes.get(node.id) != Some(node));
+            removed.extend(self.state.nodes.iter().map(|node| node.id).filter(|id| catalog.nodes.get(*id).is_none()));
+            return (changed, removed);
+        }
+
         diff_rows(self.seen.nodes.table(), catalog.nodes.table(), |Row { before, after }| {
             match (before.map(|node| self.seen.route_node(&node)), after.map(|node| catalog.route_node(&node))) {
                 (Some(before), None) => removed.push(before.id),
@@ -364,5 +382,6 @@ pub(crate) fn routed_node(node: &Node) -> RoutedNode {
         meta: node.meta.clone(),
         mtu: node.attributes.get(RoutedNode::MTU_ATTRIBUTE).and_then(|mtu| mtu.parse().ok()),
         is_awaited: false,
+        further_addresses: Vec::new(),
     }
 }

@@ -102,7 +102,7 @@ fn pick<N: SockAddr>(ctx: &SockAddrContext, service: &Service) -> u32 {
 /// Handles a connection to an address that is no frontend, such as an instance's own.
 #[inline(always)]
 fn to_address<N: SockAddr>(ctx: &SockAddrContext, source: Be32) -> i32 {
-    let Some((addr, port)) = N::destination(ctx) else { return ALLOW };
+    let Some((addr, port)) = N::destination(ctx) else { return socket_lb::check_direct::<N>(ctx) };
     if firewall::has_allowlists() && !socket_lb::passes_allowlist(source, addr, port) {
         return DENY;
     }

@@ -1,6 +1,6 @@
 //! The addresses and ports at which callers reach the instances of services.
 
-use crate::allowlists::at_overlay_address;
+use crate::allowlists::{at_overlay_address, key_of, overlay_address_at};
 use crate::compile::be32;
 use crate::snapshot::{Snapshot, Uplink};
 use crate::tags;
@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Listener {
+    /// For an IPv6 address, its surrogate.
     pub address: Be32,
     /// [`EVERY_PORT`] stands for all ports.
     pub port: u16,
@@ -58,9 +59,11 @@ impl Listeners {
     ) -> BTreeSet<Be32> {
         let further = snapshot.uplink.as_ref().map(further_addresses).unwrap_or_default();
         if further != self.further_addresses {
-            self.further_addresses = further;
-            moved.insert(snapshot.node_id);
+            self.further_addresses.clone_from(&further);
+            let with_further = snapshot.routing.nodes.iter().filter(|node| !node.further_addresses.is_empty());
+            moved.extend(with_further.map(|node| node.id).chain([snapshot.node_id]));
         }
+        let machines = Machines { nodes: &snapshot.routing.nodes, own: snapshot.node_id, own_addresses: &further };
         let previous = std::mem::replace(&mut self.services, services.clone());
         let mut changed = BTreeSet::new();
         for change in previous.diff(services) {
@@ -68,27 +71,24 @@ impl Listeners {
             changed.insert(name);
         }
         if !moved.is_empty() {
-            let has_moved = |one: &Arc<Instance>| one.network == InstanceNetwork::Host && moved.contains(&one.node_id);
+            let has_moved = |one: &Arc<Instance>| moved.contains(&one.node_id);
             let affected = services.iter().filter(|(_, service)| service.instances.iter().any(has_moved));
             changed.extend(affected.map(|(name, _)| name));
         }
 
         let mut addresses = BTreeSet::new();
         for name in changed {
-            let new = services
-                .get(name)
-                .map(|service| of_service(service, snapshot, &self.further_addresses))
-                .unwrap_or_default();
+            let new = services.get(name).map(|service| of_service(service, machines)).unwrap_or_default();
             self.replace(Owner::Service(name.clone()), new, &mut addresses);
         }
-        self.update_allocs(allocs, &snapshot.routing.nodes, &moved, &mut addresses);
+        self.update_allocs(allocs, machines, &moved, &mut addresses);
         addresses
     }
 
     fn update_allocs(
         &mut self,
         allocs: &RoutedAllocs,
-        nodes: &RoutedNodes,
+        machines: Machines<'_>,
         moved: &BTreeSet<NodeId>,
         addresses: &mut BTreeSet<Be32>,
     ) {
@@ -104,7 +104,7 @@ impl Listeners {
             changed.extend(allocs.values().filter(has_moved).map(|alloc| alloc.id));
         }
         for id in changed {
-            let new = allocs.get(&id).map(|alloc| of_alloc(alloc, nodes)).unwrap_or_default();
+            let new = allocs.get(&id).map(|alloc| of_alloc(alloc, machines)).unwrap_or_default();
             self.replace(Owner::Alloc(id), new, addresses);
         }
     }
@@ -145,25 +145,44 @@ impl Listeners {
 
 fn further_addresses(uplink: &Uplink) -> BTreeSet<IpAddr> {
     let open = uplink.secondary_addresses.iter().chain(&uplink.network_addresses).copied().map(IpAddr::V4);
-    open.chain(uplink.closed_addresses.keys().copied()).collect()
+    let ipv6 = uplink.address_ipv6.iter().chain(&uplink.secondary_addresses_ipv6).copied().map(IpAddr::V6);
+    open.chain(ipv6).chain(uplink.closed_addresses.keys().copied()).collect()
 }
 
-fn of_service(service: &RoutedService, snapshot: &Snapshot, further: &BTreeSet<IpAddr>) -> BTreeSet<Listener> {
-    let nodes = &snapshot.routing.nodes;
+/// The nodes, and the further addresses of the own one.
+#[derive(Clone, Copy)]
+struct Machines<'a> {
+    nodes: &'a RoutedNodes,
+    own: NodeId,
+    own_addresses: &'a BTreeSet<IpAddr>,
+}
+
+impl Machines<'_> {
+    /// The addresses of a node besides its first. What another node has in common with this one leads to this one.
+    fn further_addresses(self, id: NodeId) -> Vec<IpAddr> {
+        if id == self.own {
+            return self.own_addresses.iter().copied().collect();
+        }
+        let listed = self.nodes.get(id).into_iter().flat_map(|node| &node.further_addresses);
+        listed.copied().filter(|address| !self.own_addresses.contains(address)).collect()
+    }
+
+    /// A port of a node at each of its addresses.
+    fn at_node(self, id: NodeId, port: u16) -> impl Iterator<Item = SocketAddr> {
+        let first = self.nodes.get(id).map(|node| node.address);
+        first.into_iter().chain(self.further_addresses(id)).map(move |address| SocketAddr::new(address, port))
+    }
+}
+
+fn of_service(service: &RoutedService, machines: Machines<'_>) -> BTreeSet<Listener> {
     let mut listeners = BTreeSet::new();
     for instance in &service.instances {
         let visibility = tags::visibility(instance);
         let is_registered = instance.is_registered();
-        let mut addresses = addresses_of(instance, nodes);
-        if let Some(overlay) = at_overlay_address(instance, nodes) {
-            let here = further.iter().filter(|_| instance.node_id == snapshot.node_id);
-            addresses.extend(here.map(|address| SocketAddr::new(*address, instance.port)).chain([overlay]));
-        }
-        for at in addresses {
-            let Some(address) = be32(at.ip()) else { continue };
+        for at in addresses_of(instance, machines) {
             let service = service.name.clone();
             listeners.insert(Listener {
-                address,
+                address: key_of(at.ip()),
                 port: at.port(),
                 service,
                 visibility,
@@ -187,44 +206,57 @@ fn of_service(service: &RoutedService, snapshot: &Snapshot, further: &BTreeSet<I
 }
 
 /// A lost allocation has none, because another one may have its ports by now.
-fn of_alloc(alloc: &RoutedAlloc, nodes: &RoutedNodes) -> BTreeSet<Listener> {
+fn of_alloc(alloc: &RoutedAlloc, machines: Machines<'_>) -> BTreeSet<Listener> {
     let mut listeners = BTreeSet::new();
     for announced in alloc.announced_ports.iter().filter(|_| !alloc.is_lost) {
         let visibility = tags::visibility_of_port(announced.is_static, &[]);
-        let at_node = nodes.get(announced.node_id).map(|node| node.address).zip(announced.host_port);
-        for (address, port) in at_node.into_iter().chain([(alloc.address, announced.port)]) {
-            let Some(address) = be32(address).filter(|_| !address.is_loopback() && port != EVERY_PORT) else {
-                continue;
-            };
-            let service = announced.service.clone();
-            listeners.insert(Listener { address, port, service, visibility, is_registered: false, is_announced: true });
+        let own_address = if alloc.address.is_unspecified() {
+            machines.nodes.get(announced.node_id).and_then(|node| overlay_address_at(node, announced.port))
+        } else {
+            Some(SocketAddr::new(alloc.address, announced.port))
+        };
+        let at_node = announced.host_port.into_iter().flat_map(|port| machines.at_node(announced.node_id, port));
+        for at in at_node.chain(own_address).filter(|at| !at.ip().is_loopback() && at.port() != EVERY_PORT) {
+            listeners.insert(Listener {
+                address: key_of(at.ip()),
+                port: at.port(),
+                service: announced.service.clone(),
+                visibility,
+                is_registered: false,
+                is_announced: true,
+            });
         }
     }
     listeners
 }
 
-/// The instance's own address and its host port. Any other address that it names may be somebody else's, whose callers it
-/// must not be able to lock out.
-fn addresses_of(instance: &Instance, nodes: &RoutedNodes) -> Vec<SocketAddr> {
+/// The instance's own address, and its port at its node's. Any other address that it names may be somebody else's, whose
+/// callers it must not be able to lock out.
+fn addresses_of(instance: &Instance, machines: Machines<'_>) -> Vec<SocketAddr> {
+    let own = SocketAddr::new(instance.address, instance.port);
+    let is_further = |at: &SocketAddr| machines.further_addresses(instance.node_id).contains(&at.ip());
     let mut addresses = Vec::new();
-    if instance.network == InstanceNetwork::External || instance.address.is_loopback() {
-        return addresses;
+    match instance.network {
+        _ if instance.address.is_loopback() => {}
+        // A port of a host network.
+        InstanceNetwork::External => addresses.extend(Some(own).filter(|own| own.port() != 0 && is_further(own))),
+        InstanceNetwork::Host => match at_overlay_address(instance, machines.nodes) {
+            Some(overlay) => addresses.extend(machines.at_node(instance.node_id, instance.port).chain([overlay])),
+            None => addresses.extend(Some(own).filter(|own| own.port() != 0)),
+        },
+        InstanceNetwork::Bridge => {
+            addresses.extend(Some(own).filter(|own| own.port() != 0));
+            if instance.vip_port == Some(EVERY_PORT) {
+                addresses.push(SocketAddr::new(instance.address, EVERY_PORT));
+            }
+            let advertised = Some(instance.advertised_addr()).filter(|at| at.port() != 0 && !at.ip().is_loopback());
+            let first = machines.nodes.get(instance.node_id).map(|node| node.address);
+            let shown = advertised.filter(|at| first == Some(at.ip())).map(|at| at.port());
+            for port in shown.into_iter().chain(instance.balancing.hidden_host_port) {
+                addresses.extend(machines.at_node(instance.node_id, port));
+            }
+            addresses.extend(advertised.filter(is_further));
+        }
     }
-    if instance.port != 0 {
-        addresses.push(SocketAddr::new(instance.address, instance.port));
-    }
-    if instance.network != InstanceNetwork::Bridge {
-        return addresses;
-    }
-    if instance.vip_port == Some(EVERY_PORT) {
-        addresses.push(SocketAddr::new(instance.address, EVERY_PORT));
-    }
-    let advertised = instance.advertised_addr();
-    let is_at_node = nodes.get(instance.node_id).is_some_and(|node| node.address == advertised.ip());
-    if is_at_node && advertised.port() != 0 && !advertised.ip().is_loopback() {
-        addresses.push(advertised);
-    }
-    let hidden = nodes.get(instance.node_id).zip(instance.balancing.hidden_host_port);
-    addresses.extend(hidden.map(|(node, port)| SocketAddr::new(node.address, port)));
     addresses
 }

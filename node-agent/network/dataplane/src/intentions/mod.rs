@@ -209,7 +209,7 @@ impl Intentions {
                 DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
                 DiffItem::Remove(_, old) => (Some(old), None),
             };
-            let key = |alloc: &Arc<RoutedAlloc>| Some((be32(alloc.address)?, alloc.id));
+            let key = |alloc: &Arc<RoutedAlloc>| Some((be32(alloc.address).filter(|at| !at.is_zero())?, alloc.id));
             if let Some((address, id)) = old.and_then(key) {
                 self.by_address.remove(&(address, id));
                 addresses.insert(address);

@@ -43,7 +43,7 @@ pub(super) fn may_connect(image: &MapImage, client: IpAddr, to: IpAddr, port: u1
 }
 
 pub(super) fn may_call(image: &MapImage, client: IpAddr, to: IpAddr, port: u16, proto: Proto) -> bool {
-    let [client, to] = [client, to].map(|address| crate::compile::be32(address).expect("IPv4"));
+    let [client, to] = [client, to].map(crate::allowlists::key_of);
     verdict((&image.workloads, &image.intentions), client, to, port, proto).is_none_or(|(_, allowed)| allowed)
 }
 

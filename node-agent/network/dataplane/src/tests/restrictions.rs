@@ -266,6 +266,35 @@ fn a_denial_applies_before_the_instance_is_listed() {
 }
 
 #[test]
+fn a_task_in_another_nodes_network_is_closed_at_all_its_addresses_before_it_is_listed() {
+    const PORT: u16 = 23_456;
+    let mut snapshot = two_namespaces().snapshot(2);
+    let further = vec![ip("203.0.113.9"), ip("2001:db8::9")];
+    let other = snapshot.routing.nodes.get(node(1).id).unwrap().clone();
+    snapshot.routing.nodes.insert(Arc::new(model::RoutedNode { further_addresses: further.clone(), ..other }));
+    let announced = model::AnnouncedPort {
+        service: "cache@shop".to_owned(),
+        port: PORT,
+        node_id: node(1).id,
+        host_port: Some(PORT),
+        is_static: false,
+    };
+    let starting = RoutedAlloc {
+        id: AllocId::from_random(1),
+        address: ip("0.0.0.0"),
+        announced_ports: vec![announced],
+        ..RoutedAlloc::clone(&snapshot.routing.allocs[&instance("db@shop", 2, 2).alloc_id])
+    };
+    snapshot.routing.allocs.insert(starting.id, Arc::new(starting));
+
+    let image = fresh(&snapshot).image().clone();
+    for to in further.into_iter().chain([node(1).address, ip("10.64.1.1")]) {
+        let admitted = [(2, 2), (2, 3)].map(|caller| may_connect(&image, address(caller), to, PORT));
+        assert_eq!(admitted, [true, false], "{to}");
+    }
+}
+
+#[test]
 fn a_lost_allocation_keeps_its_namespace_until_another_has_its_address() {
     let mut snapshot = two_namespaces().snapshot(1);
     let reaches_shop =

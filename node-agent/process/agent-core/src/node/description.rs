@@ -234,8 +234,11 @@ impl NodeDescription {
         let resources = fingerprint::resources(state.disk_mb, &state.config.node.limits);
         let inventory = fingerprint::inventory(&state.config, &state.machine.host_resources);
         self.publish(|node| {
-            // An interface that is down reports no speed, and CNI networks may have been removed.
-            let may_be_gone = |key: &str| key == "unique.network.speed" || key.starts_with(CNI_ATTRIBUTE_PREFIX);
+            // An interface that is down reports no speed, and addresses and CNI networks may have been removed.
+            let may_be_gone = |key: &str| {
+                ["unique.network.speed", model::RoutedNode::FURTHER_ADDRESSES_ATTRIBUTE].contains(&key)
+                    || key.starts_with(CNI_ATTRIBUTE_PREFIX)
+            };
             node.attributes.retain(|key, _| !may_be_gone(key));
             node.attributes.extend(attributes);
             node.resources = resources;

@@ -6,7 +6,8 @@ use crate::node::{attributes, cni_config, host_networks};
 use crate::util::system::hostname;
 use model::node::cni_attribute;
 use model::{
-    DriverStatus, Eligibility, Epoch, HostNetwork, Index, Inventory, Node, NodeId, NodeResources, NodeStatus, Timestamp,
+    DriverStatus, Eligibility, Epoch, HostNetwork, Index, Inventory, Node, NodeId, NodeResources, NodeStatus,
+    RoutedNode, Timestamp,
 };
 use nix::ifaddrs::getifaddrs;
 use nix::sched::{CpuSet, sched_getaffinity};
@@ -70,6 +71,7 @@ pub struct Machine {
     /// Total size of the file system with the allocations' files.
     pub disk_mb: u64,
     uplink: Vec<(String, String)>,
+    further_addresses: BTreeSet<IpAddr>,
     networks: BTreeMap<String, HostNetwork>,
     /// Networks of CNI plugins.
     cni_networks: BTreeSet<String>,
@@ -88,6 +90,7 @@ impl Machine {
                 .iter()
                 .flat_map(|uplink| network_attributes(uplink, &config.data_path.kernel_port_interfaces))
                 .collect(),
+            further_addresses: further_addresses(config),
             networks: host_networks::inventory(config).0,
             cni_networks: cni_networks(config),
             host_resources: HostResources::detect(config, prober),
@@ -104,7 +107,31 @@ pub fn machine_attributes(config: &AgentConfig) -> BTreeMap<String, String> {
     attributes.extend(
         config.uplink.iter().flat_map(|uplink| network_attributes(uplink, &config.data_path.kernel_port_interfaces)),
     );
+    attributes.extend(further_addresses_attribute(config));
     attributes
+}
+
+/// The machine's addresses besides the node's own. An engine's bridge has the same one on every machine.
+fn further_addresses(config: &AgentConfig) -> BTreeSet<IpAddr> {
+    if !config.mode.has_data_path() {
+        return BTreeSet::new();
+    }
+    let outward = netlink::machine_addresses().into_iter().filter(|(_, link)| !netlink::is_engine_bridge(link));
+    outward.map(|(address, _)| address).filter(|address| *address != config.address).collect()
+}
+
+fn further_addresses_attribute(config: &AgentConfig) -> Option<(String, String)> {
+    const MAX: usize = RoutedNode::FURTHER_ADDRESSES_MAX;
+    let addresses = further_addresses(config);
+    if let Some(first_unlisted) = addresses.iter().nth(MAX) {
+        tracing::warn!(
+            %first_unlisted,
+            "this machine has more than {MAX} further addresses; other nodes apply no rule between services at the rest, \
+             so close those with the firewall"
+        );
+    }
+    let listed: Vec<String> = addresses.iter().take(MAX).map(IpAddr::to_string).collect();
+    (!listed.is_empty()).then(|| (RoutedNode::FURTHER_ADDRESSES_ATTRIBUTE.to_owned(), listed.join(",")))
 }
 
 /// Their namespaces are created by the data path.

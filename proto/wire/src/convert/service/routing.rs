@@ -169,7 +169,11 @@ message! {
     }
 }
 
-message! { RoutedNode = pb::RoutedNode { id, name, datacenter, address, blocks, status, zone, meta, mtu, is_awaited } }
+message! {
+    RoutedNode = pb::RoutedNode {
+        id, name, datacenter, address, blocks, status, zone, meta, mtu, is_awaited, further_addresses
+    }
+}
 
 impl ToPb<pb::RoutedService> for RoutedService {
     fn to_pb(&self) -> pb::RoutedService {

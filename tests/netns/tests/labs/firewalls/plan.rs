@@ -219,7 +219,8 @@ impl Firewall {
         format!(
             "table inet fw {{ chain input {{ type filter hook input priority 0; policy {};
                ct state established,related accept; iif lo accept; meta l4proto ipv6-icmp accept
-               ip saddr {{ 10.77.0.0/27, 10.64.0.0/16 }} accept\n{rules} }}\n}}\n",
+               ip saddr {{ 10.77.0.0/27, 10.64.0.0/16 }} accept
+               ip6 saddr {{ 2001:db8:77::/123, fc00::/7 }} accept\n{rules} }}\n}}\n",
             self.policy
         )
     }

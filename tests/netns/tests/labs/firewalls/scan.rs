@@ -173,6 +173,14 @@ impl Scene {
             let has_network = |source: &usize| *source != job && self.jobs[*source].network != Network::Host;
             let tasks = (0..self.jobs.len()).filter(has_network);
             let tasks = tasks.map(|source| (&self.running[source].instance.network, Caller::Task(source)));
+            let at_node = self.ways_from_outside(job, false, None)?.into_iter();
+            let host_ports: Vec<_> = at_node
+                .chain(self.ways_from_outside(job, true, None)?)
+                .filter(|(way, _)| matches!(way, Way::HostPort(door) if door.node == self.jobs[job].node))
+                .collect();
+            for (from, caller) in tasks.clone() {
+                calls.extend(host_ports.iter().map(|&(way, at)| Call { from, caller, job, way, at }));
+            }
             for (from, caller) in tasks.chain(self.cluster.nodes.iter().map(|node| (&node.machine, Caller::Node))) {
                 calls.extend(running.inner.iter().map(|&(way, at)| Call { from, caller, job, way, at }));
             }
