@@ -1,6 +1,7 @@
 //! What `meshctl doctor` says about the defaults that release 0.5.0 left open: before the upgrade the settings that only the
 //! operator can know, and after it those that the upgrade has written.
 
+use super::doctor_jobs;
 use agent::AgentConfig;
 use agent::doctor::{Finding, Level};
 use agent::node::kept_settings::KeptSettings;
@@ -10,7 +11,11 @@ use model::mesh::restrictions::PUBLIC_METRICS;
 use serde_json::Value;
 
 pub(super) fn findings(config: &AgentConfig, running: Option<&Endpoint>) -> Result<Vec<Finding>> {
-    let mut findings = if KeptSettings::are_due(&config.data_dir) { before_upgrade(config) } else { Vec::new() };
+    let mut findings = Vec::new();
+    if KeptSettings::are_due(&config.data_dir) {
+        findings.extend(before_upgrade(config));
+        findings.extend(running.into_iter().flat_map(of_cluster));
+    }
     let path = KeptSettings::path(&config.data_dir);
     for setting in KeptSettings::load(&config.data_dir)?.describe() {
         let advice =
@@ -42,6 +47,32 @@ fn before_upgrade(config: &AgentConfig) -> Vec<Finding> {
         findings.push(warning(
             format!("the upgrade will set `{setting}`"),
             "the ingress answers only at the uplink by default; remove the interfaces that need no HTTP routes afterwards",
+        ));
+    }
+    findings
+}
+
+/// What the cluster's jobs and policies may rely on.
+fn of_cluster(endpoint: &Endpoint) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    match doctor_jobs::read_jobs(endpoint) {
+        Ok(jobs) => {
+            for (reliance, services) in doctor_jobs::reliances(&jobs) {
+                let (change, advice) = reliance.describe();
+                findings.push(warning(format!("{change}: {}", Vec::from_iter(services).join(", ")), advice));
+            }
+        }
+        Err(error) => findings.push(warning(
+            format!("the jobs were not checked for the changed defaults: {error:#}"),
+            "run this again with a management token in `MESHCTL_TOKEN`",
+        )),
+    }
+    // This fails without ACLs, and then no policy hides a name.
+    if endpoint.get::<Value>("/v1/acl/policy/anonymous").is_ok() {
+        findings.push(warning(
+            "DNS will hide only the names that the `anonymous` policy denies",
+            "if it hides names by not granting them, add `service_prefix \"\" { policy = \"deny\" }` and the same for \
+             `node_prefix`",
         ));
     }
     findings
