@@ -49,6 +49,11 @@ pub(crate) async fn delete_pool(State(state): AppState, Path(name): Path<String>
 
 pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
     let catalog = options.wait_for_tables(&state, &[]).await?;
+    Ok(json_response(&state, &options, catalog.index(), &statuses(&state, &catalog).await))
+}
+
+/// The state of each address that is in use, in order.
+pub(crate) async fn statuses(state: &ServerState, catalog: &Catalog) -> Vec<AddressStatus> {
     let addresses = catalog.addresses();
     let nodes = catalog.nodes_of_pools();
 
@@ -56,7 +61,6 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     let deadline = Instant::now() + ASK_TIMEOUT;
     let mut questions = Vec::new();
     for (id, name) in nodes.values().flatten().cloned().collect::<BTreeMap<_, _>>() {
-        let state = &state;
         questions.push(async move { (name, timeout_at(deadline, ask(state, id)).await.ok().flatten()) });
     }
     let reports: Reports = futures::stream::iter(questions).buffer_unordered(ASKED_AT_ONCE).collect().await;
@@ -65,10 +69,10 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     for address in addresses.in_use() {
         let Some(pool) = addresses.pool_of(address) else { continue };
         let names = nodes.get(&pool.name).into_iter().flatten().map(|(_, name)| name.as_str());
-        all.push(merge(&catalog, address, pool, &names.collect::<Vec<_>>(), &reports));
+        all.push(merge(catalog, address, pool, &names.collect::<Vec<_>>(), &reports));
     }
     all.sort_by_key(|status| status.address);
-    Ok(json_response(&state, &options, catalog.index(), &all))
+    all
 }
 
 async fn ask(state: &ServerState, node: NodeId) -> Option<Vec<AddressStatus>> {

@@ -7,6 +7,7 @@ use api_core::request::identifiers::Name;
 use api_core::request::params::QueryOptions;
 use api_core::response::{ApiResult, json_response};
 use axum::extract::{Path, State};
+use catalog::Catalog;
 use futures::future::join_all;
 use model::node::NodeMode;
 use model::{Instance, NodeId, NodeStatus};
@@ -22,6 +23,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 const NODES_MAX: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// A node probes an address before it announces it.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPLY_BYTES_MAX: usize = 16 << 20;
 
@@ -79,7 +82,33 @@ pub(crate) async fn read(State(state): AppState, Path(id): Path<Name>, options: 
             }
         }
     }
+    check_addresses(&state, &catalog, &wanted, &mut reply).await;
     Ok(json_response(&state, &options, catalog.index(), &reply))
+}
+
+/// Every node has the frontends of a pool's addresses, but clients arrive only while one announces them.
+async fn check_addresses(state: &ServerState, catalog: &Catalog, wanted: &BTreeSet<Wanted<'_>>, reply: &mut JobRoutes) {
+    let is_wanted = |name: &String| wanted.iter().any(|(service, _)| service == name);
+    if !catalog.addresses().assigned.values().flatten().any(is_wanted) {
+        return;
+    }
+    let deadline = Instant::now() + ANNOUNCEMENT_TIMEOUT;
+    let unannounced = loop {
+        let mut statuses = crate::addresses::statuses(state, catalog).await;
+        statuses.retain(|status| status.holders.is_empty() && status.services.iter().any(is_wanted));
+        if statuses.is_empty() || Instant::now() > deadline {
+            break statuses;
+        }
+        sleep(POLL_INTERVAL * 5).await;
+    };
+    for status in unannounced {
+        let address = status.address;
+        if status.problems.is_empty() {
+            reply.warnings.push(format!("no node announces the address {address} yet; see `meshctl address list`"));
+        } else {
+            reply.failures.push(format!("no node announces the address {address}: {}", status.problems.join("; ")));
+        }
+    }
 }
 
 /// The one address that a kernel port is limited to.
