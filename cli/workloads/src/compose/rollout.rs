@@ -31,6 +31,8 @@ enum Action {
     Recreate,
     /// The job is unchanged, but some of its instances have ended.
     Revive,
+    /// The job is unchanged and has completed. As with Docker, what others wait for runs at each `up`.
+    Rerun,
 }
 
 pub(super) struct Step<'a> {
@@ -161,6 +163,7 @@ impl<'a> Step<'a> {
             Action::Create => println!("service {name}: create"),
             Action::Recreate => println!("service {name}: create again, after any old instances have stopped"),
             Action::Revive => println!("service {name}: start the instances that have ended"),
+            Action::Rerun => println!("service {name}: run again"),
             Action::Update(diff) => println!("service {name}: update\n  {}", diff.replace('\n', "\n  ")),
         }
     }
@@ -169,7 +172,7 @@ impl<'a> Step<'a> {
         match &self.action {
             Action::Create => true,
             Action::Update(diff) => diff.lines().any(|line| line.trim_start().starts_with("+/- image:")),
-            Action::Keep | Action::Recreate | Action::Revive => false,
+            Action::Keep | Action::Recreate | Action::Revive | Action::Rerun => false,
         }
     }
 
@@ -194,7 +197,7 @@ impl<'a> Step<'a> {
     }
 
     fn is_changed(&self) -> bool {
-        !matches!(self.action, Action::Keep | Action::Revive)
+        !matches!(self.action, Action::Keep | Action::Revive | Action::Rerun)
     }
 
     fn is_active(&self) -> bool {
@@ -237,7 +240,7 @@ impl<'a> Step<'a> {
                 _ => Fallback::of_running(deployed, self.id())?,
             };
         }
-        if matches!(self.action, Action::Recreate) {
+        if matches!(self.action, Action::Recreate | Action::Rerun) {
             deployed.purge(&[self.id()])?;
         }
         deployed.put_variables(self.service)?;
@@ -247,7 +250,7 @@ impl<'a> Step<'a> {
                 self.ended = ended_instances(&deployed.allocs(self.id())?);
                 deployed.revive(self.id())?;
             }
-            Action::Create | Action::Update(_) | Action::Recreate => deployed.register(self.service)?,
+            Action::Create | Action::Update(_) | Action::Recreate | Action::Rerun => deployed.register(self.service)?,
         }
         self.version = deployed.endpoint.get::<Job>(&job_url(self.id(), ""))?.version.unwrap_or_default();
         self.progress = Progress::Submitted;
@@ -373,6 +376,9 @@ fn action_for(deployed: &Deployed, service: &Service) -> Result<Action> {
     let has_completed = existing.kind == "batch" && !allocs.is_empty() && !allocs.iter().any(is_live);
     if has_completed && (diff.is_some() || allocs.iter().all(|alloc| alloc.job_version != version)) {
         return Ok(Action::Recreate);
+    }
+    if has_completed && service.runs_to_completion() {
+        return Ok(Action::Rerun);
     }
     if let Some(diff) = diff {
         return Ok(Action::Update(describe(diff)));
