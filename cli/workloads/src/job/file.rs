@@ -9,6 +9,7 @@ use jobspec::{HostAccess, Inputs, Problem};
 use model::JobSource;
 use ordered::CollectMap;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -86,20 +87,18 @@ impl JobFile {
         let parsed = jobspec::parse_hcl_with(&name, &source, &inputs);
         let parsed = parsed.map_err(|error| anyhow::anyhow!("invalid job file:\n{error}"))?;
         warn(&[parsed.warnings, runtime_warnings(&parsed.job)].concat());
-        Ok(model::Job {
-            source: Some(Arc::new(self.source(source, if parsed.is_hcl1 { "hcl1" } else { "hcl2" })?)),
-            ..parsed.job
-        })
+        let format = if parsed.is_hcl1 { "hcl1" } else { "hcl2" };
+        Ok(model::Job { source: Some(Arc::new(self.source(source, format, parsed.used_fallbacks)?)), ..parsed.job })
     }
 
-    /// The submission that the cluster stores, for `job inspect -hcl`.
-    fn source(&self, text: String, format: &str) -> Result<JobSource> {
+    /// The submission that the cluster stores, for `job inspect -hcl` and the web interface's editor.
+    fn source(&self, text: String, format: &str, from_environment: BTreeMap<String, String>) -> Result<JobSource> {
         let Variables { vars, var_files, .. } = &self.variables;
         let files =
             var_files.iter().map(|file| read_file(file).map(|(_, text)| as_hcl(text))).collect::<Result<Vec<_>>>()?;
         let pair =
             |assignment: &String| assignment.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let variables = vars.iter().filter_map(pair).collect_map();
+        let variables = from_environment.into_iter().chain(vars.iter().filter_map(pair)).collect_map();
         Ok(JobSource { text, format: format.to_owned(), variable_files: files.join("\n"), variables })
     }
 

@@ -93,12 +93,15 @@ pub struct ParsedJob {
     pub warnings: Vec<String>,
     /// Whether the file was read as HCL1.
     pub is_hcl1: bool,
+    /// The values from [`Inputs::set_fallback`] that the file's variables have got.
+    pub used_fallbacks: std::collections::BTreeMap<String, String>,
 }
 
 /// Parses a job file with values for its variables. `file_name` is used only in messages.
 pub fn parse_hcl_with(file_name: &str, text: &str, inputs: &Inputs) -> Result<ParsedJob, ParseError> {
-    let ((job, mut warnings), syntax) = parse_job(file_name, text, inputs, |body, source| {
-        Some((job::read(body, inputs, source)?, std::mem::take(&mut source.warnings)))
+    let ((job, mut warnings, used_fallbacks), syntax) = parse_job(file_name, text, inputs, |body, source| {
+        let job = job::read(body, inputs, source)?;
+        Some((job, std::mem::take(&mut source.warnings), std::mem::take(&mut source.used_fallbacks)))
     })?;
     if let Syntax::Hcl1 { hcl2_problem: Some(problem) } = &syntax {
         let message = format!("the file is read as HCL1, because it is not valid HCL2: {}", problem.message);
@@ -108,7 +111,7 @@ pub fn parse_hcl_with(file_name: &str, text: &str, inputs: &Inputs) -> Result<Pa
     warnings.sort();
     warnings.dedup();
     let warnings = warnings.iter().map(|warning| warning.render(file_name)).collect();
-    Ok(ParsedJob { job, warnings, is_hcl1: matches!(syntax, Syntax::Hcl1 { .. }) })
+    Ok(ParsedJob { job, warnings, is_hcl1: matches!(syntax, Syntax::Hcl1 { .. }), used_fallbacks })
 }
 
 /// Converts a job file to Nomad's JSON, with only the fields that it sets. The job is not validated.

@@ -3,7 +3,7 @@
 use crate::Problem;
 use crate::budget::BudgetExceeded;
 use hcl_edit::Span;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::Range;
 
@@ -20,6 +20,8 @@ pub(crate) struct Source<'a> {
     suppressed: BTreeSet<usize>,
     /// Warnings, which do not cause the file to be rejected.
     pub(crate) warnings: Vec<Problem>,
+    /// See [`crate::ParsedJob::used_fallbacks`].
+    pub(crate) used_fallbacks: BTreeMap<String, String>,
     /// Whether the budget is exceeded. Later problems would only be consequences of that.
     is_aborted: bool,
 }
@@ -35,6 +37,7 @@ impl<'a> Source<'a> {
             problems: Vec::new(),
             suppressed: BTreeSet::new(),
             warnings: Vec::new(),
+            used_fallbacks: BTreeMap::new(),
             is_aborted: false,
         }
     }

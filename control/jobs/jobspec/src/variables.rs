@@ -238,6 +238,9 @@ fn resolve(declared: &Declaration<'_>, inputs: &Inputs, scope: &mut Scope<'_>, s
     if !scope.try_charge(work, at, source) {
         return;
     }
+    if let Some(Input::Raw(text)) = input.filter(|_| !inputs.values.contains_key(name)) {
+        source.used_fallbacks.insert(name.to_owned(), text.clone());
+    }
     let value = match (input, default) {
         (Some(Input::Value(value)), _) => Ok(value.clone()),
         (Some(Input::Raw(text)), _) => parse_raw(text, kind, scope),
