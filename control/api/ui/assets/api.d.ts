@@ -30,6 +30,7 @@ export const token: { read(): string; write(secret: string, made?: string): void
 export const BY_LOGIN: string;
 export function exchange(oneTime: string): Promise<void>;
 export function signOut(): Promise<void>;
+export function followSignOuts(): void;
 
 export function base64(data: string | Uint8Array): string;
 export function bytesOf(text: string): Uint8Array;

@@ -27,10 +27,26 @@ export async function exchange(oneTime) {
   token.write(Token.SecretID, MeshForBrowser ? Token.AccessorID : "");
 }
 
+let signOuts;
+
+const secretsIn = (stored) => Object.keys(stored)
+  .filter((key) => key.startsWith(TOKEN) && !key.startsWith(MADE)).map((key) => stored[key]).filter(Boolean);
+
+/** Signs this tab out with any other that has one of its tokens. That also ends its terminal. */
+export function followSignOuts() {
+  signOuts = new BroadcastChannel("meshctl-sign-out");
+  signOuts.addEventListener("message", ({ data }) => {
+    if (!secretsIn({ ...sessionStorage }).some((secret) => data.includes(secret))) return;
+    sessionStorage.clear();
+    location.assign("/ui/");
+  });
+}
+
 /** Forgets all tokens. Those that were made for this browser end; others are people's own. */
 export async function signOut() {
   const stored = { ...sessionStorage };
   sessionStorage.clear();
+  signOuts?.postMessage(secretsIn(stored));
   const suffixes = Object.keys(stored).filter((key) => key.startsWith(MADE)).map((key) => key.slice(MADE.length));
   await Promise.all(suffixes.map((suffix) => revoke(stored[TOKEN + suffix], stored[MADE + suffix], suffix.slice(1))));
 }

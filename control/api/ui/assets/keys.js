@@ -1,11 +1,13 @@
 // Consul's keys: folder by folder, and one of them with its value, to read and to change.
 
 import { html, useState } from "./preact.js";
-import { ask, at, bytesOf, useAsked, useLive } from "./api.js";
+import { ask, at, base64, bytesOf, send, useLive, useOnce } from "./api.js";
+import { forgetChanges, useUnsaved } from "./app/unsaved.js";
 import { Act, go } from "./look.js";
 import { PageHeader } from "./components/page.js";
 import { Empty, Loaded } from "./components/states.js";
 import { Table } from "./components/table.js";
+import { asShown, withLineEnds } from "./editor/line-ends.js";
 
 const escaped = (key) => key.split("/").map(encodeURIComponent).join("/");
 
@@ -40,8 +42,7 @@ function Folders({ of }) {
 
 /** A key, or a new one without a name. */
 export function Key({ name }) {
-  const path = name && `/v1/kv/${escaped(name)}`;
-  const state = useAsked(path);
+  const state = useOnce(name || undefined, (signal) => read(name, signal));
   if (!name) {
     const folder = new URLSearchParams(location.search).get("in") ?? "";
     return html`<${PageHeader} title="New key" /><${Editor} of=${{ Key: folder, ModifyIndex: 0 }} isNew />`;
@@ -49,7 +50,13 @@ export function Key({ name }) {
   return html`
     <${PageHeader} title=${name.split("/").at(-1)} />
     <${Folders} of=${name} />
-    <${Loaded} what="this key" state=${state}>${([entry]) => html`<${Editor} of=${entry} />`}<//>`;
+    <${Loaded} what="this key" state=${state}>${(entry) => html`<${Editor} of=${entry} />`}<//>`;
+}
+
+/** The flags have 64 bits, which only a string holds exactly. */
+async function read(key, signal) {
+  const text = await (await send(`/v1/kv/${escaped(key)}`, { signal })).text();
+  return JSON.parse(text.replace(/"Flags": ?(\d+)/, '"Flags":"$1"'))[0];
 }
 
 /** The data as text, unless saving that would change it. */
@@ -69,6 +76,9 @@ function Editor({ of, isNew }) {
   const stored = textOf(data);
   const isText = stored !== undefined;
   const [value, write] = useState(stored ?? "");
+  const [saved, setSaved] = useState(value);
+  useUnsaved(value !== saved);
+  const leave = (address) => { forgetChanges(); go(address); };
   // The answer is whether the key was still as it is shown here.
   const change = async (method, text) => {
     const query = { cas: index, flags: method === "PUT" ? of.Flags : undefined };
@@ -77,12 +87,14 @@ function Editor({ of, isNew }) {
   };
   const save = async () => {
     await change("PUT", value);
-    if (isNew) return go(pageOf(key));
-    const [now] = await ask(`/v1/kv/${escaped(key)}`);
-    setIndex(now.ModifyIndex);
+    if (isNew) return leave(pageOf(key));
+    setSaved(value);
+    // Somebody else may have changed it again already, which the next save must not overwrite.
+    const now = await read(key);
+    if ((now.Value ?? "") === base64(value)) setIndex(now.ModifyIndex);
   };
   const folder = key.slice(0, key.lastIndexOf("/") + 1);
-  const remove = () => change("DELETE").then(() => go(pageOf(folder)));
+  const remove = () => change("DELETE").then(() => leave(pageOf(folder)));
   return html`
     ${isNew && html`
       <div class="fields">
@@ -93,8 +105,8 @@ function Editor({ of, isNew }) {
     ${of.Session && html`<p>Locked by session <code>${of.Session}</code>.</p>`}
     ${isText
       ? html`
-        <textarea aria-label="Value" spellcheck=${false} value=${value}
-          onInput=${(event) => write(event.target.value)}></textarea>`
+        <textarea aria-label="Value" spellcheck=${false} value=${asShown(value)}
+          onInput=${(event) => write(withLineEnds(value, event.target.value))}></textarea>`
       : html`<p>Binary value of ${data.length} bytes. Use \`meshctl kv get\` to save it to a file.</p>`}
     <div class="actions">
       ${isText && html`<${Act} isMain act=${save}>Save<//>`}

@@ -3,6 +3,7 @@
 import { html, useState } from "./preact.js";
 import { hasChanged } from "./api.js";
 import { scoped } from "./app/scope.js";
+import { mayLeave } from "./app/unsaved.js";
 
 /** State that is still there when somebody comes back to the page. */
 export function useKept(name, initial) {
@@ -60,6 +61,7 @@ export function decoded(part = "") {
 
 /** Shows another page. */
 export function go(address) {
+  if (!mayLeave()) return;
   history.pushState(null, "", scoped(address));
   dispatchEvent(new PopStateEvent("popstate"));
   scrollTo(0, 0);

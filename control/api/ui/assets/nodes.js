@@ -96,7 +96,9 @@ function Switches({ node }) {
   return html`
     <div class="actions">
       ${node.Drain
-        ? html`<${Act} act=${set("drain", { DrainSpec: null, MarkEligible: true })}>Stop draining<//>`
+        ? html`
+          <${Act} act=${set("drain", { DrainSpec: null, MarkEligible: true })}>Stop draining, and mark eligible<//>
+          <${Act} act=${set("drain", { DrainSpec: null, MarkEligible: false })}>Stop draining, and stay ineligible<//>`
         : html`
           <${Act} question="Drain ${node.Name}, with a deadline of one hour?"
             act=${set("drain", { DrainSpec: spec })}>Drain<//>

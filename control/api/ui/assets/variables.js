@@ -3,10 +3,12 @@
 import { html, useState } from "./preact.js";
 import { at, send, useAsked, useLive } from "./api.js";
 import { currentNamespace, pickedNamespace } from "./app/scope.js";
+import { forgetChanges, useUnsaved } from "./app/unsaved.js";
 import { Act, Ago, Search, go, placed, placeOf, useKept } from "./look.js";
 import { PageHeader, Section } from "./components/page.js";
 import { Empty, Loaded } from "./components/states.js";
 import { Table } from "./components/table.js";
+import { asShown, withLineEnds } from "./editor/line-ends.js";
 
 const SHOWN_MAX = 500;
 
@@ -78,6 +80,9 @@ function Editor({ variable }) {
   const [namespace, setNamespace] = useState(variable.Namespace ?? pickedNamespace() ?? "default");
   const [items, setItems] = useState(() => [...Object.entries(variable.Items), ...(isNew ? [["", ""]] : [])]);
   const [isShown, show] = useState(isNew);
+  const [saved, setSaved] = useState(items);
+  useUnsaved(JSON.stringify(items) !== JSON.stringify(saved));
+  const leave = (page) => { forgetChanges(); go(page); };
   const edit = (at, item) => setItems(items.map((old, i) => i === at ? item : old));
   const address = (query) => at(addressOf(path), { namespace, cas: index, ...query });
   const save = async () => {
@@ -89,10 +94,11 @@ function Editor({ variable }) {
     if (doubled) throw new Error(`Two items have the name ${doubled}. Rename or remove one.`);
     const body = { Items: Object.fromEntries(named) };
     const answer = await send(address(), { method: "PUT", body }).catch(explained);
-    if (isNew) return go(pathOf(path, namespace));
+    if (isNew) return leave(pathOf(path, namespace));
+    setSaved(items);
     setIndex((await answer.json()).ModifyIndex);
   };
-  const remove = () => send(address(), { method: "DELETE" }).catch(explained).then(() => go("/ui/variables"));
+  const remove = () => send(address(), { method: "DELETE" }).catch(explained).then(() => leave("/ui/variables"));
   return html`
     ${isNew && html`
       <div class="fields">
@@ -108,8 +114,9 @@ function Editor({ variable }) {
           onInput=${(event) => edit(i, [event.target.value, value])} />
         ${isShown
           ? html`
-            <textarea aria-label="Value of ${name}" rows=${Math.min(value.split("\n").length, 12)} value=${value}
-              spellcheck=${false} onInput=${(event) => edit(i, [name, event.target.value])}></textarea>`
+            <textarea aria-label="Value of ${name}" rows=${Math.min(value.split("\n").length, 12)}
+              value=${asShown(value)} spellcheck=${false}
+              onInput=${(event) => edit(i, [name, withLineEnds(value, event.target.value)])}></textarea>`
           : html`<span class="hidden">••••••••</span>`}
         <button type="button" aria-label="Remove ${name}"
           onClick=${() => setItems(items.filter((_, at) => at !== i))}>×</button>

@@ -1,7 +1,7 @@
 // Starts the interface, and shows the page of the address.
 
 import { html, render, useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from "../preact.js";
-import { exchange } from "../api.js";
+import { exchange, followSignOuts } from "../api.js";
 import { decoded, go } from "../look.js";
 import { Notice, PageHeader } from "../components/page.js";
 import { Empty, Skeleton } from "../components/states.js";
@@ -10,6 +10,7 @@ import { PAGES } from "./pages.js";
 import { scoped } from "./scope.js";
 import { completeSignIn } from "./sso.js";
 import { followTheme } from "./theme.js";
+import { askBeforeUnload, mayLeave } from "./unsaved.js";
 
 /** @typedef {(props: { name: string, rest: string }) => import("../preact.js").Child} Page */
 
@@ -19,7 +20,15 @@ function App() {
   const [address, setAddress] = useState(currentAddress);
   const shown = useRef(address);
   useLayoutEffect(() => {
-    const moved = () => setAddress(currentAddress());
+    /** @param {Event} event */
+    const moved = (event) => {
+      // The browser's own buttons have changed the address already.
+      if (event.isTrusted && currentAddress() !== shown.current && !mayLeave()) {
+        history.pushState(null, "", shown.current);
+        return;
+      }
+      setAddress(currentAddress());
+    };
     addEventListener("popstate", moved);
     return () => removeEventListener("popstate", moved);
   }, []);
@@ -99,6 +108,8 @@ async function signInByLink() {
 }
 
 followTheme();
+followSignOuts();
+addEventListener("beforeunload", askBeforeUnload);
 addEventListener("click", followLink);
 for (const name of ["pointerdown", "focusin"]) addEventListener(name, scopeLink);
 await signInByLink();

@@ -190,7 +190,10 @@ impl Page<'_> {
         let colour = "getComputedStyle(document.querySelector('.token.string')).color";
         self.browser.wait_until(&format!("{colour} === 'rgb(18, 117, 63)'"))?;
         self.browser.enter("textarea", &file)?;
-        self.browser.wait_until("!document.querySelector('[data-problem], .editor-problems li')")
+        self.browser.wait_until("!document.querySelector('[data-problem], .editor-problems li')")?;
+        // The browser agrees to discard the text.
+        self.browser.click("Jobs")?;
+        self.browser.wait_until("location.pathname === '/ui/jobs'")
     }
 
     fn turn_pages(&self) -> Result<()> {

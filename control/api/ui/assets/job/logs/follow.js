@@ -116,8 +116,9 @@ async function fetchFrames({ allocId, task, stream }, query) {
     // Frames are flat JSON objects, one after the other.
     return (text.match(/\{(?:[^"}]|"[^"\\]*(?:\\.[^"\\]*)*")*\}/g) ?? []).map((frame) => JSON.parse(frame));
   } catch (problem) {
-    // The task keeps no logs, or its files were garbage collected.
-    if (/** @type {Problem} */ (problem).status === 404) return [];
+    // The task keeps no logs, or its files were garbage collected. As in Nomad, an absent node has the same status.
+    const { status, message } = /** @type {Problem} */ (problem);
+    if (status === 404 && !message.includes("is not connected")) return [];
     throw signal.aborted ? new Error(`its node has not answered within ${READ_TIMEOUT_MS / 1000} s`) : problem;
   }
 }
