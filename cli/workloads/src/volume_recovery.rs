@@ -1,20 +1,16 @@
 //! `meshctl volume recover`: shows what a recovery would lose, asks, and follows it until the services are healthy.
 
-use crate::health;
+use crate::job::outcome;
+use crate::job::stability::Proof;
 use crate::volume_data::{STORE_TIMEOUT, follow_move, warn_if_inconsistent};
 use crate::volume_status::{describe_backup, find_dynamic};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
-use cli_base::client::{Endpoint, encode, is_transient, with_query};
+use cli_base::client::{Endpoint, with_query};
 use cli_base::output::{ago, now};
 use cli_base::prompt;
-use nomad_api::replies::JobHealth;
 use nomad_api::{RecoveredVolume, VolumeRecoverRequest, VolumeRecovery};
-use std::time::{Duration, Instant};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Until then, a job that does not run yet is no news.
-const CAUSES_AFTER: Duration = Duration::from_secs(15);
+use std::time::Duration;
 
 #[derive(Args)]
 pub struct Options {
@@ -77,7 +73,10 @@ pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
     );
     println!("==> Volume {} is on node {}", ended.name, ended.node_name);
     for job in &plan.jobs {
-        wait_until_healthy(endpoint, job, Duration::from_secs(options.wait_timeout.into()))?;
+        let timeout = Duration::from_secs(options.wait_timeout.into());
+        let is_healthy = outcome::await_success(endpoint, job, Proof::Required, timeout)
+            .context("the volume is recovered, but its job cannot be read")?;
+        ensure!(is_healthy, "the volume is recovered, but job {job} is not healthy; see `meshctl job status {job}`");
         println!("==> Job {job} is healthy");
     }
     Ok(())
@@ -106,29 +105,4 @@ fn confirm(plan: &VolumeRecovery, lost_node: &str) -> Result<()> {
     let is_confirmed = prompt::assumes_yes() || (prompt::is_interactive() && prompt::confirm("Recover?")?);
     ensure!(is_confirmed, "nothing was changed; -yes recovers without asking");
     Ok(())
-}
-
-fn wait_until_healthy(endpoint: &Endpoint, job: &str, timeout: Duration) -> Result<()> {
-    let began = Instant::now();
-    let mut told = String::new();
-    loop {
-        let causes = match endpoint.get::<JobHealth>(&format!("/v1/mesh/job/{}/health", encode(job))) {
-            Ok(found) if found.state == "Stopped" => bail!("the volume is recovered, but job {job} was stopped"),
-            Ok(found) if found.healthy >= found.desired => return Ok(()),
-            Ok(found) => found.causes,
-            Err(error) if is_transient(&error) => Vec::new(),
-            Err(error) => return Err(error.context("the volume is recovered, but its job cannot be read")),
-        };
-        if began.elapsed() > timeout {
-            health::print(&health::sections(endpoint, &causes, 0, &[]));
-            bail!("the volume is recovered, but job {job} is not healthy; see `meshctl job status {job}`");
-        }
-        if let Some(cause) =
-            causes.into_iter().next().filter(|cause| began.elapsed() > CAUSES_AFTER && cause.message != told)
-        {
-            println!("    {job}: {}", usertext::escape::single_line(&cause.message));
-            told = cause.message;
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }

@@ -5,6 +5,7 @@ use super::record::{Deployed, POLL_INTERVAL, is_live, job_url};
 use super::source::Source;
 use super::up::WAIT_SECONDS;
 use crate::health;
+use crate::job::stability::{Proof, Stability, Verdict};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use cli_base::client::Endpoint;
@@ -100,11 +101,28 @@ pub(super) fn start(deployed: &Deployed, options: &Options) -> Result<()> {
     let selected = deployed.select(&named)?;
     record.stopped.retain(|name| !selected.iter().any(|(other, _)| *other == name));
     deployed.save(&mut record)?;
+    let mut started = Vec::new();
     for (name, job) in selected {
         let ended = resume(deployed, name, job)?;
-        await_ready(deployed, name, &job.id, &ended)?;
+        let progress = wait(deployed, name, &job.id, &ended, None)?;
+        if progress == Progress::Ready && (job.stop || !ended.is_empty()) {
+            started.push((name, job, ended));
+        } else {
+            print_progress(name, progress);
+        }
     }
-    Ok(())
+
+    // Dependents do not wait for this, so the services prove themselves together.
+    std::thread::scope(|scope| {
+        let mut watchers = Vec::new();
+        for (name, job, ended) in &started {
+            watchers.push((name, scope.spawn(|| wait(deployed, name, &job.id, ended, Some(Proof::Required)))));
+        }
+        for (name, watcher) in watchers {
+            print_progress(name, watcher.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
+        }
+        Ok(())
+    })
 }
 
 /// One instance after the other.
@@ -125,12 +143,13 @@ pub(super) fn restart(deployed: &Deployed, options: &Options) -> Result<()> {
         }
         let ended = resume(deployed, name, job)?;
         restart_running(deployed, name, &job.id, &allocs, &ended)?;
-        await_ready(deployed, name, &job.id, &ended)?;
+        let proof = if job.stop || !ended.is_empty() { Proof::Required } else { Proof::IfDisturbed };
+        print_progress(name, wait(deployed, name, &job.id, &ended, Some(proof))?);
     }
     Ok(())
 }
 
-/// Each instance is ready again before the next one stops.
+/// Each instance has stayed ready before the next one stops.
 pub(super) fn restart_running(
     deployed: &Deployed,
     name: &str,
@@ -145,7 +164,7 @@ pub(super) fn restart_running(
     for alloc in allocs.iter().filter(|alloc| is_wanted(alloc) && alloc.client_status == "running") {
         deployed.endpoint.put::<IgnoredAny>(&format!("/v1/client/allocation/{}/restart", alloc.id), &json!({}))?;
         await_start(deployed, alloc)?;
-        wait(deployed, name, job, ended)?;
+        wait(deployed, name, job, ended, Some(Proof::Required))?;
     }
     Ok(())
 }
@@ -188,23 +207,33 @@ fn await_start(deployed: &Deployed, before: &AllocationListStub) -> Result<()> {
     }
 }
 
-fn await_ready(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) -> Result<()> {
-    let progress = wait(deployed, name, job, ended)?;
+fn print_progress(name: &str, progress: Progress) {
     println!("{name}: {}", if progress == Progress::Completed { "completed" } else { "ready" });
-    Ok(())
 }
 
-fn wait(deployed: &Deployed, name: &str, job: &str, ended: &BTreeSet<String>) -> Result<Progress> {
+/// Without `proof`, the service needs to be ready only for a moment.
+fn wait(
+    deployed: &Deployed,
+    name: &str,
+    job: &str,
+    ended: &BTreeSet<String>,
+    proof: Option<Proof>,
+) -> Result<Progress> {
+    let definition: Job = deployed.endpoint.get(&job_url(job, ""))?;
+    let mut stability = proof.map(|proof| Stability::new(&definition, proof));
     let began = Instant::now();
     let mut printed = BTreeSet::new();
     let must_complete = deployed.record()?.one_shots.contains(name);
     loop {
         let mut seen = Observation { deployment: None, health: deployed.health(job)?, allocs: deployed.allocs(job)? };
         seen.allocs.retain(|alloc| !ended.contains(&alloc.id));
-        match seen.progress(seen.health.version, false) {
+        let progress = seen.progress(seen.health.version, false);
+        let is_ready = progress == Progress::Ready && !must_complete;
+        let verdict = stability.as_mut().map(|stability| stability.observe(is_ready, &seen.allocs, Instant::now()));
+        match progress {
             Progress::Completed => return Ok(Progress::Completed),
-            Progress::Ready if !must_complete => return Ok(Progress::Ready),
-            progress if progress == Progress::Failed || began.elapsed() > TIMEOUT => {
+            _ if is_ready && verdict.is_none_or(|verdict| verdict == Verdict::Stable) => return Ok(Progress::Ready),
+            _ if progress == Progress::Failed || verdict == Some(Verdict::Flapping) || began.elapsed() > TIMEOUT => {
                 health::print(&health::sections(&deployed.endpoint, &seen.health.causes, 0, &[]));
                 bail!("`{name}` is not ready; see `meshctl compose logs {name}`");
             }

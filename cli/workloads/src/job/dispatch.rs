@@ -1,6 +1,6 @@
 //! `meshctl job dispatch`: starts an instance of a parameterized job.
 
-use super::job_path;
+use super::{batch, job_path};
 use crate::eval;
 use anyhow::{Context, Result, bail};
 use base64::Engine;
@@ -29,6 +29,9 @@ pub struct Options {
     /// Return immediately instead of monitoring the evaluation
     #[arg(long)]
     detach: bool,
+    /// Wait until the dispatched job has ended, print its output, and exit with its result
+    #[arg(long, conflicts_with = "detach")]
+    wait: bool,
     /// The job ID
     pub(super) id: String,
     /// A file with the payload, at most 16 KiB, or `-` for standard input
@@ -44,10 +47,12 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let fields = fields!["Dispatched Job ID" => dispatched_job_id, "Evaluation ID" => short_id(&eval_id)];
     println!("{}\n", key_values(&fields));
     // There is no evaluation if an earlier dispatch had the same idempotency token.
-    if eval_id.is_empty() || options.detach {
-        return Ok(ExitCode::SUCCESS);
+    match (eval_id.is_empty(), options.wait) {
+        (true, true) => batch::wait(endpoint, &dispatched_job_id),
+        (false, true) => batch::wait_for_eval(endpoint, &eval_id),
+        (false, false) if !options.detach => eval::monitor(endpoint, &eval_id, false),
+        (_, false) => Ok(ExitCode::SUCCESS),
     }
-    eval::monitor(endpoint, &eval_id, false)
 }
 
 fn read_payload(file: &Path) -> Result<Vec<u8>> {

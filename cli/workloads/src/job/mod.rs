@@ -2,6 +2,7 @@
 
 mod action;
 mod autoscaling;
+mod batch;
 mod dispatch;
 pub mod fields;
 pub mod file;
@@ -12,6 +13,7 @@ pub(crate) mod plan;
 mod regions;
 mod register;
 mod restart;
+pub(crate) mod stability;
 pub mod status;
 
 use super::{deployment, eval, scaling};
@@ -214,6 +216,9 @@ pub enum Periodic {
         /// Return immediately instead of monitoring the evaluation
         #[arg(long)]
         detach: bool,
+        /// Wait until the launched job has ended, print its output, and exit with its result
+        #[arg(long, conflicts_with = "detach")]
+        wait: bool,
         /// The job ID
         id: String,
     },
@@ -304,12 +309,12 @@ fn run_resolved(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
         Command::Tag(command) => success(history::tag(endpoint, &command)),
         Command::Promote { group, detach, id } => promote(endpoint, &id, &group, detach),
         Command::Dispatch(options) => dispatch::run(endpoint, &options),
-        Command::Periodic(Periodic::Force { detach, id }) => {
+        Command::Periodic(Periodic::Force { detach, wait, id }) => {
             let eval_id = create_eval(endpoint, &job_path(&id, "/periodic/force"), &json!({ "JobID": id }))?;
             if detach {
                 wording::print_for_nomad("Force periodic successful");
             }
-            eval::monitor(endpoint, &eval_id, detach)
+            if wait { batch::wait_for_eval(endpoint, &eval_id) } else { eval::monitor(endpoint, &eval_id, detach) }
         }
         Command::Eval { force_reschedule, detach, id } => {
             let request = json!({ "JobID": id, "EvalOptions": { "ForceReschedule": force_reschedule } });

@@ -1,7 +1,8 @@
 //! `meshctl job run`, `validate`, `revert` and `start`: register a job version and monitor its deployment.
 
 use super::file::JobFile;
-use super::{job_path, outcome, regions, status};
+use super::stability::Proof;
+use super::{batch, job_path, outcome, regions, status};
 use crate::{deployment, eval, health};
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -22,6 +23,9 @@ pub struct Options {
     /// Return as soon as the job is registered
     #[arg(long)]
     detach: bool,
+    /// Wait until a batch job has ended, print its output, and exit with its result
+    #[arg(long, conflicts_with = "detach")]
+    wait: bool,
     /// Print the job as JSON and register nothing
     #[arg(long)]
     output: bool,
@@ -49,6 +53,9 @@ pub struct Options {
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let job = options.file.read(endpoint)?;
+    if options.wait {
+        batch::check_waitable(&job)?;
+    }
     let endpoint = &endpoint.for_job(&job);
     let multiregion = job.multiregion.clone();
     let source = job.source.clone().unwrap_or_default();
@@ -76,6 +83,10 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     reply.warnings = further.join("\n");
     match multiregion {
         Some(block) => monitor_rollout(endpoint, &id, &reply, &block, options.detach),
+        None if options.wait => {
+            print_warnings(&reply);
+            batch::wait_for_eval(endpoint, &reply.eval_id)
+        }
         None => monitor_registration(endpoint, &id, &reply, options.detach),
     }
 }
@@ -124,7 +135,7 @@ pub fn start(endpoint: &Endpoint, id: &str, detach: bool) -> Result<ExitCode> {
     let code = revert(endpoint, id, job.version.unwrap_or(0), detach)?;
     let serves = matches!(job.kind.as_deref(), Some("service" | "system"));
     if serves && !detach && code == ExitCode::SUCCESS && Program::current() == Program::Meshctl {
-        return outcome::await_health(endpoint, id, outcome::HEALTH_TIMEOUT);
+        return outcome::await_success(endpoint, id, Proof::IfDisturbed, outcome::HEALTH_TIMEOUT).map(outcome::code_of);
     }
     Ok(code)
 }
@@ -152,7 +163,7 @@ pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: b
                 status::read_health(endpoint, &eval.job_id).unwrap_or_default();
             health::print_last(health::sections(endpoint, &causes, omitted_causes, &[]));
         } else if Program::current() == Program::Meshctl {
-            return outcome::confirm_start(endpoint, &eval.job_id);
+            return outcome::confirm_without_deployment(endpoint, &job, &eval);
         }
         return Ok(code);
     };

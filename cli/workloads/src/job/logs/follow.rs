@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A node serves 64 readers and terminals. The rest is left to other users.
 const LOGS_PER_NODE_MAX: usize = 48;
@@ -30,7 +30,12 @@ enum Event {
     Text(String),
     Done(Log),
     Failed(anyhow::Error),
+    /// No further allocation will run.
+    Ended,
 }
+
+/// Returns when the job has ended.
+pub(super) type AwaitEnd = Box<dyn FnOnce() -> Result<()> + Send>;
 
 /// Decides which logs to begin reading.
 pub(super) struct Plan {
@@ -85,21 +90,27 @@ impl Plan {
     }
 }
 
-/// Runs until the user interrupts it, the output is closed, or the token is refused.
+/// Runs until the user interrupts it, the output is closed, or the token is refused; with `await_end`, until all is printed.
 pub(super) fn run(
     endpoint: &Endpoint,
     list_path: &str,
     mut plan: Plan,
     mut allocs: Vec<Alloc>,
     style: Style,
+    await_end: Option<AwaitEnd>,
 ) -> Result<()> {
     raise_file_limit();
-    if plan.starts.is_empty() {
+    if plan.starts.is_empty() && await_end.is_none() {
         eprintln!("Waiting for allocations");
     }
     let (events_tx, events) = sync_channel(EVENTS_MAX);
     let watcher = (endpoint.clone(), list_path.to_owned(), events_tx.clone());
     spawn(move || watch_allocs(&watcher.0, &watcher.1, &watcher.2))?;
+    if let Some(await_end) = await_end {
+        let events = events_tx.clone();
+        spawn(move || send(&events, await_end().map_or_else(Event::Failed, |()| Event::Ended)))?;
+    }
+    let mut is_over = false;
     loop {
         let was_waiting = plan.waiting > 0;
         for (log, start, has_ended) in plan.update(&allocs) {
@@ -115,11 +126,20 @@ pub(super) fn run(
                 plan.waiting, plan.logs_max
             );
         }
+        if is_over && plan.reading.is_empty() {
+            return Ok(());
+        }
         loop {
             match events.recv()? {
                 Event::Text(text) => io::stdout().write_all(text.as_bytes()).map_err(OutputError)?,
                 Event::Failed(error) => return Err(error),
+                // The watcher's lists may be older than the end.
+                Event::Allocs(_) if is_over => break allocs = endpoint.get(list_path)?,
                 Event::Allocs(latest) => break allocs = latest,
+                Event::Ended => {
+                    is_over = true;
+                    break allocs = endpoint.get(list_path)?;
+                }
                 Event::Done(log) => break drop(plan.reading.remove(&log)),
             }
         }
@@ -169,9 +189,17 @@ fn follow_log(
             // A stream also ends when the agent stops, so only the list of allocations is believed.
             Ok(()) | Err(_) => {}
         }
-        thread::sleep(RETRY_INTERVAL);
+        pause_while_running(has_ended);
     }
     send(events, Event::Done(reader.log))
+}
+
+/// Waits before the next attempt, unless the allocation ends meanwhile.
+fn pause_while_running(has_ended: &AtomicBool) {
+    let until = Instant::now() + RETRY_INTERVAL;
+    while Instant::now() < until && !has_ended.load(Ordering::Relaxed) {
+        thread::sleep(RETRY_INTERVAL / 40);
+    }
 }
 
 fn send(events: &SyncSender<Event>, event: Event) -> Result<()> {

@@ -77,12 +77,11 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let allocs: Vec<Alloc> = endpoint.get(&list_path)?;
     let start =
         options.n.or((options.tail || options.follow).then_some(TAIL_LINES)).map_or(Start::Beginning, Start::Lines);
-    let has_colors = io::stdout().is_terminal() && cli_base::client::env_var("NO_COLOR").is_none();
-    let style = if has_colors { Style::Colors } else { Style::Plain };
+    let style = style_of_output();
     let selected = filter.select(&allocs, options.all);
     let result = if options.follow {
         let plan = follow::Plan::new(filter.clone(), &allocs, &selected, start, options.max_logs.into());
-        follow::run(endpoint, &list_path, plan, allocs, style)
+        follow::run(endpoint, &list_path, plan, allocs, style, None)
     } else {
         ensure!(!selected.is_empty(), "job `{}` has no such allocations; add -f to wait for them", options.id);
         let readers = selected.iter().flat_map(|alloc| filter.logs(alloc)).map(|log| Reader::new(log, start, style));
@@ -90,6 +89,33 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     };
     // The reader of our output, such as `head`, has seen enough.
     result.or_else(|error| if is_output_closed(&error) { Ok(()) } else { Err(error) })
+}
+
+/// Prints the output of the job's current and coming allocations from its beginning, until `await_end` has returned.
+pub fn follow_until(
+    endpoint: &Endpoint,
+    id: &str,
+    await_end: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let filter = Filter { group: None, task: None, streams: &["stdout", "stderr"] };
+    let list_path = format!("/v1/job/{}/allocations", encode(id));
+    let allocs: Vec<Alloc> = endpoint.get(&list_path)?;
+    // An allocation that has not reported yet has no logs, and is the current one all the same.
+    let has_pending = allocs.iter().any(|alloc| !alloc.has_ended());
+    let mut selected = filter.select(&allocs, false);
+    selected.retain(|alloc| !(has_pending && alloc.has_ended()));
+    let plan = follow::Plan::new(filter.clone(), &allocs, &selected, Start::Beginning, FOLLOWED_LOGS.into());
+    match follow::run(endpoint, &list_path, plan, allocs, style_of_output(), Some(Box::new(await_end))) {
+        Err(error) if is_forbidden(&error) => eprintln!("Warning: not showing the job's output: {error:#}"),
+        Err(error) if !is_output_closed(&error) => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    Ok(())
+}
+
+fn style_of_output() -> Style {
+    let has_colors = io::stdout().is_terminal() && cli_base::client::env_var("NO_COLOR").is_none();
+    if has_colors { Style::Colors } else { Style::Plain }
 }
 
 /// Prints one log after the other. One that cannot be read does not keep the others from being printed.

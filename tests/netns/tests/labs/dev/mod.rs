@@ -4,6 +4,8 @@
 mod https;
 mod local;
 mod reduced;
+mod releases;
+mod web_editors;
 mod web_objects;
 
 use anyhow::{Context, Result, ensure};
@@ -422,6 +424,7 @@ fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()>
     dev.resolve_external_names()?;
     dev.read_metrics()?;
     dev.ask_as_consuls_clients()?;
+    releases::check(&dev)?;
     dev.meshctl(&["job", "stop", "web"])?;
     wait_for("the instances to leave", TIMEOUT, || Ok((!dev.meshctl(&["route"])?.contains(" active ")).then_some(())))?;
     let status = process.stop().context("dev did not stop")?;
@@ -498,6 +501,7 @@ fn the_web_interface_shows_what_runs_and_changes_it() -> Result<()> {
     browser.resize(1440, 900)?;
     dev.use_the_web_interface(&browser)?;
     web_objects::check(&dev, &browser)?;
+    web_editors::check(&dev, &browser)?;
     drop(browser);
     process.stop()?;
     dev.lab.passed();
