@@ -281,7 +281,7 @@ impl Upgrade {
             let report: Value = serde_json::from_str(&self.cluster.meshctl_on(machine, &["route", "-json", "web"])?)?;
             Ok((report["generation"].as_u64() > Some(0)).then_some(()))
         })?;
-        instances::wait_for_backends(&self.cluster, "web", workload::INSTANCES)?;
+        instances::wait_for_tcp_backends(&self.cluster, "web", workload::INSTANCES)?;
         let binary = std::fs::canonicalize(self.cluster.binary())?;
         wait_for("the daemons to be of the same revision", TIMEOUT, || {
             let daemons = netns::pids_with_argument(&self.cluster.agent_dir(node).to_string_lossy())?;

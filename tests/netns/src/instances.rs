@@ -75,17 +75,35 @@ pub fn own_address(network: &Machine) -> Result<Ipv4Addr> {
 
 /// Waits until every node's maps distribute new flows to `count` backends of a service.
 pub fn wait_for_backends(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
-    (0..cluster.nodes.len()).try_for_each(|node| {
-        wait_for("the maps to hold them", TIMEOUT, || {
-            Ok((active_backends(cluster, node, service)? == count).then_some(()))
-        })
-    })
+    wait_for_count(cluster, service, count, |_| true)
+}
+
+/// Likewise for TCP alone. An instance becomes a backend for UDP too once its node has seen such a socket.
+pub fn wait_for_tcp_backends(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
+    wait_for_count(cluster, service, count, |backend| backend["proto"] == "tcp")
 }
 
 /// Number of backends of a service to which a node's maps send new flows.
 pub fn active_backends(cluster: &Cluster, node: usize, service: &str) -> Result<usize> {
+    Ok(read_active_backends(cluster, node, service)?.len())
+}
+
+fn wait_for_count(cluster: &Cluster, service: &str, count: usize, is_counted: fn(&&Value) -> bool) -> Result<()> {
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        let mut backends = Vec::new();
+        let held = wait_for("the maps to hold them", TIMEOUT, || {
+            backends = read_active_backends(cluster, index, service)?;
+            Ok((backends.iter().filter(is_counted).count() == count).then_some(()))
+        });
+        held.with_context(|| format!("{} does not have {count} backends: {}", node.name, Value::from(backends)))?;
+    }
+    Ok(())
+}
+
+fn read_active_backends(cluster: &Cluster, node: usize, service: &str) -> Result<Vec<Value>> {
     let output = cluster.meshctl_on(&cluster.nodes[node].machine, &["route", "--json", service])?;
     let report: Value = serde_json::from_str(&output)?;
-    let backends = report["services"][0]["backends"].as_array().cloned().unwrap_or_default();
-    Ok(backends.iter().filter(|backend| backend["ring_share"].as_f64() > Some(0.0)).count())
+    let mut backends = report["services"][0]["backends"].as_array().cloned().unwrap_or_default();
+    backends.retain(|backend| backend["ring_share"].as_f64() > Some(0.0));
+    Ok(backends)
 }

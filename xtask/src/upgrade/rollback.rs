@@ -96,7 +96,7 @@ impl Upgrade {
             node.agent.take().context("the agent does not run")?.stop()?;
         }
         self.cluster.start_agents()?;
-        instances::wait_for_backends(&self.cluster, "web", workload::INSTANCES)?;
+        instances::wait_for_tcp_backends(&self.cluster, "web", workload::INSTANCES)?;
 
         wait_for("the job that the snapshot lacks to stop", START_TIMEOUT, || {
             let known = workload::api(&self.cluster, "/v1/allocations")?.to_string();

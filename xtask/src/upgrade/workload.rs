@@ -93,7 +93,7 @@ pub(super) fn start(cluster: &Cluster, is_in_mesh: bool) -> Result<()> {
     for (name, group, task) in JOBS {
         register(cluster, name, &job(name, group, task))?;
     }
-    instances::wait_for_backends(cluster, "web", INSTANCES)?;
+    instances::wait_for_tcp_backends(cluster, "web", INSTANCES)?;
     for (name, status) in [("host", "running"), ("container", "running"), ("volume", "running"), ("ended", "complete")]
     {
         await_tasks(cluster, name, status, 1)?;
