@@ -7,14 +7,18 @@ use agent::doctor::{Finding, Level};
 use agent::node::kept_settings::KeptSettings;
 use anyhow::Result;
 use cli_base::client::Endpoint;
+use cluster_state::features::CLOSED_BY_DEFAULT;
 use model::mesh::restrictions::PUBLIC_METRICS;
 use serde_json::Value;
 
 pub(super) fn findings(config: &AgentConfig, running: Option<&Endpoint>) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    if KeptSettings::are_due(&config.data_dir) {
+    let is_node_due = KeptSettings::are_due(&config.data_dir);
+    if is_node_due {
         findings.extend(before_upgrade(config));
-        findings.extend(running.into_iter().flat_map(of_cluster));
+    }
+    if let Some(endpoint) = running.filter(|endpoint| is_node_due || has_open_defaults(endpoint)) {
+        findings.extend(of_cluster(endpoint));
     }
     let path = KeptSettings::path(&config.data_dir);
     for setting in KeptSettings::load(&config.data_dir)?.describe() {
@@ -52,6 +56,12 @@ fn before_upgrade(config: &AgentConfig) -> Vec<Finding> {
     findings
 }
 
+/// A server has no agent's directory that could tell.
+fn has_open_defaults(endpoint: &Endpoint) -> bool {
+    let members = endpoint.get::<Value>("/v1/agent/members").unwrap_or_default();
+    members["MeshFeatureLevel"].as_u64().is_some_and(|level| (1..CLOSED_BY_DEFAULT.into()).contains(&level))
+}
+
 /// What the cluster's jobs and policies may rely on.
 fn of_cluster(endpoint: &Endpoint) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -64,7 +74,7 @@ fn of_cluster(endpoint: &Endpoint) -> Vec<Finding> {
         }
         Err(error) => findings.push(warning(
             format!("the jobs were not checked for the changed defaults: {error:#}"),
-            "run this again with a management token in `MESHCTL_TOKEN`",
+            "run `meshctl doctor` on a server as root, or with a management token in `MESHCTL_TOKEN`",
         )),
     }
     // This fails without ACLs, and then no policy hides a name.
