@@ -37,6 +37,8 @@ pub struct Counters {
     pub wrong_identity: u64,
     pub expired_certificate: u64,
     pub untrusted_certificate: u64,
+    /// Those of the `timeouts` that the client has ended. A client decides about these, so they never cause a rollback.
+    pub abandoned: u64,
 }
 
 /// Counters, with the latency of their requests.
@@ -55,7 +57,7 @@ pub struct Usage {
 }
 
 impl Counters {
-    pub const COUNT: usize = 18;
+    pub const COUNT: usize = 19;
     /// The position of the first refusal in [`Self::to_array`].
     const REFUSALS: usize = 11;
 
@@ -110,6 +112,7 @@ impl Counters {
             self.wrong_identity,
             self.expired_certificate,
             self.untrusted_certificate,
+            self.abandoned,
         ]
     }
 
@@ -133,6 +136,7 @@ impl Counters {
             wrong_identity: values[15],
             expired_certificate: values[16],
             untrusted_certificate: values[17],
+            abandoned: values[18],
         }
     }
 

@@ -189,7 +189,9 @@ impl Collector {
         for wake in observations.iter().filter_map(wakes::of_failed_call) {
             let _ = load.failed_calls.try_send(wake);
         }
-        // Only now, because these are no load.
+        // Only now, because a denied call must not look like one that has found no instance.
+        crate::observation::detach_denials(&mut observations);
+        // Likewise, because these are no load.
         observations.extend(self.observe_unanswered().await);
         self.live.add(&observations);
         observations

@@ -32,6 +32,22 @@ impl Observation {
     }
 }
 
+/// Books denied connections to their service alone. The instance that was chosen for them has done nothing wrong.
+pub fn detach_denials(observations: &mut Vec<Observation>) {
+    let mut denials = Vec::new();
+    for observed in observations.iter_mut().filter(|one| one.key.instance.is_some() && one.connections.denied > 0) {
+        let connections =
+            Connections { denied: std::mem::take(&mut observed.connections.denied), ..Connections::default() };
+        let counters = &mut observed.stats.counters;
+        let failed = connections.denied.min(counters.connections_failed);
+        let moved = Counters { connections: failed, connections_failed: failed, ..Counters::default() };
+        *counters = counters.since(&moved);
+        let key = FlowKey { instance: None, ..observed.key.clone() };
+        denials.push(Observation { connections, ..Observation::new(key, moved) });
+    }
+    observations.append(&mut denials);
+}
+
 impl Connections {
     pub fn add(&mut self, other: &Self) {
         self.established += other.established;
@@ -45,5 +61,22 @@ impl Connections {
     pub fn counters(&self) -> Counters {
         let connections_failed = self.failed + self.no_instance + self.denied;
         Counters { connections: self.established + connections_failed, connections_failed, ..Counters::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use traffic::{Caller, Source};
+
+    #[test]
+    fn a_denial_is_an_error_of_the_edge_and_not_of_the_instance() {
+        let instance = Some(model::AllocId::from_random(1));
+        let key = FlowKey { instance, ..FlowKey::new(Source::Mesh, Caller::Other, "db") };
+        let connections = Connections { established: 2, failed: 1, denied: 4, ..Connections::default() };
+        let mut observations = vec![Observation { connections, ..Observation::new(key, connections.counters()) }];
+        detach_denials(&mut observations);
+        let summary = |one: &Observation| (one.key.instance, one.stats.counters.calls(), one.stats.counters.errors());
+        assert_eq!(Vec::from_iter(observations.iter().map(summary)), [(instance, 3, 1), (None, 4, 4)]);
     }
 }

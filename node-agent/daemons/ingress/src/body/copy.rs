@@ -34,7 +34,7 @@ impl CopyError {
 pub struct Progress {
     /// Bytes passed to the sink.
     pub bytes: Cell<u64>,
-    /// The copy is waiting for its source.
+    /// The copy is waiting for its source, or that has failed.
     pub is_reading: Cell<bool>,
 }
 
@@ -111,6 +111,7 @@ fn poll_source(
 ) -> Poll<Result<(), CopyError>> {
     progress.is_reading.set(false);
     if let Poll::Ready(ready) = source.poll_ready(cx) {
+        progress.is_reading.set(ready.is_err());
         return Poll::Ready(ready.map_err(CopyError::Read));
     }
     ready!(sink.poll_flush(cx)).map_err(CopyError::Write)?;
@@ -127,7 +128,7 @@ async fn splice(source: &mut Source<'_>, writer: &mut Writer<'_>, progress: &Pro
     while let Some(left) = source.spliceable() {
         progress.is_reading.set(true);
         let filled = poll_fn(|cx| source.poll_splice(cx)).await;
-        progress.is_reading.set(false);
+        progress.is_reading.set(filled.is_err());
         let Some((mut pipe, length)) = filled.map_err(CopyError::Read)? else { break };
         progress.add(length);
         poll_fn(|cx| writer.poll_splice(cx, &mut pipe)).await.map_err(|error| CopyError::Write(error.into()))?;

@@ -31,6 +31,8 @@ use std::time::Instant;
 
 /// The status recorded for a request whose client leaves before there is a response, as in fabio and nginx.
 pub const CLIENT_CLOSED_REQUEST: u16 = 499;
+/// A client that leaves sooner has changed its mind. One that leaves later was failed by the instance.
+const ABANDONED_AFTER: std::time::Duration = std::time::Duration::from_millis(1500);
 /// The largest body that is read and thrown away to keep a connection open. Servers written in Go have the same limit.
 pub const DISCARDED_BYTES_MAX: u64 = 256 << 10;
 const GRPC_STATUS: &str = "grpc-status";
@@ -459,7 +461,10 @@ impl<'a> Exchange<'a> {
                 Edge { route: self.peer.metrics_label(edge.route), ..edge }
             }
         };
+        let took = self.started.elapsed();
+        let has_waited = is_from_instance && !self.uploaded.is_reading.get() && took >= ABANDONED_AFTER;
         let cause = match cause {
+            None if self.status == CLIENT_CLOSED_REQUEST && has_waited => Some(Cause::Abandoned),
             None if self.status == CLIENT_CLOSED_REQUEST => Some(Cause::ClientClosed),
             cause => cause,
         };
@@ -477,7 +482,7 @@ impl<'a> Exchange<'a> {
             retries,
             request_bytes: self.uploaded.bytes.get(),
             response_bytes: self.downloaded.bytes.get(),
-            took: self.started.elapsed(),
+            took,
             span: self.span.as_ref(),
         });
     }

@@ -373,7 +373,7 @@ async fn upload_body(
     } else {
         copy(body, sink, progress).await
     };
-    progress.is_reading.set(false);
+    progress.is_reading.set(matches!(copied, Err(CopyError::Read(_))));
     match copied {
         Ok(()) => state.set(Upload::Complete),
         Err(CopyError::Write(_)) => state.set(Upload::Refused),

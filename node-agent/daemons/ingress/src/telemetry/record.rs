@@ -56,6 +56,8 @@ pub enum Cause {
     NoInstance,
     AccessDenied,
     ClientClosed,
+    /// The client has given up after a long wait for the instance.
+    Abandoned,
     Connect(ErrorKind),
     ResponseTimeout,
     /// A tunnel or passthrough connection was reset by either side.
@@ -118,6 +120,7 @@ impl fmt::Display for Cause {
             Self::NoInstance => "no healthy instance",
             Self::AccessDenied => "the client's address is not allowed",
             Self::ClientClosed => "the client closed the connection",
+            Self::Abandoned => "the client gave up waiting for the instance",
             Self::Connect(ErrorKind::ConnectionRefused) => "the instance refused the connection",
             Self::Connect(ErrorKind::TimedOut) => "timed out connecting to the instance",
             Self::Connect(kind) => return write!(f, "failed to connect to the instance: {kind}"),

@@ -107,6 +107,10 @@ impl Traffic {
         counters.bytes_out += record.response_bytes;
         match (record.effective_status(), record.cause) {
             (..400, _) => {}
+            (_, Some(Cause::Abandoned)) => {
+                counters.timeouts += 1;
+                counters.abandoned += 1;
+            }
             (400..500, _) => counters.status_4xx += 1,
             (_, None) => counters.status_5xx += 1,
             (_, Some(Cause::ResponseTimeout)) => counters.timeouts += 1,

@@ -147,6 +147,31 @@ fn failures_count_against_the_instance_and_refusals_do_not() {
 }
 
 #[test]
+fn only_a_client_that_has_waited_long_counts_against_the_instance_when_it_leaves() {
+    let proxy = tapped(Proxy::start(Options::default()));
+    let hanging = instance(|_, _| {
+        std::thread::sleep(Duration::from_secs(60));
+        None
+    });
+    for name in ["/patient", "/upload"] {
+        proxy.route(name, &[hanging]);
+    }
+    let send = |request: &str| {
+        let mut client = proxy.open();
+        client.get_mut().write_all(request.as_bytes()).unwrap();
+        client
+    };
+    let patient = send("GET /patient HTTP/1.1\r\nHost: a\r\n\r\n");
+    let uploading = send("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\npart");
+    std::thread::sleep(Duration::from_secs(3));
+    drop((patient, uploading));
+    finished(&proxy, 2);
+
+    let counts: Vec<String> = counted(&proxy).into_values().collect();
+    assert_eq!(counts, ["Abandoned=1 Requests=1 Timeouts=1", "Requests=1 Status4xx=1"]);
+}
+
+#[test]
 fn a_retried_attempt_counts_against_its_instance_but_not_as_a_request() {
     let proxy = tapped(Proxy::start(Options::default()));
     let good = by_path();

@@ -115,7 +115,10 @@ impl Sample {
     fn of(stats: &Stats, unit: Unit, quantile: f64) -> Self {
         let counters = &stats.counters;
         let (calls, errors) = match unit {
-            Unit::Requests => (counters.requests, counters.errors().saturating_sub(counters.connections_failed)),
+            Unit::Requests => {
+                let uncounted = counters.connections_failed.saturating_add(counters.abandoned);
+                (counters.requests, counters.errors().saturating_sub(uncounted))
+            }
             Unit::Connections => (counters.connections, counters.connections_failed),
         };
         // Different nodes may count a call and its failure, and one report may be missing.

@@ -99,6 +99,17 @@ fn a_good_canary_is_promoted_once_the_window_has_passed() {
 }
 
 #[test]
+fn clients_that_hang_up_cause_no_rollback() {
+    let status = |abandoned| {
+        let mut canary = requests(200, 0, 20);
+        canary.counters.timeouts = 50;
+        canary.counters.abandoned = abandoned;
+        after(1, canary, requests(600, 0, 20)).conclusion().status
+    };
+    assert_eq!([0, 50].map(status), [Some(DeploymentStatus::Failed), None]);
+}
+
+#[test]
 fn healthy_canaries_alone_are_not_promoted() {
     let Rollout { versions, deployment, allocs, .. } = Rollout::new(policy());
     let much_later = Timestamp::from_secs(HEALTHY_AT + 86_400);
