@@ -1,7 +1,6 @@
 //! The addresses and ports at which callers reach the instances of services.
 
 use crate::allowlists::{at_overlay_address, key_of, overlay_address_at};
-use crate::compile::be32;
 use crate::snapshot::{Snapshot, Uplink};
 use crate::tags;
 use abi::Be32;
@@ -45,6 +44,20 @@ pub(super) struct Listeners {
     by_address: OrdSet<(Listener, Owner)>,
     /// This node's addresses besides its own and that in the overlay.
     further_addresses: BTreeSet<IpAddr>,
+}
+
+impl Listener {
+    fn new(at: SocketAddr, service: &str, visibility: Visibility) -> Self {
+        let service = service.to_owned();
+        Self {
+            address: key_of(at.ip()),
+            port: at.port(),
+            service,
+            visibility,
+            is_registered: false,
+            is_announced: false,
+        }
+    }
 }
 
 impl Listeners {
@@ -126,14 +139,7 @@ impl Listeners {
     }
 
     pub fn at(&self, address: Be32) -> impl Iterator<Item = &Listener> {
-        let first = Listener {
-            address,
-            port: 0,
-            service: String::new(),
-            visibility: Visibility::Namespace,
-            is_registered: false,
-            is_announced: false,
-        };
+        let first = Listener::new(SocketAddr::new(IpAddr::V4(address.into()), 0), "", Visibility::Namespace);
         let later = self.by_address.range((first, Owner::Service(String::new()))..).map(|(listener, _)| listener);
         later.take_while(move |listener| listener.address == address)
     }
@@ -180,26 +186,11 @@ fn of_service(service: &RoutedService, machines: Machines<'_>) -> BTreeSet<Liste
         let visibility = tags::visibility(instance);
         let is_registered = instance.is_registered();
         for at in addresses_of(instance, machines) {
-            let service = service.name.clone();
-            listeners.insert(Listener {
-                address: key_of(at.ip()),
-                port: at.port(),
-                service,
-                visibility,
-                is_registered,
-                is_announced: false,
-            });
+            listeners.insert(Listener { is_registered, ..Listener::new(at, &service.name, visibility) });
         }
-        if let Some((address, port)) = be32(instance.address).zip(instance.connect_port) {
-            let visibility = Visibility::Published;
-            listeners.insert(Listener {
-                address,
-                port,
-                service: String::new(),
-                visibility,
-                is_registered,
-                is_announced: false,
-            });
+        if let Some(port) = instance.connect_port.filter(|_| instance.address.is_ipv4()) {
+            let at = SocketAddr::new(instance.address, port);
+            listeners.insert(Listener { is_registered, ..Listener::new(at, "", Visibility::Published) });
         }
     }
     listeners
@@ -217,14 +208,7 @@ fn of_alloc(alloc: &RoutedAlloc, machines: Machines<'_>) -> BTreeSet<Listener> {
         };
         let at_node = announced.host_port.into_iter().flat_map(|port| machines.at_node(announced.node_id, port));
         for at in at_node.chain(own_address).filter(|at| !at.ip().is_loopback() && at.port() != EVERY_PORT) {
-            listeners.insert(Listener {
-                address: key_of(at.ip()),
-                port: at.port(),
-                service: announced.service.clone(),
-                visibility,
-                is_registered: false,
-                is_announced: true,
-            });
+            listeners.insert(Listener { is_announced: true, ..Listener::new(at, &announced.service, visibility) });
         }
     }
     listeners
