@@ -79,10 +79,6 @@ impl Network {
     pub async fn kernel_state(&self) -> Result<KernelState, Error> {
         let mut state = KernelState { neighbours: self.neighbours().await?, ..KernelState::default() };
 
-        for link in dump::links(&self.handle).await? {
-            state.links.insert(link.header.index, FoundLink::of(&link));
-        }
-
         for found in dump::addresses(&self.handle).await? {
             state.addresses.extend(address_of(&found).map(|address| (found.header.index, address)));
         }
@@ -94,6 +90,11 @@ impl Network {
                     state.routes.entry(route.to).or_default().push(route);
                 }
             }
+        }
+
+        // Last, so that an interface that goes down meanwhile is seen as the cause of its missing routes.
+        for link in dump::links(&self.handle).await? {
+            state.links.insert(link.header.index, FoundLink::of(&link));
         }
         Ok(state)
     }
