@@ -135,19 +135,28 @@ impl Browser {
 
     /// Fails if the page has reported errors, such as exceptions and files that are missing.
     pub fn has_no_errors(&self) -> Result<()> {
-        let log = self.command("se/log", &json!({ "type": "browser" }))?;
+        let log = self.take_errors()?;
         ensure!(log.as_array().is_some_and(Vec::is_empty), "the browser's console has {log}");
         Ok(())
     }
 
     /// Like [`Browser::has_no_errors`], after requests that the server was meant to refuse.
     pub fn has_only_refusals(&self) -> Result<()> {
-        let log = self.command("se/log", &json!({ "type": "browser" }))?;
+        let log = self.take_errors()?;
         let is_refusal = |entry: &Value| {
             entry["message"].as_str().is_some_and(|text| text.contains("/v1/") && text.contains("with a status of 4"))
         };
         ensure!(log.as_array().is_some_and(|log| log.iter().all(is_refusal)), "the browser's console has {log}");
         Ok(())
+    }
+
+    /// A page with unsaved text asks before it is left. The browser logs that instead, because a script has typed the text.
+    fn take_errors(&self) -> Result<Value> {
+        let mut log = self.command("se/log", &json!({ "type": "browser" }))?;
+        let is_about_leaving =
+            |entry: &Value| entry["message"].as_str().is_some_and(|text| text.contains("'beforeunload'"));
+        log.as_array_mut().context("the browser has no log")?.retain(|entry| !is_about_leaving(entry));
+        Ok(log)
     }
 
     fn devtools(&self, method: &str, parameters: &Value) -> Result<Value> {

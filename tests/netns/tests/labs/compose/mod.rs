@@ -42,7 +42,7 @@ fn a_project_keeps_its_data_and_its_requests_through_updates_and_down() -> Resul
         Ok(shop.run(&cluster, "compose logs worker")?.contains("| :2").then_some(()))
     })?;
     let again = shop.run(&cluster, UP)?;
-    ensure!(again.matches(": unchanged").count() == 5, "{again}");
+    ensure!(again.matches(": unchanged").count() == 4 && again.contains("migrate: run again"), "{again}");
 
     // A strict mesh would hide an open host port.
     nothing_is_exposed(&cluster, &shop)?;
