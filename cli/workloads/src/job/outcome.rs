@@ -83,8 +83,8 @@ pub fn await_success(endpoint: &Endpoint, id: &str, proof: Proof, timeout: Durat
                 std::thread::sleep(POLL_INTERVAL);
                 continue;
             }
-            // Nomad's servers do not have the route, and a token may be allowed only to submit.
-            Err(error) if is_not_found(&error) || is_forbidden(&error) => {
+            // Nomad's servers do not have the route. After the first look, the job or the token is gone.
+            Err(error) if failed_before.is_none() && (is_not_found(&error) || is_forbidden(&error)) => {
                 eprintln!("Warning: not waiting for job {id:?}: {error:#}");
                 return Ok(true);
             }
@@ -196,5 +196,7 @@ mod tests {
             assert_eq!(await_success(&endpoint, "web", Proof::Required, timeout).unwrap(), expected, "{bodies:?}");
             assert_eq!(requests.iter().count(), replies.len(), "{bodies:?}");
         }
+        let purged = [("200 OK", job), ("200 OK", starting), ("200 OK", "[]"), ("404 Not Found", "job not found")];
+        assert!(await_success(&recording_api_with(&purged).0, "web", Proof::Required, HEALTH_TIMEOUT).is_err());
     }
 }
