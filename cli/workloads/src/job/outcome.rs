@@ -38,13 +38,13 @@ pub fn confirm(endpoint: &Endpoint, id: &str) -> Result<ExitCode> {
 /// Checks a job without a deployment, whose evaluation has ended.
 pub fn confirm_without_deployment(endpoint: &Endpoint, job: &Job, eval: &Evaluation) -> Result<ExitCode> {
     let id = &eval.job_id;
-    let placed: Vec<AllocationListStub> = endpoint.get(&format!("/v1/evaluation/{}/allocations", eval.id))?;
     if matches!(job.kind.as_deref(), Some("service" | "system")) {
-        let proof = if placed.is_empty() { Proof::IfDisturbed } else { Proof::Required };
-        return Ok(code_of(await_success(endpoint, id, proof, HEALTH_TIMEOUT)?));
+        let allocs: Vec<AllocationListStub> = endpoint.get(&job_path(id, "/allocations"))?;
+        return Ok(code_of(await_success(endpoint, id, Proof::after(eval, job, &allocs), HEALTH_TIMEOUT)?));
     }
 
     // Batch work is followed only until it is ready to start.
+    let placed: Vec<AllocationListStub> = endpoint.get(&format!("/v1/evaluation/{}/allocations", eval.id))?;
     let mut told = String::new();
     loop {
         let health = read_health(endpoint, id).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Decides when what a command has started has stayed healthy for long enough.
 
-use nomad_api::{AllocationListStub, Job};
+use nomad_api::{AllocationListStub, Evaluation, Job};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,17 @@ pub enum Proof {
     Required,
     /// Only if the job is seen unhealthy.
     IfDisturbed,
+}
+
+impl Proof {
+    /// An update may first prepare its nodes, and leave the placements to later evaluations.
+    pub fn after(eval: &Evaluation, job: &Job, allocs: &[AllocationListStub]) -> Self {
+        let is_changed = |alloc: &AllocationListStub| {
+            let is_outdated = Some(alloc.job_version) != job.version && alloc.client_status == "running";
+            is_outdated || alloc.create_index >= eval.create_index
+        };
+        if allocs.iter().any(is_changed) { Self::Required } else { Self::IfDisturbed }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +126,18 @@ mod tests {
             verdicts(Proof::IfDisturbed, &[(0, false, 0), (1, true, 0), (11, true, 0)]),
             [Pending, Pending, Stable]
         );
+    }
+
+    #[test]
+    fn an_update_needs_proof_whichever_evaluation_places_it() {
+        let eval = decode(json!({ "CreateIndex": 10 }));
+        let job = decode(json!({ "Version": 1 }));
+        for (version, index, expected) in
+            [(0, 5, Proof::Required), (1, 12, Proof::Required), (1, 5, Proof::IfDisturbed)]
+        {
+            let alloc = decode(json!({ "JobVersion": version, "CreateIndex": index, "ClientStatus": "running" }));
+            assert_eq!(Proof::after(&eval, &job, &[alloc]), expected);
+        }
     }
 
     #[test]

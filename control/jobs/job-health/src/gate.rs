@@ -4,6 +4,7 @@ use crate::cause::{Cause, CauseKind, Severity};
 use catalog::Catalog;
 use model::{Allocation, DeploymentStatus, DesiredStatus, Job, JobKind, RestartKind, TaskGroup, Timestamp};
 use scheduler::{Availability, Closed, Disruption, Gate, Limit};
+use std::sync::Arc;
 
 pub(crate) fn gate_causes(catalog: &Catalog, job: &Job, now: Timestamp) -> Vec<Cause> {
     if !job.groups.iter().any(|group| job.gates(group)) {
@@ -69,6 +70,18 @@ fn leftover_cause(catalog: &Catalog, job: &Job, allocs: &[&Allocation]) -> Optio
     let message = "the newest version has no place for it, but it serves until that version is healthy";
     let cause = Cause::new(CauseKind::Gate, Severity::Waiting, message).in_alloc(first);
     Some(Cause { count: leftovers.len() as u32, ..cause })
+}
+
+/// The allocations that an update without a deployment has yet to reach. Those on closed nodes stay as they are.
+pub(crate) fn outdated_cause(catalog: &Catalog, job: &Job) -> Option<Cause> {
+    let is_outdated = |alloc: &&Arc<Allocation>| {
+        let is_open = catalog.nodes().get(alloc.node_id).is_some_and(|node| node.is_schedulable());
+        alloc.job.version != job.version && alloc.is_live() && alloc.desired == DesiredStatus::Run && is_open
+    };
+    let outdated: Vec<_> = catalog.allocs().of_job(&job.id).filter(is_outdated).collect();
+    let message = format!("it has yet to be updated to version {}", job.version);
+    let cause = Cause::new(CauseKind::Gate, Severity::Waiting, message).in_alloc(outdated.first()?);
+    Some(Cause { count: outdated.len() as u32, ..cause })
 }
 
 /// Allocations of one group that wait for the same thing.

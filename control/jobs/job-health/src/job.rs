@@ -2,7 +2,7 @@
 
 use crate::cause::{Cause, CauseKind, Causes, Severity};
 use crate::deployment;
-use crate::gate::gate_causes;
+use crate::gate::{gate_causes, outdated_cause};
 use crate::placement::{blocked_eval, placement_causes};
 use crate::preparation::preparation_causes;
 use crate::requests::{RecentRequests, request_causes};
@@ -73,6 +73,10 @@ pub fn job_health(catalog: &Catalog, job: &Job, recent: &RecentRequests, now: Ti
         let latest = catalog.deployments().latest(&job.id).filter(|latest| latest.job_version == job.version);
         let causes = rollout_causes(catalog, job, latest.map(AsRef::as_ref), &survey, desired, now);
         survey.causes.extend(causes);
+        let is_explained = |cause: &Cause| matches!(cause.kind, CauseKind::Gate | CauseKind::Preparation);
+        if job.kind.is_system() && latest.is_none() && !survey.causes.iter().any(is_explained) {
+            survey.causes.extend(outdated_cause(catalog, job));
+        }
         service_state(latest.map(AsRef::as_ref), &survey, desired)
     };
     let healthy = if state == JobState::Complete { desired } else { survey.healthy };

@@ -480,6 +480,17 @@ fn a_batch_job_has_failed_only_when_nothing_is_tried_again() {
 }
 
 #[test]
+fn an_update_without_a_deployment_lasts_until_it_has_reached_every_allocation() {
+    let mut world = world(JobKind::System, 1);
+    world.place(0);
+    // The node has no drivers, so only a group without tasks has a place on it.
+    world.change(|job| job.groups[0].tasks.clear());
+    world.expect(JobState::Healthy, &["it has yet to be updated to version 1"]);
+    world.allocs[0].job = Arc::clone(&world.versions[0]);
+    world.expect(JobState::Healthy, &[]);
+}
+
+#[test]
 fn a_system_job_does_not_miss_the_allocations_of_nodes_that_are_gone() {
     let mut world = world(JobKind::System, 1);
     world.expect(JobState::Failed, &["no node is eligible for the job"]);
