@@ -46,7 +46,7 @@ pub use metrics::{child_job_labels, metrics};
 pub use namespace::*;
 pub use node::*;
 pub use quota::*;
-pub use reader::{JobProblem, ValidationErrors};
+pub use reader::{Conversion, JobProblem, JobWarning, ValidationErrors};
 pub use service::*;
 pub use stores::{SNAPSHOT_STORE, StoreState, StoreStatus, StoresRequest};
 pub use time::{go_duration, rfc3339};

@@ -30,6 +30,13 @@ pub enum JobProblem {
     },
 }
 
+impl JobProblem {
+    pub fn path(&self) -> &str {
+        let (Self::Unsupported { path } | Self::Missing { path } | Self::Invalid { path, .. }) = self;
+        path
+    }
+}
+
 impl fmt::Display for JobProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -40,9 +47,24 @@ impl fmt::Display for JobProblem {
     }
 }
 
+/// A value of the model, which is valid only if there are no problems.
+pub struct Conversion<T> {
+    pub value: T,
+    pub problems: Vec<JobProblem>,
+    pub warnings: Vec<JobWarning>,
+}
+
+/// The field at `path` has no effect, or another one than it suggests.
+pub struct JobWarning {
+    pub path: String,
+    pub message: String,
+    pub hint: &'static str,
+}
+
 #[derive(Default)]
 pub(crate) struct Reader {
     pub(crate) problems: Vec<JobProblem>,
+    warnings: Vec<JobWarning>,
     /// Port labels that services of the current group refer to, by path. They are checked once the whole group is
     /// converted.
     pub(crate) named_ports: Vec<(String, String)>,
@@ -53,6 +75,16 @@ pub(crate) struct Reader {
 impl Reader {
     pub(crate) fn finish<T>(self, value: T) -> Result<T, ValidationErrors> {
         if self.problems.is_empty() { Ok(value) } else { Err(ValidationErrors { problems: self.problems }) }
+    }
+
+    pub(crate) fn convert<T>(read: impl FnOnce(&mut Self) -> T) -> Conversion<T> {
+        let mut reader = Self::default();
+        let value = read(&mut reader);
+        Conversion { value, problems: reader.problems, warnings: reader.warnings }
+    }
+
+    pub(crate) fn warn(&mut self, path: &str, message: String, hint: &'static str) {
+        self.warnings.push(JobWarning { path: path.to_owned(), message, hint });
     }
 
     pub(crate) fn unsupported(&mut self, path: String) {
@@ -105,7 +137,8 @@ impl Reader {
         match T::try_from(value) {
             Ok(number) if (min..=max).contains(&value) => number,
             _ => {
-                self.invalid(path, format!("{value} is out of range: expected {min} to {max}"));
+                let range = if max == i64::MAX { format!("{min} or more") } else { format!("{min} to {max}") };
+                self.invalid(path, format!("{value} is out of range: expected {range}"));
                 default
             }
         }
@@ -119,25 +152,47 @@ impl Reader {
         })
     }
 
-    pub(crate) fn unique<'a>(&mut self, path: &str, names: impl Iterator<Item = &'a str>) {
-        if let Some(name) = job_validation::duplicate(names) {
-            self.invalid(path, format!("duplicate name {name:?}"));
+    /// `path_of` gives the path of the name at a position.
+    pub(crate) fn unique<'a>(&mut self, names: impl Iterator<Item = &'a str>, path_of: impl Fn(usize) -> String) {
+        let mut seen = std::collections::BTreeSet::new();
+        if let Some((at, name)) = names.enumerate().find(|(_, name)| !seen.insert(*name)) {
+            self.invalid(&path_of(at), format!("duplicate name {name:?}"));
         }
     }
 
-    pub(crate) fn choice<T>(
+    /// The value with this name, in any case. `None` if the text is absent, empty or invalid.
+    pub(crate) fn choice<T: Copy>(
         &mut self,
-        text: Option<String>,
-        default: T,
-        parse: fn(&str) -> Option<T>,
+        text: Option<&str>,
+        known: &[T],
+        name: fn(T) -> &'static str,
         path: &str,
-    ) -> T {
-        let Some(text) = text.filter(|text| !text.is_empty()) else { return default };
-        parse(&text).unwrap_or_else(|| {
-            self.invalid(path, format!("invalid value {text:?}"));
-            default
-        })
+    ) -> Option<T> {
+        let text = text.filter(|text| !text.is_empty())?;
+        let found = known.iter().copied().find(|value| name(*value).eq_ignore_ascii_case(text));
+        if found.is_none() {
+            let names: Vec<String> = known.iter().map(|value| format!("{:?}", name(*value))).collect();
+            self.invalid(path, format!("invalid value {text:?}: expected {}", names.join(" or ")));
+        }
+        found
     }
+
+    /// As [`Self::choice`], among words.
+    pub(crate) fn word(&mut self, text: Option<&str>, known: &[&'static str], path: &str) -> Option<&'static str> {
+        self.choice(text, known, |word| word, path)
+    }
+
+    /// The name of a signal in its usual spelling. `None` if the text is absent, empty or invalid.
+    pub(crate) fn signal(&mut self, text: Option<&str>, path: &str) -> Option<String> {
+        let text = text.filter(|text| !text.is_empty())?;
+        let name = job_validation::signal(text).map_err(|reason| self.invalid(path, format!("{text:?} {reason}")));
+        name.ok().map(str::to_owned)
+    }
+}
+
+/// The end of a message about an unknown name; empty if no known one is similar.
+pub(crate) fn suggestion<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
+    usertext::nearest(name, known).map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default()
 }
 
 /// The value that Nomad's clients and servers fill in for a block that the user omitted. It counts as absent.

@@ -1,4 +1,4 @@
-//! Translation of legacy job constructs, shared by HCL and JSON: task-level ports, and containers' own addresses.
+//! Translation of legacy job constructs: task-level ports, and containers' own addresses.
 
 use model::{AddressMode, Network, NetworkMode, Service, TaskDriver, TaskGroup};
 use std::collections::BTreeSet;

@@ -13,4 +13,4 @@ pub mod syntax;
 
 pub use problem::{ConfigError, Problem};
 pub use reader::{PROBLEMS_MAX, Reader};
-pub use section::{Section, merge_maps, nearest};
+pub use section::{Section, merge_maps};

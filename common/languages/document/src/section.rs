@@ -45,18 +45,8 @@ impl Section {
 
     /// The known key that is most similar to a misspelt one.
     pub fn nearest(&self, key: &str) -> Option<&'static str> {
-        nearest(self.known.iter().copied(), key)
+        usertext::nearest(key, self.known.iter().copied())
     }
-}
-
-/// The candidate that is most similar to a misspelt key.
-pub fn nearest<'a>(candidates: impl Iterator<Item = &'a str>, key: &str) -> Option<&'a str> {
-    const KEY_BYTES_MAX: usize = 64;
-    if key.len() > KEY_BYTES_MAX {
-        return None;
-    }
-    let distance = |known: &&str| strsim::damerau_levenshtein(known, key);
-    candidates.min_by_key(distance).filter(|known| distance(known) <= (key.len() / 3).clamp(1, 3))
 }
 
 /// Merges the maps of one key. The error is the position of a value that is not a map.

@@ -7,8 +7,10 @@ pub mod encoding;
 mod error;
 pub mod escape;
 pub mod json;
+mod nearest;
 mod shorten;
 
 pub use error::one_line;
+pub use nearest::nearest;
 pub use scalar;
 pub use shorten::shorten;

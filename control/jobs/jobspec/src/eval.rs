@@ -7,7 +7,7 @@
 use crate::budget::{BYTES_MAX, Budget, BudgetExceeded, STEP};
 use crate::functions;
 use crate::functions::patterns::Patterns;
-use crate::section::{nearest, nearest_work};
+use crate::section::nearest_work;
 use crate::source::Source;
 use crate::variables::{HostAccess, convert, type_name};
 use hcl_edit::Span;
@@ -18,6 +18,7 @@ use hcl_edit::template::{Directive, Element, Template};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
+use usertext::nearest;
 
 /// Maximum nesting depth of expressions, including through locals, because evaluation is recursive.
 const DEPTH_MAX: usize = 128;

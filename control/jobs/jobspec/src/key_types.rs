@@ -1,4 +1,4 @@
-//! The type of a key's value, by the key's name. It is for code that converts values without reading their meaning.
+//! The type of a key's value, by the key's name.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyType {
@@ -48,4 +48,13 @@ pub(crate) fn key_type(block: &str, key: &str) -> KeyType {
             found.map_or(KeyType::Text, |(_, key_type)| key_type)
         }
     }
+}
+
+const NEEDED_BY_SERVERS: &str = "access_mode change_mode change_signal delay_function health_check hook method order perms \
+    provider reconcile";
+
+/// Whether references in the key's text are resolved at once. `nomad_api` does that for the fields of services.
+pub(crate) fn is_needed_by_servers(block: &str, key: &str) -> bool {
+    matches!((block, key), ("csi_plugin" | "volume", "type") | ("artifact", "mode"))
+        || NEEDED_BY_SERVERS.split_whitespace().any(|name| name == key)
 }

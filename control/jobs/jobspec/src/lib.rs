@@ -1,8 +1,8 @@
 //! Parser for job files: from HCL in Nomad's format to `model::Job`.
 //!
 //! ```text
-//! text -> syntax (HCL, spans) -> dynamic, legacy (rewrites) -> section (allowed keys) -> job (meaning) -> model::Job
-//!      -> from_hcl1 (older files) ->                                 eval (var, local, functions, templates)
+//! text -> syntax (HCL, spans) -> dynamic -> section (allowed keys) -> job (Nomad's JSON) -> nomad_api -> model::Job
+//!      -> from_hcl1 (older files) ->                              eval (var, local, functions, templates)
 //! ```
 //!
 //! A file is either accepted as a whole or rejected with all of its problems, each with line and column. Unsupported
@@ -19,7 +19,6 @@ mod functions;
 mod job;
 mod key_types;
 mod known_keys;
-mod legacy;
 mod parse_cost;
 mod section;
 mod source;

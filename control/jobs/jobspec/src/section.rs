@@ -15,6 +15,18 @@ pub(crate) struct BlockSchema {
     pub(crate) default_only: &'static [(&'static str, &'static str)],
 }
 
+impl BlockSchema {
+    pub(crate) fn accepts(&self, structure: &Structure) -> bool {
+        match structure {
+            Structure::Attribute(attribute) => {
+                let key = attribute.key.as_str();
+                self.keys.contains(&key) || self.default_only.iter().any(|(name, _)| *name == key)
+            }
+            Structure::Block(block) => self.blocks.contains(&block.ident.as_str()),
+        }
+    }
+}
+
 /// The content of a block. Anything that is not allowed there has been reported.
 pub(crate) struct Section<'b> {
     attributes: Vec<&'b Attribute>,
@@ -82,25 +94,6 @@ impl<'b> Section<'b> {
     }
 }
 
-/// Whether Nomad's JSON has a field for a key or a block that is supported or has no effect. Others are reported.
-pub(crate) fn accepts(schema: &BlockSchema, structure: &Structure, source: &mut Source<'_>) -> bool {
-    let name = match structure {
-        Structure::Attribute(attribute) => attribute.key.as_str(),
-        Structure::Block(block) => block.ident.as_str(),
-    };
-    if IGNORED.contains(&(schema.name, name))
-        || (schema.name, name, structure.is_block()) == ("resources", "network", true)
-    {
-        return true;
-    }
-    let mut section = Section { attributes: Vec::new(), blocks: Vec::new(), default_only: Vec::new() };
-    match structure {
-        Structure::Attribute(attribute) => section.attribute(attribute, schema, source),
-        Structure::Block(block) => section.block(block, schema, source),
-    }
-    section.attributes.len() + section.blocks.len() + section.default_only.len() > 0
-}
-
 /// Obsolete or purely informative keys, with the block that contains them. They are accepted without effect.
 pub(crate) const IGNORED: [(&str, &str); 20] = [
     ("check", "advertise"),
@@ -159,47 +152,24 @@ fn report_unexpected(at: &impl hcl_edit::Span, what: &str, name: &str, schema: &
     }
     let message = format!("unknown {what} `{name}` in `{}`", schema.name);
     let known = schema.keys.iter().chain(schema.blocks).chain(schema.unsupported).copied();
-    match nearest(name, known) {
-        Some(similar) => source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
-        None => source.problem(at, message),
-    }
+    report_unknown(at, name, message, known, source);
 }
 
-/// The work of [`nearest`] among so many candidates.
+/// The work of [`usertext::nearest`] among so many candidates.
 pub(crate) fn nearest_work(name: &str, candidates: usize) -> usize {
     candidates.saturating_mul(2 * (crate::budget::STEP + name.len().min(64).pow(2)))
 }
 
-/// The candidate with the smallest edit distance, if any is close enough.
-pub(crate) fn nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> Option<&'k str> {
-    // Block names are short, so a long name is no typo, and comparing costs the product of the lengths.
-    if name.len() > 64 {
-        return None;
+/// Reports the message, with the known name that is most similar.
+pub(crate) fn report_unknown<'k>(
+    at: &impl hcl_edit::Span,
+    name: &str,
+    message: String,
+    known: impl Iterator<Item = &'k str>,
+    source: &mut Source<'_>,
+) {
+    match usertext::nearest(name, known) {
+        Some(similar) => source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
+        None => source.problem(at, message),
     }
-    // Two swapped letters count as two changes.
-    let letters = name.chars().count();
-    let max_distance = (letters / 3).max(if letters > 3 { 2 } else { 1 });
-    let known = known.filter(|key| {
-        key.len() <= 4 * (letters + max_distance) && key.chars().count().abs_diff(letters) <= max_distance
-    });
-    known
-        .map(|key| (distance(name, key), key))
-        .filter(|(distance, _)| *distance <= max_distance)
-        .min()
-        .map(|(_, key)| key)
-}
-
-/// The Levenshtein distance, computed row by row.
-fn distance(left: &str, right: &str) -> usize {
-    let right: Vec<char> = right.chars().collect();
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (above, letter) in left.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], above + 1);
-        for (at, other) in right.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other);
-            diagonal = row[at + 1];
-            row[at + 1] = replaced.min(row[at] + 1).min(diagonal + 1);
-        }
-    }
-    row.last().copied().unwrap_or(0)
 }

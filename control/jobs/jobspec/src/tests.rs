@@ -219,7 +219,7 @@ fn services_and_checks_are_read() {
     );
     let group = &valid_job(&text).groups[0];
     let ports = &group.network.as_ref().expect("network").ports;
-    assert_eq!((ports[0].static_port, ports[1].static_port, ports[1].to), (None, Some(5432), None));
+    assert_eq!((ports[1].static_port, ports[0].static_port, ports[0].to), (None, Some(5432), None));
     assert_eq!(group.services[0].name, "a-g");
     let http = CheckKind::http("/h");
     assert_eq!(group.services[0].checks[0].kind, http);
@@ -261,12 +261,12 @@ fn unsupported_features_are_rejected_by_name() {
     check(&around("", "resources {\nnuma {}\n}"), &["6:1: block `numa` is not supported yet"]);
     check(
         &around("network { mode = \"cni\" }", ""),
-        &["3:18: unknown network mode `cni`; use \"bridge\", \"host\" or \"cni/NAME\""],
+        &["3:18: invalid value \"cni\": expected \"bridge\", \"host\" or \"cni/NAME\""],
     );
     check(
         &MINIMAL.replace("\"exec\"", "\"containerd-driver\""),
         &[
-            "5:16: driver `containerd-driver` is not supported yet; use \"docker\", \"podman\", \"java\", \"qemu\", \"exec\" or \"raw_exec\"",
+            "5:16: driver \"containerd-driver\" is not supported; use \"docker\", \"podman\", \"java\", \"qemu\", \"exec\", \"raw_exec\"",
         ],
     );
     check(
@@ -275,7 +275,7 @@ fn unsupported_features_are_rejected_by_name() {
     );
     check(
         &MINIMAL.replace("  group", "namespace = \"a b\"\n  group"),
-        &["3:13: `a b` is not a valid namespace name: expected 1 to 63 letters, digits and `-`"],
+        &["3:13: `namespace` is not a valid namespace name: expected 1 to 63 letters, digits and `-`"],
     );
 }
 
@@ -292,7 +292,7 @@ fn invalid_constraints_and_ports_are_rejected() {
     let service =
         |meta: &str| around(&format!("network {{\nport \"p\" {{}}\n}}\nservice {{\nport = \"p\"\n{meta}\n}}"), "");
     let reason = "invalid vip_port `http`: expected a port from 1 to 65535, or \"any\"";
-    check(&service("meta {\nvip_port = \"http\"\n}"), &[&format!("9:12: {reason}")]);
+    check(&service("meta {\nvip_port = \"http\"\n}"), &[&format!("8:1: meta: {reason}")]);
     check(&service("meta = { vip_port = \"http\" }"), &[&format!("8:8: {reason}")]);
 }
 
@@ -321,14 +321,14 @@ fn ports_of_tasks_become_the_groups() {
     let (group, warnings) = tasks(&(first + &second));
     let network = group.network.as_ref().expect("a network");
     let ports: Vec<_> = network.ports.iter().map(|port| (port.label.as_str(), port.static_port, port.to)).collect();
-    assert_eq!(ports, [("http", None, Some(80)), ("admin", Some(9000), None), ("sql", None, Some(5432))]);
+    assert_eq!(ports, [("admin", Some(9000), None), ("http", None, Some(80)), ("sql", None, Some(5432))]);
     assert_eq!(network.mode, NetworkMode::Host);
     let published = |task: usize| match &group.tasks[task].driver {
         TaskDriver::Plugin(config) => config.texts("ports").join(" "),
         _ => panic!("not a container"),
     };
-    assert_eq!([published(0), published(1)], ["http admin", "sql"]);
-    assert_eq!(warnings.len(), 2);
+    assert_eq!([published(0), published(1)], ["admin http", "sql"]);
+    assert_eq!(warnings.len(), 3);
     assert!(warnings[0].starts_with("f:12:1: `network` in `resources` is deprecated"), "{warnings:?}");
     let (group, _) = tasks(&(String::from("network {\nmode = \"bridge\"\n}\n") + &old_task("web", "", "mbits = 10")));
     assert_eq!(group.network.expect("its own").mode, NetworkMode::Bridge);
@@ -446,7 +446,7 @@ fn an_action_has_a_plain_name_and_a_command() {
     check(&around("", &action("now", "")), &["5:1: `action` needs `command`"]);
     check(
         &around("", &action("a b", command)),
-        &["5:1: an action must have a name of 1 to 128 letters, digits and dashes"],
+        &["5:1: `action` must have a name of 1 to 128 letters, digits and dashes"],
     );
     let twice = format!("{}\n{}", action("a", command), action("a", command));
     assert!(problems(&around("", &twice))[0].ends_with("has two actions named `a`"));
@@ -544,13 +544,13 @@ fn a_drivers_config_is_checked_by_its_schema() {
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected} in {found:?}");
     };
     has("command = \"x\"", "6:7: `config` needs `image`");
-    has("image = \"a\"\nargs = \"x\"", "8:8: must be a list of strings");
-    has("image = \"a\"\nimagee = \"x\"", "8:1: unknown key `imagee` in this driver's `config`");
-    has("image = \"a\"\nlogging = \"host\"", "8:11: must be written as a block, not as a string");
-    has("image = \"a\"\nisolation = \"process\"", "8:1: `isolation` is only valid on Windows; remove it");
-    has("image = \"a\"\ndevices = [{ host = \"/dev/fuse\" }]", "8:11: `host_path` is missing");
+    has("image = \"a\"\nargs = \"x\"", "8:8: `args` must be a list of strings");
+    has("image = \"a\"\nimagee = \"x\"", "8:10: unknown key `imagee` for this driver; did you mean `image`?");
+    has("image = \"a\"\nlogging = \"host\"", "8:11: `logging` must be one block");
+    has("image = \"a\"\nisolation = \"process\"", "8:13: `isolation` is only valid on Windows; remove it");
+    has("image = \"a\"\ndevices = [{ host = \"/dev/fuse\" }]", "8:11: `devices` needs `host_path`");
     has("image = \"a\"\nmount {\nsource = \"x\"\n}", "8:1: `mount` needs `target`");
-    has("image = \"a\"\nprivileged = \"maybe\"", "8:14: must be true or false");
+    has("image = \"a\"\nprivileged = \"maybe\"", "8:14: `privileged` must be true or false");
     let config = |text: &str| match &valid_job(&task(&format!("image = \"a\"\n{text}"))).groups[0].tasks[0].driver {
         model::TaskDriver::Plugin(plugin) => plugin.config["devices"].clone(),
         _ => panic!("not a plugin"),
@@ -573,10 +573,10 @@ fn podmans_config_has_keys_of_its_own() {
     let keys: Vec<&str> = read.config.keys().map(String::as_str).collect();
     assert_eq!(keys, ["devices", "entrypoint", "image", "logging", "userns_mode"]);
     valid_job(&task("devices {\nhost_path = \"/dev/fuse\"\n}"));
-    check(&task("socket = \"root\""), &["8:1: `socket` is not supported: a node has one Podman socket; remove it"]);
+    check(&task("socket = \"root\""), &["8:10: `socket` is not supported: a node has one Podman socket; remove it"]);
     check(
         &task("shm_size = \"much\""),
-        &["6:7: config: `shm_size` must be a number of bytes, optionally with a unit such as \"64m\""],
+        &["8:12: `shm_size` must be a number of bytes, optionally with a unit such as \"64m\""],
     );
 }
 
@@ -604,7 +604,10 @@ fn blocks_that_contradict_themselves_are_rejected() {
         let found = problems(text);
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected} in {found:?}");
     };
-    has(&around("", "template {\ndata = \"x\"\nsource = \"y\"\n}"), "`source` and `data` are mutually exclusive");
+    has(
+        &around("", "template {\ndata = \"x\"\nsource = \"y\"\n}"),
+        "`source` cannot be combined with the template's text",
+    );
     has(&around("", "template {\ndata = \"x\"\ndestination = \"../x\"\n}"), "escapes the task's directory");
     has(&around("", "artifact {\ndestination = \"x\"\n}"), "5:1: `artifact` needs `source`");
     has(
@@ -778,23 +781,23 @@ fn errors_have_a_position_and_a_suggestion() {
     check(&around("cuont = 2", ""), &["3:1: unknown key `cuont` in `group`"]);
     let error = parse_hcl("f.hcl", &around("cuont = 2", "")).expect_err("invalid").to_string();
     assert_eq!(error, "f.hcl:3:1: unknown key `cuont` in `group`\n  did you mean `count`?");
-    check(&around("count = \"many\"", ""), &["3:9: must be an integer, 0 to 50000, not many"]);
+    check(&around("count = \"many\"", ""), &["3:9: must be an integer, not \"many\""]);
     check(
         &around("", "kill_timeout = \"5\""),
         &["5:16: must be a duration with a unit, such as \"30s\" or \"1h30m\", not \"5\""],
     );
     check(
         &around("", "kill_signal = \"SIGFOO\""),
-        &["5:15: `SIGFOO` is not a valid signal name; use for example \"SIGTERM\""],
+        &["5:15: \"SIGFOO\" is not a valid signal name; use for example \"SIGTERM\""],
     );
     check(&around("constraint = 5", ""), &["3:1: `constraint` is a block: write `constraint { … }` without `=`"]);
     check(
         &around("service {\nport = \"htpp\"\n}\nnetwork {\nport \"http\" {}\n}", ""),
-        &["4:8: `htpp` is not a port of the group's network"],
+        &["4:8: \"htpp\" is not a port of the group's network; did you mean `http`?"],
     );
     check(
         &around("task \"t\" {\ndriver = \"raw_exec\"\nconfig { command = \"x\" }\n}", ""),
-        &["7:1: duplicate task `t`"],
+        &["7:1: task: duplicate name \"t\""],
     );
     check("", &["1:1: missing `job` block"]);
     check(
@@ -820,7 +823,7 @@ fn all_problems_are_reported_in_order() {
         "3:1: unknown key `cuont` in `group`",
         "4:1: key `prevent_reschedule_on_lost` is not supported yet",
         "6:11: must be a string, not a list",
-        "7:19: must be an integer, 1 or more, not 0",
+        "7:19: 0 is out of range: expected 1 or more",
     ];
     assert_eq!(lines, expected);
 }
@@ -926,7 +929,10 @@ fn updates_are_inherited_from_the_job_and_checked() {
         &around("update {\nauto_promote = true\n}", ""),
         &["3:1: update: auto_promote requires canary to be greater than 0"],
     );
-    check(&around("update {\norder = \"first\"\n}", ""), &["4:9: `first` must be \"stop-first\" or \"start-first\""]);
+    check(
+        &around("update {\norder = \"first\"\n}", ""),
+        &["4:9: invalid value \"first\": expected \"stop-first\" or \"start-first\""],
+    );
 }
 
 #[test]
@@ -970,7 +976,7 @@ fn scaling_bounds_the_count_and_keeps_its_policy() {
         &["4:1: scaling: the group's count (5) must be between 1 and 4"],
     );
     check(&around("scaling {\nmin = 4\nmax = 3\n}", ""), &["3:1: scaling: max (3) must not be less than min (4)"]);
-    check(&around("scaling {}", ""), &["3:1: `scaling` needs `max`, the upper limit of the count"]);
+    check(&around("scaling {}", ""), &["3:1: `scaling` needs `max`"]);
 }
 
 #[test]
@@ -1117,7 +1123,7 @@ fn identities_without_effect_are_dropped() {
     let aws = ("NOMAD_TOKEN_aws".to_owned(), Some("secrets/nomad_aws.jwt".to_owned()), "sts".to_owned());
     assert_eq!(seen, [("NOMAD_TOKEN".to_owned(), None, "nomadproject.io".to_owned()), aws]);
     let short = around("", "identity {\nname = \"aws\"\nttl = \"1s\"\n}");
-    check(&short, &["5:1: the identity needs a `ttl` of at least 10s"]);
+    check(&short, &["5:1: `identity` needs a `ttl` of at least 10s"]);
 }
 
 #[test]
@@ -1127,4 +1133,20 @@ fn an_explicit_disk_size_is_distinguished_from_the_default() {
         let job = valid_job(&format!("job \"a\" {{\ngroup \"g\" {{\nephemeral_disk {{ {disk} }}\n{task}\n}}\n}}"));
         assert_eq!((job.groups[0].disk_mb, job.groups[0].sets_disk_size()), (300, is_set), "{disk}");
     }
+}
+
+#[test]
+fn null_means_that_a_key_is_unset() {
+    let constraint = |operator: &str| format!("constraint {{\nattribute = \"a\"\nvalue = \"b\"\n{operator}\n}}");
+    assert_eq!(valid_job(&around(&constraint("operator = null"), "")), valid_job(&around(&constraint(""), "")));
+    assert_eq!(valid_job(&around("reschedule { delay = null }", "")), valid_job(&around("", "")));
+}
+
+#[test]
+fn a_problem_in_an_inherited_block_is_reported_once_where_it_is_written() {
+    let text = around("", "").replacen('\n', "\nupdate { order = \"x\" }\nvault { change_mode = \"y\" }\n", 1);
+    let with_two_groups =
+        text.replace("group \"g\"", "task \"u\" {\ndriver = \"exec\"\nconfig { command = \"x\" }\n}\ngroup \"g\"");
+    let positions: Vec<String> = problems(&with_two_groups).iter().map(|problem| problem[..4].to_owned()).collect();
+    assert_eq!(positions, ["2:18", "3:23"]);
 }

@@ -3,7 +3,7 @@
 use crate::budget::{BudgetExceeded, STEP};
 use crate::eval::{Scope, Value};
 use crate::functions;
-use crate::section::{BlockSchema, Section, nearest, nearest_work};
+use crate::section::{BlockSchema, Section, nearest_work};
 use crate::source::Source;
 use crate::syntax;
 use hcl_edit::expr::Expression;
@@ -14,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use thiserror::Error;
+use usertext::nearest;
 
 pub(crate) const VARIABLE: BlockSchema = BlockSchema {
     name: "variable",

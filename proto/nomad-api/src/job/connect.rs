@@ -56,7 +56,7 @@ impl Reader {
             }
             (None, None, true) => service.native = Some(NativeService { task }),
             (None, None, false) => self.missing(format!("{path}.SidecarService")),
-            _ => self.invalid(&path, "Gateway cannot be combined with SidecarService or Native; remove one"),
+            _ => self.invalid(&path, "a gateway can neither be native nor have a sidecar; remove one"),
         }
     }
 
@@ -67,7 +67,7 @@ impl Reader {
             (.., mesh) => {
                 match mesh {
                     Some(_) => self.unsupported(format!("{path}.Mesh")),
-                    None => self.invalid(path, "expected either Ingress or Terminating"),
+                    None => self.invalid(path, "must be either an ingress or a terminating gateway"),
                 }
                 return None;
             }
@@ -118,6 +118,9 @@ impl Reader {
         let namespace = non_empty(upstream.destination_namespace);
         if let Some(name) = &namespace {
             self.rule(&format!("{path}.DestinationNamespace"), namespace::check_name(name));
+        }
+        if upstream.local_bind_port.is_none() {
+            self.missing(format!("{path}.LocalBindPort"));
         }
         model::Upstream {
             destination: self.text(upstream.destination_name, &format!("{path}.DestinationName")),

@@ -1,6 +1,7 @@
 //! Converts a task's driver `Config` to and from JSON.
 
 use crate::job::UnknownFields;
+use crate::reader::suggestion;
 use model::{ConfigKey, ConfigKind, ConfigValue, ExecConfig, Plugin, PluginConfig, TaskDriver};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -43,14 +44,14 @@ pub(super) fn to_json(value: &ConfigValue) -> Value {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ConfigProblem {
     Missing(String),
-    Invalid(String, &'static str),
+    Invalid(String, String),
 }
 
 /// Reads a driver's `Config` by its schema, and reports every problem.
 pub(super) fn plugin(driver: Plugin, config: &UnknownFields, problems: &mut Vec<ConfigProblem>) -> PluginConfig {
     let config = fields(config, driver.schema(), "", problems);
     PluginConfig::read(driver, config).unwrap_or_else(|invalid| {
-        problems.push(ConfigProblem::Invalid(invalid.key.to_owned(), invalid.reason));
+        problems.push(ConfigProblem::Invalid(invalid.key.to_owned(), invalid.reason.to_owned()));
         PluginConfig { driver, config: BTreeMap::new() }
     })
 }
@@ -68,7 +69,10 @@ fn fields(
     for (name, value) in config.iter().filter(|(_, value)| !value.is_null()) {
         let at = format!("{path}{name}");
         match schema.iter().find(|key| key.name == name) {
-            None => problems.push(ConfigProblem::Invalid(at, "unknown key for this driver")),
+            None => {
+                let similar = suggestion(name, schema.iter().map(|key| key.name));
+                problems.push(ConfigProblem::Invalid(at, format!("unknown key `{name}` for this driver{similar}")));
+            }
             Some(key) if key.kind.is_unset_when_empty() && is_empty(value) => {}
             Some(key) => {
                 if let Some(value) = self::value(value, key.kind, &at, problems) {
@@ -89,7 +93,7 @@ fn is_empty(value: &Value) -> bool {
 }
 
 fn value(value: &Value, kind: ConfigKind, at: &str, problems: &mut Vec<ConfigProblem>) -> Option<ConfigValue> {
-    let invalid = |reason| ConfigProblem::Invalid(at.to_owned(), reason);
+    let invalid = |reason: &str| ConfigProblem::Invalid(at.to_owned(), reason.to_owned());
     let scalar = match (kind, value) {
         (ConfigKind::Unsupported(reason), _) => Err(invalid(reason)),
         (ConfigKind::Block(schema), _) => return block(value, schema, at, problems),
@@ -120,7 +124,7 @@ fn block(value: &Value, schema: &[ConfigKey], at: &str, problems: &mut Vec<Confi
     match only {
         Some(Value::Object(inner)) => Some(ConfigValue::Map(fields(inner, schema, &format!("{at}."), problems))),
         _ => {
-            problems.push(ConfigProblem::Invalid(at.to_owned(), "must be one block"));
+            problems.push(ConfigProblem::Invalid(at.to_owned(), "must be one block".to_owned()));
             None
         }
     }
@@ -131,8 +135,8 @@ fn blocks(value: &Value, schema: &[ConfigKey], at: &str, problems: &mut Vec<Conf
         Value::Array(items) => items.as_slice(),
         other => std::slice::from_ref(other),
     };
-    let parsed = |item: &Value| block(item, schema, at, problems);
-    ConfigValue::List(items.iter().filter_map(parsed).collect())
+    let parsed = |(position, item)| block(item, schema, &format!("{at}[{position}]"), problems);
+    ConfigValue::List(items.iter().enumerate().filter_map(parsed).collect())
 }
 
 /// A string. Numbers and booleans are converted, as in HCL.
@@ -170,6 +174,10 @@ pub(super) fn text_map(value: &Value) -> Option<ConfigValue> {
         Value::Array(items) => items.iter().map(Value::as_object).collect::<Option<Vec<_>>>()?,
         other => vec![other.as_object()?],
     };
-    let pairs = objects.into_iter().flatten().map(|(key, value)| Some((key.clone(), text(value)?)));
+    let pairs = objects
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(key, value)| Some((key.clone(), text(value)?)));
     pairs.collect::<Option<BTreeMap<_, _>>>().map(ConfigValue::Map)
 }

@@ -133,15 +133,14 @@ impl Reader {
         let block = block.filter(|block| !block.is_empty())?;
         let strategy = block.strategy.unwrap_or_default();
         let path = "Job.Multiregion.Strategy";
-        let on_failure = OnFailure::parse(&strategy.on_failure.unwrap_or_default()).unwrap_or_else(|| {
-            self.invalid(&format!("{path}.OnFailure"), "expected \"fail_all\", \"fail_local\" or \"\"");
-            OnFailure::default()
-        });
+        let rules = [OnFailure::FailAll, OnFailure::FailLocal];
+        let on_failure =
+            self.choice(strategy.on_failure.as_deref(), &rules, OnFailure::as_str, &format!("{path}.OnFailure"));
         let regions = block.regions.unwrap_or_default().into_iter().enumerate();
         let regions = regions.map(|(at, region)| self.job_region(region, at)).collect();
         Some(Box::new(model::Multiregion {
             max_parallel: self.number(strategy.max_parallel, 0, 0, i64::from(u32::MAX), &format!("{path}.MaxParallel")),
-            on_failure,
+            on_failure: on_failure.unwrap_or_default(),
             takeover: block.takeover.map(|takeover| self.takeover(&takeover)),
             regions,
             counted_groups: block.counted_groups.into_iter().flatten().collect(),

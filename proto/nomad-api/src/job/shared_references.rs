@@ -1,9 +1,9 @@
-//! Resolves references to names, `meta` and `env` in the fields whose values the servers need, as `jobspec` does for job
-//! files. Other fields are resolved on the nodes.
+//! Resolves references to names, `meta` and `env` in the fields whose values the servers need. Other
+//! fields are resolved on the nodes.
 
-use crate::job::{Service, Task};
+use crate::job::{Service, Task, UnknownFields};
 use job_validation::SharedValues;
-use model::{ConfigKind, Plugin};
+use model::{ConfigKey, ConfigKind, Plugin};
 use serde_json::Value;
 
 pub(super) fn resolve_in_task(task: &mut Task, shared: &SharedValues) {
@@ -12,9 +12,24 @@ pub(super) fn resolve_in_task(task: &mut Task, shared: &SharedValues) {
     let signals = task.templates.iter_mut().flatten().map(|template| &mut template.change_signal);
     resolve(mounts.chain(signals).chain([&mut task.kill_signal]), shared);
     let schema = task.driver.as_deref().and_then(Plugin::parse).map_or(&[][..], Plugin::schema);
-    for key in schema.iter().filter(|key| matches!(key.kind, ConfigKind::Bool | ConfigKind::Integer)) {
-        if let Some(Value::String(text)) = task.config.as_mut().and_then(|config| config.get_mut(key.name)) {
-            *text = shared.resolve(text);
+    task.config.iter_mut().for_each(|config| resolve_in_config(config, schema, shared));
+}
+
+/// Only texts can stay unresolved until a node starts the task.
+fn resolve_in_config(config: &mut UnknownFields, schema: &[ConfigKey], shared: &SharedValues) {
+    for key in schema {
+        match (key.kind, config.get_mut(key.name)) {
+            (ConfigKind::Bool | ConfigKind::Integer, Some(Value::String(text))) => *text = shared.resolve(text),
+            (
+                ConfigKind::Block(inner) | ConfigKind::Blocks(inner) | ConfigKind::BlocksOrList(inner),
+                Some(Value::Array(blocks)),
+            ) => {
+                blocks
+                    .iter_mut()
+                    .filter_map(Value::as_object_mut)
+                    .for_each(|block| resolve_in_config(block, inner, shared));
+            }
+            _ => {}
         }
     }
 }

@@ -27,11 +27,6 @@ struct Pattern {
 }
 
 impl Patterns {
-    /// Whether the pattern compiles within the budget.
-    pub(crate) fn is_valid(&mut self, pattern: &str, budget: &mut Budget) -> bool {
-        self.get(pattern, budget).is_some()
-    }
-
     /// Calls one of [`NAMES`]; `None` if the arguments do not fit or the budget is exceeded.
     pub(super) fn apply(&mut self, name: &str, args: &[Value], budget: &mut Budget) -> Option<Value> {
         match (name, args) {

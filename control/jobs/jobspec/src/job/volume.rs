@@ -1,15 +1,17 @@
 //! The specification of a CSI volume or a dynamic host volume, which has a file of its own.
 
-use super::Reader;
+use super::schemas::MOUNT_OPTIONS;
+use super::{Object, Reader};
 use crate::eval::Scope;
 use crate::section::{BlockSchema, Section};
 use crate::source::Source;
 use cluster_state::{CsiVolume, HostVolumeRequest, HostVolumeSpec, MovePolicy, VolumeSpec};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Body};
-use model::{BackupPolicy, BackupRetention, Topology, VolumeAccess};
-use std::collections::BTreeSet;
+use model::{BackupPolicy, BackupRetention, MountOptions, Topology, VolumeAccess};
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
+use std::time::Duration;
 
 /// What a volume's file describes.
 #[derive(Clone, Debug)]
@@ -203,10 +205,10 @@ impl Reader<'_, '_, '_> {
             store: self.text(section.get("store")).unwrap_or(default.store),
             schedule: self.text(section.get("schedule")).unwrap_or_default(),
             time_zone: self.text(section.get("time_zone")).unwrap_or(default.time_zone),
-            pause: section.get("pause").map(|value| self.flag(Some(value), true)),
+            pause: section.get("pause").and_then(|at| self.flag(at)),
             pause_timeout: self.duration(section.get("pause_timeout"), default.pause_timeout),
-            before: self.texts(section.get("before")),
-            after: self.texts(section.get("after")),
+            before: section.get("before").and_then(|at| self.texts(at)).unwrap_or_default(),
+            after: section.get("after").and_then(|at| self.texts(at)).unwrap_or_default(),
             task: self.text(section.get("task")).unwrap_or_default(),
             command_timeout: self.duration(section.get("command_timeout"), default.command_timeout),
             verify_percent: self.number(section.get("verify_percent"), 0, 100, 0),
@@ -216,7 +218,7 @@ impl Reader<'_, '_, '_> {
     fn move_policy(&mut self, block: &Block) -> MovePolicy {
         let section = self.section(&block.body, &MOVE);
         MovePolicy {
-            on_drain: self.flag(section.get("on_drain"), false),
+            on_drain: section.get("on_drain").and_then(|at| self.flag(at)).unwrap_or(false),
             rate: self.bytes(section.get("rate")),
             keep_old_copy: self.duration(section.get("keep_old_copy"), MovePolicy::default().keep_old_copy),
         }
@@ -238,6 +240,46 @@ impl Reader<'_, '_, '_> {
         }
         let known: Vec<_> = modes.iter().map(|access| (*access, access.as_str())).collect();
         self.choice(section.get("access_mode"), VolumeAccess::default(), &known)
+    }
+
+    fn mount_options(&mut self, section: &Section<'_>) -> MountOptions {
+        let Some(block) = section.one("mount_options", self.source) else { return MountOptions::default() };
+        let section = self.section(&block.body, &MOUNT_OPTIONS);
+        MountOptions {
+            fs_type: self.text(section.get("fs_type")).unwrap_or_default(),
+            flags: section.get("mount_flags").and_then(|at| self.texts(at)).unwrap_or_default(),
+        }
+    }
+
+    fn constraints(&mut self, section: &Section<'_>) -> Vec<model::Constraint> {
+        let mut constraints = Vec::new();
+        for (at, block) in section.all("constraint").enumerate() {
+            let json = self.json_object(block, Object::new(), &format!("Constraints[{at}]"));
+            constraints.extend(self.typed_json::<nomad_api::Constraint>(json));
+        }
+        self.origins.report(nomad_api::Constraint::convert_all(constraints, "Constraints"), self.source)
+    }
+
+    /// Reads `name = "text"` pairs, written as a block or as a map.
+    fn strings_by_name(&mut self, section: &Section<'_>, name: &str) -> BTreeMap<String, String> {
+        let mut texts: BTreeMap<_, _> = section.all(name).flat_map(|block| self.strings_of(block)).collect();
+        texts.extend(section.get(name).and_then(|at| self.text_map(at)).unwrap_or_default());
+        texts
+    }
+
+    fn duration(&mut self, at: Option<&Expression>, default: Duration) -> Duration {
+        at.and_then(|at| self.nanoseconds(at)).map_or(default, |nanos| Duration::from_nanos(nanos.unsigned_abs()))
+    }
+
+    /// Reads one of a fixed set of words.
+    fn choice<T: Copy>(&mut self, at: Option<&Expression>, default: T, known: &[(T, &str)]) -> T {
+        let Some((at, text)) = at.zip(self.text(at).filter(|text| !text.is_empty())) else { return default };
+        let found = known.iter().find(|(_, word)| word.eq_ignore_ascii_case(&text));
+        if found.is_none() {
+            let words: Vec<String> = known.iter().map(|(_, word)| format!("\"{word}\"")).collect();
+            self.source.problem(at, format!("`{text}` must be {}", words.join(" or ")));
+        }
+        found.map_or(default, |(value, _)| *value)
     }
 
     fn topologies(&mut self, request: Option<&Section<'_>>, which: &str) -> Vec<Topology> {

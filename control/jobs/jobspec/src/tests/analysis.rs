@@ -39,7 +39,7 @@ fn wrong_settings_are_reported_with_their_position() {
         ("window = \"5s\"", "5:1: analysis: window must be between 20s and 30m, not 5s"),
         ("max_error_rate_increase = \"101%\"", "5:1: analysis: max_error_rate_increase must be at most 100%, not 101%"),
         ("max_latency_increase = 0.5", "6:24: invalid percentage `0.5`: expected one such as \"5%\" or \"0.25%\""),
-        ("latency_percentile = 100", "6:22: must be an integer, 50 to 99, not 100"),
+        ("latency_percentile = 100", "6:22: 100 is out of range: expected 50 to 99"),
     ] {
         check(&job(setting, ""), &[expected]);
     }

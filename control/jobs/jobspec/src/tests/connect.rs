@@ -60,8 +60,8 @@ fn a_gateway_needs_no_task() {
 fn mistakes_are_named() {
     let exposed = |paths: &[String]| proxy(&format!("expose {{\n{}}}", paths.concat()));
     for (connect, expected) in [
-        (String::new(), "`connect` needs one of"),
-        (format!("native = true\n{}", ingress(TO_DB)), "`connect` needs one of"),
+        (String::new(), "`connect` needs a `sidecar_service` block"),
+        (format!("native = true\n{}", ingress(TO_DB)), "neither be native"),
         ("sidecar_service {}\nsidecar_task {\ndriver = \"exec\"\n}".to_owned(), "key `driver` is not supported yet"),
         (proxy("upstreams {\ndestination_name = \"db\"\n}"), "needs `local_bind_port`"),
         (proxy("config { protocol = \"udp\" }"), "invalid `protocol`"),
@@ -70,7 +70,7 @@ fn mistakes_are_named() {
         (exposed(&[expose("/m", "other")]), "listener_port `other` is not a port"),
         (exposed(&[expose("/m", "9001")]), "is used by the program"),
         (exposed(&[expose("/m", "metrics"), expose("/m", "metrics")]), "exposed twice"),
-        ("gateway {}".to_owned(), "either an `ingress` or a `terminating`"),
+        ("gateway {}".to_owned(), "either an ingress or a terminating"),
         ("gateway {\nmesh {}\n}".to_owned(), "block `mesh` is not supported yet"),
         ("gateway {\nterminating {}\n}".to_owned(), "at least one `service`"),
         (ingress("service { name = \"db\" }"), "needs `port`"),

@@ -81,10 +81,10 @@ fn a_broken_hcl2_file_keeps_its_error() {
 fn problems_have_their_position_in_the_hcl1_file() {
     let text = OLD.replace("image =", "imagee =").replace("count = \"3\"", "count = \"é\" é = 1");
     let expected = [
-        "6:13: must be an integer, 0 to 50000, not é",
+        "6:13: must be an integer, not \"é\"",
         "6:17: unknown key `é` in `group`",
         "9:7: `config` needs `image`",
-        "10:9: unknown key `imagee` in this driver's `config`",
+        "10:18: unknown key `imagee` for this driver; did you mean `image`?",
     ];
     assert_eq!(problems(&text), expected);
     let error = crate::parse_hcl_with("f", "job \"a\" {\n  b = c\n}", &forced()).expect_err("invalid");

@@ -28,7 +28,7 @@ fn invalid_blocks_are_refused_with_the_reason() {
     for (old, new, reason) in [
         ("region \"eu\"", "region \"us\"", "duplicate region"),
         ("region \"eu\"", "region \"global\"", "invalid region"),
-        ("\"fail_all\"", "\"all\"", "`all` must be"),
+        ("\"fail_all\"", "\"all\"", "invalid value"),
         ("\"10s\"", "\"1s\"", "at least 3s"),
         ("count = 0", "count = 1", "nothing to take over"),
         ("count = 2", "count = 30000", "may have to run 60000"),

@@ -17,7 +17,8 @@ impl Reader {
     fn artifact(&mut self, artifact: Artifact, path: &str) -> model::Artifact {
         let source = self.text(artifact.getter_source, &format!("{path}.GetterSource"));
         let mode = format!("{path}.GetterMode");
-        let mode = self.choice(artifact.getter_mode, ArtifactMode::Any, ArtifactMode::parse, &mode);
+        let mode = self.choice(artifact.getter_mode.as_deref(), &ArtifactMode::ALL, ArtifactMode::as_str, &mode);
+        let mode = mode.unwrap_or(ArtifactMode::Any);
         let converted = model::Artifact {
             destination: job_validation::without_parent_steps(&or_default(
                 artifact.relative_dest,
@@ -80,7 +81,7 @@ impl Reader {
             }
             (None, Some(text)) => Some(TemplateSource::Inline(text)),
             (Some(_), Some(_)) => {
-                self.invalid(path, "set either SourcePath or EmbeddedTmpl, not both");
+                self.invalid(&format!("{path}.SourcePath"), "cannot be combined with the template's text; remove one");
                 None
             }
             (None, None) => {
@@ -91,28 +92,15 @@ impl Reader {
     }
 
     fn change_mode(&mut self, template: &Template, path: &str) -> ChangeMode {
-        match template.change_mode.as_deref().unwrap_or_default() {
-            "" | "restart" => ChangeMode::Restart,
-            "noop" => ChangeMode::Noop,
-            "signal" => self.change_signal(template.change_signal.as_deref(), path),
-            "script" => self.change_script(template.change_script.clone().unwrap_or_default(), path),
-            other => {
-                let reason =
-                    format!("invalid value {other:?}: expected \"restart\", \"noop\", \"signal\" or \"script\"");
-                self.invalid(&format!("{path}.ChangeMode"), reason);
-                ChangeMode::Restart
+        let modes = ["restart", "noop", "signal", "script"];
+        match self.word(template.change_mode.as_deref(), &modes, &format!("{path}.ChangeMode")) {
+            Some("noop") => ChangeMode::Noop,
+            Some("signal") => {
+                let signal = self.signal(template.change_signal.as_deref(), &format!("{path}.ChangeSignal"));
+                ChangeMode::Signal(signal.unwrap_or_else(|| "SIGHUP".to_owned()))
             }
-        }
-    }
-
-    fn change_signal(&mut self, signal: Option<&str>, path: &str) -> ChangeMode {
-        let signal = signal.filter(|signal| !signal.is_empty()).unwrap_or("SIGHUP");
-        match job_validation::signal(signal) {
-            Ok(name) => ChangeMode::Signal(name.to_owned()),
-            Err(reason) => {
-                self.invalid(&format!("{path}.ChangeSignal"), format!("{signal:?} {reason}"));
-                ChangeMode::Restart
-            }
+            Some("script") => self.change_script(template.change_script.clone().unwrap_or_default(), path),
+            _ => ChangeMode::Restart,
         }
     }
 
@@ -140,7 +128,7 @@ impl Reader {
         let min = self.duration(wait.min, Duration::ZERO, &format!("{path}.Min"));
         let max = self.duration(wait.max, min.saturating_mul(4), &format!("{path}.Max"));
         if max < min {
-            self.invalid(&path, "Max must not be less than Min");
+            self.invalid(&path, "max must not be less than min");
         }
         (!max.is_zero()).then_some((min, max))
     }
@@ -156,18 +144,24 @@ impl Reader {
 
     fn volume(&mut self, name: String, volume: VolumeRequest, path: &str) -> model::VolumeRequest {
         let path = format!("{path}[{name:?}]");
-        let kind = self.choice(volume.kind, VolumeKind::Host, VolumeKind::parse, &format!("{path}.Type"));
+        let kind = self.choice(volume.kind.as_deref(), &VolumeKind::ALL, VolumeKind::as_str, &format!("{path}.Type"));
+        let kind = kind.unwrap_or(VolumeKind::Host);
         if !matches!(volume.attachment_mode.as_deref(), None | Some("" | "file-system")) {
             self.unsupported(format!("{path}.AttachmentMode other than \"file-system\""));
         }
-        let access = self.volume_access(kind, volume.access_mode.as_deref(), &path);
+        let access = self.choice(
+            volume.access_mode.as_deref(),
+            kind.access(),
+            VolumeAccess::as_str,
+            &format!("{path}.AccessMode"),
+        );
         let converted = model::VolumeRequest {
             name,
             kind,
             source: self.text(volume.source, &format!("{path}.Source")),
             read_only: volume.read_only.unwrap_or(false),
             per_alloc: volume.per_alloc.unwrap_or(false),
-            access,
+            access: access.unwrap_or_default(),
             mount: volume.mount_options.unwrap_or_default().into(),
             sticky: volume.sticky.unwrap_or(false),
         };
@@ -175,23 +169,13 @@ impl Reader {
         converted
     }
 
-    fn volume_access(&mut self, kind: VolumeKind, text: Option<&str>, path: &str) -> VolumeAccess {
-        let Some(text) = text.filter(|text| !text.is_empty()) else { return VolumeAccess::default() };
-        kind.parse_access(text).unwrap_or_else(|| {
-            let known = kind.access().iter().map(|access| access.as_str()).collect::<Vec<_>>().join(", ");
-            let reason =
-                format!("invalid access mode {text:?} for a {} volume: expected one of {known}", kind.as_str());
-            self.invalid(&format!("{path}.AccessMode"), reason);
-            VolumeAccess::default()
-        })
-    }
-
     pub(super) fn csi_service(&mut self, config: CsiPluginConfig, driver: &TaskDriver, path: &str) -> CsiService {
         let path = format!("{path}.CSIPluginConfig");
         let timeout = config.health_timeout.filter(|nanos| *nanos != 0);
+        let role = self.choice(config.kind.as_deref(), &CsiRole::ALL, CsiRole::as_str, &format!("{path}.Type"));
         let service = CsiService {
             plugin: self.text(config.id, &format!("{path}.ID")),
-            role: self.choice(config.kind, CsiRole::Node, CsiRole::parse, &format!("{path}.Type")),
+            role: role.unwrap_or(CsiRole::Node),
             mount_dir: or_default(config.mount_dir, job_validation::DEFAULT_CSI_MOUNT_DIR),
             stage_publish_base_dir: or_default(config.stage_publish_base_dir, job_validation::DEFAULT_CSI_BASE_DIR),
             health_timeout: self.duration(
@@ -212,12 +196,8 @@ impl Reader {
     }
 
     fn volume_mount(&mut self, mount: VolumeMount, path: &str) -> model::VolumeMount {
-        let propagation = mount.propagation_mode.as_deref().filter(|text| !text.is_empty());
-        let propagation = propagation.map_or(Some(Propagation::default()), Propagation::parse).unwrap_or_else(|| {
-            let known = Propagation::ALL.map(Propagation::as_str).join(", ");
-            self.invalid(&format!("{path}.PropagationMode"), format!("expected one of {known}"));
-            Propagation::default()
-        });
+        let mode = format!("{path}.PropagationMode");
+        let propagation = self.choice(mount.propagation_mode.as_deref(), &Propagation::ALL, Propagation::as_str, &mode);
         let destination = self.text(mount.destination, &format!("{path}.Destination"));
         let destination = job_validation::mount_point(&destination).unwrap_or_else(|reason| {
             self.invalid(&format!("{path}.Destination"), reason);
@@ -227,7 +207,7 @@ impl Reader {
             volume: self.text(mount.volume, &format!("{path}.Volume")),
             destination,
             read_only: mount.read_only.unwrap_or(false),
-            propagation,
+            propagation: propagation.unwrap_or_default(),
         }
     }
 }

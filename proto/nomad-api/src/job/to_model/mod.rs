@@ -8,9 +8,9 @@ mod service;
 mod task;
 mod workload;
 
-use super::{connect, legacy};
+use super::connect;
 use crate::job::*;
-use crate::reader::{JobProblem, Reader};
+use crate::reader::{Conversion, JobProblem, Reader, or_default};
 use job_validation::SharedValues;
 use model::job::{DEFAULT_DISK_MB, DEFAULT_PRIORITY};
 use model::{
@@ -39,58 +39,65 @@ impl TryFrom<Job> for ModelJob {
     type Error = JobValidationError;
 
     fn try_from(job: Job) -> Result<Self, JobValidationError> {
+        let Conversion { value, problems, .. } = job.convert();
+        if problems.is_empty() { Ok(value) } else { Err(JobValidationError { problems }) }
+    }
+}
+
+impl Job {
+    /// The paths of the problems begin with `Job`.
+    pub fn convert(self) -> Conversion<ModelJob> {
+        Reader::convert(|reader| reader.job(self))
+    }
+
+    /// What references to the job's names and `Meta` resolve to.
+    pub fn shared_values(&self) -> SharedValues {
+        // Problems are reported when the job is converted.
         let mut reader = Reader::default();
-        let job = reader.job(job);
-        if reader.problems.is_empty() { Ok(job) } else { Err(JobValidationError { problems: reader.problems }) }
+        let id = JobId::new(self.namespace.as_deref().unwrap_or_default(), self.id.as_deref().unwrap_or_default());
+        let mut meta = self.meta.clone().unwrap_or_default();
+        if let Some(block) = reader.multiregion(self.multiregion.clone()) {
+            meta = block.known_meta(&meta, self.region.as_deref());
+        }
+        let parameterized = self.parameterized_job.clone().map(|config| reader.parameterized(config));
+        SharedValues::of_job(&id, &or_default(self.name.clone(), id.name()), &meta, parameterized.as_ref())
+    }
+}
+
+impl Constraint {
+    /// Converts constraints outside a job.
+    pub fn convert_all(constraints: Vec<Self>, path: &str) -> Conversion<Vec<model::Constraint>> {
+        Reader::convert(|reader| reader.constraints(Some(constraints), path))
     }
 }
 
 const UNSUPPORTED_GROUP_FIELDS: [&str; 2] = ["Consul", "PreventRescheduleOnLost"];
 
-/// Copies the secrets of the job and the group to each task, unless the task has its own of the same name.
-fn inherit_secrets(job_secrets: Vec<Secret>, groups: &mut [TaskGroup]) {
-    let add = |inner: &mut Option<Vec<Secret>>, outer: &[Secret]| {
-        let own = inner.get_or_insert_default();
-        let new = outer.iter().filter(|secret| !own.iter().any(|known| known.name == secret.name)).cloned();
-        own.extend(new.collect::<Vec<_>>());
-    };
-    for group in groups {
-        add(&mut group.secrets, &job_secrets);
-        let shared = group.secrets.take().unwrap_or_default();
-        group.tasks.iter_mut().flatten().for_each(|task| add(&mut task.secrets, &shared));
-    }
-}
-
 impl Reader {
     fn job(&mut self, job: Job) -> ModelJob {
+        let shared = job.shared_values();
         let id = self.text(job.id, "Job.ID");
         self.rule("Job.ID", job_validation::job_id(if id.is_empty() { "-" } else { &id }));
-        let kind = self.kind(job.kind.as_deref());
+        let kind =
+            self.choice(job.kind.as_deref(), &JobKind::ALL, JobKind::as_str, "Job.Type").unwrap_or(JobKind::Service);
         let reschedule = self.reschedule(job.reschedule, model::ReschedulePolicy::default_of(kind), "Job.Reschedule");
-        let policies = Policies { kind, update: job.update, migrate: job.migrate, reschedule };
+        let secrets = self.secrets(job.secrets, &[], "Job");
+        let policies = Policies { kind, update: job.update, migrate: job.migrate, reschedule, secrets };
         let namespace = job.namespace.unwrap_or_default();
         if !namespace.is_empty() {
             self.rule("Job.Namespace", namespace::check_name(&namespace));
         }
-        let job_id = JobId::new(&namespace, &id);
-        let name = job.name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.clone());
-        let meta = job.meta.unwrap_or_default();
-        let parameterized = job.parameterized_job.and_then(|parameterized| self.parameterized(parameterized));
-        let multiregion = self.multiregion(job.multiregion);
-        let known_meta = multiregion.as_ref().map(|block| block.known_meta(&meta, job.region.as_deref()));
-        let shared = SharedValues::of_job(&job_id, &name, known_meta.as_ref().unwrap_or(&meta), parameterized.as_ref());
-        let mut groups: Vec<TaskGroup> = job.task_groups.unwrap_or_default();
-        inherit_secrets(job.secrets.unwrap_or_default(), &mut groups);
+        let groups: Vec<TaskGroup> = job.task_groups.unwrap_or_default();
         if groups.is_empty() {
             self.missing("Job.TaskGroups".to_owned());
         }
         let convert = |(at, group)| self.group(group, &shared, &policies, &format!("Job.TaskGroups[{at}]"));
         let groups: Vec<ModelGroup> = groups.into_iter().enumerate().map(convert).collect();
-        self.unique("Job.TaskGroups", groups.iter().map(|group| group.name.as_str()));
+        self.unique(groups.iter().map(|group| group.name.as_str()), |at| format!("Job.TaskGroups[{at}]"));
         self.rule("Job.TaskGroups", job_validation::alloc_total(&groups));
         let converted = ModelJob {
-            id: job_id,
-            name,
+            id: JobId::new(&namespace, &id),
+            name: or_default(job.name, &id),
             region: job.region.filter(|region| !region.is_empty()).unwrap_or_else(|| REGION_DEFAULT.to_owned()),
             kind,
             priority: self.number(
@@ -105,11 +112,11 @@ impl Reader {
             constraints: self.constraints(job.constraints, "Job.Constraints"),
             affinities: self.affinities(job.affinities, "Job.Affinities"),
             spreads: self.spreads(job.spreads, "Job.Spreads"),
-            meta,
+            meta: job.meta.unwrap_or_default(),
             groups,
             periodic: job.periodic.and_then(|periodic| self.periodic(periodic)),
-            parameterized,
-            multiregion,
+            parameterized: job.parameterized_job.map(|config| self.parameterized(config)),
+            multiregion: self.multiregion(job.multiregion),
             all_at_once: job.all_at_once.unwrap_or(false),
             depends_on: self.dependencies(job.depends_on),
             disruption: self.disruption(job.disruption),
@@ -121,22 +128,11 @@ impl Reader {
         converted
     }
 
-    fn kind(&mut self, text: Option<&str>) -> JobKind {
-        let text = text.filter(|text| !text.is_empty()).unwrap_or("service");
-        JobKind::parse(text).unwrap_or_else(|| {
-            let known = "expected \"service\", \"batch\", \"system\" or \"sysbatch\"";
-            self.invalid("Job.Type", format!("invalid job type {text:?}: {known}"));
-            JobKind::Service
-        })
-    }
-
     fn group(&mut self, mut group: TaskGroup, job: &SharedValues, inherited: &Policies, path: &str) -> ModelGroup {
         connect::remove_sidecars(&mut group);
         let meta = group.meta.take().unwrap_or_default();
         let shared = job.in_group(group.name.as_deref().unwrap_or_default(), &meta);
-        for (at, reason) in legacy::move_ports_to_group(&mut group, &shared) {
-            self.invalid(&format!("{path}.{at}"), reason);
-        }
+        self.move_ports_to_group(&mut group, &shared, path);
         self.reject_unsupported(path, &UNSUPPORTED_GROUP_FIELDS, &group.others);
         let name = self.text(group.name.take(), &format!("{path}.Name"));
         self.rule(&format!("{path}.Name"), validation::group_name(if name.is_empty() { "-" } else { &name }));
@@ -144,14 +140,15 @@ impl Reader {
         let default_restart = model::RestartPolicy::default_of(inherited.kind);
         let restart = self.restart(group.restart_policy, default_restart, &format!("{path}.RestartPolicy"));
         self.rule(&format!("{path}.RestartPolicy"), job_validation::restart(&restart));
-        let scope = Scope { shared, restart };
+        let secrets = self.secrets(group.secrets, &inherited.secrets, path);
+        let scope = Scope { shared, restart, secrets: &secrets };
         let is_gateway = |service: &Service| service.connect.as_ref().is_some_and(|connect| connect.gateway.is_some());
         if group.tasks.as_ref().is_none_or(Vec::is_empty) && !group.services.iter().flatten().any(is_gateway) {
             self.missing(format!("{path}.Tasks"));
         }
         let convert = |(at, task)| self.task(task, &scope, &format!("{path}.Tasks[{at}]"));
         let tasks: Vec<ModelTask> = group.tasks.unwrap_or_default().into_iter().enumerate().map(convert).collect();
-        self.unique(&format!("{path}.Tasks"), tasks.iter().map(|task| task.name.as_str()));
+        self.unique(tasks.iter().map(|task| task.name.as_str()), |at| format!("{path}.Tasks[{at}]"));
         let disk = group.ephemeral_disk.unwrap_or_default();
         let reschedule =
             self.reschedule(group.reschedule_policy, inherited.reschedule, &format!("{path}.ReschedulePolicy"));
@@ -183,7 +180,13 @@ impl Reader {
             network,
             ..ModelGroup::named(&name)
         };
-        job_validation::legacy::promote_to_bridge(&mut converted);
+        if let Some(service) = job_validation::legacy::promote_to_bridge(&mut converted) {
+            let message = format!(
+                "service `{service}` is registered at the allocation's own address, because no container \
+                 publishes its port"
+            );
+            self.warn(path, message, "write `network { mode = \"bridge\" }` in the group");
+        }
         converted.add_gateway_task();
         converted.add_numeric_ports();
         converted.deduplicate_check_names();
@@ -259,7 +262,7 @@ impl Reader {
 
     fn network(&mut self, networks: Vec<NetworkResource>, path: &str) -> Option<model::Network> {
         if networks.len() > 1 {
-            self.invalid(&format!("{path}.Networks"), "a group can have at most one network");
+            self.invalid(&format!("{path}.Networks[1]"), "a group can have at most one network");
         }
         let network = networks.into_iter().next()?;
         let path = format!("{path}.Networks[0]");
@@ -269,7 +272,8 @@ impl Reader {
             Some("none") => NetworkMode::None,
             Some(other) if other.starts_with("cni/") => NetworkMode::Cni,
             Some(other) => {
-                self.unsupported(format!("{path}.Mode {other:?}"));
+                let reason = format!("invalid value {other:?}: expected \"bridge\", \"host\" or \"cni/NAME\"");
+                self.invalid(&format!("{path}.Mode"), reason);
                 NetworkMode::Host
             }
         };
@@ -277,7 +281,7 @@ impl Reader {
         let reserved = network.reserved_ports.unwrap_or_default().into_iter().map(|port| (port, true));
         let convert = |(port, reserved)| self.port(port, reserved, &path);
         let ports: Vec<PortRequest> = reserved.chain(dynamic).map(convert).collect();
-        self.unique(&path, ports.iter().map(|port| port.label.as_str()));
+        self.unique(ports.iter().map(|port| port.label.as_str()), |at| format!("{path} port {:?}", ports[at].label));
         let dns = network.dns.map(|dns| model::DnsConfig {
             servers: dns.servers.unwrap_or_default(),
             searches: dns.searches.unwrap_or_default(),
@@ -286,7 +290,7 @@ impl Reader {
         let hostname = network.hostname.filter(|name| !name.is_empty());
         let args = network.cni.and_then(|cni| cni.args).unwrap_or_default();
         if mode != NetworkMode::Cni && !args.is_empty() {
-            self.invalid(&format!("{path}.CNI"), "requires Mode \"cni/NAME\"");
+            self.invalid(&format!("{path}.CNI"), "requires network mode \"cni/NAME\"");
         }
         let name = network.mode.as_deref().and_then(|mode| mode.strip_prefix("cni/")).map(str::to_owned);
         let cni = name.map(|name| model::CniNetwork { name, args });
@@ -323,10 +327,12 @@ struct Policies {
     update: Option<UpdateStrategy>,
     migrate: Option<MigrateStrategy>,
     reschedule: model::ReschedulePolicy,
+    secrets: Vec<model::TaskSecret>,
 }
 
 /// Settings that a task or service inherits from its group.
-struct Scope {
+struct Scope<'a> {
     shared: SharedValues,
     restart: model::RestartPolicy,
+    secrets: &'a [model::TaskSecret],
 }

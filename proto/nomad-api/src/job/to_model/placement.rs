@@ -1,7 +1,7 @@
 //! Converts constraints, affinities, spreads and device requests.
 
 use crate::job::*;
-use crate::reader::Reader;
+use crate::reader::{Reader, suggestion};
 use model::{Constraint as ModelConstraint, DisruptionBudget, Operator};
 use ordered::CollectMap;
 
@@ -29,15 +29,15 @@ impl Reader {
     }
 
     fn constraint(&mut self, constraint: Constraint, path: &str) -> Option<ModelConstraint> {
-        let operand = constraint.operand.unwrap_or_default();
-        let Some(operator) = Operator::parse(&operand) else {
-            self.invalid(&format!("{path}.Operand"), format!("unknown operator {operand:?}; use for example \"=\""));
-            return None;
-        };
+        let operator = self.operator(constraint.operand.as_deref().unwrap_or_default(), path)?;
         let attribute = constraint.l_target.unwrap_or_default();
         let value = constraint.r_target.unwrap_or_default();
-        if operator == Operator::DistinctHosts && value == "false" {
-            return None;
+        if operator == Operator::DistinctHosts && !value.is_empty() {
+            match usertext::scalar::go_bool(&value) {
+                Ok(true) => {}
+                Ok(false) => return None,
+                Err(_) => self.invalid(&format!("{path}.RTarget"), "must be true or false"),
+            }
         }
         if attribute.is_empty() && operator != Operator::DistinctHosts {
             self.missing(format!("{path}.LTarget"));
@@ -46,19 +46,28 @@ impl Reader {
         Some(ModelConstraint { attribute, operator, value })
     }
 
+    fn operator(&mut self, text: &str, path: &str) -> Option<Operator> {
+        let operator = Operator::parse(text);
+        if operator.is_none() {
+            let known = Operator::ALL.map(|(_, spelling)| spelling);
+            let similar = suggestion(text, known.into_iter());
+            let reason = format!("unknown operator {text:?}: expected one of {}{similar}", known.join(", "));
+            self.invalid(&format!("{path}.Operand"), reason);
+        }
+        operator
+    }
+
     pub(super) fn affinities(&mut self, affinities: Option<Vec<Affinity>>, path: &str) -> Vec<model::Affinity> {
         let convert = |(at, affinity)| self.affinity(affinity, &format!("{path}[{at}]"));
         affinities.unwrap_or_default().into_iter().enumerate().filter_map(convert).collect()
     }
 
     fn affinity(&mut self, affinity: Affinity, path: &str) -> Option<model::Affinity> {
-        let operand = affinity.operand.unwrap_or_default();
-        let distinct = |operator: &Operator| matches!(operator, Operator::DistinctHosts | Operator::DistinctProperty);
-        let Some(operator) = Operator::parse(&operand).filter(|operator| !distinct(operator)) else {
-            let reason = format!("invalid affinity operator {operand:?}; use for example \"=\"");
-            self.invalid(&format!("{path}.Operand"), reason);
+        let operator = self.operator(affinity.operand.as_deref().unwrap_or_default(), path)?;
+        if matches!(operator, Operator::DistinctHosts | Operator::DistinctProperty) {
+            self.invalid(&format!("{path}.Operand"), format!("`{}` is valid only in constraints", operator.as_str()));
             return None;
-        };
+        }
         let weight =
             job_validation::affinity_weight(affinity.weight.unwrap_or(i64::from(job_validation::DEFAULT_WEIGHT)));
         let attribute = affinity.l_target.unwrap_or_default();
@@ -78,11 +87,13 @@ impl Reader {
 
     fn spread(&mut self, spread: Spread, path: &str) -> model::Spread {
         let targets = spread.spread_target.unwrap_or_default();
-        let mut percent = |target: SpreadTarget| {
-            let percent = self.number(target.percent, 0, 0, 100, &format!("{path}.SpreadTarget.Percent"));
+        let values = targets.iter().map(|target| target.value.as_deref().unwrap_or_default());
+        self.unique(values, |at| format!("{path}.SpreadTarget[{at}]"));
+        let mut percent = |(at, target): (usize, SpreadTarget)| {
+            let percent = self.number(target.percent, 0, 0, 100, &format!("{path}.SpreadTarget[{at}].Percent"));
             (target.value.unwrap_or_default(), percent)
         };
-        let targets = targets.into_iter().map(&mut percent).collect_map();
+        let targets = targets.into_iter().enumerate().map(&mut percent).collect_map();
         let weight = spread.weight.filter(|weight| *weight != 0);
         let converted = model::Spread {
             attribute: spread.attribute.unwrap_or_default(),

@@ -20,17 +20,10 @@ impl Reader {
     ) -> model::RestartPolicy {
         let Some(policy) = policy else { return default };
         // `RenderTemplates` has no effect: templates are rendered at every start.
-        let mode = match policy.mode.as_deref() {
-            None | Some("") => default.mode,
+        let mode = match self.word(policy.mode.as_deref(), &["fail", "delay"], &format!("{path}.Mode")) {
             Some("fail") => RestartMode::Fail,
-            Some("delay") => RestartMode::Delay,
-            Some(other) => {
-                self.invalid(
-                    &format!("{path}.Mode"),
-                    format!("invalid mode {other:?}: expected \"fail\" or \"delay\""),
-                );
-                default.mode
-            }
+            Some(_) => RestartMode::Delay,
+            None => default.mode,
         };
         let attempts = &format!("{path}.Attempts");
         model::RestartPolicy {
@@ -66,15 +59,11 @@ impl Reader {
         let default = UpdatePolicy::default();
         let max = i64::from(job_validation::ALLOCS_PER_JOB_MAX);
         let at = |field: &str| format!("{path}.{field}");
+        let order = self.choice(update.order.as_deref(), &UpdateOrder::ALL, UpdateOrder::as_str, &at("Order"));
         UpdatePolicy {
             limit_explicit: update.has_explicit_limit().then_some(true),
             max_parallel: self.number(update.max_parallel, default.max_parallel, 0, max, &at("MaxParallel")),
-            health_check: self.choice(
-                update.health_check,
-                default.health_check,
-                HealthCheck::parse,
-                &at("HealthCheck"),
-            ),
+            health_check: self.health_check(update.health_check.as_deref(), path).unwrap_or(default.health_check),
             min_healthy_time: self.duration(update.min_healthy_time, default.min_healthy_time, &at("MinHealthyTime")),
             healthy_deadline: self.duration(update.healthy_deadline, default.healthy_deadline, &at("HealthyDeadline")),
             progress_deadline: self.duration(
@@ -86,10 +75,14 @@ impl Reader {
             auto_revert: update.auto_revert.unwrap_or(default.auto_revert),
             auto_promote: update.auto_promote.unwrap_or(default.auto_promote),
             stagger: self.duration(update.stagger, default.stagger, &at("Stagger")),
-            order: self.choice(update.order, default.order, UpdateOrder::parse, &at("Order")),
+            order: order.unwrap_or(default.order),
             resize: update.resize.unwrap_or(default.resize),
             analysis: update.analysis.map(|analysis| self.analysis(analysis, &at("Analysis"))),
         }
+    }
+
+    fn health_check(&mut self, text: Option<&str>, path: &str) -> Option<HealthCheck> {
+        self.choice(text, &HealthCheck::ALL, HealthCheck::as_str, &format!("{path}.HealthCheck"))
     }
 
     fn analysis(&mut self, analysis: AnalysisStrategy, path: &str) -> AnalysisPolicy {
@@ -146,12 +139,7 @@ impl Reader {
         let is_written = non_zero(migrate.min_healthy_time).is_some() || migrate.max_parallel != Some(0);
         let policy = model::MigratePolicy {
             max_parallel: self.number(non_zero(migrate.max_parallel), default.max_parallel, 1, max, &at("MaxParallel")),
-            health_check: self.choice(
-                migrate.health_check,
-                default.health_check,
-                HealthCheck::parse,
-                &at("HealthCheck"),
-            ),
+            health_check: self.health_check(migrate.health_check.as_deref(), path).unwrap_or(default.health_check),
             min_healthy_time: self.duration(
                 migrate.min_healthy_time.filter(|_| is_written),
                 default.min_healthy_time,
@@ -183,9 +171,8 @@ impl Reader {
         let interval = time(policy.interval, "Interval");
         let delay = time(policy.delay, "Delay");
         let max_delay = time(policy.max_delay, "MaxDelay");
-        let function = policy.delay_function.filter(|text| !text.is_empty());
-        let delay_function = function
-            .map(|text| self.choice(Some(text), inherited.delay_function, DelayFunction::parse, &at("DelayFunction")));
+        let function = policy.delay_function.as_deref();
+        let delay_function = self.choice(function, &DelayFunction::ALL, DelayFunction::as_str, &at("DelayFunction"));
         let overrides =
             RescheduleOverrides { attempts, interval, delay, delay_function, max_delay, unlimited: policy.unlimited };
         overrides.apply_to(inherited)
@@ -201,6 +188,12 @@ impl Reader {
         let non_zero = |nanos: Option<i64>| nanos.filter(|nanos| *nanos != 0);
         let strategy = strategy.unwrap_or_default();
         let stop = non_zero(strategy.stop_on_client_after).or(non_zero(stop_after));
+        let reconcile = self.choice(
+            strategy.reconcile.as_deref(),
+            &Reconcile::ALL,
+            Reconcile::as_str,
+            &format!("{path}.Reconcile"),
+        );
         DisconnectPolicy {
             lost_after: self.duration(
                 non_zero(strategy.lost_after).or(non_zero(lost_after)),
@@ -210,12 +203,7 @@ impl Reader {
             stop_on_client_after: stop
                 .map(|nanos| self.duration(Some(nanos), Duration::ZERO, &format!("{path}.StopOnClientAfter"))),
             replace: strategy.replace.unwrap_or(default.replace),
-            reconcile: self.choice(
-                strategy.reconcile,
-                default.reconcile,
-                Reconcile::parse,
-                &format!("{path}.Reconcile"),
-            ),
+            reconcile: reconcile.unwrap_or(default.reconcile),
         }
     }
 
@@ -238,14 +226,14 @@ impl Reader {
         })
     }
 
-    pub(super) fn parameterized(&mut self, config: ParameterizedJobConfig) -> Option<model::Parameterized> {
-        let payload =
-            self.choice(config.payload, PayloadRule::Optional, PayloadRule::parse, "Job.ParameterizedJob.Payload");
-        Some(model::Parameterized {
-            payload,
+    pub(super) fn parameterized(&mut self, config: ParameterizedJobConfig) -> model::Parameterized {
+        let path = "Job.ParameterizedJob.Payload";
+        let payload = self.choice(config.payload.as_deref(), &PayloadRule::ALL, PayloadRule::as_str, path);
+        model::Parameterized {
+            payload: payload.unwrap_or(PayloadRule::Optional),
             meta_required: config.meta_required.unwrap_or_default().into_iter().collect(),
             meta_optional: config.meta_optional.unwrap_or_default().into_iter().collect(),
-        })
+        }
     }
 }
 
@@ -265,7 +253,7 @@ impl UpdateStrategy {
             order: self.order.or(other.order),
             resize: self.resize.or(other.resize),
             analysis: self.analysis.or(other.analysis),
-            mesh_limit_explicit: self.mesh_limit_explicit.or(other.mesh_limit_explicit),
+            mesh_limit_explicit: self.mesh_limit_explicit.max(other.mesh_limit_explicit),
             others: self.others,
         }
     }
@@ -275,6 +263,6 @@ impl UpdateStrategy {
 /// disables updates.
 fn is_empty(update: &UpdateStrategy) -> bool {
     let only_max_parallel = update.max_parallel.is_some() && update.health_check.is_none();
-    let is_written = only_max_parallel || update.analysis.is_some();
+    let is_written = only_max_parallel || update.analysis.is_some() || update.mesh_limit_explicit.is_some();
     !is_written && serde_json::to_value(update).is_ok_and(|value| is_default(&value, &Value::Null))
 }

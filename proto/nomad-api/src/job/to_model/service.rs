@@ -3,12 +3,16 @@
 use super::Scope;
 use crate::job::shared_references;
 use crate::job::*;
-use crate::reader::{Reader, or_default};
+use crate::reader::{Reader, or_default, suggestion};
+use model::interpolation::has_references;
 use model::service::validation;
 use model::{AddressMode, CheckKind, CheckRestartOverrides, CheckTls, OnUpdate, ServiceProvider};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const UNSUPPORTED_SERVICE_FIELDS: [&str; 4] = ["Cluster", "Identity", "Kind", "Id"];
+/// How many ports each misspelt label is compared with.
+const SUGGESTED_PORTS_MAX: usize = 16;
 
 /// Settings that a check inherits from its service.
 struct CheckScope<'a> {
@@ -26,7 +30,7 @@ impl Reader {
     pub(super) fn services(
         &mut self,
         services: Option<Vec<Service>>,
-        scope: &Scope,
+        scope: &Scope<'_>,
         task: Option<&str>,
         path: &str,
     ) -> Vec<model::Service> {
@@ -34,20 +38,16 @@ impl Reader {
         services.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
-    fn service(&mut self, mut service: Service, scope: &Scope, task: Option<&str>, path: &str) -> model::Service {
+    fn service(&mut self, mut service: Service, scope: &Scope<'_>, task: Option<&str>, path: &str) -> model::Service {
         self.reject_unsupported(path, &UNSUPPORTED_SERVICE_FIELDS, &service.others);
         shared_references::resolve_in_service(&mut service, &scope.shared);
-        let provider = service.provider.filter(|name| !name.is_empty()).and_then(|name| {
-            ServiceProvider::parse(&name).or_else(|| {
-                self.invalid(
-                    &format!("{path}.Provider"),
-                    "expected \"nomad\" or \"consul\"; both use the built-in catalog",
-                );
-                None
-            })
-        });
+        let provider = format!("{path}.Provider");
+        let provider =
+            self.choice(service.provider.as_deref(), &ServiceProvider::ALL, ServiceProvider::as_str, &provider);
         let name = scope.shared.service_name(service.name.as_deref());
-        self.rule(&format!("{path}.Name"), job_validation::service_name_pattern(&name));
+        if let Err(reason) = job_validation::service_name_pattern(&name) {
+            self.invalid(&format!("{path}.Name"), format!("{name:?} {reason}"));
+        }
         let tags = service.tags.unwrap_or_default();
         let meta = service.meta.unwrap_or_default();
         self.rule(&format!("{path}.Meta"), validation::service_meta(&meta));
@@ -59,12 +59,12 @@ impl Reader {
             default_task: service.task_name.filter(|name| !name.is_empty()),
             own_task: task,
             restart: self.check_restart(service.check_restart, &format!("{path}.CheckRestart")),
-            on_update: self.on_update(service.on_update, OnUpdate::RequireHealthy, path),
+            on_update: self.on_update(service.on_update.as_deref(), OnUpdate::RequireHealthy, path),
         };
         let convert = |(at, check)| self.check(check, &check_scope, &format!("{path}.Checks[{at}]"));
         let checks: Vec<_> = service.checks.unwrap_or_default().into_iter().enumerate().map(convert).collect();
         let named_task = check_scope.default_task;
-        let (address_mode, address) = self.service_address(service.address, service.address_mode, path);
+        let (address_mode, address) = self.service_address(service.address, service.address_mode.as_deref(), path);
         let mut converted = model::Service {
             tags,
             checks,
@@ -80,6 +80,9 @@ impl Reader {
         };
         if let Some(connect) = service.connect {
             self.connect(connect, named_task, &mut converted, path);
+            for warning in converted.connect_warnings() {
+                self.warn(&format!("{path}.Connect"), warning, "remove it");
+            }
         }
         self.rule(path, job_validation::service_tags_and_meta(&converted));
 
@@ -94,10 +97,21 @@ impl Reader {
 
     /// Reports ports that services name, but that the group does not have.
     pub(super) fn check_named_ports(&mut self, group: &model::TaskGroup) {
+        let labels: BTreeSet<&str> = group.ports().iter().map(|port| port.label.as_str()).collect();
+        let uses_engine_network = is_in_engine_network(group);
         for (path, label) in std::mem::take(&mut self.named_ports) {
-            if !group.ports().iter().any(|port| port.label == label) && group.unreserved_port(&label).is_none() {
-                self.invalid(&path, format!("{label:?} is not a port of the group's network"));
+            let is_numeric = group.unreserved_port(&label).is_some();
+            if labels.contains(label.as_str()) || (is_numeric && !uses_engine_network) {
+                continue;
             }
+            let hint = if is_numeric {
+                "; remove the container's `network_mode`: with address mode \"driver\", it then gets an address that is \
+                 reachable from the whole cluster"
+                    .to_owned()
+            } else {
+                suggestion(&label, labels.iter().copied().take(SUGGESTED_PORTS_MAX))
+            };
+            self.invalid(&path, format!("{label:?} is not a port of the group's network{hint}"));
         }
     }
 
@@ -109,15 +123,15 @@ impl Reader {
         model::Weights { passing: weight(weights.passing, "Passing"), warning: weight(weights.warning, "Warning") }
     }
 
-    fn on_update(&mut self, text: Option<String>, inherited: OnUpdate, path: &str) -> OnUpdate {
-        self.choice(text, inherited, OnUpdate::parse, &format!("{path}.OnUpdate"))
+    fn on_update(&mut self, text: Option<&str>, inherited: OnUpdate, path: &str) -> OnUpdate {
+        self.choice(text, &OnUpdate::ALL, OnUpdate::as_str, &format!("{path}.OnUpdate")).unwrap_or(inherited)
     }
 
     /// The address mode of a service, and the address that it names itself.
     fn service_address(
         &mut self,
         address: Option<String>,
-        mode: Option<String>,
+        mode: Option<&str>,
         path: &str,
     ) -> (AddressMode, Option<String>) {
         let mode = self.address_mode(mode, path);
@@ -128,8 +142,9 @@ impl Reader {
         })
     }
 
-    fn address_mode(&mut self, text: Option<String>, path: &str) -> AddressMode {
-        self.choice(text, AddressMode::Auto, AddressMode::parse, &format!("{path}.AddressMode"))
+    fn address_mode(&mut self, text: Option<&str>, path: &str) -> AddressMode {
+        let path = format!("{path}.AddressMode");
+        self.choice(text, &AddressMode::ALL, AddressMode::as_str, &path).unwrap_or(AddressMode::Auto)
     }
 
     fn check_restart(&mut self, restart: Option<CheckRestart>, path: &str) -> CheckRestartOverrides {
@@ -158,12 +173,12 @@ impl Reader {
         };
         let max = i64::from(u16::MAX);
         let task = check.task_name.filter(|task| !task.is_empty()).or_else(|| service.default_task.clone());
+        if matches!(kind, CheckKind::Script { .. }) && task.is_none() && service.own_task.is_none() {
+            self.missing(format!("{path}.TaskName"));
+        }
         let converted = model::Check {
             port_label,
-            initial: check
-                .initial_status
-                .filter(|status| !status.is_empty())
-                .and_then(|status| self.initial(&status, path)),
+            initial: self.initial(check.initial_status.as_deref(), path),
             successes_before_passing: self.number(
                 check.success_before_passing,
                 0,
@@ -178,7 +193,7 @@ impl Reader {
                 max,
                 &format!("{path}.FailuresBeforeCritical"),
             ),
-            on_update: self.on_update(check.on_update, service.on_update, path),
+            on_update: self.on_update(check.on_update.as_deref(), service.on_update, path),
             restart: self.check_restart(check.check_restart, &format!("{path}.CheckRestart")).apply_to(service.restart),
             task: task.filter(|task| Some(task.as_str()) != service.own_task),
             failures_before_warning: self.number(
@@ -188,7 +203,7 @@ impl Reader {
                 max,
                 &format!("{path}.FailuresBeforeWarning"),
             ),
-            address_mode: self.address_mode(check.address_mode, path),
+            address_mode: self.address_mode(check.address_mode.as_deref(), path),
             expose: check.expose.unwrap_or(false),
             ..model::Check::named(&name, kind, interval, timeout)
         };
@@ -197,25 +212,18 @@ impl Reader {
         converted
     }
 
-    fn initial(&mut self, status: &str, path: &str) -> Option<model::Health> {
-        let health = match status {
-            "passing" => model::Health::Passing,
-            "warning" => model::Health::Warning,
-            "critical" | "pending" => return None,
-            other => {
-                self.invalid(
-                    &format!("{path}.InitialStatus"),
-                    format!("invalid status {other:?}: expected \"passing\", \"warning\" or \"critical\""),
-                );
-                return None;
-            }
-        };
-        Some(health)
+    fn initial(&mut self, status: Option<&str>, path: &str) -> Option<model::Health> {
+        match self.word(status, &["passing", "warning", "critical", "pending"], &format!("{path}.InitialStatus"))? {
+            "passing" => Some(model::Health::Passing),
+            "warning" => Some(model::Health::Warning),
+            _ => None,
+        }
     }
 
     fn check_kind(&mut self, check: &ServiceCheck, path: &str) -> CheckKind {
-        match check.kind.as_deref().unwrap_or_default().to_ascii_lowercase().as_str() {
-            "tcp" => CheckKind::Tcp,
+        let at = format!("{path}.Type");
+        let kind = self.text(check.kind.clone(), &at);
+        match self.word(Some(&kind), &["http", "tcp", "grpc", "script", "ttl"], &at).unwrap_or_default() {
             "http" => self.http_check(check, path),
             "grpc" => CheckKind::Grpc {
                 service: check.grpc_service.clone().unwrap_or_default(),
@@ -226,42 +234,53 @@ impl Reader {
                 args: check.args.clone().unwrap_or_default(),
             },
             "ttl" => CheckKind::Ttl,
-            "" => {
-                self.missing(format!("{path}.Type"));
-                CheckKind::Tcp
-            }
-            other => {
-                self.unsupported(format!("{path}.Type {other:?}"));
-                CheckKind::Tcp
-            }
+            _ => CheckKind::Tcp,
         }
     }
 
     fn http_check(&mut self, check: &ServiceCheck, path: &str) -> CheckKind {
-        let https = match check.protocol.as_deref().map(str::to_ascii_lowercase).as_deref() {
-            None | Some("" | "http") => false,
-            Some("https") => true,
-            Some(other) => {
-                self.invalid(&format!("{path}.Protocol"), format!("{other:?} must be \"http\" or \"https\""));
-                false
+        let protocol = self.word(check.protocol.as_deref(), &["http", "https"], &format!("{path}.Protocol"));
+        let mut method = or_default(check.method.clone(), "GET");
+        if !has_references(&method) {
+            method.make_ascii_uppercase();
+            if !method.bytes().all(|letter| letter.is_ascii_uppercase()) {
+                self.invalid(&format!("{path}.Method"), "must be an HTTP method, for example \"GET\"");
             }
-        };
+        }
+        let mut target = self.text(check.path.clone(), &format!("{path}.Path"));
+        if !target.starts_with('/') && !has_references(&target) {
+            target.insert(0, '/');
+        }
         CheckKind::Http {
-            method: or_default(check.method.clone(), "GET"),
-            path: self.text(check.path.clone(), &format!("{path}.Path")),
+            method,
+            path: target,
             headers: check.header.clone().unwrap_or_default(),
             body: check.body.clone().unwrap_or_default(),
-            tls: https.then(|| check_tls(check)),
+            tls: (protocol == Some("https")).then(|| check_tls(check)),
         }
     }
 
     fn check_time(&mut self, value: Option<i64>, path: &str) -> Duration {
         let time = self.duration(Some(value.unwrap_or(0)), Duration::ZERO, path);
-        if time < validation::CHECK_TIME_MIN {
-            self.invalid(path, "must be at least one second (1000000000)");
+        if value.is_none() {
+            self.missing(path.to_owned());
+        } else if time < validation::CHECK_TIME_MIN {
+            self.invalid(path, format!("must be at least 1s, not {time:?}"));
         }
         time
     }
+}
+
+/// Whether a service would use a container's address in a network of its engine, which the catalog cannot know.
+fn is_in_engine_network(group: &model::TaskGroup) -> bool {
+    let has_own_network = |task: &model::Task| match &task.driver {
+        model::TaskDriver::Plugin(config) => {
+            config.text("network_mode").is_some_and(|mode| !matches!(mode, "host" | "none"))
+        }
+        _ => false,
+    };
+    group.tasks.iter().any(has_own_network)
+        && group.all_services().any(|service| service.address_mode == AddressMode::Driver)
 }
 
 fn check_tls(check: &ServiceCheck) -> CheckTls {

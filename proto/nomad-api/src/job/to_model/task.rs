@@ -4,10 +4,10 @@ use super::Scope;
 use crate::job::driver_config::{self, ConfigProblem};
 use crate::job::shared_references;
 use crate::job::*;
-use crate::reader::{JobProblem, Reader, is_default};
+use crate::reader::{JobProblem, Reader, is_default, suggestion};
 use model::job::DEFAULT_KILL_TIMEOUT;
 use model::job::driver::validation;
-use model::{ConfigValue, ExecConfig, Plugin, PluginConfig, Task as ModelTask, TaskDriver};
+use model::{ConfigValue, ExecConfig, LifecycleHook, Plugin, PluginConfig, Task as ModelTask, TaskDriver};
 use ordered::CollectMap;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ const UNSUPPORTED_TASK_FIELDS: [&str; 3] = ["Consul", "Kind", "Schedule"];
 const UNSUPPORTED_RESOURCES_FIELDS: [&str; 3] = ["NUMA", "Networks", "SecretsMB"];
 
 impl Reader {
-    pub(super) fn task(&mut self, mut task: Task, scope: &Scope, path: &str) -> ModelTask {
+    pub(super) fn task(&mut self, mut task: Task, scope: &Scope<'_>, path: &str) -> ModelTask {
         self.reject_unsupported(path, &UNSUPPORTED_TASK_FIELDS, &task.others);
         let name = self.text(task.name.clone(), &format!("{path}.Name"));
         if !name.is_empty() {
@@ -31,14 +31,7 @@ impl Reader {
         shared_references::resolve_in_task(&mut task, &task_scope.shared);
         // Nomad's own client copies the group's policy into every task.
         let restart = self.restart(task.restart_policy.clone(), scope.restart, &format!("{path}.RestartPolicy"));
-        let signal = task.kill_signal.as_deref().filter(|signal| !signal.is_empty());
-        let kill_signal = signal.and_then(|signal| match job_validation::signal(signal) {
-            Ok(name) => Some(name.to_owned()),
-            Err(reason) => {
-                self.invalid(&format!("{path}.KillSignal"), format!("{signal:?} {reason}"));
-                None
-            }
-        });
+        let kill_signal = self.signal(task.kill_signal.as_deref(), &format!("{path}.KillSignal"));
         let kill_timeout = task.kill_timeout.filter(|nanos| *nanos != 0);
         let driver = self.driver(&task, path);
         let csi = task.csi_plugin_config.map(|config| self.csi_service(config, &driver, path));
@@ -46,7 +39,9 @@ impl Reader {
         let scaling =
             policies.filter_map(|(at, policy)| self.task_scaling(policy, &format!("{path}.ScalingPolicies[{at}]")));
         let scaling: Vec<_> = scaling.collect();
-        self.unique(&format!("{path}.ScalingPolicies"), scaling.iter().map(|scaling| scaling.resource.policy_type()));
+        self.unique(scaling.iter().map(|policy| policy.resource.policy_type()), |at| {
+            format!("{path}.ScalingPolicies[{at}]")
+        });
         let resources = task.resources.unwrap_or_default();
         let devices = resources.devices.clone();
         ModelTask {
@@ -75,41 +70,19 @@ impl Reader {
             meta,
             csi,
             actions: self.actions(task.actions, path),
-            secrets: self.secrets(task.secrets, path),
+            secrets: self.secrets(task.secrets, scope.secrets, path),
             ..ModelTask::named(&name, driver)
         }
     }
 
     fn lifecycle(&mut self, lifecycle: Lifecycle, path: &str) -> Option<model::Lifecycle> {
-        let hook = lifecycle.hook.filter(|hook| !hook.is_empty())?;
+        let path = format!("{path}.Lifecycle.Hook");
         let sidecar = lifecycle.sidecar.unwrap_or(false);
-        let hook = model::LifecycleHook::parse(&hook).or_else(|| {
-            let reason = format!("invalid hook {hook:?}: expected \"prestart\", \"poststart\" or \"poststop\"");
-            self.invalid(&format!("{path}.Lifecycle.Hook"), reason);
-            None
-        })?;
+        if sidecar && lifecycle.hook.as_deref().is_none_or(str::is_empty) {
+            self.missing(path.clone());
+        }
+        let hook = self.choice(lifecycle.hook.as_deref(), &LifecycleHook::ALL, LifecycleHook::as_str, &path)?;
         Some(model::Lifecycle { hook, sidecar })
-    }
-
-    fn secrets(&mut self, secrets: Option<Vec<Secret>>, path: &str) -> Vec<model::TaskSecret> {
-        let convert = |(at, secret): (usize, Secret)| {
-            let path = format!("{path}.Secrets[{at}]");
-            let known = model::SecretProvider::ALL;
-            let provider = known.iter().find(|(_, name)| secret.provider.as_deref() == Some(*name));
-            if provider.is_none() {
-                self.unsupported(format!("{path}.Provider other than \"vault\" and \"nomad\""));
-            }
-            // Nodes detect the secrets engine themselves.
-            let others = secret.config.unwrap_or_default();
-            let others = others.iter().filter(|(key, value)| *key != "engine" && !is_default(value, &Value::Null));
-            others.for_each(|(key, _)| self.unsupported(format!("{path}.Config.{key}")));
-            model::TaskSecret {
-                name: secret.name.unwrap_or_default(),
-                provider: provider.map_or(model::SecretProvider::Vault, |(provider, _)| *provider),
-                path: secret.path.unwrap_or_default(),
-            }
-        };
-        secrets.into_iter().flatten().enumerate().map(convert).collect()
     }
 
     fn actions(&mut self, actions: Option<Vec<Action>>, path: &str) -> Vec<model::Action> {
@@ -149,7 +122,11 @@ impl Reader {
                 TaskDriver::Exec(ExecConfig::default())
             }
             (other, None) => {
-                self.unsupported(format!("{path}.Driver {other:?}"));
+                let known = Plugin::ALL.map(Plugin::as_str).into_iter().chain(["exec", "raw_exec"]);
+                let names: Vec<String> = known.clone().map(|name| format!("{name:?}")).collect();
+                let reason =
+                    format!("driver {other:?} is not supported; use {}{}", names.join(", "), suggestion(other, known));
+                self.invalid(&format!("{path}.Driver"), reason);
                 TaskDriver::Exec(ExecConfig::default())
             }
         }
@@ -164,7 +141,7 @@ impl Reader {
         let at = |key| format!("{path}.Config.{key}");
         self.problems.extend(problems.into_iter().map(|problem| match problem {
             ConfigProblem::Missing(key) => JobProblem::Missing { path: at(key) },
-            ConfigProblem::Invalid(key, reason) => JobProblem::Invalid { path: at(key), reason: reason.to_owned() },
+            ConfigProblem::Invalid(key, reason) => JobProblem::Invalid { path: at(key), reason },
         }));
         converted
     }
@@ -173,18 +150,15 @@ impl Reader {
         const KEYS: [&str; 8] =
             ["command", "args", "work_dir", "cap_add", "cap_drop", "cpu_hard_limit", "ulimit", "pids_limit"];
         let path = format!("{path}.Config");
-        let text = |key: &str| config.get(key).and_then(Value::as_str).filter(|text| !text.is_empty());
-        if text("command").is_none() {
-            self.missing(format!("{path}.command"));
-        }
+        let command = self.config_text(config.get("command"), &format!("{path}.command"));
         let default = |name: &str| if matches!(name, "ipc_mode" | "pid_mode") { "private".into() } else { Value::Null };
         let others =
             config.iter().filter(|(name, value)| !KEYS.contains(&name.as_str()) && !is_default(value, &default(name)));
         self.problems.extend(others.map(|(name, _)| JobProblem::Unsupported { path: format!("{path}.{name}") }));
         let converted = ExecConfig {
-            command: text("command").unwrap_or_default().to_owned(),
+            command: self.text(command, &format!("{path}.command")),
             args: self.texts(config.get("args"), &format!("{path}.args")),
-            work_dir: text("work_dir").map(str::to_owned),
+            work_dir: self.config_text(config.get("work_dir"), &format!("{path}.work_dir")),
             cap_add: self.texts(config.get("cap_add"), &format!("{path}.cap_add")),
             cap_drop: self.texts(config.get("cap_drop"), &format!("{path}.cap_drop")),
             cpu_hard_limit: match config.get("cpu_hard_limit") {
@@ -207,6 +181,15 @@ impl Reader {
         };
         self.rule(&path, validation::exec(&converted));
         converted
+    }
+
+    /// `None` if the text is absent or empty.
+    fn config_text(&mut self, value: Option<&Value>, path: &str) -> Option<String> {
+        let text = driver_config::as_string(value.filter(|value| !value.is_null())?);
+        if text.is_none() {
+            self.invalid(path, "must be a string");
+        }
+        text.filter(|text| !text.is_empty())
     }
 
     fn ulimits(&mut self, value: Option<&Value>, path: &str) -> BTreeMap<String, String> {
@@ -237,7 +220,7 @@ impl Reader {
             Some(_) if cores > 0 => {
                 self.invalid(
                     &format!("{path}.CPU"),
-                    "cannot be combined with Cores, which already reserves whole CPU cores",
+                    "cannot be combined with reserved cores, which determine the task's CPU",
                 );
                 0
             }

@@ -9,7 +9,6 @@ pub(super) use keys::RULES;
 use super::context::{Context, DISABLED, logging, own_directory};
 use super::merged_tree::{Content, Document, Layout, Node};
 use super::rules;
-use document::nearest;
 use document::syntax::Grammar;
 use document::syntax::tree::Value;
 use document::{PROBLEMS_MAX, Reader};
@@ -184,7 +183,7 @@ fn report_unknown(source: &Document, reader: &mut Reader<'_>) {
     for (path, node) in source.leaves("").into_iter().take(PROBLEMS_MAX) {
         let is_block = known.iter().any(|known| known.strip_prefix(&path).is_some_and(|rest| rest.starts_with('.')));
         if !is_block {
-            let suggestion = nearest(known.iter().map(String::as_str), &path);
+            let suggestion = usertext::nearest(&path, known.iter().map(String::as_str));
             reader.problem(
                 node.at,
                 format!("unknown key `{path}`"),

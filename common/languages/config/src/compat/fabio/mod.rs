@@ -11,7 +11,6 @@ use super::merged_tree::{Document, Node};
 use super::rules;
 use document::PROBLEMS_MAX;
 use document::blocks::join;
-use document::nearest;
 use properties::{Options, Properties};
 
 pub(super) fn translate(context: &mut Context<'_>, files: &[usize]) -> Document {
@@ -34,7 +33,8 @@ pub(super) fn translate(context: &mut Context<'_>, files: &[usize]) -> Document 
     let known: Vec<String> = rules::paths(RULES).collect();
     // fabio ignores them too.
     for (key, node) in properties.into_remaining().take(PROBLEMS_MAX) {
-        let suggestion = nearest(known.iter().map(String::as_str), &key).map(|key| format!("; did you mean `{key}`?"));
+        let suggestion =
+            usertext::nearest(&key, known.iter().map(String::as_str)).map(|key| format!("; did you mean `{key}`?"));
         context.reader.warn(node.at, format!("`{key}` has no effect: unknown key{}", suggestion.unwrap_or_default()));
     }
     native
