@@ -134,7 +134,7 @@ fn meant_service<'a>(name: &str, mut services: impl Iterator<Item = &'a str> + C
     if name == "*" || services.clone().any(|service| service == name) {
         return None;
     }
-    let similar = document::nearest(services.clone(), name);
+    let similar = usertext::nearest(name, services.clone());
     services.find(|service| service.eq_ignore_ascii_case(name)).or(similar)
 }
 

@@ -36,10 +36,6 @@ impl CsiRole {
         }
     }
 
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|role| role.as_str() == text)
-    }
-
     pub fn mounts(self) -> bool {
         self != CsiRole::Controller
     }

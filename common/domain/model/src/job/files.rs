@@ -222,10 +222,6 @@ impl Propagation {
             Propagation::Bidirectional => "bidirectional",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|mode| mode.as_str() == text)
-    }
 }
 
 impl ArtifactMode {

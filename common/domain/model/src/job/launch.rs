@@ -39,8 +39,4 @@ impl PayloadRule {
             PayloadRule::Forbidden => "forbidden",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|rule| rule.as_str() == text)
-    }
 }

@@ -652,10 +652,6 @@ impl LifecycleHook {
             LifecycleHook::Poststop => "poststop",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|hook| hook.as_str() == text)
-    }
 }
 
 impl JobKind {

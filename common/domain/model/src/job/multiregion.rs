@@ -181,10 +181,6 @@ impl OnFailure {
             OnFailure::FailLocal => "fail_local",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|rule| rule.as_str() == text)
-    }
 }
 
 impl Default for TakeoverPolicy {

@@ -136,10 +136,6 @@ impl HealthCheck {
             HealthCheck::Manual => "manual",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|check| check.as_str() == text)
-    }
 }
 
 impl UpdateOrder {

@@ -172,10 +172,6 @@ impl OnUpdate {
             OnUpdate::Ignore => "ignore",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|rule| rule.as_str() == text)
-    }
 }
 
 impl Check {

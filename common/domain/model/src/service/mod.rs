@@ -62,10 +62,6 @@ impl ServiceProvider {
             ServiceProvider::Consul => "consul",
         }
     }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|provider| provider.as_str() == text)
-    }
 }
 
 /// A further address of an instance, which Consul's catalog lists under a name such as `wan`.
@@ -165,9 +161,5 @@ impl AddressMode {
             AddressMode::Driver => "driver",
             AddressMode::Host => "host",
         }
-    }
-
-    pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|mode| mode.as_str() == text)
     }
 }
