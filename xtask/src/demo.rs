@@ -138,10 +138,15 @@ impl Demo {
         step(
             "in a second lab, behind HAProxy set up as an ALB: no POST fails on a kernel port or the ingress",
             || {
-                Ok(Scenario { rate: 200, exit: Exit::Abrupt, is_declared: true, prefers_node: false }
-                    .run()?
-                    .check()?
-                    .to_string())
+                Ok(Scenario {
+                    rate: 200,
+                    exit: Exit::Abrupt,
+                    direct: netns::alb::Direct::DeclaredPort,
+                    prefers_node: false,
+                }
+                .run()?
+                .check()?
+                .to_string())
             },
         )?;
         mesh::show()

@@ -52,6 +52,7 @@ const PURE: &[&str] = &[
     "hcl1",
     "http-codec",
     "route-tags",
+    "slots",
     "template",
 ];
 

@@ -174,6 +174,8 @@ fn ingress(settings: &Settings, node_name: &str, mut interfaces: BTreeSet<String
         is_tls_port_optional: false,
         prefers_cluster_certificates: false,
         tcp_ports: file.tcp_ports.unwrap_or_default(),
+        balancer_idle_timeout: file.slots.as_ref().map(|slots| slots.balancer_idle_timeout).unwrap_or_default(),
+        slot_ports: file.slots.map(|slots| slots.ports).unwrap_or_default(),
         listen: listen_address(defaults.listen, addresses.ingress, ports.ingress),
         admin: listen_address(defaults.admin, addresses.ingress_admin, ports.ingress_admin),
         interfaces: Some(interfaces),

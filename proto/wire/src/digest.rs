@@ -58,6 +58,7 @@ fn hash_settings(state: &RoutingSnapshot) -> u64 {
     let mut settings = RoutingSnapshot {
         servers: state.servers.clone(),
         addresses: state.addresses.clone(),
+        slots: state.slots.clone(),
         ipv6_prefix: state.ipv6_prefix,
         ..RoutingSnapshot::default()
     };

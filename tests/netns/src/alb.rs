@@ -6,17 +6,20 @@
 //!                     └─ :9999 ── n1..n3:9999  HTTP ingress ─┘
 //! ```
 //!
+//! With [`Direct::Slot`], the job has no kernel port, and the first path follows `meshctl route haproxy` instead.
+//!
 //! Both paths are under load during all events. Periods are measured in requests, so a slow machine changes no verdict.
 
 mod balancer;
 mod job;
 mod posts;
 mod report;
+mod slot;
 
 pub use report::{EventReport, Report};
 
 use crate::http::Connection;
-use crate::{Cluster, artifacts, wait_for};
+use crate::{Cluster, ClusterOptions, artifacts, wait_for};
 use anyhow::{Context, Result, ensure};
 use balancer::Balancer;
 use job::Job;
@@ -34,10 +37,19 @@ pub struct Scenario {
     /// Requests per second on each path.
     pub rate: u32,
     pub exit: Exit,
-    /// Whether the kernel port is declared as HTTP. One that is not misses the targets, which makes it the baseline.
-    pub is_declared: bool,
+    pub direct: Direct,
     /// Whether the service has `mesh.node = "prefer"`.
     pub prefers_node: bool,
+}
+
+/// The path on which requests pass no proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direct {
+    /// A kernel port that is declared as HTTP.
+    DeclaredPort,
+    /// One that is not. It misses the targets, which makes it the baseline.
+    UndeclaredPort,
+    Slot,
 }
 
 /// What the application does when it is told to stop.
@@ -49,18 +61,17 @@ pub enum Exit {
     Abrupt,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Path {
     KernelPort,
+    Slot,
     Ingress,
 }
 
 impl Path {
-    const ALL: [Path; 2] = [Path::KernelPort, Path::Ingress];
-
     fn port(self) -> u16 {
         match self {
-            Path::KernelPort => 80,
+            Path::KernelPort | Path::Slot => 80,
             Path::Ingress => 9999,
         }
     }
@@ -68,6 +79,7 @@ impl Path {
     fn name(self) -> &'static str {
         match self {
             Path::KernelPort => "kernel port",
+            Path::Slot => "slot",
             Path::Ingress => "HTTP ingress",
         }
     }
@@ -87,10 +99,21 @@ const EVENTS: [(&str, Event); 7] = [
     ("node drain", Trial::drain_node),
 ];
 
+/// They follow the others, except for the drain, which takes a node away.
+const SLOT_EVENTS: [(&str, Event); 5] = [
+    ("route added", Trial::add_route),
+    ("route moved", Trial::move_route),
+    ("route removed", Trial::remove_route),
+    ("strict mesh", Trial::make_mesh_strict),
+    ("requests are counted", Trial::check_slot_metrics),
+];
+
 impl Scenario {
     /// Runs all events in a lab of its own. [`Report::check`] tells whether the targets were met.
     pub fn run(self) -> Result<Report> {
-        self.run_events(&EVENTS)
+        let (drain, others) = EVENTS.split_last().context("no events")?;
+        let of_slot = if self.direct == Direct::Slot { &SLOT_EVENTS[..] } else { &[] };
+        self.run_events(&[others, of_slot, &[*drain]].concat())
     }
 
     /// As [`Self::run`], with one more rolling update, which stops instances that exit in the other way.
@@ -106,11 +129,17 @@ impl Scenario {
     fn run_events(self, events: &[(&'static str, Event)]) -> Result<Report> {
         let mut trial = Trial::start(self)?;
         let rows = events.iter().map(|(name, event)| trial.measure(name, *event).context(*name));
-        let report = Report { title: self.title(), rows: rows.collect::<Result<_>>()? };
-        if report.is_met() || !self.is_declared {
-            trial.cluster.lab.passed();
+        let report = Report { title: self.title(), paths: self.paths(), rows: rows.collect::<Result<_>>()? };
+        match self.direct {
+            Direct::Slot if report.is_met() => trial.check_guard()?,
+            direct if report.is_met() || direct == Direct::UndeclaredPort => trial.cluster.lab.passed(),
+            _ => {}
         }
         Ok(report)
+    }
+
+    fn paths(self) -> [Path; 2] {
+        [if self.direct == Direct::Slot { Path::Slot } else { Path::KernelPort }, Path::Ingress]
     }
 
     fn title(self) -> String {
@@ -118,13 +147,17 @@ impl Scenario {
             Exit::Graceful => "finishes its open requests",
             Exit::Abrupt => "exits abruptly after its shutdown_delay",
         };
-        let port = if self.is_declared { "declared" } else { "not declared" };
-        format!("{} POST/s on each path; the application {exit}; the kernel port is {port} as HTTP", self.rate)
+        let direct = match self.direct {
+            Direct::DeclaredPort => "the kernel port is declared as HTTP",
+            Direct::UndeclaredPort => "the kernel port is not declared as HTTP",
+            Direct::Slot => "the balancer follows the route tags",
+        };
+        format!("{} POST/s on each path; the application {exit}; {direct}", self.rate)
     }
 }
 
 struct Trial {
-    /// In the order of [`Path::ALL`], as are the outcomes of the present event.
+    /// In the order of [`Scenario::paths`], as are the outcomes of the present event.
     posts: [Posts; 2],
     outcomes: [EventReport; 2],
     /// When the present event began.
@@ -136,27 +169,40 @@ struct Trial {
 
 impl Trial {
     fn start(scenario: Scenario) -> Result<Trial> {
-        let cluster = crate::app::start_container_cluster("alb", 3)?;
-        let job = Job { scenario, count: 2, release: 1, canaries: 0 };
+        let mut cluster = Cluster::create("alb", ClusterOptions { servers: 1, nodes: 3 })?;
+        if scenario.direct == Direct::Slot {
+            let settings = cluster.lab.dir().join("slots.hcl");
+            std::fs::write(&settings, slot::AGENT_SETTINGS)?;
+            cluster.agent_flags.extend(["--config".to_owned(), settings.display().to_string()]);
+        }
+        crate::app::start_with_image(&mut cluster)?;
+        let job = Job { scenario, count: 2, release: 1, canaries: 0, further_tag: "" };
         job.submit(&cluster)?;
         job.wait_until_deployed(&cluster)?;
-        let balancer = Balancer::start(&cluster)?;
+        let balancer = Balancer::start(&cluster, scenario.paths())?;
         let [kernel, ingress] =
-            Path::ALL.map(|path| Posts::start(&balancer.machine, Balancer::address(path), scenario.rate));
+            scenario.paths().map(|path| Posts::start(&balancer.machine, Balancer::address(path), scenario.rate));
         let posts = [kernel?, ingress?];
         let began = Instant::now();
         let mut trial = Trial { posts, outcomes: Default::default(), began, job, balancer, cluster };
         // The balancer opens its connections to the first two instances. These requests count for the first event.
         trial.sample(1)?;
+        trial.await_direct_path()?;
         Ok(trial)
     }
 
     fn measure(&mut self, name: &'static str, event: Event) -> Result<Row> {
         event(self)?;
+        self.await_direct_path()?;
         // A connection that has broken while idle fails the next request.
         self.sample(1)?;
         let took = std::mem::replace(&mut self.began, Instant::now()).elapsed();
         Ok(Row { event: name, took, outcomes: std::mem::take(&mut self.outcomes) })
+    }
+
+    /// Each event begins with requests that pass no proxy.
+    fn await_direct_path(&mut self) -> Result<()> {
+        if self.job.scenario.direct == Direct::Slot { self.await_shortcut() } else { Ok(()) }
     }
 
     /// What became of the requests that were sent since the last call.
@@ -184,6 +230,7 @@ impl Trial {
         const SAMPLE_SECONDS: u32 = 2;
         self.job.count = 6;
         self.deploy()?;
+        self.await_direct_path()?;
         self.take()?;
         let mut left = u64::from(REBALANCE_SECONDS * self.job.scenario.rate);
         loop {

@@ -18,27 +18,35 @@ impl Pair<'_> {
     /// Connections to the port of the client's machine then lead to `target`, as the server's machine reaches it.
     pub fn start(&self, lab: &Lab, target: SocketAddr) -> Result<[Process; 2]> {
         let Pair { client, server, server_address, port, buffer_bytes } = *self;
-        let pem = lab.dir().join(format!("sidecar-{port}.pem")).display().to_string();
-        let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
-        netns::sh(&format!("openssl req -x509 {key} -subj /CN=sidecar -keyout {pem} -out {pem}.crt"))?;
-        std::fs::write(&pem, [std::fs::read(format!("{pem}.crt"))?, std::fs::read(&pem)?].concat())?;
-        let tls = format!(
-            "ssl crt {pem} ca-file {pem}.crt verify required ssl-min-ver TLSv1.3 ciphersuites TLS_AES_128_GCM_SHA256"
-        );
-        let start = |machine: &Machine, side: &str, bind: String, target: String| {
-            let config = format!(
-                "global\n  nbthread 1\n  maxconn 4096\n  tune.bufsize {buffer_bytes}\ndefaults\n  mode tcp\n  \
-                 timeout connect 2s\n  timeout client 30s\n  timeout server 30s\nlisten web\n  bind {bind}\n  \
-                 server a {target}\n"
-            );
-            let name = format!("haproxy-{side}-{port}");
-            let file = lab.dir().join(format!("{name}.cfg"));
-            std::fs::write(&file, config)?;
-            lab.spawn(machine, &name, &["haproxy", "-db", "-f", &file.to_string_lossy()])
-        };
+        let tls = mutual_tls(lab, &port.to_string())?;
+        let outbound = format!("listen web\n  bind 0.0.0.0:{port}\n  server a {server_address}:{port} {tls}\n");
+        let inbound = format!("listen web\n  bind 0.0.0.0:{port} {tls}\n  server a {target}\n");
         Ok([
-            start(client, "outbound", format!("0.0.0.0:{port}"), format!("{server_address}:{port} {tls}"))?,
-            start(server, "inbound", format!("0.0.0.0:{port} {tls}"), target.to_string())?,
+            start(lab, client, &format!("outbound-{port}"), buffer_bytes, &outbound)?,
+            start(lab, server, &format!("inbound-{port}"), buffer_bytes, &inbound)?,
         ])
     }
+}
+
+/// Creates a certificate, and returns the options with which a `bind` and a `server` both show and require it.
+pub fn mutual_tls(lab: &Lab, name: &str) -> Result<String> {
+    let pem = lab.dir().join(format!("sidecar-{name}.pem")).display().to_string();
+    let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+    netns::sh(&format!("openssl req -x509 {key} -subj /CN=sidecar -keyout {pem} -out {pem}.crt"))?;
+    std::fs::write(&pem, [std::fs::read(format!("{pem}.crt"))?, std::fs::read(&pem)?].concat())?;
+    Ok(format!(
+        "ssl crt {pem} ca-file {pem}.crt verify required ssl-min-ver TLSv1.3 ciphersuites TLS_AES_128_GCM_SHA256"
+    ))
+}
+
+/// Starts HAProxy with one thread. `sections` continues its `defaults`.
+pub fn start(lab: &Lab, machine: &Machine, name: &str, buffer_bytes: usize, sections: &str) -> Result<Process> {
+    let config = format!(
+        "global\n  nbthread 1\n  maxconn 4096\n  tune.bufsize {buffer_bytes}\ndefaults\n  mode tcp\n  \
+         timeout connect 2s\n  timeout client 30s\n  timeout server 30s\n{sections}"
+    );
+    let name = format!("haproxy-{name}");
+    let file = lab.dir().join(format!("{name}.cfg"));
+    std::fs::write(&file, config)?;
+    lab.spawn(machine, &name, &["haproxy", "-db", "-f", &file.to_string_lossy()])
 }

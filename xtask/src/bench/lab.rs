@@ -458,7 +458,7 @@ fn far_away(cluster: &Cluster) -> Result<(Machine, Machine)> {
 }
 
 /// A namespace behind a veth of `host`. `subnet` is three bytes of an address: the host's ends in 1, and its own in 2.
-fn add_container(cluster: &Cluster, host: &Machine, name: &str, subnet: &str) -> Result<Machine> {
+pub(super) fn add_container(cluster: &Cluster, host: &Machine, name: &str, subnet: &str) -> Result<Machine> {
     let inner = cluster.lab.machine(name)?;
     netns::sh(&format!(
         "ip link add inner netns {} type veth peer name eth0 netns {}",
@@ -475,7 +475,7 @@ fn add_container(cluster: &Cluster, host: &Machine, name: &str, subnet: &str) ->
     Ok(inner)
 }
 
-fn translate(balancer: &Machine, address: &str, backend: &str) -> Result<()> {
+pub(super) fn translate(balancer: &Machine, address: &str, backend: &str) -> Result<()> {
     let quiet = "net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0";
     balancer.sh(&format!("sysctl -qw net.ipv4.ip_forward=1 {quiet}"))?;
     for rule in [

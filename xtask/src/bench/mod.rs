@@ -18,6 +18,7 @@ mod jobs;
 mod lab;
 mod mesh;
 mod scheduling;
+mod seed_path;
 mod volumes;
 mod web;
 
@@ -34,7 +35,7 @@ use std::process::ExitCode;
 pub enum Benchmark {
     /// The cost of a node's agent.
     Agent,
-    /// Failed requests behind a load balancer.
+    /// Failed requests behind a load balancer, and the throughput of slots.
     Alb,
     /// Scaling by traffic: its decisions beside those of Kubernetes, its cost, and waking from zero.
     Autoscaling,

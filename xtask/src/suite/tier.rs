@@ -45,6 +45,7 @@ const QUICK_CRATES: &[&str] = &[
     "route-tags",
     "scalar",
     "scheduler",
+    "slots",
     "sso",
     "template",
     "traffic",

@@ -5,6 +5,7 @@ mod certificates;
 mod cluster;
 mod drops;
 mod flows;
+mod haproxy;
 mod metrics;
 mod node;
 mod plain;
@@ -68,6 +69,8 @@ enum Command {
     /// List flows to a node's instances and its own TCP connections to services, latest first; or stream packet
     /// events
     Flows(flows::Options),
+    /// Print a configuration with which HAProxy sends requests past the ingress, to the nodes' slots
+    Haproxy(haproxy::Options),
     /// List a node's ports, each with its owner and the clients that it admits
     Ports {
         #[command(flatten)]
@@ -126,6 +129,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         Some(Command::Tap(options)) => tap::run(endpoint, options),
         Some(Command::Trace(options)) => trace::run(endpoint, options),
         Some(Command::Flows(options)) => flows::run(endpoint, options),
+        Some(Command::Haproxy(options)) => haproxy::run(endpoint, options),
         Some(Command::Ports { node, json }) => ports::run(&node.resolve(endpoint)?, *json),
         Some(Command::Drops { node, all, json }) => drops::run(&node.resolve(endpoint)?, *all, *json),
     }

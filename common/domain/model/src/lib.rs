@@ -115,6 +115,7 @@ pub use routing::mapped_ipv6::MappedIpv6Prefix;
 pub use routing::node::{RoutedNode, overlay_address};
 pub use routing::nodes::{NodeChange, RoutedNodes};
 pub use routing::scaling::{ServiceScaling, Standby};
+pub use routing::slots::{HostPath, Slot, SlotRules, Slots};
 pub use routing::{
     RoutedAllocs, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };

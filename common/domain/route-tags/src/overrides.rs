@@ -87,6 +87,13 @@ enum CommandError {
 }
 
 impl Overrides {
+    /// The key in which, and below which, operators override routes.
+    pub const KEY: &str = "fabio/config";
+
+    pub fn is_key(key: &str) -> bool {
+        key.strip_prefix(Self::KEY).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+
     /// Parses the texts, which must be sorted by their keys.
     pub fn parse<'a>(texts: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut overrides = Self::default();

@@ -28,7 +28,7 @@ pub use blocks::client::{
 pub use blocks::consul_api::{ConsulApi, Definition};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
 pub use blocks::federation::Federation;
-pub use blocks::ingress::{AuthScheme, ClientCertificates, ExternalAuth, Ingress};
+pub use blocks::ingress::{AuthScheme, ClientCertificates, ExternalAuth, Ingress, SlotPorts};
 pub use blocks::join::{Join, JoinCertificate, Secret};
 pub use blocks::listeners::{Addresses, Listener, Listeners, Ports, UnixSockets};
 pub use blocks::log_sinks::{LogSink, SyslogEndpoint};

@@ -1,5 +1,5 @@
-//! Clients for cloud APIs: server discovery and node attributes; for AWS also Secrets Manager, S3 and Auto Scaling
-//! lifecycle hooks.
+//! Clients for cloud APIs: server discovery and node attributes; for AWS also Secrets Manager, S3, Auto Scaling
+//! lifecycle hooks and the rules of load balancers.
 //!
 //! ```text
 //!  "s1.example:4647" ───────────────────────────────DNS──► addresses
@@ -16,6 +16,7 @@ mod http;
 pub use aws::autoscaling::{Instance, Notices};
 pub use aws::client::AwsClient;
 pub use aws::ecr::ecr_region;
+pub use aws::listener::{Listener, ListenerRule, RuleCondition};
 pub use aws::s3::{Bucket, Upload};
 pub use aws::secrets_manager::Secret;
 pub use aws::sigv4::AwsCredentials;

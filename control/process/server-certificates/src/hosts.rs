@@ -7,12 +7,10 @@ use model::RoutingSnapshot;
 use model::namespace::{self, DEFAULT};
 use pki::SealKey;
 use pki::external::leaf::Leaf;
-use route_tags::{Overrides, Route, ServiceTags};
+use route_tags::{Route, ServiceTags};
 use server_core::auth::variables;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The keys in which operators override routes.
-pub(super) const ROUTE_OVERRIDES: &str = "fabio/config";
 /// A supplied certificate stops covering its hosts this many seconds before it expires, so that there is no gap.
 const TAKEOVER_SECS: u64 = 3600;
 
@@ -62,15 +60,7 @@ impl Selection {
 
 impl RoutedHosts {
     pub fn of(catalog: &Catalog, routing: &RoutingSnapshot) -> Self {
-        let mut texts = Vec::new();
-        for entry in catalog.store().kv_prefix(ROUTE_OVERRIDES) {
-            let rest = &entry.key[ROUTE_OVERRIDES.len()..];
-            if rest.is_empty() || rest.starts_with('/') {
-                texts.push((entry.key.as_str(), String::from_utf8_lossy(&entry.value)));
-            }
-        }
-        let overrides = Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)));
-
+        let overrides = catalog.route_overrides(|_| true);
         let names: BTreeSet<&str> = routing.services.keys().map(String::as_str).chain(overrides.services()).collect();
         let mut hosts = Self::default();
         for name in names {

@@ -1,7 +1,7 @@
 //! The duty that gets certificates from one CA and renews them: it carries out what `plan` decides.
 
 use super::error::SourceError;
-use super::hosts::{ROUTE_OVERRIDES, RoutedHosts, Selection, SuppliedNames};
+use super::hosts::{RoutedHosts, Selection, SuppliedNames};
 use super::now_secs;
 use super::plan::{Plan, plan};
 use super::store::{PEM_BYTES_MAX, Source, Store, StoreError, Stored, problem_text};
@@ -51,7 +51,8 @@ pub(super) struct Issuance<'a, I> {
 
 impl<I: Issuer> Issuance<'_, I> {
     pub async fn run(self) {
-        let topics = vec![Topic::Routing, Topic::Table(Table::Variables), Topic::Keys(ROUTE_OVERRIDES.to_owned())];
+        let topics =
+            vec![Topic::Routing, Topic::Table(Table::Variables), Topic::Keys(route_tags::Overrides::KEY.to_owned())];
         let changes = self.store.replica.watches().subscribe(topics);
         let mut routing = Routing::default();
         loop {

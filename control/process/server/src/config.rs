@@ -402,6 +402,8 @@ pub struct AwsConfig {
     pub management_token: Option<Secret>,
     /// Gets the public keys of workload identities.
     pub jwks_bucket: Option<Bucket>,
+    /// Its rules follow the route tags.
+    pub listener: Option<cloud::Listener>,
     pub instance: Option<Instance>,
 }
 
@@ -416,6 +418,7 @@ impl AwsConfig {
             join_token: secret(&settings.join_token_secret),
             management_token: secret(&settings.management_token_secret),
             jwks_bucket: settings.jwks_bucket.as_deref().map(|name| Bucket::new(client, name, "")),
+            listener: settings.listener.as_deref().map(|arn| cloud::Listener::new(client, arn)),
             instance: settings.autoscaling_group.as_ref().map(|_| Instance::new(client, &hooks)),
         }
     }

@@ -26,6 +26,12 @@ pub struct Options {
     pub prefers_cluster_certificates: bool,
     /// Passthrough ports, on the IP address of `listen`.
     pub tcp_ports: Vec<u16>,
+    /// Further ports for HTTP on that address, at which the kernel may hand connections to an instance instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slot_ports: Vec<u16>,
+    /// How long the load balancer that uses them keeps an idle connection. Only the agent needs it.
+    #[serde(skip)]
+    pub balancer_idle_timeout: Duration,
     /// Address for `/health`, which is public, and for `/routes`, `/api/routes` and `/metrics`, which only this
     /// machine can read.
     pub admin: SocketAddr,
@@ -185,6 +191,8 @@ impl Default for Options {
             is_tls_port_optional: false,
             prefers_cluster_certificates: false,
             tcp_ports: Vec::new(),
+            slot_ports: Vec::new(),
+            balancer_idle_timeout: Duration::ZERO,
             admin: everywhere(9998),
             interfaces: None,
             matcher: Matcher::Prefix,
@@ -290,8 +298,12 @@ impl Options {
     /// All addresses on which the ingress listens.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> + use<> {
         let secure = self.secure.as_ref().map(|secure| secure.listen);
-        let ports: Vec<SocketAddr> =
-            self.tcp_ports.iter().map(|port| SocketAddr::new(self.listen.ip(), *port)).collect();
+        let ports: Vec<SocketAddr> = self
+            .tcp_ports
+            .iter()
+            .chain(&self.slot_ports)
+            .map(|port| SocketAddr::new(self.listen.ip(), *port))
+            .collect();
         let only = self.is_health_only.then_some(self.admin);
         let all = [Some(self.listen), secure, Some(self.admin)].into_iter().flatten().chain(ports);
         all.filter(move |address| only.is_none_or(|only| only == *address))
@@ -313,6 +325,11 @@ impl Options {
     /// over to a successor.
     pub fn is_passthrough(&self, address: SocketAddr) -> bool {
         address.ip() == self.listen.ip() && self.tcp_ports.contains(&address.port())
+    }
+
+    /// Whether this is a slot's port. All threads share its socket, too.
+    pub fn is_slot(&self, address: SocketAddr) -> bool {
+        address.ip() == self.listen.ip() && self.slot_ports.contains(&address.port())
     }
 
     pub fn limits(&self) -> Limits {

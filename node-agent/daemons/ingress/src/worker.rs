@@ -92,6 +92,8 @@ pub struct Listener {
 #[derive(Clone)]
 pub enum Protocol {
     Http,
+    /// HTTP on connections that do not last long, because the kernel may be able to serve their successors.
+    Slot,
     /// TLS, which is terminated here if there are certificates, unless the server name has a passthrough route.
     Tls(Option<Arc<ServerConfig>>),
     /// Any protocol: connections to this port are passed through.

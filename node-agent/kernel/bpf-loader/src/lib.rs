@@ -59,8 +59,8 @@ pub use mesh_sockets::{MeshSockets, Redirected, mesh_pins};
 pub use netdev::iptables_legacy::{legacy_chain_needing_rule, legacy_tables};
 pub use netdev::mtu::interface_mtu;
 pub use netdev::{
-    InterfaceError, enable_tx_offloads, enabled_features, netns_cookie, rss_hashes_udp_ports, set_feature, set_gro,
-    set_tx_checksum_offload,
+    InterfaceError, enable_tx_offloads, enabled_features, in_netns, netns_cookie, rss_hashes_udp_ports, set_feature,
+    set_gro, set_tx_checksum_offload,
 };
 pub use packet::http::Phase as HttpPhase;
 pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};

@@ -96,6 +96,7 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
     };
     let nodes = (0..NODES).map(node).map(Arc::new).collect();
     Snapshot {
+        shortcuts: Vec::new(),
         node_id: node_id(0),
         now: NOW,
         routing: RoutingSnapshot {

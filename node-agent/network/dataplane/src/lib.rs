@@ -40,7 +40,7 @@ pub use indices::{
 pub use problem::{RouteProblem, RouteProblemKind};
 pub use route_tags::edge as tags;
 pub use routes::{BackendRoute, BackendState, FrontendRoute, FrontendSource, ServiceRoutes};
-pub use snapshot::{LocalEndpoint, Mac, Snapshot, Uplink};
+pub use snapshot::{LocalEndpoint, Mac, SlotInstance, SlotShortcut, Snapshot, Uplink};
 pub use tags::{KernelPort, Proto};
 pub use trace::{Observed, explain, is_refused};
 

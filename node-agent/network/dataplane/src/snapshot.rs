@@ -31,6 +31,26 @@ pub struct Snapshot {
     pub neighbours: OrdMap<IpAddr, Mac>,
     /// Nodes whose allocations are reached by direct routes; `None` if all traffic uses tunnels.
     pub routed: Option<Arc<BTreeSet<IpAddr>>>,
+    /// [`crate::update`] does not look for changes of these.
+    pub shortcuts: Vec<SlotShortcut>,
+}
+
+/// A port of the ingress at which local instances have connections from a load balancer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotShortcut {
+    pub port: u16,
+    pub service: String,
+    /// The load balancer's addresses.
+    pub clients: Vec<IpNet>,
+    pub instances: Vec<SlotInstance>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlotInstance {
+    pub address: std::net::SocketAddrV4,
+    pub network: model::InstanceNetwork,
+    /// Whether it gets new connections.
+    pub takes_connections: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -43,6 +43,7 @@ use agent_core::node::repairs::Repairs;
 use agent_core::util::pulse::Pulse;
 use agent_daemons::resolver::DnsClient;
 use bpf_loader::{AttemptTable, TrafficTable};
+pub use connections::shortcuts::SlotSettings;
 use daemon::DaemonDir;
 use dataplane::{Fences, KernelPort};
 use futures::future::BoxFuture;
@@ -88,6 +89,7 @@ pub struct NetConfig {
     pub data_path: DataPathConfig,
     pub dns: DnsServerConfig,
     pub has_ingress: bool,
+    pub slots: SlotSettings,
     pub resolver: DaemonDir,
     /// Other addresses on which this agent listens.
     pub binds: Vec<SocketAddr>,

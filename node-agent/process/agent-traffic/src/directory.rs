@@ -97,6 +97,10 @@ impl<'a> Directory<'a> {
         let mut nodes = self.routing.nodes.iter();
         nodes.any(|node| node.address == address || model::overlay_address(&node.blocks) == Some(address))
     }
+
+    pub fn is_slot(&self, port: u16) -> bool {
+        self.routing.slots.at(port).is_some()
+    }
 }
 
 /// Instances are registered with the IPv4 address that an IPv6 address of the overlay is mapped from.

@@ -233,7 +233,8 @@ fn target(
         },
         OriginalDst::NodePort(port) => match kernel_ports.get(&KernelPort { port, proto: ends.proto }) {
             Some(service) => (service, Some(route_name(port, ends.proto))),
-            None => (&first_instance()?.service, None),
+            // The ingress counts what it serves at a slot's port itself, and is no instance.
+            None => (&first_instance()?.service, directory.is_slot(port).then(|| route_name(port, ends.proto))),
         },
         OriginalDst::Instance => {
             // The mesh proxy counts its own connections.

@@ -21,6 +21,67 @@ pub struct ClusterRoutes {
     /// Invalid overrides, and parts of this response that could not be determined.
     pub problems: Vec<String>,
     pub lagging_nodes: Vec<LaggingNode>,
+    /// For a management token, in a cluster with slots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancer: Option<Box<Balancer>>,
+}
+
+/// What a load balancer needs to follow the route tags.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Balancer {
+    pub nodes: Vec<BalancerNode>,
+    pub slots: Vec<BalancerSlot>,
+    /// The first that matches a request decides. Without one, it goes to the ingress.
+    pub rules: Vec<BalancerRule>,
+    /// The longest time for which the balancer may keep an idle connection.
+    pub idle_timeout_seconds: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BalancerNode {
+    pub name: String,
+    pub address: IpAddr,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BalancerSlot {
+    pub port: u16,
+    pub service: String,
+    /// At the ingress's admin port. It passes only for as long as the slot has these rules.
+    pub health_path: String,
+}
+
+/// It has a header, `unnormalized_path`, or a path.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct BalancerRule {
+    /// Matches requests that have this header.
+    pub header: String,
+    /// Matches paths with an empty or a dot segment, or with an escape.
+    pub unnormalized_path: bool,
+    /// Empty for all. It may begin with `*`.
+    pub host: String,
+    /// A prefix.
+    pub path: String,
+    /// `None` for the ingress.
+    pub slot: Option<u16>,
+}
+
+/// How a load balancer's requests reach a route's instances.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Way {
+    /// Whether the nodes' kernels hand them over, and not the ingress.
+    pub kernel: bool,
+    /// Why not.
+    pub reason: String,
+    /// The port of the slot to which they are sent.
+    pub slot: Option<u16>,
+    /// What the kernels have handed over at that port, for all of its routes together.
+    pub slot_traffic: Option<TrafficMetrics>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,6 +117,9 @@ pub struct Route {
     /// For a virtual address: of all its ports together.
     pub traffic: Option<TrafficMetrics>,
     pub targets: Vec<Target>,
+    /// For an HTTP route, in a cluster with slots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub way: Option<Way>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,6 +50,7 @@ pub(super) fn change(number: u64) -> MeshChange {
         1 => MeshChange::SetDefaultMode(MtlsMode::ALL[choice % 3]),
         2 => MeshChange::SetAudit { scope, audits: [true, false].get(choice).copied() },
         3 => MeshChange::SetClosesRevoked(choice < 2),
+        _ if choice == 3 => MeshChange::SetSlots(slots(number)),
         _ => MeshChange::Advance(rollout(number)),
     }
 }
@@ -66,7 +67,17 @@ pub(super) fn state(number: u64) -> MeshState {
         rollout: Arc::new(rollout(number)),
         entries: (0..number % 3).map(entry).map(|entry| (entry.key(), Arc::new(entry))).collect(),
         config_index: Index(number),
+        slots: Arc::new(slots(number)),
     }
+}
+
+pub(super) fn slots(number: u64) -> model::Slots {
+    let at = |host: &str, path: &str| model::HostPath { host: host.to_owned(), path: path.to_owned() };
+    let wanted = model::SlotRules { routes: [at("", "/")].into(), exceptions: [at("*.example.com", "/a")].into() };
+    let assumed = model::SlotRules { routes: [at("", "/"), at("a.com", "/b")].into(), ..wanted.clone() };
+    let slot =
+        model::Slot { port: 9990, service: "web".to_owned(), wanted, assumed, has_foreign_rule: number % 3 == 1 };
+    model::Slots { assigned: vec![slot], index: Index(number) }
 }
 
 pub(super) fn routed(number: u64) -> RoutedMesh {

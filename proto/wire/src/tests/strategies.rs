@@ -285,6 +285,7 @@ fn task_state() -> impl Strategy<Value = TaskState> {
                     awaited_port: (restarts == 7).then_some(81),
                     listening_since: started_at,
                     udp_ports: vec![80],
+                    keep_alive_ports: vec![8080],
                     full_volume: if failed { "data" } else { "" }.to_owned(),
                     killed_processes: restarts,
                     has_image_volumes: restarts == 7,
@@ -1708,6 +1709,7 @@ fn instance() -> impl Strategy<Value = Instance> {
                 has_static_port: !numbers.4,
                 is_unbound: numbers.4,
                 has_udp_socket: !numbers.4,
+                keeps_idle_connections: numbers.4,
                 hidden_host_port: numbers.4.then_some(20_001),
                 connect: if numbers.4 { model::ConnectMode::Native } else { model::ConnectMode::Transparent },
                 protocol: numbers.4.then_some(model::ProxyProtocol::Grpc),
@@ -1771,6 +1773,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
                 .map(|node| (node.name.clone(), Arc::new(node)))
                 .collect(),
             addresses: Arc::new(addresses()),
+            slots: Arc::new(super::mesh::slots(4)),
             mesh: mesh::routed(generation),
             federation: super::federation::routed(generation),
             ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
@@ -1855,6 +1858,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                     .into(),
                 ),
                 addresses: Some(Arc::new(addresses())),
+                slots: Some(Arc::new(super::mesh::slots(4))),
                 digest: (base % 2 == 0).then_some(base),
             })
         }),

@@ -22,6 +22,7 @@ defaults
   option forwardfor
   balance roundrobin
   http-reuse always
+  option idle-close-on-response
   retries 0
   retry-on none
   timeout connect 10s
@@ -35,19 +36,31 @@ defaults
 pub struct Balancer {
     pub machine: Machine,
     process: Process,
+    paths: [Path; 2],
+    config: String,
 }
 
 impl Balancer {
     /// Starts it on a machine of its own, with a listener for each path, whose targets are all nodes.
-    pub fn start(cluster: &Cluster) -> Result<Balancer> {
+    pub fn start(cluster: &Cluster, paths: [Path; 2]) -> Result<Balancer> {
         let machine = cluster.add_machine("alb", &ADDRESS.to_string())?;
-        let file = cluster.lab.dir().join("haproxy.cfg");
-        std::fs::write(&file, DEFAULTS.to_owned() + &Path::ALL.map(|path| listener(cluster, path)).concat())?;
-        let process = cluster.lab.spawn(&machine, "haproxy", &["haproxy", "-db", "-f", &file.to_string_lossy()])?;
-        let listens = || Ok((machine.sh("ss -Hltn")?.lines().count() == Path::ALL.len()).then_some(()));
+        let config = write_config(cluster, paths)?;
+        let file = config_file(cluster);
+        let process =
+            cluster.lab.spawn(&machine, "haproxy", &["haproxy", "-W", "-db", "-f", &file.to_string_lossy()])?;
+        let listens = || Ok((machine.sh("ss -Hltn")?.lines().count() == paths.len()).then_some(()));
         crate::wait_for("HAProxy to listen", super::TIMEOUT, listens)
             .with_context(|| format!("`cargo xtask setup` installs HAProxy; its log: {}", process.log()))?;
-        Ok(Balancer { machine, process })
+        Ok(Balancer { machine, process, paths, config })
+    }
+
+    /// Reloads it if the slots have changed. The successor takes over the listening sockets.
+    pub fn follow_tags(&mut self, cluster: &Cluster) -> Result<()> {
+        let config = write_config(cluster, self.paths)?;
+        if std::mem::replace(&mut self.config, config) != self.config {
+            self.process.signal(nix::sys::signal::Signal::SIGUSR2)?;
+        }
+        Ok(())
     }
 
     pub fn address(path: Path) -> SocketAddr {
@@ -57,11 +70,28 @@ impl Balancer {
     /// Whether health checks have taken the node out of both listeners.
     pub fn has_dropped(&self, node: &str) -> bool {
         let log = self.process.log();
-        Path::ALL.iter().all(|path| {
+        // The printed configuration names backends and servers itself.
+        self.paths.iter().filter(|path| **path != Path::Slot).all(|path| {
             let last = |state: &str| log.rfind(&format!("Server {}/{node} is {state}", path.port()));
             last("DOWN") > last("UP")
         })
     }
+}
+
+fn config_file(cluster: &Cluster) -> std::path::PathBuf {
+    cluster.lab.dir().join("haproxy.cfg")
+}
+
+fn write_config(cluster: &Cluster, paths: [Path; 2]) -> Result<String> {
+    let mut config = DEFAULTS.to_owned();
+    for path in paths {
+        config += &match path {
+            Path::Slot => cluster.meshctl(&["route", "haproxy", "-bind", &Balancer::address(path).to_string()])? + "\n",
+            _ => listener(cluster, path),
+        };
+    }
+    std::fs::write(config_file(cluster), &config)?;
+    Ok(config)
 }
 
 fn listener(cluster: &Cluster, path: Path) -> String {

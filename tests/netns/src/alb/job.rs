@@ -1,12 +1,12 @@
 //! The job behind the load balancer, and what the cluster says about it.
 
-use super::{Exit, Scenario, TIMEOUT};
+use super::{Direct, Exit, Scenario, TIMEOUT};
 use crate::{Cluster, app, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::net::SocketAddr;
 
-const NAME: &str = "shop";
+pub const NAME: &str = "shop";
 
 /// A version of the job.
 pub struct Job {
@@ -14,6 +14,8 @@ pub struct Job {
     pub count: usize,
     pub release: u32,
     pub canaries: usize,
+    /// Empty for none.
+    pub further_tag: &'static str,
 }
 
 impl Job {
@@ -43,8 +45,13 @@ impl Job {
     }
 
     fn text(&self) -> String {
-        let Job { scenario, count, release, canaries } = self;
-        let protocol = if scenario.is_declared { " app_protocol=http" } else { "" };
+        let Job { scenario, count, release, canaries, further_tag } = self;
+        let port = match scenario.direct {
+            Direct::DeclaredPort => "urlprefix-:80 proto=tcp app_protocol=http",
+            Direct::UndeclaredPort => "urlprefix-:80 proto=tcp",
+            Direct::Slot => "",
+        };
+        let tags: Vec<&str> = [port, "urlprefix-/", further_tag].into_iter().filter(|tag| !tag.is_empty()).collect();
         let meta = if scenario.prefers_node { r#""mesh.node" = "prefer""# } else { "" };
         let (exit, shutdown_delay) = match scenario.exit {
             Exit::Graceful => ("graceful", "0s"),
@@ -73,7 +80,7 @@ job "{NAME}" {{
     service {{
       name = "{NAME}"
       port = "http"
-      tags = ["urlprefix-:80 proto=tcp{protocol}", "urlprefix-/"]
+      tags = {tags:?}
       meta = {{ {meta} }}
       check {{
         type     = "http"
@@ -106,7 +113,7 @@ pub fn wait_for_routes(cluster: &Cluster, count: usize) -> Result<()> {
     for node in &cluster.nodes {
         wait_for(&format!("{} to route to {count} instances", node.name), TIMEOUT, || {
             let routes: Vec<Value> = serde_json::from_str(&node.machine.sh("curl -sf 127.0.0.1:9998/api/routes")?)?;
-            let routed = routes.iter().filter(|route| route["dst"] != "").count();
+            let routed = routes.iter().filter(|route| route["dst"] != "" && route["service"] == NAME).count();
             // A node that prefers its own instances has no share for the others.
             let report: Value = serde_json::from_str(&cluster.meshctl_on(&node.machine, &["route", "--json", NAME])?)?;
             let backends = report["services"][0]["backends"].as_array().into_iter().flatten();
@@ -130,7 +137,7 @@ pub fn address_of(cluster: &Cluster, alloc_id: &str) -> Result<SocketAddr> {
     Ok(format!("{}:{}", instance["Address"].as_str().unwrap_or_default(), instance["Port"]).parse()?)
 }
 
-fn api(cluster: &Cluster, path: &str) -> Result<Value> {
+pub fn api(cluster: &Cluster, path: &str) -> Result<Value> {
     serde_json::from_str(&cluster.meshctl(&["operator", "api", path])?)
         .with_context(|| format!("invalid JSON at {path}"))
 }

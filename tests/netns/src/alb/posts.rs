@@ -109,7 +109,7 @@ impl Schedule {
         }
     }
 
-    /// Keeps the connection unless the request has failed.
+    /// Keeps the connection unless the request has failed, or the balancer closes it.
     fn post(&self, kept: &mut Option<Connection>, number: u32) -> Result<(u16, Answer)> {
         let mut connection = kept.take().map_or_else(|| Connection::open(self.target, RESPONSE_TIMEOUT), Ok)?;
         // Some requests are long, so that an instance hardly ever has none open.
@@ -117,7 +117,7 @@ impl Schedule {
         let body = format!("request-{number}");
         let response = connection.request("POST", &format!("/work/{milliseconds}"), &body)?;
         let answer = Answer::of(&response, &body)?;
-        *kept = Some(connection);
+        *kept = (connection.header("connection") != Some("close")).then_some(connection);
         Ok((response.status, answer))
     }
 }

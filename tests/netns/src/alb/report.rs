@@ -9,13 +9,14 @@ use std::time::Duration;
 /// The outcome of all events.
 pub struct Report {
     pub(super) title: String,
+    pub(super) paths: [Path; 2],
     pub(super) rows: Vec<Row>,
 }
 
 pub(super) struct Row {
     pub event: &'static str,
     pub took: Duration,
-    /// In the order of [`Path::ALL`].
+    /// In the order of the paths.
     pub outcomes: [EventReport; 2],
 }
 
@@ -40,7 +41,7 @@ impl Report {
     /// Each outcome with its event, the event's duration and the path.
     pub fn outcomes(&self) -> impl Iterator<Item = (&str, Duration, &str, &EventReport)> {
         self.rows.iter().flat_map(|row| {
-            Path::ALL.into_iter().zip(&row.outcomes).map(|(path, outcome)| (row.event, row.took, path.name(), outcome))
+            self.paths.into_iter().zip(&row.outcomes).map(|(path, outcome)| (row.event, row.took, path.name(), outcome))
         })
     }
 
@@ -89,7 +90,7 @@ impl fmt::Display for Report {
         writeln!(f, "event                       took  path             sent  per s  failed  target")?;
         for Row { event, took, outcomes } in &self.rows {
             let labels = [format!("{event:<24}{:>6.1} s", took.as_secs_f64()), String::new()];
-            for ((label, path), outcome) in labels.iter().zip(Path::ALL).zip(outcomes) {
+            for ((label, path), outcome) in labels.iter().zip(self.paths).zip(outcomes) {
                 let EventReport { sent, failed, remark, first_error, .. } = outcome;
                 let verdict = if outcome.is_met() { "met" } else { "MISSED" };
                 let error = first_error.iter().map(|error| format!(" first error: {error}")).collect::<String>();

@@ -123,7 +123,7 @@ fn render_service(service: &Service, routes: &[&Route], limit: usize) -> String 
     let tables = [
         table(
             with_metrics(["Route", "Kind", "Instances", "Encryption"], ""),
-            routes.iter().map(route_row).collect(),
+            routes.iter().map(route_row).chain(slot_rows(routes)).collect(),
             limit,
         ),
         table(
@@ -142,6 +142,16 @@ fn render_service(service: &Service, routes: &[&Route], limit: usize) -> String 
     let body = tables.into_iter().flatten().chain((!notes.is_empty()).then(|| lines(&notes)));
     let body: Vec<String> = body.map(|part| format!("  {}", part.replace('\n', "\n  "))).collect();
     format!("{}\n{}", lines(&[title]), body.join("\n\n")).trim_end().to_owned()
+}
+
+/// The kernel counts all routes of a slot together.
+fn slot_rows(routes: &[&Route]) -> impl Iterator<Item = Vec<String>> {
+    let ways = routes.iter().filter_map(|route| route.way.as_ref());
+    let slots: BTreeMap<u16, _> = ways.filter_map(|way| Some((way.slot?, way.slot_traffic.as_ref()))).collect();
+    slots.into_iter().map(|(port, traffic)| {
+        let first = cells![format!(":{port}"), "slot", metrics::NOTHING, metrics::encryption(traffic)];
+        [&first[..], &metrics::cells(traffic)].concat()
+    })
 }
 
 fn mode(service: &Service) -> String {
@@ -201,6 +211,10 @@ fn route_notes(route: &Route, instances: &[&Target], limit: usize) -> Vec<String
         } else {
             format!("options of {}: {options}", listed(addresses.into_iter(), limit))
         }
+    }));
+    notes.extend(route.way.iter().map(|way| match way.slot.filter(|_| way.kernel) {
+        Some(port) => format!("way: the kernel, at slot {port}"),
+        None => format!("way: the ingress, because {}", way.reason),
     }));
     notes.extend(route.redirects.iter().map(|to| format!("redirect: {} to {}", to.status, to.url)));
     notes.extend(route.overrides.iter().map(|command| format!("override: {command}")));

@@ -90,6 +90,7 @@ pub fn shop() -> ClusterRoutes {
     let name = "n3".to_owned();
     let reason = "stuck".to_owned();
     ClusterRoutes {
+        balancer: None,
         generation: 41,
         window_seconds: 60,
         routes: vec![http, vip],

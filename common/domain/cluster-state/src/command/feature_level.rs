@@ -20,6 +20,7 @@ impl Command {
             }
             Command::ChunkedRestore(RestoreStep::Commit { scope: RestoreScope::Consul, .. }) => features::DATA_IDENTITY,
             Command::ChangeHostVolume(change) if never_pauses(change) => features::DATA_IDENTITY,
+            Command::ChangeMesh(crate::MeshChange::SetSlots(_)) => features::SLOTS,
             // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
             // level of each new one.
             Command::CreateToken(_)

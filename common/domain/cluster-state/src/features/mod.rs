@@ -37,6 +37,8 @@ pub const GATE_BY_DEFAULT: u32 = 15;
 /// A kernel port takes no job's dynamic port, nor its static one by naming a node's address. Namespaces are closed to each
 /// other, and an intention denies in every mode of the mesh.
 pub const CLOSED_BY_DEFAULT: u32 = 15;
+/// The leader gives services the slots that a load balancer sends their requests to.
+pub const SLOTS: u32 = 15;
 
 /// A server, an agent or a whole cluster is older than [`PREVIOUS_RELEASE`].
 #[derive(Clone, Debug, PartialEq, Eq)]

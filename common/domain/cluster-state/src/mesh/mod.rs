@@ -13,7 +13,7 @@ pub mod settings;
 use crate::mesh::intention::IntentionChange;
 use crate::mesh::rollout::Rollout;
 use crate::mesh::settings::MeshSettings;
-use model::{ConfigEntry, Index, StoredEntries};
+use model::{ConfigEntry, Index, Slots, StoredEntries};
 use std::sync::Arc;
 
 /// Everything that the catalog stores of the service mesh. Cheap to clone.
@@ -24,6 +24,7 @@ pub struct MeshState {
     pub entries: StoredEntries,
     /// When an entry or an intention last changed.
     pub config_index: Index,
+    pub slots: Arc<Slots>,
 }
 
 /// Applied as a whole or not at all.

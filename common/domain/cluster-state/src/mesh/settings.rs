@@ -1,7 +1,7 @@
 //! What operators set with `meshctl mesh`.
 
 use crate::mesh::rollout::Rollout;
-use model::{MeshScope, MtlsMode, Scoped};
+use model::{MeshScope, MtlsMode, Scoped, Slots};
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MeshSettings {
@@ -34,4 +34,6 @@ pub enum MeshChange {
     /// Stores the next step that the leader has computed. Refused unless its `index` is that of the stored rollout,
     /// from which the step must have been derived.
     Advance(Rollout),
+    /// Refused unless its `index` is that of the stored slots.
+    SetSlots(Slots),
 }

@@ -24,6 +24,8 @@ pub struct Findings {
     pub listeners: Vec<SocketAddr>,
     /// The ports of its services at which it receives datagrams from others.
     pub udp_ports: Vec<u16>,
+    /// The ports of its services that have kept an idle HTTP connection for longer than the node's load balancer does.
+    pub keep_alive_ports: Vec<u16>,
     /// The task spends a considerable part of its time waiting because of its hard CPU limit.
     pub is_throttled: bool,
     /// The last destination that the allocation's egress policy has denied, if that was recently.
@@ -140,6 +142,11 @@ impl Allocation {
     /// See [`Findings::udp_ports`].
     pub fn has_udp_socket(&self, at: SocketAddr) -> bool {
         self.findings_at(at.ip()).any(|findings| findings.udp_ports.contains(&at.port()))
+    }
+
+    /// See [`Findings::keep_alive_ports`].
+    pub fn keeps_idle_connections(&self, at: SocketAddr) -> bool {
+        self.findings_at(at.ip()).any(|findings| findings.keep_alive_ports.contains(&at.port()))
     }
 
     fn findings_at(&self, address: IpAddr) -> impl Iterator<Item = &Findings> {

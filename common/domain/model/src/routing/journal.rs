@@ -100,6 +100,7 @@ impl RoutingJournal {
             removed_external_nodes,
             servers: steps.iter().rev().find_map(|step| step.servers.clone()),
             addresses: steps.iter().rev().find_map(|step| step.addresses.clone()),
+            slots: steps.iter().rev().find_map(|step| step.slots.clone()),
             mesh: merge_mesh(steps),
             federation: merge_federation(steps),
             ipv6_prefix: self.state.ipv6_prefix,

@@ -10,6 +10,7 @@ pub mod mapped_ipv6;
 pub mod node;
 pub mod nodes;
 pub mod scaling;
+pub mod slots;
 
 use crate::diff::changed;
 use crate::discovery::builtin::RoutedServers;
@@ -26,6 +27,7 @@ use crate::routing::mapped_ipv6::MappedIpv6Prefix;
 use crate::routing::node::RoutedNode;
 use crate::routing::nodes::{NodeChange, RoutedNodes};
 use crate::routing::scaling::ServiceScaling;
+use crate::routing::slots::Slots;
 use crate::service::instance::Instance;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -48,6 +50,7 @@ pub struct RoutingSnapshot {
     /// Only DNS uses them.
     pub servers: Arc<RoutedServers>,
     pub addresses: Arc<Addresses>,
+    pub slots: Arc<Slots>,
     pub mesh: RoutedMesh,
     pub federation: RoutedFederation,
     /// `None` from a server without IPv6 support; agents then use no IPv6.
@@ -108,6 +111,8 @@ pub struct RoutingDelta {
     pub servers: Option<Arc<RoutedServers>>,
     /// Likewise.
     pub addresses: Option<Arc<Addresses>>,
+    /// Likewise.
+    pub slots: Option<Arc<Slots>>,
     pub mesh: MeshDelta,
     pub federation: FederationDelta,
     /// Never changes, but is repeated for agents that got the base from an older server.
@@ -268,6 +273,7 @@ impl RoutingSnapshot {
             removed_external_nodes,
             servers: (self.servers != newer.servers).then(|| Arc::clone(&newer.servers)),
             addresses: (self.addresses != newer.addresses).then(|| Arc::clone(&newer.addresses)),
+            slots: (self.slots != newer.slots).then(|| Arc::clone(&newer.slots)),
             mesh: self.mesh.delta_to(&newer.mesh),
             federation: self.federation.delta_to(&newer.federation),
             ipv6_prefix: newer.ipv6_prefix,
@@ -323,6 +329,9 @@ impl RoutingSnapshot {
         }
         if let Some(addresses) = delta.addresses {
             self.addresses = addresses;
+        }
+        if let Some(slots) = delta.slots {
+            self.slots = slots;
         }
         self.mesh.apply(delta.mesh);
         self.federation.apply(delta.federation);

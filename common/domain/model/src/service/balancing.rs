@@ -54,6 +54,8 @@ pub struct Balancing {
     pub is_unbound: bool,
     /// A UDP socket has been seen at the instance's port.
     pub has_udp_socket: bool,
+    /// See [`crate::Findings::keep_alive_ports`].
+    pub keeps_idle_connections: bool,
     /// The port at the node's address that leads to the instance, if the catalog shows it at another address.
     pub hidden_host_port: Option<u16>,
 }
@@ -261,6 +263,7 @@ impl Balancing {
             has_static_port: self.has_static_port && other.has_static_port,
             is_unbound: self.is_unbound && other.is_unbound,
             has_udp_socket: self.has_udp_socket || other.has_udp_socket,
+            keeps_idle_connections: self.keeps_idle_connections && other.keeps_idle_connections,
             hidden_host_port: None,
         }
     }

@@ -161,6 +161,29 @@ impl Table {
         routes.into_iter().flat_map(RouteNode::with_groups)
     }
 
+    /// The routes that are served for a host's name or pattern, whatever their ports, without their groups. Those without
+    /// a host have the empty name.
+    pub fn routes_of_host(&self, name: &str) -> impl Iterator<Item = &Arc<RouteNode>> {
+        self.host(name).into_iter().flat_map(Host::routes)
+    }
+
+    /// The routes of all hosts that have a name or pattern, in no order and without their groups.
+    pub fn routes_with_hosts(&self) -> impl Iterator<Item = &Arc<RouteNode>> {
+        self.hosts.values().flat_map(Host::routes)
+    }
+
+    /// The routes that are served and for which the service has a tag, without their groups.
+    pub fn routes_of_service(&self, service: &str) -> impl Iterator<Item = &Arc<RouteNode>> {
+        self.keys_by_service.get(service).into_iter().flat_map(|keys| keys.iter()).filter_map(move |key| {
+            let host = self.host(&key.host).filter(|host| host.owner_rank() == Some(rank(service)))?;
+            host.get(rank(service), key)
+        })
+    }
+
+    fn host(&self, name: &str) -> Option<&Host> {
+        if name.is_empty() { Some(&self.any_host) } else { self.hosts.get(name) }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.keys_by_service.is_empty()
     }
@@ -326,8 +349,7 @@ impl Table {
     }
 
     fn change(&mut self, key: &Key, service: &str, member: Option<Member>) {
-        let host = if key.host.is_empty() { Some(&self.any_host) } else { self.hosts.get(key.host.as_str()) };
-        let host = host.cloned().unwrap_or_default();
+        let host = self.host(&key.host).cloned().unwrap_or_default();
         let previous = host.get(rank(service), key);
         let route = RouteNode::rebuild(previous.map(|route| &**route), service, member).map(Arc::new);
         self.recount([previous, route.as_ref()]);

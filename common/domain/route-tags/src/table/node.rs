@@ -43,7 +43,7 @@ pub struct RouteNode {
     forwards: bool,
     is_grpc: bool,
     /// Whether no instance of any of its tags has served yet.
-    pub(crate) is_starting: bool,
+    pub is_starting: bool,
     /// Upper bound of each target's range of numbers; empty if there is no target for requests.
     bounds: Vec<u32>,
     redirects: Vec<(Arc<str>, Arc<Rules>)>,
@@ -147,6 +147,13 @@ impl RouteNode {
 
     pub fn services(&self) -> impl Iterator<Item = &str> {
         self.services.iter().map(|service| &**service)
+    }
+
+    /// The service and the rules of each tag, also of those in groups. An invalid tag has no rules.
+    pub fn tags(&self) -> impl Iterator<Item = (&str, Option<&Rules>)> {
+        self.members.iter().flat_map(|member| {
+            member.tags.iter().map(|tag| (&*member.service, tag.as_ref().map(|(rules, _)| &**rules)))
+        })
     }
 
     /// The service for which a request is counted if no instance is chosen for it.

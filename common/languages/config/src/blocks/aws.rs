@@ -16,6 +16,8 @@ pub struct Aws {
     pub management_token_secret: Option<String>,
     /// The S3 bucket to which the leader writes the public keys of workload identities.
     pub jwks_bucket: Option<String>,
+    /// The ARN of the load balancer's listener whose rules follow the route tags.
+    pub listener: Option<String>,
     pub autoscaling_group: Option<String>,
     pub launch_hook: Option<String>,
     pub termination_hook: Option<String>,
@@ -38,6 +40,9 @@ pub(crate) fn aws(top: &mut Section, reader: &mut Reader<'_>, settings: &Setting
         termination_hook: name(reader, &mut section, "termination_hook"),
         jwks_bucket: reader.parsed(&mut section, "jwks_bucket", "the name of a bucket", None, |text| {
             is_bucket_name(text).then(|| text.to_owned())
+        }),
+        listener: reader.parsed(&mut section, "listener", "the ARN of a load balancer's listener", None, |text| {
+            (text.starts_with("arn:") && text.contains(":listener/app/")).then(|| text.to_owned())
         }),
         spot_notices: reader.flag(&mut section, "spot_notices"),
         drain_deadline: reader.duration(&mut section, "drain_deadline"),
@@ -68,6 +73,7 @@ fn check(aws: &Aws, settings: &Settings, at: Position, reader: &mut Reader<'_>) 
         ("seal_key_secret", aws.seal_key_secret.is_some(), server),
         ("management_token_secret", aws.management_token_secret.is_some(), server),
         ("jwks_bucket", aws.jwks_bucket.is_some(), server),
+        ("listener", aws.listener.is_some(), server),
         ("autoscaling_group", aws.autoscaling_group.is_some(), any_hook),
         ("launch_hook", aws.launch_hook.is_some(), group),
         ("termination_hook", aws.termination_hook.is_some(), group),

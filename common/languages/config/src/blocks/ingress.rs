@@ -55,6 +55,15 @@ pub struct Ingress {
     pub access_log_format: Option<LogFormat>,
     pub shutdown_delay: Option<Duration>,
     pub tracing: Option<crate::Tracing>,
+    pub slots: Option<SlotPorts>,
+}
+
+/// The ports at which a load balancer that follows the route tags reaches this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotPorts {
+    pub ports: Vec<u16>,
+    /// For how long the balancer keeps an idle connection.
+    pub balancer_idle_timeout: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +99,8 @@ enum ExpressionError {
 }
 
 const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// That of an Application Load Balancer.
+const BALANCER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const BASIC_KEYS: [&str; 2] = ["file", "realm"];
 const EXTERNAL_KEYS: [&str; 4] = ["endpoint", "set_auth_headers", "append_auth_headers", "timeout"];
 
@@ -137,9 +148,49 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
         access_log_format: reader.checked(&mut section, "access_log_format", str::parse),
         shutdown_delay: reader.duration(&mut section, "shutdown_delay"),
         tracing: crate::blocks::otlp::tracing(&mut section, reader),
+        slots: slots(&mut section, reader),
     };
+    if ingress.slots.is_some() {
+        check_slots(&ingress, &section, reader);
+    }
     reader.finish(section, &[]);
     ingress
+}
+
+/// Parses `slots { ports = "9990,9991" }`.
+fn slots(parent: &mut Section, reader: &mut Reader<'_>) -> Option<SlotPorts> {
+    let mut section = reader.section(parent, "slots")?;
+    let hint = Some("for example \"9990,9991,9992,9993\"".to_owned());
+    if !section.has("ports") {
+        reader.problem(section.at, "`slots` requires `ports`", hint.clone());
+    }
+    let ports = reader.parsed(&mut section, "ports", "a list of at most ten ports", hint, ports);
+    let idle_timeout = duration_within(reader, &mut section, "balancer_idle_timeout", "1s", "4000s");
+    reader.finish(section, &[]);
+    Some(SlotPorts { ports: ports?, balancer_idle_timeout: idle_timeout.unwrap_or(BALANCER_IDLE_TIMEOUT) })
+}
+
+/// A request that the kernel hands to an instance passes no proxy, so no setting may ask for one on all routes.
+fn check_slots(ingress: &Ingress, section: &Section, reader: &mut Reader<'_>) {
+    if ingress.trusted_proxies.as_ref().is_none_or(Vec::is_empty) {
+        let hint = "name the load balancer's addresses there; only they are let past the proxy".to_owned();
+        reader.problem(section.at, "`slots` requires `trusted_proxies`", Some(hint));
+    }
+    let for_all_routes = [
+        ("enabled = false", ingress.enabled == Some(false)),
+        ("matcher", ingress.matcher.as_deref().is_some_and(|matcher| matcher != "prefix")),
+        ("request_id_header", ingress.request_id_header.is_some()),
+        ("proxy_protocol", ingress.proxy_protocol.is_some()),
+        ("client_certificates", ingress.client_certificates.is_some()),
+        ("gzip_content_type", ingress.gzip_content_type.is_some()),
+        ("sts", ingress.sts.is_some()),
+        ("response_timeout", ingress.response_timeout.is_some()),
+        ("max_body_bytes", ingress.max_body_bytes.is_some()),
+    ];
+    for (key, _) in for_all_routes.iter().filter(|(_, is_set)| *is_set) {
+        let hint = "requests at a slot's port may pass no proxy; remove one of the two".to_owned();
+        reader.problem(section.at, format!("`slots` conflicts with `{key}`"), Some(hint));
+    }
 }
 
 /// Parses `auth "staff" { file = "/etc/…/staff.htpasswd" }`, and those with `type = "external"`.

@@ -22,6 +22,8 @@ impl Service {
     pub const AUTO_SCALING: Self = Self { name: "autoscaling", variable: "AWS_ENDPOINT_URL_AUTO_SCALING" };
     pub const EC2: Self = Self { name: "ec2", variable: "AWS_ENDPOINT_URL_EC2" };
     pub const ECR: Self = Self { name: "ecr", variable: "AWS_ENDPOINT_URL_ECR" };
+    pub const LOAD_BALANCING: Self =
+        Self { name: "elasticloadbalancing", variable: "AWS_ENDPOINT_URL_ELASTIC_LOAD_BALANCING_V2" };
     pub const S3: Self = Self { name: "s3", variable: "AWS_ENDPOINT_URL_S3" };
     pub const SECRETS_MANAGER: Self = Self { name: "secretsmanager", variable: "AWS_ENDPOINT_URL_SECRETS_MANAGER" };
     pub const STS: Self = Self { name: "sts", variable: "AWS_ENDPOINT_URL_STS" };

@@ -3,6 +3,7 @@
 pub(crate) mod autoscaling;
 pub(crate) mod client;
 pub(crate) mod ecr;
+pub(crate) mod listener;
 pub(crate) mod profile;
 pub(crate) mod s3;
 pub(crate) mod secrets_manager;

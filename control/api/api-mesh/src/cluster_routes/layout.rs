@@ -100,6 +100,13 @@ impl<'a> Topology<'a> {
             }
         }
 
+        for service in self.routing.services.values() {
+            let bypass = service.instances.first().and_then(|instance| slots::guard_bypass(&instance.tags));
+            if let Some(problem) = bypass {
+                layout.add_problem(&service.name, problem);
+            }
+        }
+
         // Add the routes that the kernel serves: ports, and then virtual addresses.
         self.add_ports(&mut layout);
         layout

@@ -23,6 +23,7 @@ pub(crate) mod tap;
 mod tests;
 pub(crate) mod trace;
 pub(crate) mod unmatched;
+mod ways;
 
 use self::metrics::Measured;
 use crate::traffic::window;
@@ -45,8 +46,6 @@ use server::auth::connect::rules;
 use server::nodes::tunnels::TunnelError;
 use std::sync::Arc;
 
-/// The key in which, and below which, operators override routes.
-const OVERRIDES_KEY: &str = "fabio/config";
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Why a request to a node's agent has no response.
@@ -74,7 +73,7 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
         let now = server::clock::now();
         let may = &|permission: Permission<'_>| caller.may(permission);
         let sources = Sources { catalog: &catalog, measured: &measured, intentions: &intentions, may, now };
-        report::build(&sources, &catalog.routing(), &overrides(&catalog, |_| true), &selection)
+        report::build(&sources, &catalog.routing(), &catalog.route_overrides(|_| true), &selection)
     });
     let (routes, lagging) = tokio::join!(build, lag::visible(&state, &options));
 
@@ -88,18 +87,9 @@ pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiRe
     Ok(json_response(&state, &options, index, &routes))
 }
 
-/// The overrides in those keys that are wanted.
-fn overrides(catalog: &Catalog, is_wanted: impl Fn(&str) -> bool) -> Overrides {
-    let is_override = |key: &str| key == OVERRIDES_KEY || key[OVERRIDES_KEY.len()..].starts_with('/');
-    let entries =
-        catalog.store().kv_prefix(OVERRIDES_KEY).filter(|entry| is_override(&entry.key) && is_wanted(&entry.key));
-    let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
-    Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)))
-}
-
 /// Removes the commands of overrides, unless the caller may read their key.
 fn hide_overrides(explanation: &mut Explanation, may: &dyn Fn(Permission<'_>) -> bool) {
-    let may_read = may(Permission::Resource { kind: Kind::Key, name: OVERRIDES_KEY, verb: Verb::Read });
+    let may_read = may(Permission::Resource { kind: Kind::Key, name: Overrides::KEY, verb: Verb::Read });
     if let Some(route) = explanation.route.as_mut().filter(|_| !may_read) {
         route.overrides.clear();
     }

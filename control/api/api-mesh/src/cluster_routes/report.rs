@@ -1,12 +1,12 @@
 //! Joins the layout of the routes with their metrics and causes, and leaves out what the caller may not read.
 
-use super::OVERRIDES_KEY;
 use super::causes::{self, Denial, Destination};
 use super::encryption::why_plain;
 use super::layout::{Member, RouteLayout, Topology};
 use super::metrics::Measured;
 use super::outliers::{self, Sample};
 use super::remote::Remote;
+use super::ways::Ways;
 use crate::traffic::access::{job_permission, service_permission};
 use acl::{Kind, Permission, Verb};
 use api_core::request::params::{ALL_NAMESPACES, QueryOptions};
@@ -92,15 +92,18 @@ pub(super) fn build(
         services.push(Service { remote: shares, ..reporter.service(key, problems) });
     }
 
+    let ways = Ways::of(routing, overrides);
     let mut routes = Vec::new();
-    for route_layout in layout.routes {
-        let mut route = reporter.route(route_layout);
+    for mut route_layout in layout.routes {
+        route_layout.services.retain(|key| reporter.may_read_service(key));
+        let way = ways.as_ref().and_then(|ways| ways.of_route(&route_layout, sources.measured));
+        let mut route = Route { way, ..reporter.route(route_layout) };
         route.targets.truncate(selection.targets_max.unwrap_or(usize::MAX));
         routes.push(route);
     }
 
     // The routes reflect all overrides, but the text of an override is shown only to those who may read its key.
-    let readable = super::overrides(sources.catalog, |key| reporter.may_read_key(key));
+    let readable = sources.catalog.route_overrides(|key| reporter.may_read_key(key));
     let line = |OverrideLine { key, line, command }| Override { key, line, command };
     ClusterRoutes {
         generation: routing.generation.0,
@@ -108,6 +111,7 @@ pub(super) fn build(
         services,
         overrides: readable.lines().iter().cloned().map(line).collect(),
         problems: readable.problems,
+        balancer: ways.filter(|_| (sources.may)(Permission::Management)).map(|ways| Box::new(ways.balancer())),
         ..ClusterRoutes::default()
     }
 }
@@ -330,9 +334,8 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    fn route(&self, mut layout: RouteLayout<'_>) -> Route {
+    fn route(&self, layout: RouteLayout<'_>) -> Route {
         // Whether the route is served depends on all of its members, including those that the caller may not read.
-        layout.services.retain(|key| self.may_read_service(key));
         let is_served = layout.members.iter().any(|member| member.share > 0.0) || !layout.redirects.is_empty();
         let members = layout.members.into_iter().filter(|member| layout.services.contains(&member.service));
         let mut targets: Vec<Target> = members.map(|member| self.target(member)).collect();
@@ -347,13 +350,14 @@ impl<'a> Reporter<'a> {
             active: targets.iter().filter(|target| target.share > 0.0).count(),
             instances: targets.len(),
             cause: if is_served { String::new() } else { self.why_route_is_unserved(first, &targets) },
-            overrides: if self.may_read_key(OVERRIDES_KEY) { layout.overrides } else { Vec::new() },
+            overrides: if self.may_read_key(Overrides::KEY) { layout.overrides } else { Vec::new() },
             redirects: redirects.map(|one| Redirect { service: name_of(&one.service), ..one }).collect(),
             traffic: self.sources.measured.of_route(&layout.services, layout.series.as_deref()),
             services: layout.services.iter().map(|key| name_of(key)).collect(),
             name: layout.name,
             series: layout.series.unwrap_or_default(),
             targets,
+            way: None,
         }
     }
 

@@ -88,7 +88,7 @@ impl World {
         let intentions = &self.intentions;
         let now = Timestamp::from_secs(1000);
         let sources = Sources { catalog, measured, intentions, may, now };
-        report::build(&sources, &catalog.routing(), &super::overrides(catalog, |_| true), selection)
+        report::build(&sources, &catalog.routing(), &catalog.route_overrides(|_| true), selection)
     }
 
     fn report(&self) -> ClusterRoutes {
@@ -286,6 +286,6 @@ fn a_service_that_listens_on_ipv6_only_is_listed_at_its_ipv6_address() {
         may: &|_| true,
         now: Timestamp::from_secs(1000),
     };
-    let report = report::build(&sources, &routing, &super::overrides(catalog, |_| true), &Selection::default());
+    let report = report::build(&sources, &routing, &catalog.route_overrides(|_| true), &Selection::default());
     assert_eq!(report.routes.iter().map(|route| route.name.as_str()).collect::<Vec<_>>(), ["[fd00::a2b:1]:80/tcp"]);
 }

@@ -3,7 +3,7 @@
 use super::layout::Topology;
 use super::metrics::Measured;
 use super::report::{self, Selection, Sources};
-use super::{ask_node, hide_overrides, overrides, permitted_namespaces, read_json, with_query};
+use super::{ask_node, hide_overrides, permitted_namespaces, read_json, with_query};
 use acl::{Capability, Kind, Permission, Verb};
 use api_core::lookup::find_node;
 use api_core::request::params::QueryOptions;
@@ -71,7 +71,7 @@ fn parse(query: &UrlTraceQuery) -> Result<UrlRequest, UrlError> {
 
 fn by_catalog(sources: &Sources<'_>, request: &UrlRequest, namespaces: Option<&str>) -> UrlTrace<Explanation> {
     let routing = sources.catalog.routing();
-    let overrides = overrides(sources.catalog, |_| true);
+    let overrides = sources.catalog.route_overrides(|_| true);
     let topology = Topology::new(&routing, &overrides);
 
     let is_visible = |key: &str| namespaces.is_none_or(|all| all.split(',').any(|it| it == namespace::split(key).0));

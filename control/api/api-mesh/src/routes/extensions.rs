@@ -187,7 +187,8 @@ pub static SECTIONS: &[Section] = sections! {
     "Routes of the cluster" on [Main] {
         GET "/v1/mesh/cluster/routes" => cluster_routes::list, ServiceList,
             "Returns `Routes` (HTTP routes, kernel ports and virtual addresses, with their `Targets`), `Services` \
-             with their `Callers` and the causes of failures, `Overrides` and `LaggingNodes`. Takes `?namespace`, \
+             with their `Callers` and the causes of failures, `Overrides` and `LaggingNodes`. With slots, an HTTP route has \
+             its `Way`, and a management token gets the `Balancer`'s nodes, slots and rules. Takes `?namespace`, \
              `?service`, `?route`, `?window` (`1m`), `?targets=false` and `?targets_max` (for each route).";
         GET "/v1/mesh/cluster/tap" => cluster_routes::tap::follow, Namespace(ReadLogs),
             "Streams what `/v1/mesh/tap` does, from up to 64 nodes or from `?node_id`. Takes its filters.";

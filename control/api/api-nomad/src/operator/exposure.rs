@@ -45,6 +45,11 @@ pub(super) fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
     warnings
 }
 
+pub(super) fn guard_warnings(job: &Job) -> impl Iterator<Item = String> {
+    let services = job.groups.iter().flat_map(TaskGroup::all_services);
+    services.filter_map(|service| Some(format!("Service `{}`: {}", service.name, slots::guard_bypass(&service.tags)?)))
+}
+
 /// A kernel port's clients pass the firewall a second time at a task in the node's network.
 fn host_network_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
     let mut warnings = Vec::new();

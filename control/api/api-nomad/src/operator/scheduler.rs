@@ -164,6 +164,7 @@ pub(crate) fn apply_cluster_settings(catalog: &Catalog, job: &mut Job) -> String
         .chain(routes)
         .chain(taken)
         .chain(exposure::firewall_warnings(catalog, job))
+        .chain(exposure::guard_warnings(job))
         .chain(exposure::misspelled_settings(job))
         .collect::<Vec<_>>()
         .join("\n")

@@ -122,6 +122,8 @@ export interface Route {
   Redirects: { Service: string; Status: number; URL: string; Options: string }[];
   Traffic: Figures | null;
   Targets?: Target[];
+  /** For an HTTP route, in a cluster with slots. */
+  Way?: { Kernel: boolean; Reason: string; Slot: number | null };
 }
 
 export interface Target {

@@ -267,6 +267,7 @@ fn can_wait(delta: &RoutingDelta, base: &RoutingSnapshot) -> bool {
     let new_services = delta.services.iter().filter(|service| !base.services.contains_key(&service.name)).count();
     let has_settings = delta.servers.is_some()
         || delta.addresses.is_some()
+        || delta.slots.is_some()
         || delta.mesh != Default::default()
         || delta.federation != Default::default()
         || !(delta.queries.is_empty() && delta.removed_queries.is_empty());

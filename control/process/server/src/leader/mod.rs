@@ -8,6 +8,7 @@
 //! state is the cause, and would stop the other duties meanwhile.
 
 mod autopilot;
+mod balancer;
 pub mod ca_rotation;
 pub mod canary_analysis;
 mod deployments_and_drains;
@@ -149,6 +150,10 @@ impl Duties {
         });
         duties.spawn("mTLS rollout", async |leader| {
             mesh_rollout::run(&leader.replica, &leader.sessions, leader.mesh_mtls).await;
+        });
+        duties.spawn("load balancer", async |leader| {
+            let listener = leader.secrets.config.listener.clone();
+            balancer::run(&leader.replica, &leader.sessions, &leader.traffic, listener).await;
         });
         duties.spawn("lock expiry", async |leader| lock_expiry::run(&leader.replica).await);
         duties

@@ -128,6 +128,7 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
     if let Some(findings) = &mut findings {
         findings.listeners.truncate(Findings::LISTENERS_MAX);
         findings.udp_ports.truncate(Findings::LISTENERS_MAX);
+        findings.keep_alive_ports.truncate(Findings::LISTENERS_MAX);
         findings.missing_keys = truncated(&findings.missing_keys);
         findings.full_volume = if rules.stores_full_volumes { truncated(&findings.full_volume) } else { String::new() };
         if !rules.stores_image_volumes {
@@ -137,6 +138,7 @@ fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
         if !rules.gates_by_default {
             findings.awaited_port = None;
             findings.udp_ports.clear();
+            findings.keep_alive_ports.clear();
             findings.listening_since = model::Timestamp::NEVER;
         }
         if !rules.stores_stalls {

@@ -11,7 +11,7 @@ use crate::features;
 use crate::{ApplyContext, Catalog};
 use cluster_state::{CatalogImage, Intention, MeshState, Rollout};
 use imbl::OrdMap;
-use model::{Allocation, ConfigEntry, Index, Node, Restrictions};
+use model::{Allocation, ConfigEntry, Index, Node, Restrictions, Slots};
 use std::mem::take;
 use std::sync::Arc;
 
@@ -68,8 +68,8 @@ impl Catalog {
     }
 
     /// Marks the restored config entries as changed now. `rollout` is the step that the nodes have reached; from there,
-    /// the leader takes them to the restored modes step by step.
-    pub(crate) fn rebase_mesh(&mut self, at: ApplyContext, rollout: &Rollout) {
+    /// the leader takes them to the restored modes step by step. `slots` are those that the nodes know.
+    pub(crate) fn rebase_mesh(&mut self, at: ApplyContext, rollout: &Rollout, slots: &Slots) {
         let rebased = |entry: &Arc<ConfigEntry>| ConfigEntry {
             created_at_index: entry.created_at_index.min(at.index),
             modified_at_index: at.index,
@@ -78,6 +78,7 @@ impl Catalog {
         self.mesh.state.entries =
             self.mesh.state.entries.values().map(|entry| (entry.key(), Arc::new(rebased(entry)))).collect();
         self.mesh.state.rollout = Arc::new(Rollout { index: rollout.index.min(at.index), ..rollout.clone() });
+        self.mesh.state.slots = Arc::new(Slots { index: slots.index.min(at.index), ..slots.clone() });
         self.on_config_changed(at);
     }
 

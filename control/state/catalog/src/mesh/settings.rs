@@ -5,7 +5,7 @@ use crate::refusals::{check_cas, invalid};
 use crate::watch::modify_indexes::ModifyIndexes;
 use crate::{ApplyContext, Namespaces};
 use cluster_state::{MeshChange, MeshSettings, Refusal, Rollout, Table};
-use model::{MeshPolicy, MeshScope, Scoped};
+use model::{MeshPolicy, MeshScope, Scoped, Slots};
 use std::sync::Arc;
 
 /// Maximum number of scopes of one setting. Every agent gets all of them with each change.
@@ -18,6 +18,10 @@ impl Mesh {
 
     pub fn rollout(&self) -> &Arc<Rollout> {
         &self.state.rollout
+    }
+
+    pub fn slots(&self) -> &Arc<Slots> {
+        &self.state.slots
     }
 
     /// The policy that nodes must enforce at the current step of the rollout.
@@ -44,6 +48,11 @@ impl Mesh {
             MeshChange::Advance(next) => {
                 check_cas("the mesh's rollout", Some(next.index), Some(self.state.rollout.index))?;
                 self.state.rollout = Arc::new(Rollout { index: at.index, ..next.clone() });
+            }
+            MeshChange::SetSlots(next) => {
+                check_cas("the load balancer's slots", Some(next.index), Some(self.state.slots.index))?;
+                self.state.slots = Arc::new(Slots { index: at.index, ..next.clone() });
+                indexes.routing = at.index;
             }
         }
         self.state.settings = Arc::new(settings);

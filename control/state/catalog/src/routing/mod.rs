@@ -18,6 +18,7 @@ use model::{
     RoutedAlloc, RoutedNode, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 use regions::{DeclaringJobs, RegionRouting};
+use route_tags::Overrides;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -44,6 +45,14 @@ impl Catalog {
     /// The last index at which the result of [`Catalog::routing`] changed.
     pub fn routing_generation(&self) -> Generation {
         Generation(self.indexes.routing.0)
+    }
+
+    /// The route overrides in those of their keys that are wanted.
+    pub fn route_overrides(&self, is_wanted: impl Fn(&str) -> bool) -> Overrides {
+        let entries = self.store().kv_prefix(Overrides::KEY);
+        let entries = entries.filter(|entry| Overrides::is_key(&entry.key) && is_wanted(&entry.key));
+        let texts: Vec<_> = entries.map(|entry| (entry.key.as_str(), String::from_utf8_lossy(&entry.value))).collect();
+        Overrides::parse(texts.iter().map(|(key, text)| (*key, &**text)))
     }
 
     pub fn routed_servers(&self) -> RoutedServers {
@@ -123,6 +132,7 @@ impl Routing {
         (delta.external_nodes, delta.removed_external_nodes) = self.external_nodes(catalog);
         delta.mesh = self.mesh(catalog);
         delta.addresses = (*catalog.addresses() != self.state.addresses).then(|| Arc::clone(catalog.addresses()));
+        delta.slots = (*catalog.mesh.slots() != self.state.slots).then(|| Arc::clone(catalog.mesh.slots()));
 
         // Other regions and the servers come last, because their part depends on the changes of nodes and services.
         let mut federation = self.state.federation.clone();

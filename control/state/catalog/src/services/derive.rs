@@ -197,6 +197,7 @@ fn instance(
     balancing.is_canary = rules.marks_starting_instances && alloc.is_canary();
     balancing.has_static_port = rules.marks_static_ports && alloc.has_static_port(service);
     balancing.has_udp_socket = alloc.has_udp_socket((address, port).into());
+    balancing.keeps_idle_connections = alloc.keeps_idle_connections((address, port).into());
     balancing.is_unbound = rules.gates_by_default
         && alloc.awaited_port().is_some()
         && alloc.families_of_port((address, port).into()).is_none()

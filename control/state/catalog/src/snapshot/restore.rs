@@ -106,8 +106,8 @@ impl Catalog {
         restored.acl.keep_settings(&self.acl);
 
         // The mesh's rollout continues from where the nodes are. Awaited nodes are where their lost cluster left them.
-        let rollout = if awaited.is_empty() { self.mesh.rollout() } else { &image.mesh.rollout };
-        restored.rebase_mesh(at, rollout);
+        let reached = if awaited.is_empty() { self.mesh.state() } else { &image.mesh };
+        restored.rebase_mesh(at, &reached.rollout, &reached.slots);
         restored.nodes.keep_status_reasons(&self.nodes, awaited);
         restored.invalidate_sessions_of_lost_nodes(at);
         if self.feature_level >= features::ADOPTING_RECOVERY {

@@ -42,6 +42,9 @@ pub struct ServiceHealth {
     /// It has only kernel ports, and those refuse the clients of this family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused_family: Option<Family>,
+    /// For a slot: only other nodes have an instance of its service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_elsewhere: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +89,8 @@ pub enum Unhealthy {
     HttpNotServed,
     #[error("unknown service; outside the default namespace, use /health/SERVICE@NAMESPACE")]
     UnknownService,
+    #[error("the slot's service has its instances on other nodes")]
+    Elsewhere,
     #[error("the service has no healthy instance")]
     NoHealthyInstance,
     #[error("the service has healthy instances, but this node cannot reach them; check the network between the nodes")]
@@ -117,6 +122,9 @@ impl ServiceHealth {
     pub fn check(&self, freshness: Freshness) -> Result<HealthCheck, Unhealthy> {
         if let Some(port) = self.closed_port {
             return Err(Unhealthy::PortClosed(port));
+        }
+        if self.is_elsewhere {
+            return Err(Unhealthy::Elsewhere);
         }
         if self.is_closed {
             return Err(Unhealthy::RoutesClosed);

@@ -132,10 +132,12 @@ fn start(coordinator: &Arc<Coordinator>, sockets: Vec<(SocketAddr, TcpListener)>
             tokio::spawn(admin::serve(listener, Arc::clone(coordinator)));
             continue;
         }
-        if coordinator.options.is_passthrough(address) {
+        let is_slot = coordinator.options.is_slot(address);
+        if is_slot || coordinator.options.is_passthrough(address) {
             for thread_listeners in &mut listeners_by_thread {
                 let listener = context("duplicate a listening socket", listener.try_clone())?;
-                thread_listeners.push(Listener { socket: listener, protocol: Protocol::Passthrough(address.port()) });
+                let protocol = if is_slot { Protocol::Slot } else { Protocol::Passthrough(address.port()) };
+                thread_listeners.push(Listener { socket: listener, protocol });
             }
             continue;
         }
@@ -288,7 +290,7 @@ fn listen(
     let threads = options.threads() as usize;
     let mut sockets = Vec::new();
     for address in addresses {
-        let is_single = address == options.admin || options.is_passthrough(address);
+        let is_single = address == options.admin || options.is_passthrough(address) || options.is_slot(address);
         let wanted = if is_single { 1 } else { threads };
         // Surplus inherited sockets are served, too, because clients may be waiting in them.
         let (own, others): (Vec<_>, Vec<_>) = inherited.into_iter().partition(|(existing, _)| *existing == address);

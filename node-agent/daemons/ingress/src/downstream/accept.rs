@@ -1,6 +1,7 @@
 //! Accepts connections, and decides by their first bytes who serves them.
 
 use crate::auth::client_certificates::ClientProof;
+use crate::clock;
 use crate::downstream::preamble::{self, PendingHandshake};
 use crate::downstream::{http1, passthrough};
 use crate::http::forwarded::{Peer, Trust};
@@ -24,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// The time limit for all that precedes the first request: the PROXY header, the ClientHello and the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const SLOT_CONNECTION_SECONDS: u32 = 5;
 const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Accepts connections until the future is dropped, and serves each in a task of its own.
@@ -40,6 +42,12 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protoco
             }
         };
         let worker = Rc::clone(&worker);
+        if matches!(protocol, Protocol::Slot) {
+            let mut peer = Peer::new(address, Trust::of(&worker.options, address.ip()), false);
+            peer.closes_at = clock::now().saturating_add(SLOT_CONNECTION_SECONDS);
+            spawn_local(http1::serve(worker, peer, Connection::new(stream.into()), Some(permit)));
+            continue;
+        }
         if matches!(protocol, Protocol::Http) && !worker.options.expects_proxy_header(address.ip()) {
             spawn_http(worker, stream.into(), address, ClientProof::NotRequested, permit);
             continue;
@@ -102,7 +110,7 @@ async fn open(worker: &Worker, mut stream: TcpStream, address: SocketAddr, proto
     }
 
     let tls = match protocol {
-        Protocol::Http => {
+        Protocol::Http | Protocol::Slot => {
             return Opened::Http(Stream::Tcp(Socket::new(stream)), endpoints.client, ClientProof::NotRequested);
         }
         Protocol::Tls(tls) => tls,

@@ -408,7 +408,8 @@ impl<'a> Exchange<'a> {
 
         // After a malformed or incomplete request, it is unknown where the next one begins.
         let can_find_next_request = !matches!(status, 400 | 408) && (client.body.is_done() || self.can_discard_body());
-        let may_keep_alive = can_find_next_request && !self.worker.is_shutting_down() && !self.peer.is_obsolete();
+        let may_keep_alive =
+            can_find_next_request && !self.worker.is_shutting_down() && !self.peer.ends_with_response();
 
         // A response to HEAD announces the length of a body that it does not have.
         let Messages { request, response, .. } = &mut *self.messages;

@@ -66,6 +66,8 @@ pub struct Peer {
     /// Whether this proxy terminates TLS for the connection.
     pub has_tls: bool,
     pub proof: ClientProof,
+    /// From this second of [`crate::clock`] on, the next response closes the connection.
+    pub closes_at: u32,
     /// The IP address as text, followed by the peer's element of `Forwarded` for HTTPS. Both are formatted once for all
     /// requests of the connection.
     text: Vec<u8>,
@@ -86,6 +88,7 @@ impl Peer {
             trust,
             has_tls,
             proof: ClientProof::default(),
+            closes_at: u32::MAX,
             text,
             address_length,
         }
@@ -101,6 +104,12 @@ impl Peer {
     #[inline]
     pub fn is_obsolete(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.router.is_obsolete())
+    }
+
+    /// Whether the next response is the last. An idle connection is not closed for its age: a request may be on its way.
+    #[inline]
+    pub fn ends_with_response(&self) -> bool {
+        self.is_obsolete() || crate::clock::now() >= self.closes_at
     }
 
     /// The session, if this is the inbound side of the service mesh, where the proxy stands in front of one instance.

@@ -260,7 +260,7 @@ async fn stream_bodies(
     let is_body_consumed =
         upload_state.get() == Upload::Complete || instance_wants_body || is_discardable(request.framing, uploaded);
     let closes_with_instance = !instance_keeps_alive && peer.inbound_session().is_some();
-    let is_last_request = worker.is_shutting_down() || peer.is_obsolete() || closes_with_instance;
+    let is_last_request = worker.is_shutting_down() || peer.ends_with_response() || closes_with_instance;
     let may_keep_alive = is_body_consumed && !is_last_request;
     let mut to_client = client.responder.start(request, response, may_keep_alive).map_err(Failure::Client)?;
     if peer.is_internal() {

@@ -134,7 +134,7 @@ pub(crate) fn socket() -> io::Result<UdpSocket> {
 }
 
 /// Runs `work` in another network namespace, on a separate thread that is not reused.
-pub(crate) fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -> Result<T, InterfaceError> {
+pub fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -> Result<T, InterfaceError> {
     let failed = |source: io::Error| InterfaceError::Netns { path: netns.to_path_buf(), source };
     let target = File::open(netns).map_err(failed)?;
     let entered = thread::scope(|scope| {

@@ -13,6 +13,7 @@ mod peers;
 mod placements;
 mod ports;
 mod remote_ports;
+mod slots;
 mod update;
 
 pub use kernel_ports::pool_service;
@@ -142,6 +143,9 @@ pub fn compile(snapshot: &Snapshot, before: &Indices) -> Compilation {
     compiler.add_services();
     for (address, endpoint) in &snapshot.endpoints {
         compiler.add_endpoint(*address, endpoint);
+    }
+    for shortcut in &snapshot.shortcuts {
+        compiler.add_shortcut(shortcut);
     }
     compiler.count_overflow();
 

@@ -70,6 +70,7 @@ fn service(name: &str, vip: u8, instances: Vec<Instance>) -> RoutedService {
 fn snapshot(services: Vec<RoutedService>) -> Snapshot {
     let neighbours = (2..=3).map(|number| (node(number).address, [2, 0, 0, 0, 0, number])).collect();
     Snapshot {
+        shortcuts: Vec::new(),
         node_id: node(1).id,
         now: NOW,
         routing: RoutingSnapshot {

@@ -19,6 +19,7 @@ mod adopt;
 mod background;
 mod checks;
 mod container_network;
+mod keep_alive;
 mod launch;
 mod launch_limiter;
 mod network;

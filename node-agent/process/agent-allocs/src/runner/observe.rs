@@ -4,6 +4,7 @@
 //!
 //! Most of that shows soon after a start, so the pause between two looks begins short and doubles.
 
+use super::keep_alive::{self, KeepAliveProbes};
 use super::network::published_ports;
 use super::volumes::report_image_data;
 use super::{NetworkState, Runner, task_of, tasks_of};
@@ -49,6 +50,8 @@ pub struct NetworkPorts {
     routed: BTreeSet<(u16, u8)>,
     /// See [`Allocation::ports_to_inherit`].
     inherited: BTreeSet<u16>,
+    /// The ports with HTTP routes, each with the request that probes it.
+    http: BTreeMap<u16, String>,
 }
 
 impl NetworkPorts {
@@ -99,6 +102,7 @@ impl Runner {
         let data_path = Arc::clone(&self.context.data_path);
         let volumes = self.written_volumes(task);
         let image_volumes = self.inheritable_image_volumes(task);
+        let balancer_idle_timeout = slots::announced_idle_timeout(&self.context.node().meta);
         let name = task.to_owned();
         let outbox = self.outbox.clone();
         let work = self.spawn(async move {
@@ -106,6 +110,7 @@ impl Runner {
             let mut meter = ThrottlingMeter::default();
             let mut stalls = StallMeter::default();
             let mut opened = OpenedPorts::default();
+            let mut probes = KeepAliveProbes::default();
             let mut state = None;
             let mut image_data = ImageData::NoVolume;
             let mut reported: Option<Observation> = None;
@@ -113,6 +118,7 @@ impl Runner {
                 tokio::select! {
                     () = sleep(pause) => pause = (pause * 2).min(PAUSE_MAX),
                     Ok(()) = service_ports.changed() => pause = PAUSE_MIN,
+                    () = probes.changed() => {}
                 }
                 if let Some(volumes) = image_volumes.as_ref().filter(|_| image_data < ImageData::Written) {
                     image_data = report_image_data(volumes, &name, image_data, &outbox).await;
@@ -137,7 +143,11 @@ impl Runner {
                     let found = self::listeners(None, on_node.clone(), &[]).await;
                     silent_port = opened.first_silent(&on_node, found.as_deref(), false);
                 }
+                if let Some((listeners, timeout)) = listeners.as_deref().zip(balancer_idle_timeout) {
+                    probes.start(&ports.http, listeners, netns.as_ref(), timeout);
+                }
                 let observation = Observation {
+                    keep_alive_ports: probes.passed(),
                     silent_port,
                     listeners: listeners.unwrap_or_default(),
                     udp_ports: udp_ports(netns.clone(), ports.all).await,
@@ -177,6 +187,7 @@ impl Runner {
             let number = if is_mapped { port.to } else { port.host_port };
             let ports = by_network.entry(container).or_default();
             ports.all.insert(number);
+            ports.http.extend(keep_alive::request_for(alloc, service).map(|request| (number, request)));
             ports.inherited.extend(alloc.grants.iter().flat_map(|grants| &grants.listened_ports));
             let protocols = alloc.tags_of(service).iter().filter_map(|tag| route_tags::edge::backend_proto(tag));
             ports.routed.extend(protocols.map(|proto| (number, proto.number())));

@@ -72,6 +72,7 @@ pub enum Event {
 pub struct Observation {
     pub listeners: Vec<SocketAddr>,
     pub udp_ports: Vec<u16>,
+    pub keep_alive_ports: Vec<u16>,
     pub is_throttled: bool,
     pub denied_egress: Option<SocketAddr>,
     pub stalled_port: Option<u16>,

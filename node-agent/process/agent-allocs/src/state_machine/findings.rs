@@ -26,6 +26,7 @@ impl AllocStateMachine {
             findings.full_volume = observation.full_volume;
             findings.listeners = observation.listeners;
             findings.udp_ports = observation.udp_ports;
+            findings.keep_alive_ports = observation.keep_alive_ports;
             findings.is_throttled = observation.is_throttled;
             findings.denied_egress = observation.denied_egress;
         });

@@ -9,6 +9,7 @@ use crate::node::fingerprint::{self, Machine};
 use crate::node::host_resources::{DirProber, HostResources};
 use crate::node::store::{MetaChanges, Store, StoreError};
 use crate::node::{disk_usage, driver_set, host_networks};
+use model::Slots;
 use model::job::DEFAULT_DISK_MB;
 use model::node::CNI_ATTRIBUTE_PREFIX;
 use model::node::dynamic_volume::plugin_attribute;
@@ -21,6 +22,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+
+/// The meta keys that only the agent sets, besides those of the topology.
+const OWN_KEYS: [&str; 3] = [WIREGUARD_META_KEY, Slots::PORTS_META_KEY, Slots::IDLE_TIMEOUT_META_KEY];
 
 const DISK_CHANGE_MB_MIN: u64 = 64;
 const MTU_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -115,7 +119,7 @@ impl NodeDescription {
         if let Some(key) = requested.keys().find(|key| !is_key(key)) {
             return Err(MetaError::InvalidKey(key.clone()));
         }
-        let mut reserved = TOPOLOGY_KEYS.into_iter().chain([WIREGUARD_META_KEY]);
+        let mut reserved = TOPOLOGY_KEYS.into_iter().chain(OWN_KEYS);
         if let Some(key) = reserved.find(|key| requested.contains_key(*key)) {
             return Err(MetaError::ReservedKey(key));
         }
@@ -330,9 +334,15 @@ impl State {
             }
         }
         effective.extend(self.config.consul.reserved_meta());
-        effective.retain(|key, _| key != WIREGUARD_META_KEY && !TOPOLOGY_KEYS.contains(&key.as_str()));
+        effective.retain(|key, _| !OWN_KEYS.contains(&key.as_str()) && !TOPOLOGY_KEYS.contains(&key.as_str()));
         effective.extend(self.config.topology.meta());
         effective.extend(self.wireguard_key.clone().map(|key| (WIREGUARD_META_KEY.to_owned(), key)));
+        if let Some(ingress) = self.config.ingress.as_ref().filter(|ingress| !ingress.slot_ports.is_empty()) {
+            let ports: Vec<String> = ingress.slot_ports.iter().map(u16::to_string).collect();
+            let idle_seconds = ingress.balancer_idle_timeout.as_millis().div_ceil(1000);
+            effective.insert(Slots::PORTS_META_KEY.to_owned(), ports.join(","));
+            effective.insert(Slots::IDLE_TIMEOUT_META_KEY.to_owned(), idle_seconds.to_string());
+        }
         Meta { effective, configured, changes }
     }
 }

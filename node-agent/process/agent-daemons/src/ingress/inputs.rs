@@ -2,7 +2,7 @@
 
 use super::routing_cache;
 use super::state::{IngressState, OwnNode, RouteOverrides};
-use agent_core::cluster::client::{Entries, Lookup, ROUTE_OVERRIDES_PREFIX, ServerClient};
+use agent_core::cluster::client::{Entries, Lookup, ServerClient};
 use agent_core::cluster::{AllocReports, SessionStatus};
 use agent_core::datapath::{DataPath, OpenPorts};
 use model::RoutingSnapshot;
@@ -159,9 +159,7 @@ impl CacheFallback {
 pub async fn watch_overrides(servers: ServerClient, overrides: watch::Sender<Option<Arc<RouteOverrides>>>) {
     let on_update = |found: Option<Entries>| {
         let mut entries = found.unwrap_or_default();
-        entries.retain(|key, _| {
-            key.strip_prefix(ROUTE_OVERRIDES_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        });
+        entries.retain(|key, _| route_tags::Overrides::is_key(key));
         let fresh = Some(Arc::new(RouteOverrides::parse(entries)));
         overrides.send_if_modified(|state| std::mem::replace(state, fresh.clone()) != fresh);
     };

@@ -32,6 +32,7 @@ pub use ingress::DAEMON;
 use ingress::{
     CertificateStatus, GetReport, Options, Report, RouteStats, SpanReport, TakeTraffic, TapFilter, TrafficEntry,
 };
+pub use inputs::watch_overrides;
 use inputs::{CacheFallback, ServerInputs};
 use model::RoutingSnapshot;
 use nomad_api::routes::{HttpRoute, RouteCertificate, RouteReport, RouteService};
@@ -40,7 +41,7 @@ use route_tags::{ServiceTags, Table, TagProblem, host_conflicts};
 pub use routing_cache::{load_routing, path as saved_routing};
 use standby::Standby;
 use state::IngressState;
-pub use state::OwnNode;
+pub use state::{OwnNode, RouteOverrides};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -69,7 +69,9 @@ impl IngressState {
 
     /// The message that replaces whatever the ingress has.
     pub fn full_update(&self) -> Update {
-        let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name))).collect_map();
+        let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name)));
+        let health =
+            health.chain(self.slot_checks().into_iter().map(|(name, health)| (name, Some(health)))).collect_map();
         let parsed = &self.overrides.parsed;
         Update {
             is_full: true,
@@ -98,6 +100,13 @@ impl IngressState {
             if health != previous.health(name) {
                 update.health.insert(name.to_owned(), health);
             }
+        }
+        let old_checks = previous.slot_checks();
+        let new_checks = self.slot_checks();
+        for name in
+            old_checks.keys().chain(new_checks.keys()).filter(|name| old_checks.get(*name) != new_checks.get(*name))
+        {
+            update.health.insert(name.clone(), new_checks.get(name).cloned());
         }
         if previous.open_ports != self.open_ports {
             for name in self.services_at_changed_ports(previous) {
@@ -148,8 +157,29 @@ impl IngressState {
         Some(ServiceTags::of(name, service, &self.overrides.parsed, loopback_node)?.on_node(self.own.id, service))
     }
 
+    /// The health of this node's slots, by the names of their checks. A check fails only to send the load balancer to nodes
+    /// with an instance: the ingress can serve a slot anywhere.
+    fn slot_checks(&self) -> BTreeMap<String, ServiceHealth> {
+        let own = self.routing.nodes.get(self.own.id);
+        let mut checks = BTreeMap::new();
+        for port in own.into_iter().flat_map(|node| slots::announced_ports(&node.meta)) {
+            let slot = self.routing.slots.at(port).filter(|slot| !slot.wanted.routes.is_empty());
+            let service = slot.and_then(|slot| self.routing.services.get(&slot.service));
+            let serving = service.into_iter().flat_map(|service| &service.instances).filter(|one| one.is_active());
+            let nodes: BTreeSet<NodeId> = serving.map(|one| one.node_id).collect();
+            let is_elsewhere = !nodes.is_empty() && !nodes.contains(&self.own.id);
+            let health = ServiceHealth { has_healthy_instance: true, is_elsewhere, ..ServiceHealth::default() };
+            checks.extend(slot.map(|slot| (slots::health_name(slot), health.clone())));
+            checks.insert(format!("slots/{port}"), health);
+        }
+        checks
+    }
+
     /// `None` if there is no such service.
     pub fn health(&self, name: &str) -> Option<ServiceHealth> {
+        if name.starts_with("slots/") {
+            return self.slot_checks().remove(name);
+        }
         let Some(service) = self.routing.services.get(name) else {
             // The service exists only in overrides, whose targets have no health checks.
             let has_healthy_instance = self.routes_of(name)?.tags.values().any(|targets| !targets.is_empty());
@@ -188,6 +218,7 @@ impl IngressState {
             closed_port,
             is_closed,
             refused_family: self.refused_family(name, &healthy),
+            is_elsewhere: false,
         })
     }
 

@@ -159,6 +159,7 @@ async fn start() -> Result<NetStack> {
         uplink: Some("up0".to_owned()),
         data_path: DataPathConfig { pin_root: PINS.into(), ..DataPathConfig::default() },
         dns: DnsServerConfig::default(),
+        slots: agent_net::SlotSettings::default(),
         has_ingress: true,
         resolver: daemon::DaemonDir {
             directory: std::env::temp_dir().join(format!("meshctl-bench-{}", std::process::id())),

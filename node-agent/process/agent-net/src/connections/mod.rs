@@ -11,6 +11,7 @@
 
 mod instance;
 pub mod orphans;
+pub mod shortcuts;
 mod stats;
 mod worker;
 

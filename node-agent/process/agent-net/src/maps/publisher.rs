@@ -167,6 +167,7 @@ mod tests {
         let image = MapImage { backends: [(5, abi::Backend::default())].into(), ..MapImage::default() };
         let mut publisher = Publisher::adopt(image.clone());
         let snapshot = Snapshot {
+            shortcuts: Vec::new(),
             node_id: NodeId::from_random(1),
             now: now(),
             routing: RoutingSnapshot::default(),

@@ -21,7 +21,8 @@ impl Stack {
         let own = self.ports.reserved().iter().filter(|own| own.proto == Proto::Tcp).map(|own| own.port..=own.port);
         let node_ports = own.chain(self.config.withheld_ports.iter().cloned()).collect();
         let rules = self.config.intentions.borrow().clone();
-        self.mesh.publish(&mut self.datapath, (self.config.node_id, routing, sites), rules, node_ports)
+        let routing = self.shortcuts.with_kernel_ports(routing);
+        self.mesh.publish(&mut self.datapath, (self.config.node_id, &routing, sites), rules, node_ports)
     }
 
     /// The network namespaces that have strict ports. None on a node that no other machine reaches.

@@ -20,12 +20,14 @@ mod port_table;
 mod repair;
 mod reports;
 mod resume;
+mod shortcuts;
 mod sites;
 mod traces;
 
 use super::allocs::containers::ContainerNamespaces;
 use super::allocs::endpoints::LocalAllocs;
 use super::connections::orphans::OrphanedSockets;
+use super::connections::shortcuts::Shortcuts;
 use super::connections::{self, Connections, NodeView};
 use super::host::firewall::Firewall;
 use super::host::masquerade::Masquerade;
@@ -291,6 +293,7 @@ struct Stack {
     /// The addresses of the containers that still run behind NAT.
     nat_addresses: Vec<IpAddr>,
     connections: Connections,
+    shortcuts: Shortcuts,
     enforcement: Enforcement,
     egress: EgressPolicies,
     egress_problem: Problem,
@@ -385,6 +388,7 @@ impl Stack {
             published: containers::PublishedPorts::default(),
             nat_addresses,
             open_ports,
+            shortcuts: Shortcuts::default(),
             enforcement: Enforcement::default(),
             egress: EgressPolicies::adopt(&kernel)?,
             egress_problem: Problem::default(),
@@ -435,6 +439,7 @@ impl Stack {
                     self.repair_all().await;
                 }
                 () = self.dns_names.wait() => {}
+                Ok(()) = self.config.slots.overrides.changed() => self.update_shortcuts(),
                 () = self.firewall.wait_for_change() => self.check_firewall(),
                 Some(simulated) = self.traces.running.join_next() => self.finish_trace(simulated),
                 _ = polls.tick() => self.poll().await?,
@@ -566,6 +571,7 @@ impl Stack {
         self.publisher.mark_due();
         self.expire_pending();
         self.handle_orphans();
+        self.end_closed_shortcuts();
     }
 
     /// Checks what may change without an event.
@@ -657,7 +663,7 @@ impl Stack {
             self.publish_mesh(&sites)?;
         }
         // After the rings, so that a client that reconnects through this node is sent elsewhere.
-        self.connections.update(self.node_view(snapshot.routing));
+        self.connections.update(self.node_view(self.shortcuts.with_connection_policies(&snapshot.routing)));
         self.close_revoked();
         self.attach_enforcement()?;
         // The next iteration retries.
@@ -705,6 +711,7 @@ impl Stack {
             endpoints: self.allocs.endpoints(routing),
             neighbours: self.next_hops.macs().clone(),
             routed: self.config.data_path.plain_routes.then(|| Arc::clone(&self.routed_nodes)),
+            shortcuts: self.shortcuts.for_kernel(&self.config.slots),
         })
     }
 

@@ -86,6 +86,7 @@ impl Stack {
         }
         self.publish_zone();
         self.routing = Some(routing);
+        self.update_shortcuts();
         if needs_all_nodes {
             self.sync_plain_routes().await;
         } else if needs_new_probes {

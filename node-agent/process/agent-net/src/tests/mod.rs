@@ -144,6 +144,7 @@ impl NetStackLab {
             follows_uplink: false,
             data_path: DataPathConfig { pin_root: self.pins(), ..DataPathConfig::default() },
             dns: DnsServerConfig::default(),
+            slots: crate::SlotSettings::default(),
             has_ingress: true,
             resolver: self.resolver(number),
             binds: Vec::new(),
@@ -823,6 +824,7 @@ async fn a_listener_shadowed_by_a_host_port_is_reported() {
 #[ignore = "needs root, ebpf, ip"]
 async fn an_uplink_without_the_nodes_address_is_refused() {
     let config = NetConfig {
+        slots: crate::SlotSettings::default(),
         repairs: Default::default(),
         saved_settings: None,
         saved_dns_acl: None,

@@ -33,7 +33,7 @@ use agent_daemons::ingress::{self, Ingress};
 use agent_daemons::service_mesh::{self, ServiceMesh};
 use agent_daemons::{resolver, watchdog};
 use agent_http::{ApiState, Reloader, Subsystems};
-use agent_net::{HostOnly, NetConfig, NetStack};
+use agent_net::{HostOnly, NetConfig, NetStack, SlotSettings};
 use agent_registry::Registry;
 use agent_traffic::{Collector, LiveTotals, TrafficTotals};
 use agent_volumes::VolumeData;
@@ -430,7 +430,8 @@ async fn start_data_path(
         return Ok(Arc::new(HostOnly::start(dns_settings(config), &directory, dns_acl, work)?));
     }
     let (intentions_tx, intentions) = watch::channel(None);
-    let stack = NetStack::start(net_config(config, local, cluster, dns_acl, intentions), claim).await?;
+    let slots = slot_settings(config, cluster, work);
+    let stack = NetStack::start(net_config(config, local, cluster, dns_acl, intentions, slots), claim).await?;
     work.spawn(
         agent_net::watch_intentions(cluster.client.clone(), cluster.routing.clone(), intentions_tx).in_current_span(),
     );
@@ -681,12 +682,22 @@ fn watch_daemons(
     });
 }
 
+fn slot_settings(config: &AgentConfig, cluster: &ClusterHandles, work: &mut JoinSet<()>) -> SlotSettings {
+    let Some(options) = config.ingress.as_ref().filter(|options| !options.slot_ports.is_empty()) else {
+        return SlotSettings::default();
+    };
+    let (sender, overrides) = watch::channel(None);
+    work.spawn(ingress::watch_overrides(cluster.client.clone(), sender).in_current_span());
+    SlotSettings { ports: options.slot_ports.clone(), clients: options.trusted.clone(), overrides }
+}
+
 fn net_config(
     config: &AgentConfig,
     local: &LocalNode,
     cluster: &ClusterHandles,
     dns_acl: agent_net::DnsAclWatch,
     intentions: agent_net::IntentionsWatch,
+    slots: SlotSettings,
 ) -> NetConfig {
     let mut data_path = config.data_path.clone();
     // A node without an uplink has no tunnels, and so no WireGuard device.
@@ -701,6 +712,7 @@ fn net_config(
         data_path,
         dns: config.dns.clone(),
         has_ingress: config.ingress.is_some(),
+        slots,
         resolver: daemon_dir(config, local, resolver::directory(&config.data_dir)),
         binds: config
             .nomad_api()

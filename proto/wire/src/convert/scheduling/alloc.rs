@@ -243,7 +243,7 @@ message! {
 message! {
     Findings = pb::Findings {
         listeners, is_throttled, denied_egress, missing_keys, killed_processes, full_volume, has_image_volumes,
-        has_written_image_volumes, listening_since, udp_ports,
+        has_written_image_volumes, listening_since, udp_ports, keep_alive_ports,
     }
     to_pb(findings) {
         stalled_port: findings.stalled_port.unwrap_or(0).into(),

@@ -6,8 +6,8 @@ use crate::convert::{
 use crate::pb;
 use cluster_state::{ConfigChange, MeshChange, MeshSettings, MeshState, Rollout};
 use model::{
-    ConfigEntry, Index, MeshAlloc, MeshDelta, MeshPolicy, MeshPort, MeshReport, MeshScope, MtlsMode, MtlsStage,
-    Restrictions, RoutedIntention, RoutedMesh, Scoped,
+    ConfigEntry, HostPath, Index, MeshAlloc, MeshDelta, MeshPolicy, MeshPort, MeshReport, MeshScope, MtlsMode,
+    MtlsStage, Restrictions, RoutedIntention, RoutedMesh, Scoped, Slot, SlotRules, Slots,
 };
 use std::sync::Arc;
 
@@ -131,6 +131,7 @@ impl ToPb<pb::MeshChange> for MeshChange {
             MeshChange::SetClosesRevoked(closes) => Change::SetClosesRevoked(*closes),
             MeshChange::SetAuditKeepsDenials(keeps) => Change::SetAuditKeepsDenials(*keeps),
             MeshChange::Advance(rollout) => Change::Advance(rollout.to_pb()),
+            MeshChange::SetSlots(slots) => Change::SetSlots(slots.to_pb()),
         };
         pb::MeshChange { change: Some(change) }
     }
@@ -151,9 +152,18 @@ impl ToModel<MeshChange> for pb::MeshChange {
             Change::SetClosesRevoked(closes) => MeshChange::SetClosesRevoked(closes),
             Change::SetAuditKeepsDenials(keeps) => MeshChange::SetAuditKeepsDenials(keeps),
             Change::Advance(rollout) => MeshChange::Advance(required(Some(rollout), "advance")?),
+            Change::SetSlots(slots) => MeshChange::SetSlots(required(Some(slots), "set_slots")?),
         })
     }
 }
+
+message! { Slots = pb::Slots { assigned, index } }
+
+message! { Slot = pb::Slot { port, service, wanted, assumed, has_foreign_rule } }
+
+message! { SlotRules = pb::SlotRules { routes, exceptions } }
+
+message! { HostPath = pb::HostPath { host, path } }
 
 message! { ConfigEntry = pb::ConfigEntry { kind, name, body, created_at_index, modified_at_index } }
 
@@ -178,6 +188,7 @@ impl ToPb<pb::MeshState> for MeshState {
             rollout: Some(self.rollout.to_pb()),
             entries: self.entries.values().map(ToPb::to_pb).collect(),
             config_index: self.config_index.0,
+            slots: (*self.slots != Slots::default()).then(|| self.slots.to_pb()),
         }
     }
 }
@@ -190,6 +201,7 @@ impl ToModel<MeshState> for pb::MeshState {
             rollout: Arc::new(required(self.rollout, "rollout")?),
             entries: entries.map(|entry| (entry.key(), Arc::new(entry))).collect(),
             config_index: Index(self.config_index),
+            slots: optional::<_, Slots>(self.slots, "slots")?.map(Arc::new).unwrap_or_default(),
         })
     }
 }

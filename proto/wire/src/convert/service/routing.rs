@@ -10,7 +10,7 @@ use model::discovery::builtin::RoutedServers;
 use model::{
     Addresses, AnnouncedPort, ExternalNode, Generation, GuardedPort, HeldRoutes, Instance, MappedIpv6Prefix,
     PreparedQuery, RoutedAlloc, RoutedNode, RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, ServiceScaling,
-    Standby, VipPort,
+    Slots, Standby, VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -30,6 +30,7 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
             external_nodes: self.external_nodes.values().map(|node| node.to_pb()).collect(),
             servers: (*self.servers != RoutedServers::default()).then(|| self.servers.to_pb()),
             addresses: (!self.addresses.pools.is_empty()).then(|| self.addresses.to_pb()),
+            slots: (*self.slots != Slots::default()).then(|| self.slots.to_pb()),
             mesh: self.mesh.to_pb(),
             federation: self.federation.to_pb(),
         }
@@ -50,6 +51,7 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
             external_nodes: external_nodes.map(|node| (node.name.clone(), Arc::new(node))).collect(),
             servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new).unwrap_or_default(),
             addresses: optional::<_, Addresses>(self.addresses, "addresses")?.map(Arc::new).unwrap_or_default(),
+            slots: optional::<_, Slots>(self.slots, "slots")?.map(Arc::new).unwrap_or_default(),
             mesh: optional(self.mesh, "mesh")?.unwrap_or_default(),
             federation: optional(self.federation, "federation")?.unwrap_or_default(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
@@ -107,6 +109,7 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             removed_external_nodes: self.removed_external_nodes.clone(),
             servers: self.servers.as_deref().map(ToPb::to_pb),
             addresses: self.addresses.as_deref().map(ToPb::to_pb),
+            slots: self.slots.as_deref().map(ToPb::to_pb),
             mesh: self.mesh.to_pb(),
             federation: self.federation.to_pb(),
             queries: all(&self.queries),
@@ -144,6 +147,7 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
             removed_external_nodes: self.removed_external_nodes,
             servers: optional::<_, RoutedServers>(self.servers, "servers")?.map(Arc::new),
             addresses: optional::<_, Addresses>(self.addresses, "addresses")?.map(Arc::new),
+            slots: optional::<_, Slots>(self.slots, "slots")?.map(Arc::new),
             queries: list(self.queries, "queries")?,
             removed_queries: self
                 .removed_queries

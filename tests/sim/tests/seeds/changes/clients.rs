@@ -135,6 +135,7 @@ fn outcomes(routing: &RoutingSnapshot) -> Outcomes {
 /// The virtual addresses and the kernel ports of the first node.
 pub fn in_kernel(routing: &RoutingSnapshot) -> Outcomes {
     let snapshot = Snapshot {
+        shortcuts: Vec::new(),
         node_id: NodeId::from_random(1),
         now: Timestamp::NEVER,
         routing: routing.clone(),

@@ -15,7 +15,7 @@ mod verdict;
 
 use super::metrics::Measured;
 use super::report::{self, Selection, Sources};
-use super::{overrides, read_json, send_to_node};
+use super::{read_json, send_to_node};
 use crate::traffic::access::{job_permission, service_permission};
 use acl::{Capability, Kind, Permission, Verb};
 use api_core::lookup::find_node;
@@ -202,7 +202,7 @@ async fn report_for(state: &ServerState, options: &QueryOptions) -> Result<Clust
         let measured = &Measured::read(&view, TRAFFIC_WINDOW);
         let may = &|permission: Permission<'_>| caller.may(permission);
         let sources = Sources { catalog: &catalog, measured, intentions: &intentions, may, now: server::clock::now() };
-        report::build(&sources, &catalog.routing(), &overrides(&catalog, |_| true), &Selection::default())
+        report::build(&sources, &catalog.routing(), &catalog.route_overrides(|_| true), &Selection::default())
     });
     build.await
 }

@@ -75,9 +75,14 @@ export function Route({ name: kind }) {
     <${Loaded} state=${state} what="this route">${details}<//>`;
 }
 
+/** @param {NonNullable<Entry["Way"]>} way */
+function wayText({ Kernel, Slot, Reason }) {
+  return Kernel ? `The kernel, at slot ${Slot}` : `The ingress, because ${Reason}`;
+}
+
 /** @param {{ route: Entry, loadAll: () => void }} props */
 function Details({ route, loadAll }) {
-  const { Series, Namespace: namespace, Active, Instances, Redirects, Overrides } = route;
+  const { Series, Namespace: namespace, Active, Instances, Redirects, Overrides, Way } = route;
   // A virtual address has no series of its own.
   const scope = Series ? { route: Series, namespace } : { service: route.Services[0], namespace };
   const instances = {
@@ -92,11 +97,16 @@ function Details({ route, loadAll }) {
     <${TrafficStats} scope=${scope} first=${[instances]} />
     <${Facts} of=${[
       ["Kind", KINDS[route.Kind]], ["Namespace", namespace], ["Services", html`<${RouteServices} route=${route} />`],
+      ["Way", Way && html`<${Prose} text=${wayText(Way)} />`],
       ["Redirect", Redirects.length > 0 && Redirects.map(({ Status, URL }) => html`<div>${Status} to ${URL}</div>`)],
       ["Overrides", Overrides.length > 0 && Overrides.map((command) => html`<div><code>${command}</code></div>`)],
     ]} />
     <${Section} title="Instances" hint="with their traffic through all routes" actions=${more}>
       <${Table} label="Instances" rows=${targets} columns=${shown} empty="No instances." />
     <//>
+    ${Way?.Slot && html`
+      <${Section} title="Through the kernel" hint=${`all routes of slot ${Way.Slot}; the other figures are the ingress's`}>
+        <${TrafficStats} scope=${{ route: `tcp://:${Way.Slot}`, namespace }} />
+      <//>`}
     <${Charts} scope=${scope} hint=${Series ? undefined : `of the whole service ${route.Services[0]}`} />`;
 }

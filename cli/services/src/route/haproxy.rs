@@ -1,0 +1,89 @@
+//! `meshctl route haproxy`: the backends and rules with which HAProxy follows the route tags.
+
+use super::cluster;
+use anyhow::{Context, Result};
+use clap::Args;
+use cli_base::client::Endpoint;
+use nomad_api::routes::cluster::{Balancer, BalancerRule};
+use std::net::SocketAddr;
+
+#[derive(Args)]
+pub struct Options {
+    /// What follows `bind` in the frontend, such as ":443 ssl crt /etc/haproxy/site.pem"
+    #[arg(long, default_value = ":80")]
+    bind: String,
+    /// The port of the nodes' ingress
+    #[arg(long, default_value_t = 9999)]
+    ingress_port: u16,
+    /// The port of its health checks
+    #[arg(long, default_value_t = 9998)]
+    admin_port: u16,
+}
+
+pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
+    let routes = cluster::fetch(endpoint, &cluster::Query { omits_targets: true, ..cluster::Query::default() })?;
+    let balancer = routes
+        .decode()?
+        .balancer
+        .context("no node has slots, or the token is no management token; set `slots` in the nodes' `ingress` block")?;
+    println!("{}", render(&balancer, options));
+    Ok(())
+}
+
+fn render(balancer: &Balancer, options: &Options) -> String {
+    let mut lines = vec![format!(
+        "\
+# Printed by `meshctl route haproxy`. Print it again when nodes or routes change. Until then, the health check of a slot
+# that has changed fails, and its requests go to the ingress.
+global
+    set-var proc.meshctl_start date
+
+frontend meshctl
+    mode http
+    bind {}
+    timeout http-keep-alive {}s
+    option forwardfor
+    http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
+    http-request set-header X-Forwarded-Port %[dst_port]
+    # Servers count as healthy until their first check.
+    use_backend ingress if {{ date,sub(proc.meshctl_start) lt 4 }}",
+        options.bind, balancer.idle_timeout_seconds
+    )];
+    for rule in &balancer.rules {
+        let condition = condition(rule);
+        if let Some(port) = rule.slot {
+            lines.push(format!("    use_backend slot-{port} if {condition} {{ nbsrv(slot-{port}) gt 0 }}"));
+        }
+        // Also after a slot's rule, because a later one may match the same requests.
+        lines.push(format!("    use_backend ingress if {condition}"));
+    }
+    lines.push("    default_backend ingress".to_owned());
+
+    let slots = balancer.slots.iter().map(|slot| (format!("slot-{}", slot.port), slot.port, slot.health_path.as_str()));
+    for (name, port, health_path) in [("ingress".to_owned(), options.ingress_port, "/health")].into_iter().chain(slots)
+    {
+        lines.push(format!("\nbackend {name}\n    mode http\n    balance roundrobin\n    option redispatch"));
+        lines.push(format!("    option httpchk GET {health_path}"));
+        lines.push(format!("    default-server check port {} inter 1s fall 1 rise 1", options.admin_port));
+        for (number, node) in (1..).zip(&balancer.nodes) {
+            lines.push(format!("    server node{number} {}", SocketAddr::new(node.address, port)));
+        }
+    }
+    lines.join("\n")
+}
+
+/// The servers send only hosts and paths whose characters mean nothing to HAProxy.
+fn condition(rule: &BalancerRule) -> String {
+    if rule.unnormalized_path {
+        return "{ path_sub // /. % }".to_owned();
+    }
+    if !rule.header.is_empty() {
+        return format!("{{ req.hdr({}) -m found }}", rule.header);
+    }
+    let host = match rule.host.strip_prefix('*') {
+        _ if rule.host.is_empty() => String::new(),
+        Some(suffix) => format!("{{ req.hdr(host),field(1,:) -i -m end {suffix} }} "),
+        None => format!("{{ req.hdr(host),field(1,:) -i -m str {} }} ", rule.host),
+    };
+    format!("{host}{{ path_beg {} }}", rule.path)
+}

@@ -1,0 +1,64 @@
+//! Which way a load balancer's requests take to each route's instances, and what the balancer has to be told.
+
+use super::layout::RouteLayout;
+use super::metrics::Measured;
+use model::{HostPath, RoutingSnapshot};
+use nomad_api::routes::cluster::{Balancer, BalancerNode, BalancerRule, BalancerSlot, RouteKind, Way};
+use route_tags::Overrides;
+use slots::{Match, RouteTable};
+
+pub(super) struct Ways(RouteTable);
+
+impl Ways {
+    /// `None` in a cluster without slots.
+    pub fn of(routing: &RoutingSnapshot, overrides: &Overrides) -> Option<Self> {
+        routing.nodes.iter().find(|node| has_slots(node))?;
+        let mut table = RouteTable::default();
+        table.update(routing, overrides);
+        Some(Self(table))
+    }
+
+    pub fn of_route(&self, route: &RouteLayout<'_>, measured: &Measured) -> Option<Way> {
+        let service = route.services.first().filter(|_| route.kind == RouteKind::Http)?;
+        let slot = self.0.routing().slots.of_service(service);
+        let slot = slot.filter(|slot| slot.assumed.routes.iter().any(|at| at.to_string() == route.name));
+        let series = slot.map(|slot| format!("tcp://:{}", slot.port));
+        let reason = slots::explain(&self.0, service, &route.name).err();
+        Some(Way {
+            kernel: reason.is_none(),
+            reason: reason.map(|reason| reason.to_string()).unwrap_or_default(),
+            slot: slot.map(|slot| slot.port),
+            slot_traffic: series.and_then(|series| measured.of_route(std::slice::from_ref(service), Some(&series))),
+        })
+    }
+
+    pub fn balancer(&self) -> Balancer {
+        let routing = self.0.routing();
+        let nodes = routing.named_nodes().filter(|node| has_slots(node));
+        let in_use = routing.slots.assigned.iter().filter(|slot| !slot.wanted.routes.is_empty());
+        let slots = in_use.map(|slot| BalancerSlot {
+            port: slot.port,
+            service: slot.service.clone(),
+            health_path: format!("/health/{}", slots::health_name(slot)),
+        });
+        let rules = slots::rules(&routing.slots).into_iter().map(|rule| {
+            let empty = BalancerRule { slot: rule.slot, ..BalancerRule::default() };
+            match rule.matches {
+                Match::Header(header) => BalancerRule { header, ..empty },
+                Match::UnnormalizedPath => BalancerRule { unnormalized_path: true, ..empty },
+                Match::Route(HostPath { host, path }) => BalancerRule { host, path, ..empty },
+            }
+        });
+        let idle_timeouts = routing.nodes.iter().filter_map(|node| slots::announced_idle_timeout(&node.meta));
+        Balancer {
+            nodes: nodes.map(|node| BalancerNode { name: node.name.clone(), address: node.address }).collect(),
+            slots: slots.collect(),
+            rules: rules.collect(),
+            idle_timeout_seconds: idle_timeouts.min().unwrap_or_default().as_secs(),
+        }
+    }
+}
+
+fn has_slots(node: &model::RoutedNode) -> bool {
+    slots::announced_ports(&node.meta).next().is_some()
+}
