@@ -4,13 +4,34 @@ locals {
 
   ingress_target = { port = local.ports.ingress, health_port = local.ports.health, health_path = "/health" }
 
-  # An ALB takes gRPC only by HTTPS, and refuses to send it to a target group for HTTP/1.1. This rule comes last.
-  grpc_target = merge(local.ingress_target, { grpc = true, priority = 50000 })
+  # An ALB takes gRPC only by HTTPS, and refuses to send it to a target group for HTTP/1.1. This rule comes after
+  # the kernel ports, and before the rules that follow the tags.
+  grpc_targets = {
+    for name, lb in var.load_balancers :
+    name => merge(local.ingress_target, { grpc = true, priority = lb.follow_tags == null ? 50000 : 9999 })
+  }
+
+  following_lb = one([for name, lb in var.load_balancers : name if lb.follow_tags != null])
+  slot_ports   = local.following_lb == null ? [] : range(local.ports.slots, local.ports.slots + var.load_balancers[local.following_lb].slots)
+
+  # An ALB checks only target groups that a rule names, and the servers find the slots by these rules. No request matches
+  # them, because nobody has this address.
+  slot_targets = {
+    for index, port in local.slot_ports : "_slot${port}" => {
+      port        = port
+      health_port = local.ports.health
+      health_path = "/health/slots/${port}"
+      priority    = 49000 + index
+      hosts       = ["slot-${port}.meshctl.invalid"]
+      sources     = ["192.0.2.0/32"]
+    }
+  }
 
   targets = {
     for name, lb in var.load_balancers : name => merge(
       { (local.default_target) = local.ingress_target },
-      { for key in ["_grpc"] : key => local.grpc_target if lb.type == "application" && lb.https != null },
+      { for key in ["_grpc"] : key => local.grpc_targets[name] if lb.type == "application" && lb.https != null },
+      { for key, target in local.slot_targets : key => target if name == local.following_lb },
       {
         for service, port in lb.kernel_ports :
         service => merge(port, { health_port = local.ports.health, health_path = "/health/${service}" })
@@ -34,6 +55,7 @@ module "load_balancers" {
   targets                   = local.targets[each.key]
   default_target            = local.default_target
   target_security_group_ids = { for dc in each.value.datacenters : dc => aws_security_group.datacenter[dc].id }
+  listener_tags             = each.value.follow_tags == true ? { "meshctl:follow-tags" = "true" } : {}
   tags                      = local.tags
 
   preserve_client_ip          = each.value.preserve_client_ip

@@ -34,5 +34,6 @@ locals {
     moves     = 6082
     health    = 9998
     ingress   = 9999
+    slots     = 9980 # the first
   }
 }

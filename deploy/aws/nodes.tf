@@ -99,6 +99,11 @@ module "nodes" {
     # The module's own permissions are not meant for jobs.
     artifact_credentials = length(each.value.policy_arns) > 0 ? ["s3"] : []
 
+    slots = [
+      for lb in var.load_balancers : { ports = join(",", local.slot_ports), idle_timeout = lb.idle_timeout }
+      if lb.follow_tags != null && contains(lb.datacenters, each.key)
+    ]
+
     # An NLB passes on whatever headers the client sends, so only ALBs are trusted.
     trusted_proxies = distinct(flatten([
       for name, lb in var.load_balancers : module.load_balancers[name].subnet_cidrs

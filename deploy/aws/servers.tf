@@ -41,6 +41,49 @@ data "aws_iam_policy_document" "servers" {
   }
 }
 
+locals {
+  following_listeners = [for name, lb in module.load_balancers : lb.summary.listener_arn if name == local.following_lb]
+  following_rules     = [for arn in local.following_listeners : "${replace(arn, ":listener/", ":listener-rule/")}/*"]
+
+  # The servers may create only rules with their tag, and delete only those.
+  rule_permissions = local.following_lb == null ? {} : {
+    CreateRule = { resources = local.following_listeners, condition = "aws:RequestTag/meshctl:managed", value = "true" }
+    AddTags    = { resources = local.following_rules, condition = "elasticloadbalancing:CreateAction", value = "CreateRule" }
+    DeleteRule = { resources = local.following_rules, condition = "aws:ResourceTag/meshctl:managed", value = "true" }
+  }
+}
+
+data "aws_iam_policy_document" "servers_with_rules" {
+  source_policy_documents = [data.aws_iam_policy_document.servers.json]
+
+  dynamic "statement" {
+    for_each = local.following_listeners
+
+    # These actions cannot be limited to a resource.
+    content {
+      sid       = "ReadRules"
+      actions   = ["elasticloadbalancing:DescribeRules", "elasticloadbalancing:DescribeTags"]
+      resources = ["*"]
+    }
+  }
+
+  dynamic "statement" {
+    for_each = local.rule_permissions
+
+    content {
+      sid       = statement.key
+      actions   = ["elasticloadbalancing:${statement.key}"]
+      resources = statement.value.resources
+
+      condition {
+        test     = "StringEquals"
+        variable = statement.value.condition
+        values   = [statement.value.value]
+      }
+    }
+  }
+}
+
 module "servers" {
   source = "./modules/group"
 
@@ -55,7 +98,7 @@ module "servers" {
   subnet_ids         = var.subnet_ids
   security_group_ids = [local.cluster_security_group_ids["servers"]]
   target_group_arns  = [for lb in module.web_interface : lb.target_group_arns[local.default_target]]
-  policy_json        = data.aws_iam_policy_document.servers.json
+  policy_json        = data.aws_iam_policy_document.servers_with_rules.json
   release_dir        = coalesce(var.servers.release_dir, var.release_dir)
   release_bucket     = aws_s3_bucket.this["artifacts"].id
   api_certificate    = var.web_interface != null || local.serves_metrics
@@ -75,6 +118,7 @@ module "servers" {
       management_token_secret = local.secret_arns["management-token"]
     },
     { for bucket in aws_s3_bucket.issuer : "jwks_bucket" => bucket.id },
+    { for arn in local.following_listeners : "listener" => arn },
   )
 
   config = templatefile("${path.module}/templates/server.hcl.tftpl", {

@@ -79,7 +79,7 @@ variable "datacenters" {
 }
 
 variable "load_balancers" {
-  description = "Load balancers, by name. Requests go to the HTTP ingress, unless one of kernel_ports matches."
+  description = "Load balancers, by name. Requests go to the HTTP ingress, unless follow_tags or one of kernel_ports has a rule for them."
   type = map(object({
     type          = optional(string, "application") # or "network"
     datacenters   = list(string)                    # whose nodes are the targets
@@ -96,6 +96,11 @@ variable "load_balancers" {
 
     # Adds port 443, with a certificate from ACM. An ALB then redirects port 80 to it.
     https = optional(object({ certificate_arn = string }))
+
+    # One ALB: whether its rules follow the jobs' `urlprefix-` tags, so that requests reach instances without a proxy.
+    # False removes those rules and keeps the target groups. Going from or to null replaces servers and nodes.
+    follow_tags = optional(bool)
+    slots       = optional(number, 8) # how many services, the busiest, get such rules
 
     # By service name. The service has the tag `urlprefix-:PORT proto=tcp`, or `proto=udp`.
     kernel_ports = optional(map(object({
@@ -123,6 +128,25 @@ variable "load_balancers" {
       for lb in var.load_balancers : length(lb.datacenters) > 0 && length(setsubtract(lb.datacenters, keys(var.datacenters))) == 0
     ])
     error_message = "A load balancer's datacenters must name one or more keys of var.datacenters."
+  }
+
+  validation {
+    condition     = contains(["", "application"], join(",", [for lb in var.load_balancers : lb.type if lb.follow_tags != null]))
+    error_message = "Only one load balancer can have follow_tags, and it must be an ALB."
+  }
+
+  validation {
+    condition     = alltrue([for lb in var.load_balancers : contains(range(1, 11), lb.slots)])
+    error_message = "slots must be a whole number from 1 to 10."
+  }
+
+  validation {
+    condition = alltrue(flatten([
+      for lb in var.load_balancers : [
+        for port in lb.kernel_ports : coalesce(port.priority, 1) < 9999 && !contains(range(9980, 9990), port.port)
+      ] if lb.follow_tags != null
+    ]))
+    error_message = "With follow_tags, kernel ports need priorities below 9,999, and ports 9980 to 9989 are reserved."
   }
 
   # The ingress keeps a balancer's idle connections for 620 s. The balancer must be the one that closes them.

@@ -85,6 +85,8 @@ fn run_fleet(lab: &Lab, account: &Account<'_>, state: &State) -> Result<()> {
     step("guide: give a job an IAM role", || job_roles::follow_guide(account))?;
     step("no other job gets that role", || job_roles::check_other_jobs(account))?;
     step("the issuer follows a key rotation", || job_roles::check_rotation(account))?;
+    step("the ALB follows the route tags", || fleet.follow_tags(true))?;
+    step("switching that off removes the rules", || fleet.follow_tags(false))?;
     step("scale-in drains a node while requests go on", || fleet.scale_in())?;
     step("guide: all servers are lost", || fleet.lose_and_restore_servers())?;
     step("no secret is in the state or the user data", || audit::check_secrets(account))

@@ -47,6 +47,25 @@ run "invalid_values" {
   expect_failures = [var.name, var.servers, var.snapshots, var.mesh_mtls, var.load_balancers]
 }
 
+run "a_kernel_port_after_the_rules_that_follow_the_tags" {
+  command = plan
+
+  variables {
+    datacenters = { dc1 = {} }
+
+    load_balancers = {
+      web = {
+        datacenters  = ["dc1"]
+        subnet_ids   = ["subnet-1"]
+        follow_tags  = true
+        kernel_ports = { api = { port = 80, priority = 20000, paths = ["/api/*"] } }
+      }
+    }
+  }
+
+  expect_failures = [var.load_balancers, data.aws_iam_policy_document.servers]
+}
+
 run "a_rule_with_six_values" {
   command = plan
 

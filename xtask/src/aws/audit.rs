@@ -201,6 +201,13 @@ fn machine_expectations(state: &State, role: &Resource) -> Result<Vec<Expectatio
             expected.push((WRITE_SECRET, arn.to_owned(), is_server));
         }
     }
+    for listener in state.all(cluster, "aws_lb_listener").filter(|_| has_only_ours) {
+        let follows_tags = state
+            .all(&listener.module, "aws_lb_listener_rule")
+            .any(|rule| rule.key.starts_with("_slot") && rule.text("listener_arn") == listener.text("arn"));
+        expected.push(("elasticloadbalancing:CreateRule", listener.text("arn").to_owned(), is_server && follows_tags));
+        expected.push(("elasticloadbalancing:ModifyListener", listener.text("arn").to_owned(), false));
+    }
     if has_only_ours {
         expected.extend([("s3:PutObject", release, false), ("ssm:GetParameter", "*".to_owned(), false)]);
         for group in state.all("", "aws_autoscaling_group") {
@@ -229,9 +236,17 @@ fn statements(state: &State, role: &Resource) -> Result<Vec<Value>> {
     for policy in policies {
         statements.extend_from_slice(array(&serde_json::from_str::<Value>(policy.text("policy"))?["Statement"]));
     }
-    for key in statements.iter().filter_map(Value::as_object).flat_map(|statement| statement.keys()) {
-        let is_known = ["Sid", "Effect", "Action", "Resource"].contains(&key.as_str());
-        ensure!(is_known, "a policy of {} uses {key}: teach `allows` to evaluate it", role.module);
+    for statement in statements.iter().filter_map(Value::as_object) {
+        for key in statement.keys() {
+            // `allows` takes the condition of a grant for met, and so finds the most that a role may do.
+            let is_known = ["Sid", "Effect", "Action", "Resource"].contains(&key.as_str())
+                || key == "Condition" && statement["Effect"] == "Allow";
+            ensure!(is_known, "a policy of {} uses {key}: teach `allows` to evaluate it", role.module);
+        }
+    }
+    for statement in statements.iter().filter(|statement| statement["Action"] == "elasticloadbalancing:DeleteRule") {
+        let tag = &statement["Condition"]["StringEquals"]["aws:ResourceTag/meshctl:managed"];
+        ensure!(tag == "true", "{} may delete the rules of others", role.module);
     }
     Ok(statements)
 }

@@ -31,7 +31,13 @@ pub struct Fleet<'a> {
     state: &'a State,
     vpc: Vpc,
     instances: Vec<Instance<'a>>,
-    balancers: Vec<Process>,
+    balancers: Vec<Balancer<'a>>,
+}
+
+struct Balancer<'a> {
+    resource: &'a Resource,
+    file: std::path::PathBuf,
+    process: Process,
 }
 
 struct Instance<'a> {
@@ -122,12 +128,60 @@ impl<'a> Fleet<'a> {
             self.vpc.attach(&machine, &address, subnet.text("cidr_block"), balancer.texts("security_groups"))?;
             self.account.shell(&format!("echo {address} {} >>/etc/hosts", balancer.text("dns_name")))?;
             let file = work_dir().join(format!("{name}.cfg"));
-            fs::write(&file, haproxy_config(self.state, balancer, &certificate, |arn| self.targets(arn))?)?;
+            fs::write(&file, self.balancer_config(balancer)?)?;
             netns::sh(&format!("haproxy -c -f {}", text(&file)))?;
             self.vpc.enforce_security_groups(self.state)?;
-            self.balancers.push(self.lab.spawn(&machine, &name, &["haproxy", "-db", "-f", &text(&file)])?);
+            let process = self.lab.spawn(&machine, &name, &["haproxy", "-W", "-db", "-f", &text(&file)])?;
+            self.balancers.push(Balancer { resource: balancer, file, process });
         }
         Ok(String::new())
+    }
+
+    fn balancer_config(&self, balancer: &Resource) -> Result<String> {
+        let rules =
+            |arn: &str| self.account.json(&format!("aws elbv2 describe-rules --listener-arn {arn} --query Rules"));
+        haproxy_config(self.state, balancer, &text(&work_dir().join("alb.pem")), |arn| self.targets(arn), rules)
+    }
+
+    /// Switches following the tags on or off, and sends requests until the rules and the nodes are as they should be. The
+    /// stand-in for the ALB gets each change some seconds late.
+    pub fn follow_tags(&self, is_on: bool) -> Result<String> {
+        let balancer = self.balancers.iter().find(|one| one.resource.module.contains("load_balancers"));
+        let balancer = balancer.context("the example has no ALB for its nodes")?;
+        let listener = self.state.one(&balancer.resource.module, "aws_lb_listener")?.text("arn");
+        let tag = format!("Key=meshctl:follow-tags,Value={is_on}");
+        self.account.shell(&format!("aws elbv2 add-tags --resource-arns {listener} --tags {tag}"))?;
+
+        let url = self.account.shell("tofu output -raw url")?;
+        let started = Instant::now();
+        let mut sent = 0;
+        loop {
+            let config = self.balancer_config(balancer.resource)?;
+            for (path, service) in [("", "web"), ("api", "api")] {
+                let answers =
+                    self.account.shell(&format!("curl -fsS -m 30 --fail-early '{url}/{path}[1-20]'; sleep 1"))?;
+                let count = answers.matches(&format!("hello from {service}")).count();
+                ensure!(count == 20, "requests for {service} have got:\n{answers}");
+                sent += count;
+            }
+            if config != fs::read_to_string(&balancer.file)? {
+                fs::write(&balancer.file, config)?;
+                balancer.process.signal(nix::sys::signal::Signal::SIGUSR2)?;
+                continue;
+            }
+
+            let routes = self.account.json("meshctl operator api '/v1/mesh/cluster/routes?service=web'")?;
+            let way = &routes["Routes"][0]["Way"];
+            let is_done = if is_on {
+                way["Kernel"] == true && way["SlotTraffic"]["Requests"].as_u64() > Some(0)
+            } else {
+                way["Kernel"] == false && !config.contains("x-real-ip") && !config.contains("^(/api")
+            };
+            if is_done {
+                return Ok(format!("0 of {sent} requests failed"));
+            }
+            ensure!(started.elapsed() < HOOK_LIMIT * 2, "the way of web is {way}, and the ALB has:\n{config}");
+        }
     }
 
     fn targets(&self, target_group_arn: &str) -> Vec<String> {
@@ -208,7 +262,7 @@ impl<'a> Fleet<'a> {
         Ok(String::new())
     }
 
-    /// Terminates a node with an instance of the service behind the kernel port.
+    /// Terminates a node with an instance of `api`.
     pub fn scale_in(&self) -> Result<String> {
         let allocations = self.account.json("meshctl operator api /v1/job/shop/allocations")?;
         let allocation = array(&allocations).iter().find(|allocation| allocation["TaskGroup"] == "api");

@@ -1,4 +1,4 @@
-"""Runs moto at HOST:PORT, with two things that it lacks: failed launches, and an STS that checks web identities.
+"""Runs moto at HOST:PORT, with what it lacks: failed launches, a group's warm-up, and an STS that checks web identities.
 
 The checks follow AWS's documentation. They cannot show that AWS itself accepts the module's policies.
 """
@@ -34,6 +34,9 @@ FAILED_LAUNCH = """<DescribeScalingActivitiesResponse><DescribeScalingActivities
 
 ERROR = "<ErrorResponse><Error><Type>Sender</Type><Code>{}</Code><Message>{}</Message></Error></ErrorResponse>"
 
+# By the name of the Auto Scaling group.
+WARMUPS = {}
+
 
 class Refused(Exception):
     """Has an error code of STS and a message."""
@@ -49,6 +52,16 @@ def application(environ, start_response):
     if form.get("Action") == "DescribeScalingActivities":
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 1))
         return Response(FAILED_LAUNCH.format(now=now), mimetype="text/xml")(environ, start_response)
+    if "DefaultInstanceWarmup" in form:
+        WARMUPS[form["AutoScalingGroupName"]] = form["DefaultInstanceWarmup"]
+    if form.get("Action") == "DescribeAutoScalingGroups":
+        response = Response.from_app(MOTO, environ)
+        text = response.get_data(as_text=True)
+        for group, seconds in WARMUPS.items():
+            name = f"<AutoScalingGroupName>{group}</AutoScalingGroupName>"
+            text = text.replace(name, f"{name}<DefaultInstanceWarmup>{seconds}</DefaultInstanceWarmup>")
+        response.set_data(text)
+        return response(environ, start_response)
     if form.get("Action") == "AssumeRoleWithWebIdentity":
         try:
             check_trust(form["RoleArn"], *verify(form["WebIdentityToken"]))

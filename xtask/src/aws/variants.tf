@@ -39,6 +39,8 @@ module "variants" {
       datacenters  = ["dc1"]
       subnet_ids   = local.public_subnet_ids
       https        = { certificate_arn = aws_acm_certificate.test.arn }
+      follow_tags  = false
+      slots        = 2
       kernel_ports = { api = { port = 80, hosts = ["api.example.com"], priority = 1 } }
     }
     nlb = {

@@ -35,10 +35,8 @@ module "meshctl" {
       datacenters = ["public"]
       subnet_ids  = local.public_subnet_ids
 
-      # The kernel forwards these requests to service api. All others go to the HTTP ingress.
-      kernel_ports = {
-        api = { port = 80, paths = ["/api/*"], priority = 10 }
-      }
+      # Requests go straight to a node with an instance, whose kernel hands them over.
+      follow_tags = var.follow_tags
     }
   }
 

@@ -1,7 +1,7 @@
 # Two services behind the ALB of main.tf. Both run a small web server from Docker Hub.
 #
-#   ALB ── /api/* ──> port 80, in the kernel ──> api, api    (datacenter private)
-#       └─ others ──> port 9999, the ingress ──> web, web    (datacenter public)
+#   ALB ── /api… ──> the ingress of any public node ──> api, api    (datacenter private, which the ALB does not reach)
+#       └─ others ─> the kernel of a node with web  ──> web, web    (datacenter public)
 job "shop" {
   datacenters = ["public", "private"]
 
@@ -26,12 +26,7 @@ job "shop" {
     service {
       name = "api"
       port = "http"
-
-      # The ALB keeps its connections, so the port is declared as HTTP. drain_timeout exceeds the ALB's idle timeout.
-      tags = ["urlprefix-:80 proto=tcp app_protocol=http drain_timeout=65s"]
-
-      # The ALB spreads requests over the nodes, so each node keeps them for its own instances.
-      meta = { "mesh.node" = "prefer" }
+      tags = ["urlprefix-/api"]
 
       check {
         type     = "http"
@@ -78,10 +73,7 @@ job "shop" {
     service {
       name = "web"
       port = "http"
-
-      # The ingress sends all HTTP requests here.
       tags = ["urlprefix-/"]
-      meta = { "mesh.node" = "prefer" }
 
       check {
         type     = "http"

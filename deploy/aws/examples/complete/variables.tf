@@ -15,3 +15,9 @@ variable "web_interface" {
   type        = object({ certificate_arn = string, allowed_cidrs = list(string) })
   default     = null
 }
+
+variable "follow_tags" {
+  description = "Whether the ALB's rules follow the jobs' route tags. With false, all requests go to the HTTP ingress."
+  type        = bool
+  default     = true
+}

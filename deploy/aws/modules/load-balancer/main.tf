@@ -93,7 +93,7 @@ resource "aws_lb_listener" "this" {
   protocol          = each.value.protocol
   certificate_arn   = contains(["HTTPS", "TLS"], each.value.protocol) ? var.https.certificate_arn : null
   ssl_policy        = contains(["HTTPS", "TLS"], each.value.protocol) ? "ELBSecurityPolicy-TLS13-1-2-2021-06" : null
-  tags              = var.tags
+  tags              = merge(var.tags, var.listener_tags)
 
   dynamic "default_action" {
     for_each = each.value.protocol == "HTTP" && local.has_https ? [] : [each.value.target]
@@ -146,6 +146,16 @@ resource "aws_lb_listener_rule" "this" {
 
     content {
       path_pattern {
+        values = condition.value
+      }
+    }
+  }
+
+  dynamic "condition" {
+    for_each = length(each.value.sources) > 0 ? [each.value.sources] : []
+
+    content {
+      source_ip {
         values = condition.value
       }
     }

@@ -62,6 +62,7 @@ variable "targets" {
     priority    = optional(number)
     hosts       = optional(list(string), [])
     paths       = optional(list(string), [])
+    sources     = optional(list(string), [])
   }))
 }
 
@@ -73,6 +74,12 @@ variable "default_target" {
 variable "target_security_group_ids" {
   description = "Security groups of the targets, which are opened to the load balancer."
   type        = map(string)
+}
+
+variable "listener_tags" {
+  description = "Further tags for the listeners."
+  type        = map(string)
+  default     = {}
 }
 
 variable "tags" {
