@@ -42,7 +42,7 @@ fn a_port_map_that_leads_to_no_port_is_refused() {
     for (map, reason) in [
         (
             json!({ "http": "8O80" }),
-            "invalid port \"8O80\" for \"http\": expected a number, or a reference to one in Env or Meta",
+            "invalid port \"8O80\" for \"http\": expected a number, or a reference to one in the task's env or meta",
         ),
         (json!([443]), "must be a map of port labels to numbers"),
     ] {

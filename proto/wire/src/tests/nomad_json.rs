@@ -340,9 +340,9 @@ fn unsupported_fields_are_refused_by_their_path() {
     job["TaskGroups"][0]["Networks"] = json!([{ "Mode": "weave" }]);
     job["TaskGroups"][0]["Tasks"][0]["Driver"] = json!("lxc");
     let expected = [
-        "Job.TaskGroups[0].Networks[0].Mode \"weave\" is not supported yet; remove it",
+        "Job.TaskGroups[0].Networks[0].Mode: invalid value \"weave\": expected \"bridge\", \"host\" or \"cni/NAME\"",
         "Job.TaskGroups[0].Consul is not supported yet; remove it",
-        "Job.TaskGroups[0].Tasks[0].Driver \"lxc\" is not supported yet; remove it",
+        "Job.TaskGroups[0].Tasks[0].Driver: driver \"lxc\" is not supported; use \"docker\", \"podman\", \"java\", \"qemu\", \"exec\", \"raw_exec\"",
         "Job.TaskGroups[0].Tasks[0].Kind is not supported yet; remove it",
     ];
     let mut problems = read(job).expect_err("refused");
@@ -365,11 +365,11 @@ fn a_drivers_config_is_read_by_its_schema() {
         "image is required",
         "args: must be a list of strings",
         "privileged: must be true or false",
-        "imagee: unknown key for this driver",
+        "imagee: unknown key `imagee` for this driver; did you mean `image`?",
         "logging: must be one block",
         "isolation: is only valid on Windows; remove it",
-        "auth.user: unknown key for this driver",
-        "mount.target is required",
+        "auth.user: unknown key `user` for this driver",
+        "mount[0].target is required",
     ] {
         assert!(problems.contains(&at(expected)), "{expected} in {problems:?}");
     }
@@ -434,9 +434,9 @@ fn wrong_json_values_are_refused_by_their_path() {
     let expected = [
         "Job.ID: must not contain spaces or NUL characters",
         "Job.TaskGroups[0].Count: -1 is out of range: expected 0 to 50000",
-        "Job.TaskGroups[0].Services[0].Name: must be 1 to 63 letters, digits and inner dashes: it is a DNS name",
-        "Job.TaskGroups[0].Services[0].Checks[0].Interval: must be at least one second (1000000000)",
-        "Job.TaskGroups[0].Services[0].Checks[0].Timeout: must be at least one second (1000000000)",
+        "Job.TaskGroups[0].Services[0].Name: \"a b-g\" must be 1 to 63 letters, digits and inner dashes: it is a DNS name",
+        "Job.TaskGroups[0].Services[0].Checks[0].Interval: must be at least 1s, not 5ns",
+        "Job.TaskGroups[0].Services[0].Checks[0].Timeout is required",
         "Job.TaskGroups[0].Services[0].PortLabel: \"http\" is not a port of the group's network",
     ];
     assert_eq!(read(job).expect_err("refused"), expected);

@@ -72,6 +72,7 @@ fn constraint() -> impl Strategy<Value = Constraint> {
         let value = match operator {
             Operator::Regexp => "^a".to_owned(),
             Operator::Version | Operator::Semver => "1.2.3-a".to_owned(),
+            Operator::DistinctHosts => "true".to_owned(),
             _ => text,
         };
         Constraint { attribute, operator, value }
