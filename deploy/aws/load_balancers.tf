@@ -20,7 +20,7 @@ locals {
     for index, port in local.slot_ports : "_slot${port}" => {
       port        = port
       health_port = local.ports.health
-      health_path = "/health/slots/${port}"
+      health_path = "/health/slots/${port}/alb"
       priority    = 49000 + index
       hosts       = ["slot-${port}.meshctl.invalid"]
       sources     = ["192.0.2.0/32"]

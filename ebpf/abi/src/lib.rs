@@ -110,6 +110,8 @@ pub const POLICY_DSR: u32 = 1;
 pub const POLICY_SOURCES: u32 = 2;
 /// [`Policy::flags`]: this was an instance's host port, so nodes with outdated routes may not connect.
 pub const POLICY_FENCED: u32 = 4;
+/// [`Policy::flags`]: packets of clients that [`POLICY_SOURCES`] excludes go to the spare backend, instead of being dropped.
+pub const POLICY_OTHERS_TO_SPARE: u32 = 8;
 /// [`Policy::flags`]: the bits from this one on hold the id of a spare backend, or [`BACKEND_NONE`]. It has no slot in the
 /// ring, and gets a repeated SYN for which the ring has only a dead backend. [`VIP_POLICY`] need not be set for it.
 pub const POLICY_SPARE_SHIFT: u32 = 8;

@@ -100,7 +100,8 @@ const EVENTS: [(&str, Event); 7] = [
 ];
 
 /// They follow the others, except for the drain, which takes a node away.
-const SLOT_EVENTS: [(&str, Event); 5] = [
+const SLOT_EVENTS: [(&str, Event); 6] = [
+    ("option added", Trial::add_option),
     ("route added", Trial::add_route),
     ("route moved", Trial::move_route),
     ("route removed", Trial::remove_route),

@@ -192,6 +192,11 @@ impl<'a> Fleet<'a> {
     }
 
     pub fn run_job(&self) -> Result<String> {
+        // The lab has no way to the image's registry, so the cluster gets a stand-in under its name.
+        const IMAGE: &str = "hashicorp/http-echo:1.0";
+        let archive = work_dir().join("http-echo.tar");
+        fs::write(&archive, test_images::programs::http_echo().archive(IMAGE))?;
+        self.account.shell(&format!("meshctl image push -archive '{}' {IMAGE}", text(&archive)))?;
         let output = self.account.guide_output("Run a job")?;
         Ok([line_with(&output, "hello from web")?, line_with(&output, "hello from api")?].join("\n"))
     }

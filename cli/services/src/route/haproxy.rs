@@ -65,8 +65,9 @@ frontend meshctl
         lines.push(format!("\nbackend {name}\n    mode http\n    balance roundrobin\n    option redispatch"));
         lines.push(format!("    option httpchk GET {health_path}"));
         lines.push(format!("    default-server check port {} inter 1s fall 1 rise 1", options.admin_port));
-        for (number, node) in (1..).zip(&balancer.nodes) {
-            lines.push(format!("    server node{number} {}", SocketAddr::new(node.address, port)));
+        // A node's name may have any character.
+        for node in &balancer.nodes {
+            lines.push(format!("    server {} {}", node.address, SocketAddr::new(node.address, port)));
         }
     }
     lines.join("\n")

@@ -67,7 +67,9 @@ impl RouteTable {
 
     fn is_reachable(&self, instance: &Instance) -> bool {
         let node = self.routing().nodes.get(instance.node_id);
-        node.is_some_and(|node| node.has_data_path() && announced_ports(&node.meta).next().is_some())
+        let slot = self.routing().slots.of_service(&instance.service);
+        let is_its_port = |port: u16| slot.is_none_or(|slot| slot.port == port);
+        node.is_some_and(|node| node.has_data_path() && announced_ports(&node.meta).any(is_its_port))
             && is_forwardable(instance)
     }
 }

@@ -3,7 +3,7 @@
 /// The text completes "through the ingress, because …".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyReason {
-    #[error("a route of the service has `auth`, `allow`, `deny` or an invalid option, or the service has `mesh.allow`")]
+    #[error("a route to its instances has `auth`, `allow`, `deny` or an invalid option, or they have `mesh.allow`")]
     Guard,
     #[error("the option `{0}` needs a proxy")]
     Option(String),
@@ -25,7 +25,7 @@ pub enum ProxyReason {
     Canary,
     #[error("the instances have different weights or tags")]
     UnequalInstances,
-    #[error("an instance is not on a node with slots, has a sidecar proxy, or lacks IPv4")]
+    #[error("an instance is on a node without the slot, has a sidecar proxy, or lacks IPv4")]
     UnreachableInstance,
     #[error("the instances are spread unevenly, and the load balancer gives each node the same share")]
     UnevenSpread,

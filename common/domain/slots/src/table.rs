@@ -1,9 +1,10 @@
 //! Which routes a load balancer may send past the ingress, and which more specific ones it has to tell from them.
 
 use crate::ProxyReason;
-use model::{HostPath, RoutingSnapshot};
-use route_tags::{Access, Overrides, RouteNode, ServiceTags, Table};
-use std::collections::BTreeSet;
+use model::{HostPath, RoutedService, RoutingSnapshot, Slot};
+use route_tags::{Access, Overrides, Route, RouteNode, ServiceTags, Table};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// The longest host or path pattern of an Application Load Balancer.
@@ -17,6 +18,9 @@ pub struct RouteTable {
     table: Table,
     routing: RoutingSnapshot,
     overrides: Overrides,
+    /// The services that have a guard, with the addresses behind it; and the same by address.
+    guarded: BTreeMap<String, BTreeSet<SocketAddr>>,
+    guarded_addresses: BTreeSet<(SocketAddr, String)>,
 }
 
 impl RouteTable {
@@ -27,15 +31,38 @@ impl RouteTable {
             *self = Self { overrides: overrides.clone(), ..Self::default() };
             names.extend(overrides.services());
         }
-        let changed = self.routing.services_changed(routing).filter_map(|(old, new)| new.or(old));
+        let before = std::mem::replace(&mut self.routing, routing.clone());
+        let changed = before.services_changed(routing).filter_map(|(old, new)| new.or(old));
         names.extend(changed.map(|service| service.name.as_str()));
         for name in names {
-            match ServiceTags::of(name, routing.services.get(name).map(AsRef::as_ref), overrides, None) {
+            let service = routing.services.get(name).map(AsRef::as_ref);
+            let tags = ServiceTags::of(name, service, overrides, None);
+            self.update_guards(name, service, tags.as_ref());
+            match tags {
                 Some(tags) => self.table.update(&tags),
                 None => self.table.remove(name),
             }
         }
-        self.routing = routing.clone();
+    }
+
+    fn update_guards(&mut self, name: &str, service: Option<&RoutedService>, tags: Option<&ServiceTags>) {
+        for address in self.guarded.remove(name).unwrap_or_default() {
+            self.guarded_addresses.remove(&(address, name.to_owned()));
+        }
+        let instances = || service.into_iter().flat_map(|service| &service.instances);
+        // An invalid option may be a misspelt guard.
+        let is_guard =
+            |route: Route| !route.rules.is_ok_and(|rules| rules.auth.is_none() && rules.access == Access::Any);
+        let has_guard = instances().any(|one| !one.balancing.allow.is_empty())
+            || tags.is_some_and(|tags| {
+                !tags.allow.is_empty() || tags.tags.keys().filter_map(|tag| Route::parse(tag)?.ok()).any(is_guard)
+            });
+        if has_guard {
+            let targets = tags.into_iter().flat_map(|tags| tags.tags.values().flatten()).map(|target| target.address);
+            let addresses: BTreeSet<_> = instances().map(|one| (one.address, one.port).into()).chain(targets).collect();
+            self.guarded_addresses.extend(addresses.iter().map(|address| (*address, name.to_owned())));
+            self.guarded.insert(name.to_owned(), addresses);
+        }
     }
 
     pub fn routing(&self) -> &RoutingSnapshot {
@@ -56,32 +83,25 @@ impl RouteTable {
         self.routes_of(service).find(|route| route.host == at.host && route.path == at.path)
     }
 
-    /// A guard keeps all routes of its service on the ingress. Otherwise a client could reach the guarded path through
-    /// another route, by a spelling that the balancer and the instance read differently.
-    pub(crate) fn check_unguarded(&self, service: &str) -> Result<(), ProxyReason> {
-        let mut own = self.routes_of(service).flat_map(|route| route.tags()).filter(|(owner, _)| *owner == service);
-        let is_open = own.all(|(_, rules)| {
-            rules.is_some_and(|rules| {
-                rules.auth.is_none() && rules.access == Access::Any && rules.service_access == Access::Any
-            })
-        });
-        if is_open { Ok(()) } else { Err(ProxyReason::Guard) }
+    /// A guard keeps all routes to its instances on the ingress, whatever their service. Otherwise a client could reach the
+    /// guarded path through another route, by a spelling that the balancer and the instance read differently.
+    pub fn check_unguarded(&self, service: &str) -> Result<(), ProxyReason> {
+        let is_guarded = |address: SocketAddr| {
+            self.guarded_addresses.range((address, String::new())..).next().is_some_and(|(found, _)| *found == address)
+        };
+        let mut instances = self.routing.services.get(service).into_iter().flat_map(|service| &service.instances);
+        if self.guarded.contains_key(service) || instances.any(|one| is_guarded((one.address, one.port).into())) {
+            return Err(ProxyReason::Guard);
+        }
+        Ok(())
     }
 
     /// The routes that take requests from one of the service's, which the balancer must not send to its slot.
     pub(crate) fn exceptions(&self, service: &str, route: &RouteNode) -> Result<BTreeSet<HostPath>, ProxyReason> {
         check_plain(service, route)?;
-        let on_same_host = self.table.routes_of_host(&route.host);
-        let on_any_host = route.host.is_empty().then(|| self.table.routes_with_hosts()).into_iter().flatten();
-
         let mut exceptions = BTreeSet::new();
-        for other in on_same_host.chain(on_any_host).filter(|other| is_http(other)) {
-            // Within a host the longer path wins. A route with a host, or with a port, wins whatever its path.
+        for other in self.rivals(host_path(route)).filter(|other| check_plain(service, other).is_err()) {
             let has_same_host = other.host == route.host;
-            let overlaps = other.path.starts_with(&route.path) || !has_same_host && route.path.starts_with(&other.path);
-            if !overlaps || check_plain(service, other).is_ok() {
-                continue;
-            }
             let is_expressible_host =
                 has_same_host || is_host_name(other.host.strip_prefix("*.").unwrap_or(&other.host));
             if !is_expressible_host || !is_expressible_path(&other.path) {
@@ -97,6 +117,24 @@ impl RouteTable {
             }
         }
         Ok(exceptions)
+    }
+
+    /// Whether a request that may arrive at the slot now belongs to a route of another service.
+    pub fn is_contested(&self, slot: &Slot) -> bool {
+        let rivals = slot.assumed.routes.iter().flat_map(|at| self.rivals(at.clone()));
+        let mut uncovered = rivals.filter(|other| !slot.assumed.exceptions.contains(&host_path(other)));
+        uncovered.any(|other| other.tags().any(|(owner, _)| owner != slot.service))
+    }
+
+    /// The routes that get some of the requests for a host and path, including the one that has exactly those.
+    fn rivals(&self, at: HostPath) -> impl Iterator<Item = &Arc<RouteNode>> {
+        let on_same_host: Vec<_> = self.table.routes_of_host(&at.host).collect();
+        let on_any_host = at.host.is_empty().then(|| self.table.routes_with_hosts()).into_iter().flatten();
+        on_same_host.into_iter().chain(on_any_host).filter(move |other| {
+            // Within a host the longer path wins. A route with a host, or with a port, wins whatever its path.
+            let is_wider = other.host != at.host && at.path.starts_with(&other.path);
+            is_http(other) && (other.path.starts_with(&at.path) || is_wider)
+        })
     }
 }
 

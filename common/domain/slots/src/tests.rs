@@ -311,7 +311,12 @@ fn a_more_specific_route_closes_the_shortcut_until_the_balancer_knows_it() {
     let mut world = World::new();
     world.run("a", &["/"]);
     world.settle(15);
+    let is_contested = |world: &World| world.table.is_contested(&world.routing.slots.assigned[0]);
+    world.run("a", &["/", "/p strip=/p"]);
+    assert!(!is_contested(&world));
+    world.run("a", &["/"]);
     world.run("b", &["/p strip=/p"]);
+    assert!(is_contested(&world));
     assert_eq!(world.way("a", "/"), Err(ProxyReason::RulesChanging));
     world.settle(IDLE_TIMEOUT);
     assert_eq!(world.way("a", "/"), Err(ProxyReason::RulesChanging));
@@ -339,6 +344,33 @@ fn instances_that_need_the_ingress_pause_the_shortcut() {
         let state = shortcut(&world.table, &world.routing.slots.assigned[0], node_id(1));
         assert!(matches!(&state, Shortcut::Paused(kept, why) if kept.len() == 1 && *why == reason), "{state:?}");
     }
+}
+
+#[test]
+fn a_guard_of_another_service_at_the_same_port_closes_the_shortcut() {
+    let mut world = World::new();
+    world.run("a", &["/"]);
+    world.settle(15);
+    let admin = Instance { service: "b".to_owned(), ..instance("a", 2, 2, &["x.com/p auth=staff".to_owned()]) };
+    world.set("b", vec![admin]);
+    assert_eq!(
+        shortcut(&world.table, &world.routing.slots.assigned[0], node_id(1)),
+        Shortcut::Closed(ProxyReason::Guard)
+    );
+    world.set("b", Vec::new());
+    assert_eq!(world.way("a", "/"), Ok(9990));
+}
+
+#[test]
+fn an_instance_on_a_node_with_other_slots_keeps_the_service_on_the_ingress() {
+    let mut world = World::new();
+    world.run("a", &["/"]);
+    world.settle(15);
+    let mut other = RoutedNode::clone(&node(2));
+    other.meta.insert(Slots::PORTS_META_KEY.to_owned(), "9991".to_owned());
+    world.routing.nodes.insert(Arc::new(other));
+    world.publish();
+    assert_eq!(world.way("a", "/"), Err(ProxyReason::UnreachableInstance));
 }
 
 #[test]

@@ -10,8 +10,8 @@ use crate::shared::{
 };
 use abi::{
     Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
-    POLICY_FENCED, POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY,
-    VIP_WILDCARD_PORT, VipKey, VipValue, block_of,
+    POLICY_FENCED, POLICY_OTHERS_TO_SPARE, POLICY_SOURCES, POLICY_SPARE_SHIFT, Policy, Reason, SOURCE_OF_VIPS,
+    VIP_CLUSTER_IP, VIP_NODE_ADDR, VIP_POLICY, VIP_WILDCARD_PORT, VipKey, VipValue, block_of,
 };
 use aya_ebpf::{bindings::BPF_ANY, helpers::bpf_ktime_get_coarse_ns};
 use packet::{FlowHash, Ipv4, Transport};
@@ -85,7 +85,10 @@ pub fn select_with(
             if !passes_firewall() {
                 return Err(Reason::SourceDenied);
             }
-            admit(&vip, client)?;
+            if let Err(reason) = admit(&vip, client) {
+                let policy = policy_of(&vip).filter(|policy| policy.flags & POLICY_OTHERS_TO_SPARE != 0);
+                return policy.map(|policy| policy.flags >> POLICY_SPARE_SHIFT).ok_or(reason);
+            }
             let slot = slot();
             let id = choose(&vip, client.key, slot)?;
             Ok(cache.redispatch(&vip, l4, id, || slot_for(&vip, client.key, slot)))

@@ -58,7 +58,7 @@ mod worker;
 
 pub use auth::Scheme;
 pub use daemon::certificates::{CertificateReport, CertificateStatus, CertificateUpdate, ClusterCertificate};
-pub use daemon::health::{Family, Freshness, ServiceHealth, Unhealthy};
+pub use daemon::health::{Family, Freshness, ServiceHealth, SlotInstances, Unhealthy};
 pub use daemon::pages::Pages;
 pub use daemon::protocol::{
     AllocationRanges, CloseTap, GetReport, ListOpenRequests, ListWaiting, NodeState, OverrideList, ReadTap, Report,

@@ -113,7 +113,10 @@ pub fn wait_for_routes(cluster: &Cluster, count: usize) -> Result<()> {
     for node in &cluster.nodes {
         wait_for(&format!("{} to route to {count} instances", node.name), TIMEOUT, || {
             let routes: Vec<Value> = serde_json::from_str(&node.machine.sh("curl -sf 127.0.0.1:9998/api/routes")?)?;
-            let routed = routes.iter().filter(|route| route["dst"] != "" && route["service"] == NAME).count();
+            let routed = routes
+                .iter()
+                .filter(|route| route["dst"] != "" && route["service"] == NAME && route["path"] == "/")
+                .count();
             // A node that prefers its own instances has no share for the others.
             let report: Value = serde_json::from_str(&cluster.meshctl_on(&node.machine, &["route", "--json", NAME])?)?;
             let backends = report["services"][0]["backends"].as_array().into_iter().flatten();

@@ -44,7 +44,6 @@ impl Trial {
     pub(super) fn make_mesh_strict(&mut self) -> Result<()> {
         self.cluster.meshctl(&["mesh", "mode", "strict"])?;
         // New instances make the balancer open new connections.
-        self.job.canaries = 0;
         self.roll_out()
     }
 
@@ -67,16 +66,34 @@ impl Trial {
         self.await_shortcut()
     }
 
+    /// An option closes the shortcut, but takes no request from the service. So one in progress has to finish.
+    pub(super) fn add_option(&mut self) -> Result<()> {
+        let balancer = super::Balancer::address(super::Path::Slot);
+        let post = move || Connection::open(balancer, TIMEOUT)?.request("POST", "/work/4000", "");
+        let slow = (0..3).map(|_| self.balancer.machine.enter(post)).collect::<Result<Vec<_>>>()?;
+        self.job.canaries = 0;
+        self.job.further_tag = "urlprefix-/v1 strip=/v1";
+        self.deploy()?;
+        for request in slow {
+            let response = request.join().ok().flatten().context("the request's thread panicked")??;
+            ensure!(response.status == 200, "a slow request has got {}", response.status);
+        }
+        Ok(())
+    }
+
     /// No request may pass a new guard on a connection that is open already. Requests may fail, so the load is stopped.
     pub(super) fn check_guard(mut self) -> Result<()> {
         drop(self.posts);
         let node = self.cluster.nodes.iter().find(|node| has_instance(&self.cluster, &node.name).unwrap_or(false));
         let port = way(&self.cluster)?["Slot"].as_u64().context("the route has no slot")?;
-        let slot = format!("{}:{port}", node.context("no node has an instance")?.address).parse()?;
+        let slot: std::net::SocketAddr =
+            format!("{}:{port}", node.context("no node has an instance")?.address).parse()?;
         let open = || self.balancer.machine.enter(move || Connection::open(slot, TIMEOUT));
         let mut connection = open()?.join().ok().flatten().context("the connection's thread panicked")??;
         let headers = connection.request("GET", "/headers", "")?.body;
         ensure!(!headers.contains("x-real-ip"), "the request has passed the ingress: {headers}");
+        let of_stranger = self.cluster.client.sh(&format!("curl -fsS -m 10 {slot}/headers"))?;
+        ensure!(of_stranger.contains("x-real-ip"), "another client has got past the ingress: {of_stranger}");
 
         self.job.further_tag = "urlprefix-/headers deny=ip:0.0.0.0/0";
         self.job.submit(&self.cluster)?;

@@ -45,9 +45,17 @@ pub(super) fn firewall_warnings(catalog: &Catalog, job: &Job) -> Vec<String> {
     warnings
 }
 
-pub(super) fn guard_warnings(job: &Job) -> impl Iterator<Item = String> {
-    let services = job.groups.iter().flat_map(TaskGroup::all_services);
-    services.filter_map(|service| Some(format!("Service `{}`: {}", service.name, slots::guard_bypass(&service.tags)?)))
+/// Services that share a port lead to the same program.
+pub(super) fn guard_warnings(job: &Job) -> Vec<String> {
+    let mut by_port: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for group in &job.groups {
+        for service in group.all_services() {
+            by_port.entry((&group.name, &service.port_label)).or_default().extend_from_slice(&service.tags);
+        }
+    }
+    let warning =
+        |((group, _), tags): ((_, _), Vec<_>)| Some(format!("Group `{group}`: {}", slots::guard_bypass(&tags)?));
+    by_port.into_iter().filter_map(warning).collect()
 }
 
 /// A kernel port's clients pass the firewall a second time at a task in the node's network.

@@ -135,7 +135,7 @@ async fn handle(coordinator: &Coordinator, peer: SocketAddr, uri: &Uri) -> Respo
     }
 }
 
-/// The service in a path of the form `/health/SERVICE`. The agent lists slots like services, with names such as `slots/PORT`.
+/// The service in a path of the form `/health/SERVICE`. The agent lists slots like services, with names that begin with `slots/`.
 pub(super) fn service_in(path: &str) -> Option<String> {
     // The separator of namespaces is the only character of a name that clients may escape.
     let service = path.strip_prefix("/health/")?.replace("%40", "@");

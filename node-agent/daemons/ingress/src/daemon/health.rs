@@ -42,9 +42,16 @@ pub struct ServiceHealth {
     /// It has only kernel ports, and those refuse the clients of this family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused_family: Option<Family>,
-    /// For a slot: only other nodes have an instance of its service.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_elsewhere: bool,
+    /// Set if this is the check of a slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<SlotInstances>,
+}
+
+/// Where the instances of a slot's service are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SlotInstances {
+    HereOrNowhere,
+    Elsewhere,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +98,8 @@ pub enum Unhealthy {
     UnknownService,
     #[error("the slot's service has its instances on other nodes")]
     Elsewhere,
+    #[error("the slot may have changed, and this node has no agent or no server to learn of that")]
+    StaleSlot,
     #[error("the service has no healthy instance")]
     NoHealthyInstance,
     #[error("the service has healthy instances, but this node cannot reach them; check the network between the nodes")]
@@ -123,8 +132,11 @@ impl ServiceHealth {
         if let Some(port) = self.closed_port {
             return Err(Unhealthy::PortClosed(port));
         }
-        if self.is_elsewhere {
-            return Err(Unhealthy::Elsewhere);
+        match self.slot {
+            Some(SlotInstances::Elsewhere) => return Err(Unhealthy::Elsewhere),
+            // Once the slot has changed, this node would be the only one to pass, and get all of its requests.
+            Some(_) if freshness == Freshness::Stale => return Err(Unhealthy::StaleSlot),
+            _ => {}
         }
         if self.is_closed {
             return Err(Unhealthy::RoutesClosed);
@@ -275,5 +287,16 @@ mod tests {
             let health = ServiceHealth { has_healthy_instance: true, probes, ports: vec![port], ..Default::default() };
             assert_eq!(health.check(Freshness::Stale).unwrap().run().await.is_ok(), is_healthy);
         }
+    }
+
+    #[test]
+    fn a_slot_passes_only_on_a_node_with_current_routes() {
+        let slot = ServiceHealth {
+            has_healthy_instance: true,
+            slot: Some(SlotInstances::HereOrNowhere),
+            ..Default::default()
+        };
+        assert_eq!(slot.check(Freshness::Current).err(), None);
+        assert_eq!(slot.check(Freshness::Stale).err(), Some(Unhealthy::StaleSlot));
     }
 }

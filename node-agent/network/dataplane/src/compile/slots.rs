@@ -1,8 +1,8 @@
 //! The shortcuts at slots' ports: frontends that lead a load balancer's connections to local instances instead of the
 //! ingress, which listens there.
 //!
-//! The ingress is a backend too. It gets the new connections while the shortcut is paused, and those that an instance
-//! does not accept. A change of a shortcut takes a full compilation.
+//! The ingress is a backend too. It gets the new connections while the shortcut is paused, those that an instance
+//! does not accept, and those of other clients than the balancer. A change of a shortcut takes a full compilation.
 
 use super::{Compiler, be32, policy_flag, service_tag, vip_key};
 use crate::indices::{BackendKey, RingMember, TableFull};
@@ -17,7 +17,7 @@ use std::net::SocketAddrV4;
 impl Compiler<'_> {
     pub(super) fn add_shortcut(&mut self, shortcut: &SlotShortcut) {
         // The name keeps the backends apart from the service's own, so that removing them ends only these connections.
-        let name = format!("slot {} of {}", shortcut.port, shortcut.service);
+        let name = format!("slot {}", shortcut.port);
         if let Err(full) = self.try_add_shortcut(&name, shortcut) {
             let kind = self.on_table_full(full);
             self.report(&shortcut.service, kind);
@@ -48,7 +48,8 @@ impl Compiler<'_> {
         let flags = flags | policy_flag(&settings);
         let frontend = self.add_frontend(name, frontend_key, flags, members, FrontendSource::KernelPort)?;
         self.add_policy(name, frontend_key, frontend.ring, &settings);
-        self.image.policies.entry(frontend.ring).or_default().flags |= ingress.id << abi::POLICY_SPARE_SHIFT;
+        self.image.policies.entry(frontend.ring).or_default().flags |=
+            abi::POLICY_OTHERS_TO_SPARE | ingress.id << abi::POLICY_SPARE_SHIFT;
         Ok(())
     }
 

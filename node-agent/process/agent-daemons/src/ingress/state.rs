@@ -3,7 +3,7 @@
 use agent_core::cluster::client::Entries;
 use agent_core::datapath::{OpenPorts, TUNNEL_PORT};
 use dataplane::Failing;
-use ingress::{AllocationRanges, Family, NodeState, OverrideList, ServiceHealth, Update};
+use ingress::{AllocationRanges, Family, NodeState, OverrideList, ServiceHealth, SlotInstances, Update};
 use ipnet::IpNet;
 use model::node::topology::is_remote_endpoint;
 use model::{Families, Instance, InstanceNetwork, NodeChange, NodeId, RoutedNode, RoutingSnapshot};
@@ -168,9 +168,12 @@ impl IngressState {
             let serving = service.into_iter().flat_map(|service| &service.instances).filter(|one| one.is_active());
             let nodes: BTreeSet<NodeId> = serving.map(|one| one.node_id).collect();
             let is_elsewhere = !nodes.is_empty() && !nodes.contains(&self.own.id);
-            let health = ServiceHealth { has_healthy_instance: true, is_elsewhere, ..ServiceHealth::default() };
+            let instances = if is_elsewhere { SlotInstances::Elsewhere } else { SlotInstances::HereOrNowhere };
+            let health =
+                ServiceHealth { has_healthy_instance: true, slot: Some(instances), ..ServiceHealth::default() };
             checks.extend(slot.map(|slot| (slots::health_name(slot), health.clone())));
-            checks.insert(format!("slots/{port}"), health);
+            // Only the rules that the leader itself writes may do without the name of the slot's rules.
+            checks.insert(format!("slots/{port}/alb"), health);
         }
         checks
     }
@@ -218,7 +221,7 @@ impl IngressState {
             closed_port,
             is_closed,
             refused_family: self.refused_family(name, &healthy),
-            is_elsewhere: false,
+            slot: None,
         })
     }
 

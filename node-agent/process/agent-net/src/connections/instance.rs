@@ -185,12 +185,8 @@ impl Instance {
         let mut idle = Vec::new();
         let mut has_to_wait = false;
         for socket in bpf_loader::accepted_sockets(&self.netns, self.spec.address)? {
-            let is_answered = match hooks.connection(self.spec.address, socket.client).phase {
-                HttpPhase::Upgraded => continue,
-                HttpPhase::Idle => true,
-                HttpPhase::Busy => false,
-                HttpPhase::InDoubt => socket.last_sent <= socket.last_received,
-            };
+            let phase = hooks.connection(self.spec.address, socket.client).phase;
+            let Some(is_answered) = is_answered(phase, &socket) else { continue };
             // The kernel still sends what the application has written, also after it has closed the connection.
             if !is_answered || socket.undelivered > 0 {
                 has_to_wait = true;
@@ -204,6 +200,25 @@ impl Instance {
         Ok(has_to_wait)
     }
 
+    /// Resets the load balancer's connections that may be waiting for a request, because their shortcut has closed.
+    pub fn reset_idle_shortcuts(
+        &mut self,
+        hooks: &HttpHooks,
+        balancers: &[ipnet::IpNet],
+        idle_max: Duration,
+    ) -> Result<(), InterfaceError> {
+        let mut sockets = self.sockets()?;
+        sockets.retain(|socket| {
+            let connection = hooks.connection(self.spec.address, socket.client);
+            let may_get_request = !connection.is_closing && is_answered(connection.phase, socket) == Some(true);
+            super::shortcuts::is_of_balancer(socket, balancers)
+                && may_get_request
+                && socket.undelivered == 0
+                && socket.idle() >= idle_max
+        });
+        self.reset(&sockets)
+    }
+
     /// The established connections.
     fn sockets(&self) -> Result<Vec<AcceptedSocket>, InterfaceError> {
         let mut sockets = bpf_loader::accepted_sockets(&self.netns, self.spec.address)?;
@@ -214,5 +229,15 @@ impl Instance {
     fn reset(&mut self, sockets: &[AcceptedSocket]) -> Result<(), InterfaceError> {
         self.resets += bpf_loader::reset_sockets(&self.netns, sockets)?;
         Ok(())
+    }
+}
+
+/// Whether the response to the last request has begun. `None` for a connection that no longer carries HTTP.
+fn is_answered(phase: HttpPhase, socket: &AcceptedSocket) -> Option<bool> {
+    match phase {
+        HttpPhase::Upgraded => None,
+        HttpPhase::Idle => Some(true),
+        HttpPhase::Busy => Some(false),
+        HttpPhase::InDoubt => Some(socket.last_sent <= socket.last_received),
     }
 }

@@ -31,6 +31,9 @@ use worker::Worker;
 /// What the network stack knows of the node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeView {
+    /// See [`shortcuts::Shortcuts::closing`].
+    pub closing_shortcuts: BTreeMap<std::net::SocketAddrV4, Duration>,
+    pub balancers: Vec<ipnet::IpNet>,
     pub routing: RoutingSnapshot,
     /// The allocations' network namespaces, with the index of their veth, by address.
     pub namespaces: BTreeMap<IpAddr, (PathBuf, u32)>,

@@ -11,12 +11,10 @@ use std::net::{IpAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
-/// When a path goes to another service, busy connections have this long to close after a response. The others are reset.
-const CLOSE_GRACE: Duration = Duration::from_secs(1);
-/// While a shortcut is paused, connections of this age close after their next response.
-const PAUSED_AGE_MAX: &str = "5s";
+/// When a path goes to another service, a connection is reset once it has been silent for this long after a response has
+/// begun. It may be idle, and its next request would go astray.
+const CONTESTED_IDLE_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
 pub struct SlotSettings {
@@ -58,8 +56,10 @@ enum State {
     Idle,
     /// Its connections move to the ingress as they are used.
     Paused,
-    /// Its connections are reset at this time.
-    Closing(Instant),
+    /// Each connection closes after its next response, or is reset when it has been idle for this long.
+    Closing(Duration),
+    /// Its connections are to be reset now.
+    Cut,
 }
 
 impl Shortcuts {
@@ -88,17 +88,19 @@ impl Shortcuts {
         }
 
         // What is no longer listed has to lose its connections. For a guard, no further request may pass.
-        let now = Instant::now();
         for (key @ (port, _), old) in &self.backends {
-            let has_guard = matches!(reasons.get(port), Some((_, Some(ProxyReason::Guard | ProxyReason::ForeignRule))));
-            let deadline = match old.state {
-                _ if has_guard => now,
-                State::Closing(deadline) => deadline,
-                _ => now + CLOSE_GRACE,
+            let state = match reasons.get(port) {
+                Some((_, Some(ProxyReason::ForeignRule))) => State::Cut,
+                _ if self.table.check_unguarded(&old.service).is_err() => State::Cut,
+                _ if routing.slots.at(*port).is_some_and(|slot| self.table.is_contested(slot)) => {
+                    State::Closing(CONTESTED_IDLE_MAX)
+                }
+                _ if matches!(old.state, State::Closing(_)) => old.state,
+                _ => State::Closing(model::ConnectionPolicy::default().drain_timeout),
             };
             let instances = routing.services.get(&old.service).into_iter().flat_map(|service| &service.instances);
             if instances.clone().any(|one| one.alloc_id == old.alloc_id) {
-                backends.entry(*key).or_insert_with(|| Backend { state: State::Closing(deadline), ..old.clone() });
+                backends.entry(*key).or_insert_with(|| Backend { state, ..old.clone() });
             }
         }
         self.log(reasons);
@@ -106,10 +108,22 @@ impl Shortcuts {
     }
 
     /// Removes the instances whose connections from the load balancer are to be reset now.
-    pub fn take_due(&mut self) -> Vec<SocketAddrV4> {
-        let now = Instant::now();
-        let is_due = |_: &_, backend: &mut Backend| matches!(backend.state, State::Closing(at) if at <= now);
-        self.backends.extract_if(.., is_due).map(|((_, address), _)| address).collect()
+    pub fn take_cut(&mut self) -> Vec<SocketAddrV4> {
+        self.backends.extract_if(.., |_, backend| backend.state == State::Cut).map(|((_, at), _)| at).collect()
+    }
+
+    /// The instances that are losing their connections from the load balancer, with how long one may be idle.
+    pub fn closing(&self) -> BTreeMap<SocketAddrV4, Duration> {
+        let idle_max = |(&(_, at), backend): (&(u16, SocketAddrV4), &Backend)| match backend.state {
+            State::Closing(idle_max) => Some((at, idle_max)),
+            _ => None,
+        };
+        self.backends.iter().filter_map(idle_max).collect()
+    }
+
+    /// Forgets one of [`Self::closing`] that has lost them all.
+    pub fn on_closed(&mut self, instance: SocketAddrV4) {
+        self.backends.retain(|(_, at), backend| *at != instance || !matches!(backend.state, State::Closing(_)));
     }
 
     /// What the kernel's maps are to have. Without an instance, the port is simply the ingress's.
@@ -133,13 +147,13 @@ impl Shortcuts {
     pub fn with_connection_policies(&self, routing: &RoutingSnapshot) -> RoutingSnapshot {
         self.changed(routing, |instance, _, state| {
             instance.meta.insert("mesh.app_protocol".to_owned(), "http".to_owned());
-            match state {
-                State::Open | State::Idle => {}
-                State::Paused => {
-                    instance.meta.insert("mesh.max_connection_age".to_owned(), PAUSED_AGE_MAX.to_owned());
-                }
-                State::Closing(_) => instance.draining = true,
-            }
+            // The age applies to the ingress's connections too, which must stay of some use.
+            let age_max = match state {
+                State::Open | State::Idle | State::Cut => return,
+                State::Paused => "5s",
+                State::Closing(_) => "1s",
+            };
+            instance.meta.insert("mesh.max_connection_age".to_owned(), age_max.to_owned());
         })
     }
 
@@ -165,6 +179,10 @@ impl Shortcuts {
         }
         self.logged = reasons;
     }
+}
+
+pub fn is_of_balancer(socket: &bpf_loader::AcceptedSocket, balancers: &[IpNet]) -> bool {
+    balancers.iter().any(|range| range.contains(&socket.client.ip().to_canonical()))
 }
 
 fn backend(slot: &Slot, instance: &Instance, is_open: bool) -> Option<((u16, SocketAddrV4), Backend)> {

@@ -109,7 +109,8 @@ impl Worker {
                     self.rebalance(&comparisons, &response);
                 }
                 _ = rounds.tick(), if !self.instances.is_empty() => self.on_round().await,
-                _ = polls.tick(), if !self.drains.is_empty() => {
+                _ = polls.tick(), if !self.drains.is_empty() || !self.view.closing_shortcuts.is_empty() => {
+                    self.reset_idle_shortcuts();
                     std::mem::take(&mut self.drains).into_iter().for_each(|drain| self.drain(drain));
                 }
             }
@@ -133,6 +134,16 @@ impl Worker {
         for instance in self.instances.values_mut() {
             let outcome = instance.reset_if_critical();
             warn(outcome, instance, "failed to reset the connections of a critical instance");
+        }
+    }
+
+    fn reset_idle_shortcuts(&mut self) {
+        let Some(hooks) = &self.hooks else { return };
+        for (address, idle_max) in &self.view.closing_shortcuts {
+            if let Some(instance) = self.instances.get_mut(address) {
+                let outcome = instance.reset_idle_shortcuts(hooks, &self.view.balancers, *idle_max);
+                warn(outcome, instance, "failed to reset the idle connections of a closed shortcut");
+            }
         }
     }
 

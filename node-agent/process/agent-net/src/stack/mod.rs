@@ -683,6 +683,8 @@ impl Stack {
             self.uplink.get().into_iter().chain(self.interfaces.others.all()).filter(|link| link.mac.is_some());
         let overlay = self.uplink.get().map(|_| self.overlay.link_ends().0);
         NodeView {
+            closing_shortcuts: self.shortcuts.closing(),
+            balancers: self.config.slots.clients.clone(),
             routing,
             namespaces: self
                 .allocs

@@ -1,6 +1,8 @@
 //! Keeps the shortcuts at the node's slots up to date, and resets the connections of those that have closed.
 
 use super::{OWN_NETNS, Stack};
+use crate::connections::shortcuts::is_of_balancer;
+use bpf_loader::{AcceptedSocket, InterfaceError};
 use std::net::{IpAddr, SocketAddrV4};
 use std::path::Path;
 use usertext::one_line;
@@ -16,9 +18,10 @@ impl Stack {
     /// The resets come before the backends are removed, without which they would not reach the load balancer. It would
     /// then lose a request on each idle connection.
     pub(super) fn end_closed_shortcuts(&mut self) {
-        for instance in self.shortcuts.take_due() {
+        for instance in self.shortcuts.take_cut() {
             self.publisher.all_changed = true;
-            match self.reset_balancer_connections(instance) {
+            let sockets = self.balancer_connections(instance);
+            match sockets.and_then(|sockets| bpf_loader::reset_sockets(self.netns_of(instance), &sockets)) {
                 Ok(0) => {}
                 Ok(count) => tracing::info!(%instance, count, "reset the connections of a closed shortcut"),
                 Err(error) => {
@@ -26,14 +29,25 @@ impl Stack {
                 }
             }
         }
+        for instance in self.shortcuts.closing().into_keys() {
+            let sockets = self.balancer_connections(instance).inspect_err(|error| {
+                tracing::warn!(%instance, error = one_line(error), "failed to list a shortcut's connections; ending them");
+            });
+            if !sockets.is_ok_and(|sockets| sockets.iter().any(|one| one.is_established || one.undelivered > 0)) {
+                self.shortcuts.on_closed(instance);
+                self.publisher.all_changed = true;
+            }
+        }
     }
 
-    fn reset_balancer_connections(&self, instance: SocketAddrV4) -> Result<u64, bpf_loader::InterfaceError> {
+    fn balancer_connections(&self, instance: SocketAddrV4) -> Result<Vec<AcceptedSocket>, InterfaceError> {
+        let mut sockets = bpf_loader::accepted_sockets(self.netns_of(instance), instance)?;
+        sockets.retain(|socket| is_of_balancer(socket, &self.config.slots.clients));
+        Ok(sockets)
+    }
+
+    fn netns_of(&self, instance: SocketAddrV4) -> &Path {
         let alloc = self.allocs.all().find(|alloc| alloc.address == IpAddr::V4(*instance.ip()));
-        let netns = alloc.map_or(Path::new(OWN_NETNS), |alloc| &alloc.netns);
-        let mut sockets = bpf_loader::accepted_sockets(netns, instance)?;
-        let balancers = &self.config.slots.clients;
-        sockets.retain(|socket| balancers.iter().any(|range| range.contains(&socket.client.ip().to_canonical())));
-        bpf_loader::reset_sockets(netns, &sockets)
+        alloc.map_or(Path::new(OWN_NETNS), |alloc| &alloc.netns)
     }
 }
