@@ -233,7 +233,7 @@ async fn wrong_jobs_are_refused_by_field_and_leave_nothing_behind() {
         ),
         (with("/TaskGroups/0/Tasks/0/Resources/CPU", json!(-5)), "Job.TaskGroups[0].Tasks[0].Resources.CPU: -5"),
         (group("Constraints", json!([{ "LTarget": "a", "Operand": "regexp", "RTarget": "(" }])), "regular expression"),
-        (with("/Type", json!("daemon")), "Job.Type: invalid job type \"daemon\""),
+        (with("/Type", json!("daemon")), "Job.Type: invalid value \"daemon\""),
     ];
     for (wrong, expected) in cases {
         let reply = register(&server, &wrong).await;
