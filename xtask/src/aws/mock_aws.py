@@ -1,4 +1,4 @@
-"""Runs moto at HOST:PORT, with what it lacks: failed launches, a group's warm-up, and an STS that checks web identities.
+"""Runs moto at HOST:PORT, with what it lacks: failed launches, warm-ups, and an STS that checks web identities.
 
 The checks follow AWS's documentation. They cannot show that AWS itself accepts the module's policies.
 """

@@ -105,7 +105,7 @@ function Details({ route, loadAll }) {
       <${Table} label="Instances" rows=${targets} columns=${shown} empty="No instances." />
     <//>
     ${Way?.Slot && html`
-      <${Section} title="Through the kernel" hint=${`all routes of slot ${Way.Slot}; the other figures are the ingress's`}>
+      <${Section} title="Through the kernel" hint=${`all routes of slot ${Way.Slot}; other figures are the ingress's`}>
         <${TrafficStats} scope=${{ route: `tcp://:${Way.Slot}`, namespace }} />
       <//>`}
     <${Charts} scope=${scope} hint=${Series ? undefined : `of the whole service ${route.Services[0]}`} />`;
