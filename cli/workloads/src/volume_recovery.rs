@@ -74,6 +74,7 @@ pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
     println!("==> Volume {} is on node {}", ended.name, ended.node_name);
     for job in &plan.jobs {
         let timeout = Duration::from_secs(options.wait_timeout.into());
+        outcome::await_placement(endpoint, job);
         let is_healthy = outcome::await_success(endpoint, job, Proof::Required, timeout)
             .context("the volume is recovered, but its job cannot be read")?;
         ensure!(is_healthy, "the volume is recovered, but job {job} is not healthy; see `meshctl job status {job}`");

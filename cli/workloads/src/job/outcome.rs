@@ -68,6 +68,14 @@ pub fn confirm_without_deployment(endpoint: &Endpoint, job: &Job, eval: &Evaluat
     }
 }
 
+/// Gives a job whose obstacle has just gone some time to be placed. Until then it still counts as failed.
+pub fn await_placement(endpoint: &Endpoint, id: &str) {
+    let began = Instant::now();
+    while began.elapsed() < CAUSES_AFTER && look(endpoint, id).is_ok_and(|(health, _)| health.state == "Failed") {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 /// What a deployment does, for a command that has none: waits until the job has completed or has stayed healthy, and its
 /// routes are served. Otherwise it prints why not, and returns false. `timeout` begins again with each healthy allocation.
 pub fn await_success(endpoint: &Endpoint, id: &str, proof: Proof, timeout: Duration) -> Result<bool> {
