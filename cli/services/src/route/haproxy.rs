@@ -25,7 +25,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let balancer = routes
         .decode()?
         .balancer
-        .context("no node has slots, or the token is no management token; set `slots` in the nodes' `ingress` block")?;
+        .context("no node has slots, or this is not a management token; set `slots` in the nodes' `ingress` block")?;
     println!("{}", render(&balancer, options));
     Ok(())
 }
