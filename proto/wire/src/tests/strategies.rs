@@ -242,7 +242,7 @@ pub(super) fn valid_job() -> impl Strategy<Value = Job> {
                 source: version.is_multiple_of(5).then(|| Arc::new(job_source(&id))),
                 ..Job { id: job_id(id.clone()), ..Job::named(&id) }
             };
-            for constraint in &mut job.constraints {
+            for constraint in job.constraints.iter_mut().filter(|one| one.operator != Operator::DistinctHosts) {
                 constraint.value.push('x');
             }
             job
