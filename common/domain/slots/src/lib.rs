@@ -13,6 +13,7 @@
 //! port, and a node opens the shortcut only while its own table gives all of those to the slot's service. Otherwise the
 //! ingress serves the port, and routes each request as usual.
 
+mod backends;
 mod bypass;
 mod instances;
 mod planner;
@@ -23,6 +24,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use backends::{Backend, BackendState, NodeSlots};
 pub use bypass::guard_bypass;
 pub use instances::{announced_idle_timeout, announced_ports};
 pub use planner::{BalancerState, ClusterState, Planner};

@@ -85,7 +85,7 @@ impl RouteTable {
 
     /// A guard keeps all routes to its instances on the ingress, whatever their service. Otherwise a client could reach the
     /// guarded path through another route, by a spelling that the balancer and the instance read differently.
-    pub fn check_unguarded(&self, service: &str) -> Result<(), ProxyReason> {
+    pub(crate) fn check_unguarded(&self, service: &str) -> Result<(), ProxyReason> {
         let is_guarded = |address: SocketAddr| {
             self.guarded_addresses.range((address, String::new())..).next().is_some_and(|(found, _)| *found == address)
         };
@@ -120,7 +120,7 @@ impl RouteTable {
     }
 
     /// Whether a request that may arrive at the slot now belongs to a route of another service.
-    pub fn is_contested(&self, slot: &Slot) -> bool {
+    pub(crate) fn is_contested(&self, slot: &Slot) -> bool {
         let rivals = slot.assumed.routes.iter().flat_map(|at| self.rivals(at.clone()));
         let mut uncovered = rivals.filter(|other| !slot.assumed.exceptions.contains(&host_path(other)));
         uncovered.any(|other| other.tags().any(|(owner, _)| owner != slot.service))

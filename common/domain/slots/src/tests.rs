@@ -325,6 +325,31 @@ fn a_more_specific_route_closes_the_shortcut_until_the_balancer_knows_it() {
 }
 
 #[test]
+fn connections_end_as_urgently_as_the_change_requires() {
+    let drain = BackendState::Closing(ConnectionPolicy::default().drain_timeout);
+    type Change = fn(&mut World);
+    let cases: [(Change, BackendState); 6] = [
+        (|world| world.run("b", &["x.org/r"]), BackendState::Closing(Duration::from_millis(500))),
+        (|world| world.run("a", &["/", "/p strip=/p"]), drain),
+        (|world| world.run("a", &["/", "/p auth=staff"]), BackendState::Cut),
+        (|world| world.change("a", |all| all[1].balancing.is_canary = true), BackendState::Paused),
+        (|world| world.change("a", |all| all[0].draining = true), BackendState::Idle),
+        (|world| world.run("b", &[]), BackendState::Open),
+    ];
+    for (change, expected) in cases {
+        let mut world = World::new();
+        world.run("a", &["/"]);
+        world.settle(15);
+        let states = |slots: &NodeSlots| slots.backends.values().map(|one| one.state).collect::<Vec<_>>();
+        let open = NodeSlots::default().next(&world.table, node_id(1), &PORTS, true);
+        assert_eq!(states(&open), [BackendState::Open]);
+        assert_eq!(states(&open.next(&world.table, node_id(1), &PORTS, false)), [BackendState::Paused]);
+        change(&mut world);
+        assert_eq!(states(&open.next(&world.table, node_id(1), &PORTS, true)), [expected]);
+    }
+}
+
+#[test]
 fn instances_that_need_the_ingress_pause_the_shortcut() {
     type Change = fn(&mut Vec<Instance>);
     let cases: [(Change, ProxyReason); 6] = [
