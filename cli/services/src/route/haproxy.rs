@@ -9,9 +9,9 @@ use std::net::SocketAddr;
 
 #[derive(Args)]
 pub struct Options {
-    /// What follows `bind` in the frontend, such as ":443 ssl crt /etc/haproxy/site.pem"
+    /// What follows `bind` in the frontend, such as ":443 ssl crt /etc/haproxy/site.pem"; may be repeated
     #[arg(long, default_value = ":80")]
-    bind: String,
+    bind: Vec<String>,
     /// The port of the nodes' ingress
     #[arg(long, default_value_t = 9999)]
     ingress_port: u16,
@@ -42,12 +42,15 @@ frontend meshctl
     mode http
     bind {}
     timeout http-keep-alive {}s
-    option forwardfor
+    http-request set-header X-Forwarded-For %[src]
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
     http-request set-header X-Forwarded-Port %[dst_port]
     # Servers count as healthy until their first check.
-    use_backend ingress if {{ date,sub(proc.meshctl_start) lt 4 }}",
-        options.bind, balancer.idle_timeout_seconds
+    use_backend ingress if {{ date,sub(proc.meshctl_start) lt 4 }}
+    # The ingress judges unusual hosts.
+    use_backend ingress unless {{ req.fhdr(host) -m reg ^[A-Za-z0-9._-]+(:[0-9]+)?$ }}",
+        options.bind.join("\n    bind "),
+        balancer.idle_timeout_seconds
     )];
     for rule in &balancer.rules {
         let condition = condition(rule);

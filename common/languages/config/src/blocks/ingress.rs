@@ -172,9 +172,10 @@ fn slots(parent: &mut Section, reader: &mut Reader<'_>) -> Option<SlotPorts> {
 
 /// A request that the kernel hands to an instance passes no proxy, so no setting may ask for one on all routes.
 fn check_slots(ingress: &Ingress, section: &Section, reader: &mut Reader<'_>) {
-    if ingress.trusted_proxies.as_ref().is_none_or(Vec::is_empty) {
+    let proxies = ingress.trusted_proxies.as_deref().unwrap_or_default();
+    if proxies.is_empty() || proxies.iter().any(|range| range.prefix_len() == 0) {
         let hint = "name the load balancer's addresses there; only they are let past the proxy".to_owned();
-        reader.problem(section.at, "`slots` requires `trusted_proxies`", Some(hint));
+        reader.problem(section.at, "`slots` requires `trusted_proxies`, and not with every address", Some(hint));
     }
     let for_all_routes = [
         ("enabled = false", ingress.enabled == Some(false)),
@@ -332,4 +333,19 @@ fn ports(text: &str) -> Option<Vec<u16>> {
 fn header(text: &str) -> Option<String> {
     let is_name = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     is_name.then(|| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn slots_need_a_named_balancer() {
+        let read = |proxies: &str| {
+            let text = format!("ingress {{\ntrusted_proxies = [{proxies}]\nslots {{ ports = \"9980\" }}\n}}");
+            crate::read(&[("a.hcl".to_owned(), text)]).map_err(|error| error.to_string())
+        };
+        assert!(read("\"10.0.0.0/24\"").is_ok());
+        for proxies in ["", "\"0.0.0.0/0\""] {
+            assert!(read(proxies).unwrap_err().contains("requires `trusted_proxies`"), "{proxies}");
+        }
+    }
 }
