@@ -105,22 +105,16 @@ fn encode((kind, unit): (&str, &str), values: &BTreeMap<String, u64>) -> Vec<u8>
     profile
 }
 
-fn number(field: u8, value: u64) -> Vec<u8> {
-    [vec![field << 3], varint(value)].concat()
+fn number(field: u32, value: u64) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::uint64::encode(field, &value, &mut encoded);
+    encoded
 }
 
-fn nested(field: u8, bytes: &[u8]) -> Vec<u8> {
-    [&[field << 3 | 2], varint(bytes.len() as u64).as_slice(), bytes].concat()
-}
-
-fn varint(mut value: u64) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    while value >= 0x80 {
-        bytes.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    bytes.push(value as u8);
-    bytes
+fn nested(field: u32, bytes: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::bytes::encode(field, &bytes.to_vec(), &mut encoded);
+    encoded
 }
 
 #[cfg(test)]

@@ -26,7 +26,6 @@ mod maps;
 mod masquerade;
 mod mesh_sockets;
 pub mod netdev;
-mod netlink;
 mod sock_diag;
 mod syn_filter;
 mod trace;

@@ -3,7 +3,7 @@
 
 use crate::Network;
 use crate::error::Error;
-use crate::message::each_message;
+use crate::message::messages_in;
 use nix::errno::Errno;
 use nix::libc::NETLINK_ROUTE;
 use rtnetlink::packet_core::NetlinkBuffer;
@@ -129,13 +129,8 @@ impl Changes {
         let is_complete = match received {
             // Our own routes are no damage, and the search for that reads the routes to all nodes.
             Ok(datagram) if is_route_change_by(datagram, own_port) => true,
-            Ok(datagram) => {
-                let recorded = each_message(datagram, |kind, payload| {
-                    self.record(kind, payload);
-                    Ok(())
-                });
-                recorded.is_ok()
-            }
+            Ok(datagram) => messages_in(datagram)
+                .all(|message| message.map(|message| self.record(message.message_type(), message.payload())).is_ok()),
             Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => false,
             Err(error) => return Err(error),
         };

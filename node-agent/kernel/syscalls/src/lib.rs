@@ -357,20 +357,6 @@ fn cookie(socket: impl AsFd, option: libc::c_int) -> io::Result<u64> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(cookie) }
 }
 
-/// Requests error messages from the kernel for this netlink socket, without a copy of the failed
-/// request.
-pub fn enable_extended_ack(socket: impl AsFd) -> io::Result<()> {
-    let on = 1_i32;
-    let fd = socket.as_fd().as_raw_fd();
-    [libc::NETLINK_EXT_ACK, libc::NETLINK_CAP_ACK].into_iter().try_for_each(|option| {
-        // SAFETY: the value is a number of the given size, and lives across the call.
-        let result = unsafe {
-            libc::setsockopt(fd, libc::SOL_NETLINK, option, (&raw const on).cast(), size_of::<i32>() as libc::socklen_t)
-        };
-        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-    })
-}
-
 /// Sets an ethtool option that has a single value.
 pub fn ethtool_set(socket: impl AsFd, interface: &str, command: u32, value: u32) -> io::Result<()> {
     #[repr(C)]

@@ -7,7 +7,7 @@
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use subtle::ConstantTimeEq;
@@ -60,10 +60,7 @@ pub fn root_key(address: SocketAddr) -> Option<String> {
 }
 
 fn key_in(dir: &Path, address: SocketAddr) -> Option<String> {
-    let read = |name: String| fs::read_to_string(key_path(dir, &name).ok()?).ok();
-    // The legacy file name has only the port. A process that uses it may still be running.
-    let is_default_address = address.ip() == Ipv4Addr::LOCALHOST;
-    read(address.to_string()).or_else(|| is_default_address.then(|| read(address.port().to_string())).flatten())
+    fs::read_to_string(key_path(dir, &address.to_string()).ok()?).ok()
 }
 
 fn key_path(dir: &Path, name: &str) -> io::Result<PathBuf> {
@@ -99,11 +96,10 @@ mod tests {
             RootKey::write(&key_path(&dir, name).expect("a place"), secret.to_owned()).expect("written")
         };
         let found = || [1, 2].map(|last| key_in(&dir, at(last)));
-        let earlier = publish("4646", "earlier");
-        assert_eq!(found(), [Some("earlier".to_owned()), None], "the legacy file name");
+        assert_eq!(found(), [None, None]);
         let keys = [1, 2].map(|last| publish(&at(last).to_string(), &format!("key {last}")));
         assert_eq!(found(), [1, 2].map(|last| Some(format!("key {last}"))));
-        drop((earlier, keys));
+        drop(keys);
         fs::remove_dir(&dir).expect("it is empty");
     }
 }

@@ -8,22 +8,16 @@
 //! | multi-buffer XDP frames that can be redirected | 6.3 | with an MTU above about 3,500 bytes, the uplink is in TC mode |
 //! | `bpf_set_retval` | 5.18 | connecting to a service without instances: "not permitted" instead of "refused" |
 
-use std::{
-    io,
-    os::{fd::AsRawFd, unix::net::UnixDatagram},
-    sync::LazyLock,
-};
+use std::{io, os::unix::net::UnixDatagram, sync::LazyLock};
 
 use aya::{
     programs::{ProgramType, SchedClassifier, TcAttachType},
     sys::{BpfHelper, is_helper_supported},
 };
-use nix::{
-    libc::{EINVAL, ENOPROTOOPT, ENOSYS},
-    sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket},
-};
+use netlink_message::{ACK, REQUEST, Socket, attribute, exchange, message};
+use nix::libc::{EINVAL, ENOPROTOOPT, ENOSYS};
 
-use crate::{netlink, sys};
+use crate::sys;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Features {
@@ -108,11 +102,9 @@ fn has_netlink_family(name: &[u8]) -> io::Result<bool> {
     const CONTROLLER: u16 = 0x10;
     const GET_FAMILY: [u8; 4] = [3, 1, 0, 0];
     const FAMILY_NAME: u16 = 2;
-    let socket = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkGeneric)?;
-    let request =
-        netlink::message(CONTROLLER, netlink::REQUEST, &[&GET_FAMILY, &netlink::attribute(FAMILY_NAME, name)]);
-    send(socket.as_raw_fd(), &request, MsgFlags::empty())?;
-    let mut header = [0; netlink::HEADER];
-    recv(socket.as_raw_fd(), &mut header, MsgFlags::empty())?;
-    Ok(header[4..6] == CONTROLLER.to_ne_bytes())
+    let request = message(CONTROLLER, REQUEST | ACK, &[&GET_FAMILY, &attribute(FAMILY_NAME, name)]);
+    match exchange(&Socket::new(nix::libc::NETLINK_GENERIC)?, &request, |_| {}) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        outcome => outcome.map(|()| true),
+    }
 }

@@ -8,13 +8,9 @@ use std::{
     os::fd::{AsRawFd, BorrowedFd},
 };
 
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use netlink_message::{ACK, ERROR, HEADER, NESTED, REQUEST, Socket, attribute, check_ack, find, message, messages_in};
 
-use crate::{
-    netdev::nic::{LinkType, XdpMode},
-    netlink::{ACK, ERROR, HEADER, NESTED, REQUEST, attribute, find, message},
-    sys,
-};
+use crate::netdev::nic::{LinkType, XdpMode};
 
 // linux/rtnetlink.h, linux/if_link.h, linux/netlink.h
 const GET_LINK: u16 = 18;
@@ -35,7 +31,6 @@ const ERROR_MESSAGE: u16 = 1;
 const ERROR_HEADER: usize = 4 + HEADER;
 /// Length of `struct ifinfomsg`.
 const LINK_HEADER: usize = 16;
-const RESPONSE_BYTES_MAX: usize = 32 * 1024;
 
 /// A request that the kernel has refused.
 struct Failure {
@@ -113,19 +108,19 @@ fn set_program(ifindex: u32, program: i32) -> Result<(), Failure> {
 
 /// Sends a request about an interface, and returns the response without its netlink header.
 fn request(kind: u16, flags: u16, ifindex: u32, attributes: &[u8]) -> Result<Vec<u8>, Failure> {
-    let netlink = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute)?;
-    sys::enable_extended_ack(&netlink)?;
+    let netlink = Socket::new(nix::libc::NETLINK_ROUTE)?;
+    // Errors are to have the driver's message, but no copy of the request.
+    netlink.set_ext_ack(true)?;
+    netlink.set_cap_ack(true)?;
     // `struct ifinfomsg`, of which only the interface index is used.
     let interface = [[0; 4], ifindex.to_ne_bytes(), [0; 4], [0; 4]].concat();
-    send(netlink.as_raw_fd(), &message(kind, flags, &[&interface, attributes]), MsgFlags::empty())?;
-    let mut response = vec![0; RESPONSE_BYTES_MAX];
-    let length = recv(netlink.as_raw_fd(), &mut response, MsgFlags::empty())?;
-    let (header, body) = response[..length].split_at_checked(HEADER).ok_or(io::ErrorKind::InvalidData)?;
-    let code = body.first_chunk().filter(|_| header[4..6] == ERROR.to_ne_bytes()).map(|code| i32::from_ne_bytes(*code));
-    match code {
-        None | Some(0) => Ok(body.to_vec()),
-        Some(code) => Err(Failure { error: io::Error::from_raw_os_error(-code), message: error_message(body) }),
+    netlink.send(&message(kind, flags, &[&interface, attributes]), 0)?;
+    let (datagram, _) = netlink.recv_from_full()?;
+    let response = messages_in(&datagram).next().ok_or(io::ErrorKind::InvalidData)??;
+    if response.message_type() == ERROR {
+        check_ack(response.payload()).map_err(|error| Failure { error, message: error_message(response.payload()) })?;
     }
+    Ok(response.payload().to_vec())
 }
 
 fn error_message(body: &[u8]) -> Option<String> {

@@ -9,10 +9,11 @@ use std::{
 
 use abi::PROTO_TCP;
 
+use netlink_message::{DUMP, REQUEST, find, message};
+
 use crate::{
     InterfaceError,
     netdev::in_netns,
-    netlink::{DUMP, REQUEST, find, message},
     sock_diag::{AF_INET, AF_INET6, DIAG_MSG_LEN, SOCK_DIAG_BY_FAMILY, SOCKID_LEN, destroy, exchange, open_sock_diag},
 };
 

@@ -5,17 +5,18 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddrV4},
-    os::fd::{AsRawFd, OwnedFd},
+    os::fd::AsRawFd,
     path::Path,
 };
 
+use netlink_message::{HEADER, Socket};
 use nix::{
     errno::Errno,
     sys::socket::{MsgFlags, NetlinkAddr, bind, recv},
 };
 
 use super::accepted::{AcceptedSocket, read};
-use crate::{InterfaceError, netdev::in_netns, netlink::HEADER, sock_diag::open_sock_diag};
+use crate::{InterfaceError, netdev::in_netns, sock_diag::open_sock_diag};
 
 /// `SKNLGRP_INET_TCP_DESTROY` and `SKNLGRP_INET6_TCP_DESTROY`, as a mask.
 const TCP_GROUPS: u32 = 1 << 0 | 1 << 2;
@@ -24,7 +25,7 @@ const READS_MAX: usize = 4096;
 
 /// It keeps the namespace from being freed.
 #[derive(Debug)]
-pub struct ClosedSockets(OwnedFd);
+pub struct ClosedSockets(Socket);
 
 impl ClosedSockets {
     pub fn subscribe(netns: &Path) -> Result<Self, InterfaceError> {

@@ -14,11 +14,9 @@ use abi::{PROTO_TCP, PROTO_UDP};
 use super::{
     AF_INET, AF_INET6, DIAG_MSG_LEN, SOCK_DIAG_BY_FAMILY, SOCKID_LEN, exchange, local_address, open_sock_diag, request,
 };
-use crate::{
-    InterfaceError,
-    netdev::in_netns,
-    netlink::{DUMP, REQUEST, find},
-};
+use netlink_message::{DUMP, REQUEST, find};
+
+use crate::{InterfaceError, netdev::in_netns};
 
 // States in linux/tcp_states.h, as bits. A UDP socket that is not connected counts as closed.
 const UNCONNECTED: u32 = 1 << 7;

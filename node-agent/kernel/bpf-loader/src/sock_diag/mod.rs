@@ -1,4 +1,4 @@
-//! Lists and closes sockets with sock_diag(7). This file has the netlink exchange, and closes TCP connections to
+//! Lists and closes sockets with sock_diag(7). This file closes TCP connections to
 //! removed backends.
 //!
 //! An idle connection would not notice the removal for hours, so the kernel is asked to abort it (`SOCK_DESTROY`). Each
@@ -16,18 +16,15 @@ use std::{
     collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
-    os::fd::{AsFd, AsRawFd, OwnedFd},
+    os::fd::{AsRawFd, OwnedFd},
     path::Path,
 };
 
 use abi::{Ip6, PROTO_TCP, Peer, Peers};
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 
-use crate::{
-    InterfaceError,
-    netdev::in_netns,
-    netlink::{ACK, DONE, DUMP, ERROR, HEADER, NESTED, REQUEST, attribute, find, message},
-};
+use netlink_message::{ACK, DUMP, NESTED, REQUEST, Socket, attribute, exchange, find, message};
+
+use crate::{InterfaceError, netdev::in_netns};
 
 // linux/sock_diag.h
 pub(crate) const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -129,7 +126,7 @@ fn local_address(socket: &[u8]) -> Option<SocketAddr> {
 }
 
 /// Returns `false` if the socket has ended meanwhile.
-pub(crate) fn destroy(diag: &OwnedFd, kind: [u8; 2], identity: &[u8; SOCKID_LEN]) -> io::Result<bool> {
+pub(crate) fn destroy(diag: &Socket, kind: [u8; 2], identity: &[u8; SOCKID_LEN]) -> io::Result<bool> {
     match exchange(diag, &request(DESTROY, REQUEST | ACK, kind, u32::MAX, identity, &[]), |_| {}) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -178,34 +175,6 @@ fn request(
     message(kind, flags, &[&[family, proto, 0, 0], &states.to_ne_bytes(), identity, attributes])
 }
 
-pub(crate) fn open_sock_diag() -> io::Result<OwnedFd> {
-    Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?)
-}
-
-/// Sends a request and processes all parts of the response.
-pub(crate) fn exchange(diag: &OwnedFd, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
-    send(diag.as_fd().as_raw_fd(), request, MsgFlags::empty())?;
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        let length = recv(diag.as_fd().as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-        let mut rest = buffer.get(..length).unwrap_or_default();
-        while let Some(&[a, b, c, d, e, f, ..]) = rest.first_chunk::<HEADER>() {
-            let length = u32::from_ne_bytes([a, b, c, d]) as usize;
-            let payload = rest.get(HEADER..length).ok_or(io::ErrorKind::UnexpectedEof)?;
-            match u16::from_ne_bytes([e, f]) {
-                DONE | ERROR => return outcome(payload),
-                _ => each(payload),
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-}
-
-/// Converts an error response, or the end of a dump; error 0 means success.
-fn outcome(payload: &[u8]) -> io::Result<()> {
-    match payload.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes)) {
-        Some(0) => Ok(()),
-        Some(number) => Err(io::Error::from_raw_os_error(-number)),
-        None => Err(io::ErrorKind::UnexpectedEof.into()),
-    }
+pub(crate) fn open_sock_diag() -> io::Result<Socket> {
+    Socket::new(nix::libc::NETLINK_SOCK_DIAG)
 }

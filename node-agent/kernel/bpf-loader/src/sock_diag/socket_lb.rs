@@ -12,10 +12,11 @@ use std::{
 
 use abi::{Backend, BackendCounters, Be16, Be32, Ip6, PROTO_TCP, Peer, Peers};
 
+use netlink_message::{DUMP, NESTED, REQUEST, attribute, find, message};
+
 use crate::{
     FlowPhase, InterfaceError,
     netdev::in_netns,
-    netlink::{DUMP, NESTED, REQUEST, attribute, find, message},
     sock_diag::{
         AF_INET, AF_INET6, DIAG_MSG_LEN, REQ_SK_BPF_STORAGES, REQ_STORAGE_MAP_FD, SOCK_DIAG_BY_FAMILY, SOCKID_LEN,
         STORAGE, STORAGE_VALUE, STORAGES, exchange, open_sock_diag,

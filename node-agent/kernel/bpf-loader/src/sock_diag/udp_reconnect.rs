@@ -21,9 +21,10 @@ use abi::{PROTO_UDP, VIP_CLUSTER_IP, VIP_HOST_LISTENER, VIP_NODE_ADDR};
 use dataplane::{MapDelta, MapImage, Write};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
+use netlink_message::{DUMP, REQUEST, message};
+
 use crate::{
     netdev::in_netns,
-    netlink::{DUMP, REQUEST, message},
     sock_diag::{AF_INET, AF_INET6, SOCK_DIAG_BY_FAMILY, SOCKID_LEN, exchange, ipv4_keys, open_sock_diag},
 };
 

@@ -3,7 +3,7 @@
 use super::nftables::OWN_SEQUENCES;
 use crate::Network;
 use crate::error::Error;
-use crate::message::{FAMILY_HEADER, attributes_in, each_numbered_message};
+use crate::message::{FAMILY_HEADER, attributes_in, messages_in};
 use nix::errno::Errno;
 use nix::libc::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
@@ -81,18 +81,19 @@ impl RulesetWatch {
 
     fn read(&mut self, datagram: &[u8]) {
         // A message that was cut off is too long to be about our rules.
-        let _ = each_numbered_message(datagram, |kind, sequence, payload| {
+        for message in messages_in(datagram).flatten() {
+            let kind = message.message_type();
+            let payload = message.payload();
             if kind == NEW_GENERATION && std::mem::take(&mut self.transaction).is_damage() {
                 self.changed_by = Some(process_name(payload).unwrap_or_else(|| "another program".to_owned()));
-            } else if kind != NEW_GENERATION && !OWN_SEQUENCES.contains(&sequence) {
+            } else if kind != NEW_GENERATION && !OWN_SEQUENCES.contains(&message.sequence_number()) {
                 let mark = self.mark.as_bytes();
                 self.transaction.changes_own_table |=
                     attribute(payload, TABLE).is_some_and(|name| name.starts_with(mark));
                 self.transaction.changes_own_rule |= payload.windows(mark.len()).any(|bytes| bytes == mark);
                 self.transaction.deletes_chain |= kind == DELETE_CHAIN;
             }
-            Ok(())
-        });
+        }
     }
 }
 

@@ -2,8 +2,8 @@
 //! chains. Independent of the purpose of the rules.
 
 use crate::message::{
-    ACK, APPEND, Attributes, CREATE, DUMP, ERROR, FAMILY_HEADER, REQUEST, attributes_in, check_ack, connect, dump,
-    each_message, message,
+    ACK, APPEND, Attributes, CREATE, DUMP, ERROR, FAMILY_HEADER, REQUEST, attributes_in, check_ack, dump, message,
+    messages_in,
 };
 use nix::libc::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -153,7 +153,7 @@ impl Batch {
     /// Applies the changes in the calling thread's network namespace.
     pub fn commit(mut self) -> io::Result<()> {
         self.push(BATCH_END, REQUEST, 0, SUBSYSTEM, Attributes::default());
-        let socket = connect(NETLINK_NETFILTER)?;
+        let socket = netlink_message::Socket::new(NETLINK_NETFILTER)?;
         // The kernel accepts only what fits into the socket's buffer, by default some hundred rules. If that
         // cannot be enlarged, sending a longer batch fails.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &self.bytes.len());
@@ -163,10 +163,15 @@ impl Batch {
         let mut answered = false;
         loop {
             match socket.recv_from_full() {
-                Ok((datagram, _)) => each_message(&datagram, |kind, payload| {
+                Ok((datagram, _)) => {
                     answered = true;
-                    if kind == ERROR { check_ack(payload) } else { Ok(()) }
-                })?,
+                    for message in messages_in(&datagram) {
+                        let message = message?;
+                        if message.message_type() == ERROR {
+                            check_ack(message.payload())?;
+                        }
+                    }
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && answered => return Ok(()),
                 Err(error) => return Err(error),
             }

@@ -1,20 +1,17 @@
 //! Finds the client's socket of a TCP connection: its inode and owner in `/proc`, and its cgroup by sock_diag(7).
 
 use crate::Endpoints;
+use netlink_message::{ACK, REQUEST, Socket, exchange, find, message};
 use nix::libc;
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The attribute with the id of the socket's cgroup of version 2; since Linux 5.8.
 const INET_DIAG_CGROUP_ID: u16 = 21;
-/// The sizes of `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
-const HEADER_BYTES: usize = 16;
-const REQUEST_BYTES: usize = 56;
+/// The size of `inet_diag_msg`.
 const REPLY_BYTES: usize = 72;
 
 pub(super) struct ClientSocket {
@@ -42,32 +39,22 @@ pub(super) fn find_client(process: &Path, Endpoints { client, server }: Endpoint
 
 /// The id of the cgroup in which the client's socket was created. Asking for it needs no privileges.
 pub(super) fn cgroup_id(endpoints: Endpoints) -> Option<u64> {
-    let kind = SockType::Datagram;
-    let protocol = SockProtocol::NetlinkSockDiag;
-    let netlink = socket(AddressFamily::Netlink, kind, SockFlag::SOCK_CLOEXEC, protocol).ok()?;
-    send(netlink.as_raw_fd(), &diag_request(endpoints), MsgFlags::empty()).ok()?;
-    let mut reply = [0; 1024];
-    // The kernel has replied by the time that `send` returns.
-    let length = recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT).ok()?;
-    let reply = reply.get(..length).filter(|reply| u16_at(reply, 4) == Some(SOCK_DIAG_BY_FAMILY))?;
-    let mut attributes = reply.get(HEADER_BYTES + REPLY_BYTES..)?;
-    while u16_at(attributes, 2)? != INET_DIAG_CGROUP_ID {
-        attributes = attributes.get(usize::from(u16_at(attributes, 0)?).max(4).next_multiple_of(4)..)?;
-    }
-    Some(u64::from_ne_bytes(attributes.get(4..12)?.try_into().ok()?))
+    let diag = Socket::new(libc::NETLINK_SOCK_DIAG).ok()?;
+    let request = message(SOCK_DIAG_BY_FAMILY, REQUEST | ACK, &[&diag_request(endpoints)]);
+    let mut id = None;
+    exchange(&diag, &request, |reply| id = read_cgroup_id(reply)).ok()?;
+    id
 }
 
-/// A request for the one socket that is bound to `client` and connected to `server`.
+fn read_cgroup_id(reply: &[u8]) -> Option<u64> {
+    Some(u64::from_ne_bytes(*find(reply.get(REPLY_BYTES..)?, INET_DIAG_CGROUP_ID)?.first_chunk()?))
+}
+
+/// The `inet_diag_req_v2` for the one socket that is bound to `client` and connected to `server`.
 fn diag_request(Endpoints { client, server }: Endpoints) -> Vec<u8> {
     let ends = [client, server].map(canonical);
     let family = if ends[0].is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let mut request = Vec::with_capacity(HEADER_BYTES + REQUEST_BYTES);
-    request.extend(((HEADER_BYTES + REQUEST_BYTES) as u32).to_ne_bytes());
-    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
-    // Sequence number and port id.
-    request.extend([0; 8]);
-    request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    let mut request = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
     // Any state.
     request.extend([0xff; 4]);
     request.extend(ends.iter().flat_map(|end| end.port().to_be_bytes()));
@@ -80,10 +67,6 @@ fn diag_request(Endpoints { client, server }: Endpoints) -> Vec<u8> {
     // Any interface and any cookie.
     request.extend([0; 4].into_iter().chain([0xff; 8]));
     request
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
 }
 
 fn canonical(address: SocketAddr) -> SocketAddr {
