@@ -5,6 +5,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use http_client::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http_client::{Method, Proxies, Request, ServerName, StatusCode, Tls, Uri};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
 use prost::Message;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -109,12 +110,14 @@ impl Client {
         // The status decides. A body that cannot be read only takes the details with it.
         let body = http_client::read_body(body, RESPONSE_BYTES_MAX).await.unwrap_or_default();
         if head.status.is_success() {
-            let partial = messages::Response::decode(body).unwrap_or_default().partial_success.unwrap_or_default();
-            let rejected = partial.rejected.try_into().unwrap_or_default();
+            // The response for logs has the same fields.
+            let partial =
+                ExportTraceServiceResponse::decode(body).unwrap_or_default().partial_success.unwrap_or_default();
+            let rejected = partial.rejected_spans.try_into().unwrap_or_default();
             return Ok(Accepted { rejected, message: one_line(&partial.error_message) });
         }
         let message = match head.headers.get(header::CONTENT_TYPE) {
-            Some(kind) if kind == PROTOBUF => one_line(&messages::Status::decode(body).unwrap_or_default().message),
+            Some(kind) if kind == PROTOBUF => one_line(&messages::RpcStatus::decode(body).unwrap_or_default().message),
             _ => one_line(&String::from_utf8_lossy(&body)),
         };
         Err(Error::Status { status: head.status, message, retry_after: retry_after(&head.headers, SystemTime::now()) })

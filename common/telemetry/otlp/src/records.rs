@@ -48,8 +48,8 @@ pub trait Signal: Sized + Send + 'static {
     /// The path to which records of this kind are posted.
     const PATH: &'static str;
 
-    /// The record as a protobuf message.
-    fn encode(self) -> Vec<u8>;
+    /// The request that exports these records, grouped by the attributes of their resource.
+    fn encode(resources: Vec<(Attributes, Vec<Self>)>) -> Vec<u8>;
 }
 
 /// The body of one request.
@@ -63,29 +63,25 @@ pub struct Batch<S> {
 impl<S: Signal> Batch<S> {
     /// Encodes records, grouped by the attributes of the resource that produced them.
     pub fn new(resources: impl IntoIterator<Item = (Attributes, Vec<S>)>) -> Self {
-        let mut records = 0;
-        let encoded = resources.into_iter().map(|(resource, group)| {
-            records += group.len() as u64;
-            (resource, group.into_iter().map(S::encode).collect())
-        });
-        let body = messages::request(encoded).into();
-        Self { body, records, signal: PhantomData }
+        let resources: Vec<_> = resources.into_iter().collect();
+        let records = resources.iter().map(|(_, group)| group.len() as u64).sum();
+        Self { body: S::encode(resources).into(), records, signal: PhantomData }
     }
 }
 
 impl Signal for Span {
     const PATH: &'static str = "/v1/traces";
 
-    fn encode(self) -> Vec<u8> {
-        messages::span(self)
+    fn encode(resources: Vec<(Attributes, Vec<Self>)>) -> Vec<u8> {
+        messages::traces(resources)
     }
 }
 
 impl Signal for LogRecord {
     const PATH: &'static str = "/v1/logs";
 
-    fn encode(self) -> Vec<u8> {
-        messages::log_record(self)
+    fn encode(resources: Vec<(Attributes, Vec<Self>)>) -> Vec<u8> {
+        messages::logs(resources)
     }
 }
 
