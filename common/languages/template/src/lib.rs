@@ -22,7 +22,7 @@ pub mod env_file;
 mod eval;
 pub mod exact_json;
 mod functions;
-mod pattern;
+pub mod pattern;
 mod syntax;
 pub mod yaml;
 
@@ -32,6 +32,8 @@ mod tests;
 pub use data::{
     Content, Data, Dependency, EntryMetadata, Fetched, InterfaceAddress, KeyValue, NodeEntry, Scope, ServiceEntry,
 };
+pub use eval::budget::Budget;
+pub use eval::context::EvalError;
 pub use eval::value::Value;
 
 use std::collections::{BTreeMap, BTreeSet};

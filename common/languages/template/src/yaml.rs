@@ -1,12 +1,9 @@
 //! Reads YAML, for templates and job files. A short text may ask for a lot of memory, so the size of what it becomes
 //! is limited.
 
-use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use usertext::yaml::{Kind, Limits, Node};
 
-/// Maximum nesting.
-const DEPTH_MAX: usize = 64;
 /// Maximum number of values and bytes of text that a document may become.
 const SIZE_MAX: usize = 1 << 20;
 
@@ -15,149 +12,43 @@ pub fn parse(text: &str) -> Option<Value> {
     parse_within(text, core_scalar, SIZE_MAX, 1).map(|(value, _)| value)
 }
 
-/// Like [`parse`], for a caller with its own schema and limit. Each value counts as `value_size` bytes beside its text.
+/// Like [`parse`], for a caller with its own schema and limit. Each value counts as `value_bytes` bytes beside its text.
 /// Also returns the size that the document has become.
-pub(crate) fn parse_within(text: &str, schema: Schema, size_max: usize, value_size: usize) -> Option<(Value, usize)> {
-    let events = Parser::new_from_str(text);
-    let mut reader = Reader { events, schema, anchors: BTreeMap::new(), budget: size_max, value_size, depth: 0 };
-    Some((reader.document()?, size_max - reader.budget))
+pub(crate) fn parse_within(text: &str, schema: Schema, size_max: usize, value_bytes: usize) -> Option<(Value, usize)> {
+    match usertext::yaml::parse(text, Limits { value_bytes, copied_bytes_max: size_max }).ok()?.as_slice() {
+        [] => Some((Value::Null, 0)),
+        [document] if document.size <= size_max => Some((to_value(document, schema)?, document.size)),
+        _ => None,
+    }
 }
 
 /// Decides the type of a scalar without quotes.
 pub(crate) type Schema = fn(&str) -> Value;
 
-struct Reader<'t> {
-    schema: Schema,
-    events: Parser<'t, StrInput<'t>>,
-    /// Values that aliases repeat, with their sizes.
-    anchors: BTreeMap<usize, (Value, usize)>,
-    budget: usize,
-    value_size: usize,
-    depth: usize,
-}
-
-/// The beginning of a value, with the number of its anchor; 0 is none.
-enum Node {
-    Alias(usize),
-    Scalar(usize, Value),
-    /// A scalar whose type the schema decides.
-    Plain(usize, String),
-    List(usize),
-    Map(usize),
-}
-
-impl<'t> Reader<'t> {
-    fn next(&mut self) -> Option<Event<'t>> {
-        self.events.next_event()?.ok().map(|(event, _)| event)
-    }
-
-    fn document(&mut self) -> Option<Value> {
-        loop {
-            match self.next()? {
-                Event::StreamStart | Event::DocumentStart(_) => {}
-                Event::StreamEnd => return Some(Value::Null),
-                first => {
-                    let value = self.value(Node::of(first)?)?;
-                    let is_over =
-                        matches!(self.next()?, Event::DocumentEnd) && matches!(self.next()?, Event::StreamEnd);
-                    return is_over.then_some(value);
-                }
+fn to_value(node: &Node, schema: Schema) -> Option<Value> {
+    match &node.kind {
+        Kind::Plain(text) => Some(schema(text)),
+        Kind::Text(text) => Some(text.as_str().into()),
+        Kind::List(items) => items.iter().map(|item| to_value(item, schema)).collect(),
+        Kind::Map { entries, merged } => {
+            let mut fields = Map::new();
+            for (key, value) in entries {
+                fields.insert(to_key(key)?, to_value(value, schema)?);
             }
+            for (key, value) in merged {
+                fields.entry(to_key(key)?).or_insert(to_value(value, schema)?);
+            }
+            Some(fields.into())
         }
-    }
-
-    fn value(&mut self, node: Node) -> Option<Value> {
-        let before = self.budget;
-        self.depth += 1;
-        let (anchor, value) = match node {
-            _ if self.depth > DEPTH_MAX => return None,
-            Node::Alias(anchor) => {
-                let (value, size) = self.anchors.get(&anchor)?;
-                self.budget = self.budget.checked_sub(*size)?;
-                (0, value.clone())
-            }
-            Node::Plain(anchor, text) => {
-                self.depth -= 1;
-                return self.value(Node::Scalar(anchor, (self.schema)(&text)));
-            }
-            Node::Scalar(anchor, value) => {
-                self.budget = self.budget.checked_sub(1 + value.as_str().map_or(0, str::len))?;
-                (anchor, value)
-            }
-            Node::List(anchor) => {
-                let mut items = Vec::new();
-                while let Some(item) = self.item()? {
-                    items.push(self.value(item)?);
-                }
-                (anchor, Value::Array(items))
-            }
-            Node::Map(anchor) => (anchor, Value::Object(self.fields()?)),
-        };
-        self.depth -= 1;
-        self.budget = self.budget.checked_sub(self.value_size)?;
-        if anchor > 0 {
-            let size = before - self.budget;
-            self.budget = self.budget.checked_sub(size)?;
-            self.anchors.insert(anchor, (value.clone(), size));
-        }
-        Some(value)
-    }
-
-    /// The next node of a list or map; `Some(None)` at its end.
-    fn item(&mut self) -> Option<Option<Node>> {
-        match self.next()? {
-            Event::SequenceEnd | Event::MappingEnd => Some(None),
-            event => Node::of(event).map(Some),
-        }
-    }
-
-    fn fields(&mut self) -> Option<Map<String, Value>> {
-        let mut fields = Map::new();
-        let mut merged = Vec::new();
-        while let Some(key) = self.item()? {
-            // Keys become text in any case, so `on` and `n` stay as they are.
-            let key = if let Node::Plain(anchor, text) = key { Node::Scalar(anchor, core_scalar(&text)) } else { key };
-            let key = match self.value(key)? {
-                Value::String(key) => key,
-                Value::Array(_) | Value::Object(_) => return None,
-                plain => plain.to_string(),
-            };
-            // The map must not end between a key and its value.
-            let node = self.item()?;
-            let value = self.value(node?)?;
-            match (key.as_str(), value) {
-                ("<<", Value::Object(more)) => merged.push(more),
-                ("<<", Value::Array(maps)) => {
-                    merged.extend(maps.into_iter().filter_map(|map| map.as_object().cloned()));
-                }
-                (_, value) => {
-                    fields.insert(key, value);
-                }
-            }
-        }
-        for (key, value) in merged.into_iter().flatten() {
-            fields.entry(key).or_insert(value);
-        }
-        Some(fields)
     }
 }
 
-impl Node {
-    fn of(event: Event<'_>) -> Option<Self> {
-        match event {
-            Event::Alias(anchor) => Some(Node::Alias(anchor)),
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_text = style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
-                Some(if is_text {
-                    Node::Scalar(anchor, Value::String(text.into_owned()))
-                } else {
-                    Node::Plain(anchor, text.into_owned())
-                })
-            }
-            Event::SequenceStart(anchor, _) => Some(Node::List(anchor)),
-            Event::MappingStart(anchor, _) => Some(Node::Map(anchor)),
-            _ => None,
-        }
+/// Keys become text in any case, so `on` and `n` stay as they are.
+fn to_key(node: &Node) -> Option<String> {
+    match to_value(node, core_scalar)? {
+        Value::String(key) => Some(key),
+        Value::Array(_) | Value::Object(_) => None,
+        plain => Some(plain.to_string()),
     }
 }
 

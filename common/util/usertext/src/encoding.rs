@@ -1,5 +1,6 @@
-//! Decodes text files: UTF-8 and UTF-16, with or without a byte order mark (BOM), and any style of line endings.
+//! Decodes text files: UTF-8, or UTF-16 with a byte order mark (BOM), and any style of line endings.
 
+use encoding_rs::UTF_8;
 use std::borrow::Cow;
 use thiserror::Error;
 
@@ -8,26 +9,21 @@ const BOM: char = '\u{feff}';
 /// Why the bytes of a file are not text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    #[error(
-        "line {line} is not valid UTF-8 (byte {byte:#04x}, perhaps Latin-1 or Windows-1252); save the file as UTF-8"
-    )]
-    Utf8 { line: usize, byte: u8 },
-    #[error("the file starts as UTF-16, but is truncated or invalid; save it as UTF-8")]
-    Utf16,
-    #[error("UTF-32 is not supported; save the file as UTF-8")]
-    Utf32,
+    #[error("line {line} is not valid {encoding}, perhaps Latin-1 or Windows-1252; save the file as UTF-8")]
+    Invalid { line: usize, encoding: &'static str },
+    #[error("the file has zero bytes, as UTF-16 without a byte order mark and UTF-32 do; save it as UTF-8")]
+    ZeroBytes,
 }
 
 /// The text of a file, without its BOM. Line endings are kept.
 pub fn decode(bytes: &[u8]) -> Result<String, DecodeError> {
-    let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => return Err(DecodeError::Utf32),
-        // Without a BOM, UTF-16 shows in the zero byte of the first character, which is ASCII in all of our formats.
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?.to_owned(),
-    };
-    Ok(text.trim_start_matches(BOM).to_owned())
+    let (text, encoding, has_errors) = UTF_8.decode(bytes);
+    check_no_zero(&text)?;
+    if has_errors {
+        let valid = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        return Err(DecodeError::Invalid { line: valid.split('\n').count(), encoding: encoding.name() });
+    }
+    Ok(text.into_owned())
 }
 
 /// Reads a whole file and [`decode`]s it.
@@ -37,12 +33,11 @@ pub fn read(mut file: impl std::io::Read) -> std::io::Result<String> {
     decode(&bytes).map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error))
 }
 
-/// Like [`decode`], but replaces invalid UTF-8 with U+FFFD: for formats whose lines are independent of each other.
+/// Like [`decode`], but replaces invalid bytes with U+FFFD: for formats whose lines are independent of each other.
 pub fn decode_lossy(bytes: &[u8]) -> Result<String, DecodeError> {
-    match decode(bytes) {
-        Err(DecodeError::Utf8 { .. }) => Ok(String::from_utf8_lossy(bytes).trim_start_matches(BOM).to_owned()),
-        decoded => decoded,
-    }
+    let (text, ..) = UTF_8.decode(bytes);
+    check_no_zero(&text)?;
+    Ok(text.into_owned())
 }
 
 /// The text as parsers expect it: no BOM, and `\n` at the end of lines. Parsers call this themselves, because text also
@@ -78,17 +73,8 @@ pub fn has_extension(name: &str, extensions: &[&str]) -> bool {
     name.rsplit_once('.').is_some_and(|(_, found)| extensions.iter().any(|known| found.eq_ignore_ascii_case(known)))
 }
 
-fn utf8(bytes: &[u8]) -> Result<&str, DecodeError> {
-    std::str::from_utf8(bytes).map_err(|error| {
-        let (valid, rest) = bytes.split_at(error.valid_up_to());
-        let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-        DecodeError::Utf8 { line, byte: rest.first().copied().unwrap_or_default() }
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> {
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(DecodeError::Utf16) };
-    char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<_, _>>().map_err(|_| DecodeError::Utf16)
+fn check_no_zero(text: &str) -> Result<(), DecodeError> {
+    if text.contains('\0') { Err(DecodeError::ZeroBytes) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -99,22 +85,25 @@ mod tests {
 
     #[test]
     fn every_encoding_gives_the_same_text() {
-        for text in [TEXT.to_owned(), format!("{BOM}{TEXT}")] {
-            let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [text.into_bytes(), little, big] {
-                assert_eq!(decode(&bytes).as_deref(), Ok(TEXT), "{bytes:?}");
-            }
+        let marked = format!("{BOM}{TEXT}");
+        let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [TEXT.into(), marked.into_bytes(), little, big] {
+            assert_eq!(decode(&bytes).as_deref(), Ok(TEXT), "{bytes:?}");
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
     }
 
     #[test]
     fn errors_name_the_encoding_and_the_line() {
-        assert_eq!(decode(b"a\n# f\xfcr\n"), Err(DecodeError::Utf8 { line: 2, byte: 0xfc }));
-        assert_eq!(decode(b"\xff\xfea\0b"), Err(DecodeError::Utf16));
-        assert_eq!(decode(b"\xff\xfe\x3d\xd8"), Err(DecodeError::Utf16));
-        assert_eq!(decode(b"\xff\xfe\0\0a\0\0\0"), Err(DecodeError::Utf32));
+        assert_eq!(decode(b"a\n# f\xfcr\n"), Err(DecodeError::Invalid { line: 2, encoding: "UTF-8" }));
+        for truncated in [&b"\xff\xfea\0b"[..], b"\xff\xfe\x3d\xd8"] {
+            assert_eq!(decode(truncated), Err(DecodeError::Invalid { line: 1, encoding: "UTF-16LE" }));
+        }
+        for wide in [&b"a\0\xfc\0"[..], b"\0a\0b", b"\xff\xfe\0\0a\0\0\0", b"\0\0\xfe\xff\0\0\0a"] {
+            assert_eq!(decode(wide), Err(DecodeError::ZeroBytes));
+            assert_eq!(decode_lossy(wide), Err(DecodeError::ZeroBytes));
+        }
         assert_eq!(decode_lossy(b"\xef\xbb\xbfa\n# f\xfcr").as_deref(), Ok("a\n# f\u{fffd}r"));
     }
 

@@ -9,6 +9,7 @@ pub mod escape;
 pub mod json;
 mod nearest;
 mod shorten;
+pub mod yaml;
 
 pub use error::one_line;
 pub use nearest::nearest;

@@ -32,6 +32,10 @@ pub struct Extent {
 }
 
 impl Budget {
+    pub fn steps(&self) -> usize {
+        self.steps
+    }
+
     pub fn step(&mut self, count: usize) -> Result<(), EvalError> {
         self.steps = self.steps.saturating_add(count);
         if self.steps > STEPS_MAX { Err(exceeded(&format!("{STEPS_MAX} steps"))) } else { Ok(()) }

@@ -47,6 +47,29 @@ impl Pattern {
         Ok(matches)
     }
 
+    /// Like [`Self::find_all`], with the text of each match followed by that of its groups.
+    pub fn find_groups<'t>(
+        &self,
+        text: &'t str,
+        count_max: usize,
+        budget: &mut Budget,
+    ) -> Result<Vec<Vec<&'t str>>, EvalError> {
+        let mut searcher = Searcher::new(&self.nfa, text, budget)?;
+        let mut matches = Vec::new();
+        while matches.len() < count_max
+            && let Some(found) = searcher.next_match(budget)?
+        {
+            let groups = searcher.groups(found, budget)?.into_iter();
+            matches.push(groups.map(|group| text.get(group.unwrap_or_default()).unwrap_or_default()).collect());
+        }
+        Ok(matches)
+    }
+
+    /// The names of the groups in their order; `None` for one without a name.
+    pub fn group_names(&self) -> impl Iterator<Item = Option<&str>> {
+        self.nfa.group_info().pattern_names(PatternID::ZERO).skip(1)
+    }
+
     pub fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, EvalError> {
         Ok(!self.find_all(text, 1, budget)?.is_empty())
     }

@@ -1,126 +1,54 @@
-//! Reads YAML with its anchors and merge keys, within limits.
+//! Turns YAML into the values of a Compose file.
 
 use crate::node::{Map, Node, Tag, Value};
 use crate::problem::{Position, Result};
-use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
-use std::collections::BTreeMap;
+use usertext::yaml::{self, Entry, Kind, Limits};
 
-const DEPTH_MAX: usize = 32;
-/// For the copies that anchors and aliases make.
-const COPIED_BYTES_MAX: usize = 16 << 20;
-
-struct Reader<'a> {
-    parser: Parser<'a, StrInput<'a>>,
-    at: Position,
-    anchors: BTreeMap<usize, Node>,
-    copied: usize,
-}
+const LIMITS: Limits = Limits { value_bytes: size_of::<Node>(), copied_bytes_max: 16 << 20 };
 
 /// The documents of a file.
 pub(super) fn parse(file: &str, text: &str) -> Result<Vec<Node>> {
-    let parser = Parser::new_from_str(text);
-    let mut reader = Reader { parser, at: Position::new(file, 1), anchors: BTreeMap::new(), copied: 0 };
-    let mut documents = Vec::new();
-    loop {
-        match reader.next()? {
-            Event::StreamEnd => return Ok(documents),
-            Event::DocumentStart(..) => documents.extend(reader.node(0)?.filter(Node::is_set)),
-            _ => {}
-        }
-    }
+    let documents =
+        yaml::parse(text, LIMITS).map_err(|error| Position::new(file, error.line).problem(error.message))?;
+    let start = Position::new(file, 1);
+    let documents: Vec<Node> = documents.iter().map(|document| to_node(document, &start)).collect::<Result<_>>()?;
+    Ok(documents.into_iter().filter(Node::is_set).collect())
 }
 
-impl<'a> Reader<'a> {
-    fn next(&mut self) -> Result<Event<'a>> {
-        match self.parser.next() {
-            None => Ok(Event::StreamEnd),
-            Some(Ok((event, span))) => {
-                self.at.line = span.start.line();
-                Ok(event)
-            }
-            Some(Err(error)) => {
-                self.at.line = error.marker().line();
-                Err(self.at.problem(format!("invalid YAML: {}", error.info())))
-            }
-        }
-    }
+fn to_node(node: &yaml::Node, parent: &Position) -> Result<Node> {
+    let at = Position { line: node.line, ..parent.clone() };
+    let tag = match node.tag.as_deref() {
+        Some("reset") => Some(Tag::Reset),
+        Some("override") => Some(Tag::Override),
+        None | Some("str" | "int" | "float" | "bool" | "null" | "seq" | "map") => None,
+        Some(_) => return Err(at.problem("unknown YAML tag; put a value that begins with `!` in quotes")),
+    };
+    let value = match &node.kind {
+        Kind::Plain(text) => plain_scalar(text),
+        Kind::Text(text) => Value::Text(text.clone()),
+        Kind::List(items) => Value::List(items.iter().map(|item| to_node(item, &at)).collect::<Result<_>>()?),
+        Kind::Map { entries, merged } => Value::Map(to_map(entries, merged, &at)?),
+    };
+    Ok(Node { value, at, tag, is_private: false })
+}
 
-    /// `None` at the end of a list or mapping.
-    fn node(&mut self, depth: usize) -> Result<Option<Node>> {
-        let event = self.next()?;
-        self.node_from(event, depth)
-    }
-
-    fn node_from(&mut self, event: Event<'a>, depth: usize) -> Result<Option<Node>> {
-        let at = self.at.clone();
-        if depth > DEPTH_MAX {
-            return Err(at.problem(format!("values are nested more than {DEPTH_MAX} levels deep")));
-        }
-        let (value, anchor, tag) = match event {
-            Event::Alias(anchor) => {
-                let node = self.anchors.get(&anchor).cloned().ok_or_else(|| at.problem("an anchor contains itself"))?;
-                self.count_copy(&node)?;
-                return Ok(Some(node));
-            }
-            Event::Scalar(text, style, anchor, tag) => {
-                let is_typed = style == ScalarStyle::Plain && tag.as_ref().is_none_or(|tag| tag.suffix != "str");
-                (if is_typed { plain_scalar(&text) } else { Value::Text(text.into_owned()) }, anchor, tag)
-            }
-            Event::SequenceStart(anchor, tag) => {
-                let mut items = Vec::new();
-                while let Some(item) = self.node(depth + 1)? {
-                    items.push(item);
-                }
-                (Value::List(items), anchor, tag)
-            }
-            Event::MappingStart(anchor, tag) => (Value::Map(self.mapping(depth + 1)?), anchor, tag),
-            _ => return Ok(None),
+fn to_map(entries: &[Entry], merged: &[Entry], parent: &Position) -> Result<Map> {
+    let mut map = Map::new();
+    for (index, (key, value)) in entries.iter().chain(merged).enumerate() {
+        let at = Position { line: key.line, ..parent.clone() };
+        let (Kind::Plain(key) | Kind::Text(key)) = &key.kind else {
+            return Err(at.problem("expected a single value; put text that contains `: ` in quotes"));
         };
-        let tag = match tag.as_ref().map(|tag| tag.suffix.as_str()) {
-            Some("reset") => Some(Tag::Reset),
-            Some("override") => Some(Tag::Override),
-            None | Some("str" | "int" | "float" | "bool" | "null" | "seq" | "map") => None,
-            Some(_) => return Err(at.problem("unknown YAML tag; put a value that begins with `!` in quotes")),
-        };
-        let node = Node { value, at, tag, is_private: false };
-        if anchor != 0 {
-            self.count_copy(&node)?;
-            self.anchors.insert(anchor, node.clone());
-        }
-        Ok(Some(node))
-    }
-
-    fn mapping(&mut self, depth: usize) -> Result<Map> {
-        let mut map = Map::new();
-        loop {
-            let key = match self.next()? {
-                Event::Scalar(text, _, 0, _) => text.into_owned(),
-                other => match self.node_from(other, depth)? {
-                    Some(key) => key.text()?.to_owned(),
-                    None => break,
-                },
-            };
-            let at = self.at.clone();
-            if let Some(earlier) = map.get(&key) {
-                return Err(at.problem(format!("`{key}` is already defined in line {}", earlier.at.line)));
-            }
-            map.insert(key, Node { at, ..self.node(depth)?.unwrap_or_default() });
-        }
-        for merged in map.remove("<<").unwrap_or_default().items() {
-            for (key, value) in merged.map()? {
-                map.entry(key.clone()).or_insert_with(|| value.clone());
+        match map.get(key) {
+            Some(_) if index >= entries.len() => {}
+            Some(earlier) => return Err(at.problem(format!("`{key}` is already defined in line {}", earlier.at.line))),
+            None => {
+                let value = to_node(value, &at)?;
+                map.insert(key.clone(), Node { at, ..value });
             }
         }
-        Ok(map)
     }
-
-    fn count_copy(&mut self, node: &Node) -> Result<()> {
-        self.copied += node.weight();
-        if self.copied > COPIED_BYTES_MAX {
-            return Err(self.at.problem("the file's anchors expand to more than 16 MiB"));
-        }
-        Ok(())
-    }
+    Ok(map)
 }
 
 /// Compose reads unquoted numbers and prints them again, so that a container gets `1.1` for `1.10`. A database that was
