@@ -133,7 +133,7 @@ const ACYCLIC: [&str; 11] = [
 const CRATE_LINES_MAX: usize = 20_000;
 
 /// Every line has to be read, built and kept right. Delete something before you raise this, and never pack code for it.
-const PRODUCT_LINES_MAX: usize = 400_400;
+const PRODUCT_LINES_MAX: usize = 400_000;
 
 /// Packages that must not be anywhere in the dependency tree.
 const BANNED: [(&str, &str); 3] = [

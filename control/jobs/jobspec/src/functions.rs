@@ -698,6 +698,7 @@ mod tests {
         check("reverse", &[t("abc")], t("cba"));
         check("regex", &[t("(?P<major>[0-9]+)\\.([0-9]+)"), t("v12.3")], l(&[t("12"), t("3")]));
         check("regex", &[t("[0-9]+"), t("v12.3")], t("12"));
+        check("regex_replace", &[t("für {a}"), t("\\w|{"), t("")], t("ü }"));
         check("indent", &[n(2.0), t("a\nb")], t("a\n  b"));
         check("base64decode", &[t("aGk=")], t("hi"));
         check("urlencode", &[t("a b/ü")], t("a+b%2F%C3%BC"));

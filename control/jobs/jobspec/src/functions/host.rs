@@ -4,7 +4,7 @@ use super::BASE64;
 use crate::eval::Value;
 use crate::variables::HostAccess;
 use base64::Engine;
-use model::validation;
+use globset::{GlobBuilder, GlobSet};
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -26,10 +26,8 @@ pub(crate) enum HostError {
     Bcrypt(bcrypt::BcryptError),
     #[error("cannot expand `~`: HOME is not set")]
     NoHome,
-    #[error("invalid pattern \"{0}\": `[` without `]`")]
-    UnclosedClass(String),
     #[error(transparent)]
-    Pattern(#[from] model::ValidationError),
+    Pattern(#[from] globset::Error),
     #[error("{}: {cause}", path.display())]
     Read { path: PathBuf, cause: io::Error },
     #[error("{}: the file is not valid UTF-8; use `filebase64`", path.display())]
@@ -60,7 +58,7 @@ pub(crate) fn apply(host: &HostAccess, name: &str, args: &[Value]) -> Result<Val
             _ => Ok(Value::Text(path.clone())),
         },
         ("fileset", [dir, pattern]) => {
-            let pattern = validation::regex(&glob_to_regex(pattern)?)?;
+            let pattern = glob(pattern)?;
             let files = (host.list)(&host.dir.join(dir))?;
             Ok(Value::List(files.into_iter().filter(|file| pattern.is_match(file)).map(Value::Text).collect()))
         }
@@ -109,33 +107,10 @@ fn normalize(path: &Path) -> PathBuf {
     plain
 }
 
-/// A regular expression for a pattern with `*`, `**`, `?`, `[a-z]` and `{a,b}`. Only `**` crosses directories.
-fn glob_to_regex(pattern: &str) -> Result<String, HostError> {
-    let mut regex = "^".to_owned();
-    let mut rest = pattern;
-    let mut open = 0;
-    while let Some(next) = rest.chars().next() {
-        let (part, length) = match next {
-            '*' if rest.starts_with("**/") => ("(?:.*/)?".to_owned(), 3),
-            '*' if rest.starts_with("**") => (".*".to_owned(), 2),
-            '*' => ("[^/]*".to_owned(), 1),
-            '?' => ("[^/]".to_owned(), 1),
-            '[' => {
-                let end = rest.find(']').ok_or_else(|| HostError::UnclosedClass(pattern.to_owned()))?;
-                (rest[..=end].replacen("[!", "[^", 1), end + 1)
-            }
-            '{' => ("(?:".to_owned(), 1),
-            '}' if open > 0 => (")".to_owned(), 1),
-            ',' if open > 0 => ("|".to_owned(), 1),
-            other if other.is_ascii_punctuation() => (format!("\\{other}"), 1),
-            other => (other.to_string(), other.len_utf8()),
-        };
-        open += usize::from(next == '{');
-        open -= usize::from(next == '}' && open > 0);
-        regex.push_str(&part);
-        rest = &rest[length..];
-    }
-    Ok(regex + "$")
+/// Compiles a pattern with `*`, `**`, `?`, `[a-z]` and `{a,b}`. Only `**` crosses directories.
+fn glob(pattern: &str) -> Result<GlobSet, globset::Error> {
+    // Unlike a single glob's matcher, a set reports a pattern that is too large instead of panicking.
+    GlobSet::new([GlobBuilder::new(pattern).literal_separator(true).empty_alternates(true).build()?])
 }
 
 #[cfg(test)]
@@ -151,9 +126,9 @@ mod tests {
             ("{a,b}?.[!x]", "b1.y", "c1.y"),
             ("a,b", "a,b", "a"),
         ] {
-            let regex = validation::regex(&glob_to_regex(pattern).expect("a pattern")).expect("a regex");
-            assert!(regex.is_match(yes) && !regex.is_match(no), "{pattern}: {regex}");
+            let glob = glob(pattern).expect("a pattern");
+            assert!(glob.is_match(yes) && !glob.is_match(no), "{pattern}");
         }
-        assert!(glob_to_regex("[a").is_err());
+        assert!(glob("[a").is_err());
     }
 }

@@ -28,7 +28,7 @@ fn a_pattern_in_a_loop_is_compiled_once() {
 
 #[test]
 fn many_large_patterns_exceed_the_budget_even_within_try() {
-    check_exceeds_work(&with_value("", r#"length([for n in range(2000) : try(regex("\\w{15}${n}", "a"), "")])"#));
+    check_exceeds_work(&with_value("", r#"length([for n in range(2000) : try(regex("\\pL{15}${n}", "a"), "")])"#));
     let constraint = |n| format!("constraint {{\nattribute = \"a\"\nregexp = \"\\\\w{{15}}{n}\"\n}}");
     assert!(problems(&around(&lines(200, constraint), ""))[0].contains("limit of 100 different regular expressions"));
 }
