@@ -226,12 +226,12 @@ pub(super) const AREAS: &[Area] = &[
             "`/v1/connect/ca` and `/v1/agent/connect`, for [native services](../reference/mesh.md#native-services)",
             "programs that register themselves as services, with HTTP, TCP, UDP, gRPC, HTTP/2, TTL and alias checks",
             "checks and maintenance of whole nodes",
-            "[services and checks in configuration files](../reference/consul-catalog.md), there also with scripts",
+            "[services and checks in configuration files](../reference/drop-in.md#definitions-in-configuration-files), there also with scripts",
             "`/v1/acl`: [tokens, policies and roles](../operate/access.md), with service and node identities",
             "`/v1/operator`, `/v1/snapshot` and `/v1/coordinate`; joining, leaving and `monitor`",
             "`TaggedAddresses` of services, and of machines without an agent",
             "`/v1/catalog/register` and `/v1/catalog/deregister`, for machines without an agent, with checks that \
-             [consul-esm](../reference/consul-catalog.md#instances-without-an-agent) runs",
+             [consul-esm](../reference/drop-in.md#instances-without-an-agent) runs",
             "`/v1/agent/version`, `host`, `reload` and `metrics`, and what user interfaces read from \
              `/v1/internal/ui`",
         ],
