@@ -11,7 +11,6 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, ClientConnection, DistinguishedName, ServerConfig, ServerConnection};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use std::fmt::Write;
 use std::sync::Arc;
 
 const NAME: &str = "peer.mesh";
@@ -98,10 +97,7 @@ impl ClientCertVerifier for Peer {
 }
 
 fn digest_of(certificate: &CertificateDer<'_>) -> String {
-    sha256(certificate).iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(sha256(certificate))
 }
 
 #[cfg(test)]

@@ -4,13 +4,13 @@
 //! By default, only allocations are served: the machine uses its own nameservers, and one of those may forward queries
 //! to this resolver. Names in Consul's domain are forwarded to a configured Consul for every client.
 
-use crate::client_limit::{ClientLimit, ClientPermit};
 use crate::framing::{framed, read_message};
 use crate::silent::{SilentServers, connect_udp};
 use crate::stats::Stats;
 use dns::{ForwardedQuery, ResponseCache, Transport, is_conclusive};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use keyed_limit::{KeyedLimit, Permit};
 use parking_lot::Mutex;
 use std::fs;
 use std::io;
@@ -114,15 +114,15 @@ impl Cache {
 #[derive(Clone)]
 struct QueryLimit {
     total: Arc<Semaphore>,
-    per_client: ClientLimit,
+    per_client: KeyedLimit,
 }
 
 impl QueryLimit {
     fn new(max: usize, max_per_client: usize) -> Self {
-        Self { total: Arc::new(Semaphore::new(max)), per_client: ClientLimit::new(max_per_client) }
+        Self { total: Arc::new(Semaphore::new(max)), per_client: KeyedLimit::new(max_per_client) }
     }
 
-    fn try_acquire(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, ClientPermit)> {
+    fn try_acquire(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, Permit)> {
         let permit = Arc::clone(&self.total).try_acquire_owned().ok();
         permit.zip(self.per_client.try_acquire(client))
     }
@@ -134,7 +134,7 @@ pub struct PendingForward {
     nameservers: Vec<SocketAddr>,
     cache: Arc<Mutex<Cache>>,
     timeout: Duration,
-    _permit: (OwnedSemaphorePermit, ClientPermit),
+    _permit: (OwnedSemaphorePermit, Permit),
 }
 
 impl Forwarder {
@@ -163,7 +163,7 @@ impl Forwarder {
     }
 
     /// Acquires a permit for a prepared query's failover, unless the limit is reached.
-    pub fn acquire_failover(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, ClientPermit)> {
+    pub fn acquire_failover(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, Permit)> {
         self.failovers.try_acquire(client)
     }
 

@@ -11,7 +11,6 @@
 //! Queries for names outside the cluster are forwarded to the machine's own nameservers, or to the configured
 //! recursors, and their responses are cached.
 
-mod client_limit;
 mod egress;
 mod embedded;
 mod engine_networks;

@@ -1,13 +1,13 @@
 //! Failover of prepared queries to other regions. The resolver sends them to the agent's API socket, which forwards
 //! them to the servers as anonymous requests from this node.
 
-use crate::client_limit::ClientPermit;
 use bytes::Bytes;
 use dns::{Transport, Zone};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
+use keyed_limit::Permit;
 use model::{ExternalService, Health, Index, Instance, Weights};
 use serde_json::Value;
 use std::fs::File;
@@ -33,7 +33,7 @@ pub struct FailoverQuery {
     pub zone: Zone,
     /// The directory with the agent's socket.
     pub socket_dir: Arc<PathBuf>,
-    pub _permit: (OwnedSemaphorePermit, ClientPermit),
+    pub _permit: (OwnedSemaphorePermit, Permit),
 }
 
 impl FailoverQuery {

@@ -1,9 +1,9 @@
 //! Serves TCP on one address. Connections are limited in number, per client, in duration and in queries.
 
-use crate::client_limit::ClientLimit;
 use crate::framing::{framed, read_message};
 use crate::responder::Responder;
 use dns::Transport;
+use keyed_limit::KeyedLimit;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn serve(listener: TcpListener, responder: Responder, mut stopped: oneshot::Receiver<()>) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let clients = ClientLimit::new(CONNECTIONS_PER_CLIENT_MAX);
+    let clients = KeyedLimit::new(CONNECTIONS_PER_CLIENT_MAX);
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}

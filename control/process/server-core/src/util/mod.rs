@@ -1,6 +1,5 @@
 //! Small utilities that know nothing of the cluster.
 
-mod keyed_limit;
 mod keyed_tasks;
 
 pub use keyed_limit::{KeyedLimit, Permit};

@@ -3,7 +3,7 @@
 //! As in fabio, a pattern for `Content-Type` selects the responses, whatever their size.
 
 use crate::filters::headers::add_vary;
-use flate2::{Compress, Compression, Crc, FlushCompress, Status};
+use flate2::{Compress, Compression, FlushCompress, Status};
 use http_codec::{Headers, RequestHead, ResponseHead, name};
 use regex::bytes::Regex;
 use std::cell::RefCell;
@@ -18,8 +18,7 @@ const CONCURRENT_MAX: usize = 512;
 const SPARE_MAX: usize = 4;
 /// A low level, because the worker's other requests wait meanwhile.
 const LEVEL: Compression = Compression::new(2);
-/// Deflate, without a name or time, from an unknown system.
-const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 255];
+const WINDOW_BITS: u8 = 15;
 /// Headers that hold for the bytes of the uncompressed body only.
 const OUTDATED: [&str; 5] = ["accept-ranges", "content-digest", "content-md5", "digest", "repr-digest"];
 
@@ -41,8 +40,6 @@ pub struct Gzip {
 pub struct Compressor {
     /// `None` once the body has ended.
     deflate: Option<Compress>,
-    crc: Crc,
-    has_header: bool,
     has_unflushed: bool,
     spare: Rc<RefCell<Vec<Compress>>>,
     _permit: OwnedSemaphorePermit,
@@ -111,11 +108,9 @@ impl Gzip {
 
     fn compressor(&self) -> Option<Box<Compressor>> {
         let permit = Arc::clone(&self.settings.permits).try_acquire_owned().ok()?;
-        let deflate = self.spare.borrow_mut().pop().unwrap_or_else(|| Compress::new(LEVEL, false));
+        let deflate = self.spare.borrow_mut().pop().unwrap_or_else(|| Compress::new_gzip(LEVEL, WINDOW_BITS));
         Some(Box::new(Compressor {
             deflate: Some(deflate),
-            crc: Crc::new(),
-            has_header: false,
             has_unflushed: false,
             spare: Rc::clone(&self.spare),
             _permit: permit,
@@ -130,10 +125,6 @@ impl Compressor {
         if input.is_empty() && flush != Flush::Finish && !self.has_unflushed {
             return;
         }
-        if !std::mem::replace(&mut self.has_header, true) {
-            output.extend_from_slice(&HEADER);
-        }
-        self.crc.update(input);
         self.has_unflushed = flush == Flush::No;
         run(deflate, input, FlushCompress::None, output);
         match flush {
@@ -141,7 +132,6 @@ impl Compressor {
             Flush::Sync => run(deflate, &[], FlushCompress::Sync, output),
             Flush::Finish => {
                 run(deflate, &[], FlushCompress::Finish, output);
-                output.extend([self.crc.sum(), self.crc.amount()].map(u32::to_le_bytes).as_flattened());
                 self.recycle();
             }
         }
