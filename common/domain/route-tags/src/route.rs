@@ -9,6 +9,7 @@ use crate::access::{Access, ranges};
 use crate::conditions::{CONDITIONS_MAX, Condition, Source};
 use crate::filters::{FilterOptions, Filters};
 use crate::glob;
+use crate::header::decode_value;
 use crate::path::{escape, rewritten};
 use crate::redirect::Redirect;
 use crate::table::split_port;
@@ -225,7 +226,9 @@ impl Route {
             None => host_and_path(tag.target, is_passthrough)?,
         };
         let rules = Rules::of(&tag.options, &[&host, path].concat(), is_passthrough);
-        Ok(Self { host, path: path.to_owned(), is_passthrough, rules })
+        // Requests' paths are decoded before they are compared, so an escape that stayed would match nothing.
+        let path = decode_value(path).unwrap_or_else(|| path.to_owned());
+        Ok(Self { host, path, is_passthrough, rules })
     }
 }
 
