@@ -155,7 +155,11 @@ fn engine(file: &ContainerEngine, defaults: agent::DockerOptions) -> agent::Dock
 }
 
 /// `None` if the settings disable the ingress. `interfaces` are those with kernel ports.
-fn ingress(settings: &Settings, node_name: &str, mut interfaces: BTreeSet<String>) -> Option<IngressOptions> {
+pub(crate) fn ingress(
+    settings: &Settings,
+    node_name: &str,
+    mut interfaces: BTreeSet<String>,
+) -> Option<IngressOptions> {
     let file = settings.ingress.clone();
     interfaces.extend(file.interfaces);
     let defaults = IngressOptions::default();

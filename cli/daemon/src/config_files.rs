@@ -55,6 +55,8 @@ pub fn validate(settings: &Settings) -> Result<()> {
     for key in &settings.join.keys {
         server::JoinKey::parse(key.reveal()).context("invalid configuration: `encrypt` or `join.keys`")?;
     }
+    let ingress = super::agent_config::ingress(settings, "", Default::default());
+    agent::preflight::check_ingress(ingress.as_ref()).context("invalid configuration")?;
     agent::validate_definitions(&super::agent_config::consul_config(settings)?).context("invalid configuration")
 }
 
@@ -95,6 +97,15 @@ fn files_of(path: &Path) -> Result<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_port_that_the_ingress_would_open_twice_is_invalid() {
+        for (ports, is_valid) in [("5432,6432", true), ("5432,5432", false), ("9999", false)] {
+            let text = format!("ingress {{ tcp_ports = \"{ports}\" }}");
+            let settings = config::read(&[("a.hcl".to_owned(), text)]).unwrap();
+            assert_eq!(validate(&settings).is_ok(), is_valid, "{ports}");
+        }
+    }
 
     #[test]
     fn config_files_in_a_directory_are_read_in_name_order() {

@@ -128,11 +128,7 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     if let Some((address, tls)) = &config.consul_https {
         config.consul_options.check(Some(*address), Some(tls), needs_tokens).map_err(exposed("consul_https"))?;
     }
-    let mut ports: Vec<u16> = config.ingress.iter().flat_map(|own| own.addresses()).map(|own| own.port()).collect();
-    ports.sort_unstable();
-    if let Some(pair) = ports.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(PreflightError::IngressPorts(pair[0]));
-    }
+    check_ingress(config.ingress.as_ref())?;
     for (key, servers) in [("consul", &config.dns.consul_servers), ("recursors", &config.dns.options.recursors)] {
         if let Some(server) = servers.iter().copied().find(|server| is_own_dns(config, *server)) {
             return Err(PreflightError::OwnDns { key, server });
@@ -168,6 +164,13 @@ fn check_machine(config: &AgentConfig) -> Result<(), PreflightError> {
     }
     check_certificates(config)?;
     check_addresses(config)
+}
+
+pub fn check_ingress(ingress: Option<&ingress::Options>) -> Result<(), PreflightError> {
+    let mut ports: Vec<u16> = ingress.iter().flat_map(|own| own.addresses()).map(|own| own.port()).collect();
+    ports.sort_unstable();
+    let repeated = ports.windows(2).find(|pair| pair[0] == pair[1]);
+    repeated.map_or(Ok(()), |pair| Err(PreflightError::IngressPorts(pair[0])))
 }
 
 fn check_certificates(config: &AgentConfig) -> Result<(), PreflightError> {
