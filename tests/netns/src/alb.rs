@@ -100,11 +100,12 @@ const EVENTS: [(&str, Event); 7] = [
 ];
 
 /// They follow the others, except for the drain, which takes a node away.
-const SLOT_EVENTS: [(&str, Event); 6] = [
+const SLOT_EVENTS: [(&str, Event); 7] = [
     ("option added", Trial::add_option),
     ("route added", Trial::add_route),
     ("route moved", Trial::move_route),
     ("route removed", Trial::remove_route),
+    ("a node misses a change", Trial::miss_a_change),
     ("strict mesh", Trial::make_mesh_strict),
     ("requests are counted", Trial::check_slot_metrics),
 ];

@@ -4,8 +4,12 @@ use super::cluster;
 use anyhow::{Context, Result};
 use clap::Args;
 use cli_base::client::Endpoint;
-use nomad_api::routes::cluster::{Balancer, BalancerRule};
+use nomad_api::routes::cluster::{Balancer, BalancerRule, BalancerSlot};
 use std::net::SocketAddr;
+
+/// As the ingress does when an instance dies with a request.
+const RETRIES: &str = "retry-on conn-failure empty-response
+    http-request disable-l7-retry unless { method GET HEAD OPTIONS TRACE PUT DELETE }";
 
 #[derive(Args)]
 pub struct Options {
@@ -35,9 +39,6 @@ fn render(balancer: &Balancer, options: &Options) -> String {
         "\
 # Printed by `meshctl route haproxy`. Print it again when nodes or routes change. Until then, the health check of a slot
 # that has changed fails, and its requests go to the ingress.
-global
-    set-var proc.meshctl_start date
-
 frontend meshctl
     mode http
     bind {}
@@ -45,8 +46,6 @@ frontend meshctl
     http-request set-header X-Forwarded-For %[src]
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
     http-request set-header X-Forwarded-Port %[dst_port]
-    # Servers count as healthy until their first check.
-    use_backend ingress if {{ date,sub(proc.meshctl_start) lt 4 }}
     # The ingress judges unusual hosts.
     use_backend ingress unless {{ req.fhdr(host) -m reg ^[A-Za-z0-9._-]+(:[0-9]+)?$ }}",
         options.bind.join("\n    bind "),
@@ -55,25 +54,36 @@ frontend meshctl
     for rule in &balancer.rules {
         let condition = condition(rule);
         if let Some(port) = rule.slot {
-            lines.push(format!("    use_backend slot-{port} if {condition} {{ nbsrv(slot-{port}) gt 0 }}"));
+            let is_usable = format!("{{ nbsrv(slot-{port}) gt 0 }} {{ nbsrv(slot-{port}-outdated) eq 0 }}");
+            lines.push(format!("    use_backend slot-{port} if {condition} {is_usable}"));
         }
         // Also after a slot's rule, because a later one may match the same requests.
         lines.push(format!("    use_backend ingress if {condition}"));
     }
     lines.push("    default_backend ingress".to_owned());
 
-    let slots = balancer.slots.iter().map(|slot| (format!("slot-{}", slot.port), slot.port, slot.health_path.as_str()));
-    for (name, port, health_path) in [("ingress".to_owned(), options.ingress_port, "/health")].into_iter().chain(slots)
-    {
-        lines.push(format!("\nbackend {name}\n    mode http\n    balance roundrobin\n    option redispatch"));
-        lines.push(format!("    option httpchk GET {health_path}"));
-        lines.push(format!("    default-server check port {} inter 1s fall 1 rise 1", options.admin_port));
-        // A node's name may have any character.
-        for node in &balancer.nodes {
-            lines.push(format!("    server {} {}", node.address, SocketAddr::new(node.address, port)));
-        }
+    let serving = "balance roundrobin\n    option redispatch 1";
+    lines.push(backend("ingress", options.ingress_port, "/health", serving, balancer, options));
+    for BalancerSlot { port, health_path, .. } in &balancer.slots {
+        let settings = format!("{serving}\n    {RETRIES}");
+        lines.push(backend(&format!("slot-{port}"), *port, health_path, &settings, balancer, options));
+        // A node that has missed a change would otherwise be the only one to pass, and get all requests. HAProxy counts
+        // servers as up until their first check, so this also keeps a new process off the slot until then.
+        let only_checked = "# It gets no requests, and is down while the slot is as printed.\n    no log";
+        let settings = format!("{only_checked}\n    http-check expect status 404");
+        lines.push(backend(&format!("slot-{port}-outdated"), *port, health_path, &settings, balancer, options));
     }
     lines.join("\n")
+}
+
+fn backend(name: &str, port: u16, health_path: &str, settings: &str, balancer: &Balancer, options: &Options) -> String {
+    let mut text = format!("\nbackend {name}\n    mode http\n    option httpchk GET {health_path}\n    {settings}\n");
+    text += &format!("    default-server check port {} inter 1s fall 1 rise 1", options.admin_port);
+    // A node's name may have any character.
+    for node in &balancer.nodes {
+        text += &format!("\n    server {} {}", node.address, SocketAddr::new(node.address, port));
+    }
+    text
 }
 
 /// The servers send only hosts and paths whose characters mean nothing to HAProxy.

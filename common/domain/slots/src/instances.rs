@@ -22,7 +22,7 @@ pub fn announced_idle_timeout(meta: &BTreeMap<String, String>) -> Option<Duratio
 
 impl RouteTable {
     /// The instances that serve, if the balancer would give each about the share that the ingress does.
-    pub(crate) fn balanced_instances(&self, service: &str) -> Result<Vec<&Instance>, ProxyReason> {
+    fn balanced_instances(&self, service: &str) -> Result<Vec<&Instance>, ProxyReason> {
         let routed = self.routing().services.get(service).ok_or(ProxyReason::NoInstance)?;
         if routed.scales_to_zero() {
             return Err(ProxyReason::ScalesToZero);
@@ -60,9 +60,12 @@ impl RouteTable {
         Ok(active)
     }
 
-    /// Checks that the shortcut can be open on all nodes with an instance.
-    pub(crate) fn check_instances(&self, service: &str) -> Result<(), ProxyReason> {
-        check_keep_alive(self.balanced_instances(service)?)
+    /// The instances that serve, if the shortcut can be open on all of their nodes.
+    pub(crate) fn check_instances(&self, service: &str) -> Result<Vec<&Instance>, ProxyReason> {
+        let instances = self.balanced_instances(service)?;
+        // A balancer answers 502 if it sends a request while the instance closes the connection.
+        let are_probed = instances.iter().all(|one| one.balancing.keeps_idle_connections);
+        if are_probed { Ok(instances) } else { Err(ProxyReason::KeepAlive) }
     }
 
     fn is_reachable(&self, instance: &Instance) -> bool {
@@ -80,10 +83,4 @@ pub(crate) fn is_forwardable(instance: &Instance) -> bool {
         && instance.connect_port.is_none()
         && instance.address.is_ipv4()
         && instance.balancing.families.has_ipv4()
-}
-
-/// A balancer answers 502 if it sends a request while the instance closes the connection.
-pub(crate) fn check_keep_alive<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Result<(), ProxyReason> {
-    let are_known = instances.into_iter().all(|one| one.balancing.keeps_idle_connections);
-    if are_known { Ok(()) } else { Err(ProxyReason::KeepAlive) }
 }

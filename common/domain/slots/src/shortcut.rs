@@ -1,6 +1,6 @@
 //! Whether a node's kernel may hand the connections at a slot's port to its instances.
 
-use crate::instances::{check_keep_alive, is_forwardable};
+use crate::instances::is_forwardable;
 use crate::table::{check_plain, host_path};
 use crate::{ProxyReason, RouteTable};
 use model::{Instance, NodeId, Slot};
@@ -76,7 +76,7 @@ fn check_new_connections(table: &RouteTable, slot: &Slot, node: NodeId) -> Resul
     if slot.wanted.routes.is_empty() {
         return Err(ProxyReason::NoSlot);
     }
-    let mut local = table.balanced_instances(&slot.service)?;
-    local.retain(|one| one.node_id == node);
-    if local.is_empty() { Err(ProxyReason::NoInstance) } else { check_keep_alive(local) }
+    // All nodes pause together. The ingress of one alone would spread its share over all instances a second time.
+    let instances = table.check_instances(&slot.service)?;
+    if instances.iter().any(|one| one.node_id == node) { Ok(()) } else { Err(ProxyReason::NoInstance) }
 }

@@ -356,7 +356,7 @@ fn instances_that_need_the_ingress_pause_the_shortcut() {
         (|all| all[1].balancing.is_canary = true, ProxyReason::Canary),
         (|all| all[1].weight = 3, ProxyReason::UnequalInstances),
         (|all| all[1].tags.clear(), ProxyReason::UnequalInstances),
-        (|all| all[0].balancing.keeps_idle_connections = false, ProxyReason::KeepAlive),
+        (|all| all[1].balancing.keeps_idle_connections = false, ProxyReason::KeepAlive),
         (|all| all[1].node_id = node_id(9), ProxyReason::UnreachableInstance),
         (|all| all.extend([3, 4].map(|number| instance("a", number, 2, &["/".to_owned()]))), ProxyReason::UnevenSpread),
     ];
@@ -396,6 +396,15 @@ fn an_instance_on_a_node_with_other_slots_keeps_the_service_on_the_ingress() {
     world.routing.nodes.insert(Arc::new(other));
     world.publish();
     assert_eq!(world.way("a", "/"), Err(ProxyReason::UnreachableInstance));
+}
+
+#[test]
+fn a_route_with_an_escape_gets_its_requests() {
+    let mut world = World::new();
+    world.run("a", &["/"]);
+    world.run("b", &["/p%20q"]);
+    assert!(leads_freely_to(&world.table, "x.com", "/p%20q/r", "b"));
+    assert_eq!(world.way("a", "/"), Err(ProxyReason::InexpressibleException));
 }
 
 #[test]

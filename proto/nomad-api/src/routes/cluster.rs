@@ -76,7 +76,9 @@ pub struct BalancerRule {
 pub struct Way {
     /// Whether the nodes' kernels hand them over, and not the ingress.
     pub kernel: bool,
-    /// Why not.
+    /// The ingress gets requests and the slot does not, so the balancer does not follow the current rules.
+    pub is_unused: bool,
+    /// Why the kernels do not.
     pub reason: String,
     /// The port of the slot to which they are sent.
     pub slot: Option<u16>,

@@ -4,7 +4,9 @@ use super::{TIMEOUT, Trial, job};
 use crate::http::Connection;
 use crate::{Cluster, app, wait_for};
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use serde_json::Value;
+use std::time::Duration;
 
 /// The balancer's idle timeout is short, because several waits are as long.
 pub const AGENT_SETTINGS: &str = r#"
@@ -63,6 +65,23 @@ impl Trial {
 
     pub(super) fn remove_route(&mut self) -> Result<()> {
         self.cluster.meshctl(&["job", "stop", "-purge", "other"])?;
+        self.await_shortcut()
+    }
+
+    /// A node whose agent is frozen passes the check of the old rules for some seconds, and must not draw all requests.
+    pub(super) fn miss_a_change(&mut self) -> Result<()> {
+        let node = self.cluster.nodes.iter().find(|node| has_instance(&self.cluster, &node.name).unwrap_or(false));
+        let agent = node.and_then(|node| node.agent.as_ref()).context("no node has an instance")?;
+        let url = format!("http://{}/late?[1-30]", super::Balancer::address(super::Path::Slot));
+        agent.signal(Signal::SIGSTOP)?;
+        let command = "route add late /late https://late.test$path opts \"redirect=301\"";
+        self.cluster.meshctl(&["kv", "put", "fabio/config/late", command])?;
+        std::thread::sleep(Duration::from_secs(3));
+        let statuses = self.balancer.machine.run(&["curl", "-sS", "-w", "\\n%{http_code}\\n", &url]);
+        agent.signal(Signal::SIGCONT)?;
+        let statuses = statuses?;
+        ensure!(statuses.lines().any(|line| line == "301"), "all requests went the old way:\n{statuses}");
+        self.cluster.meshctl(&["kv", "delete", "fabio/config/late"])?;
         self.await_shortcut()
     }
 

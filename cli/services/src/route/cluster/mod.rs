@@ -213,6 +213,9 @@ fn route_notes(route: &Route, instances: &[&Target], limit: usize) -> Vec<String
         }
     }));
     notes.extend(route.way.iter().map(|way| match way.slot.filter(|_| way.kernel) {
+        Some(port) if way.is_unused => {
+            format!("way: the ingress, because no request reaches slot {port}; update the load balancer's rules")
+        }
         Some(port) => format!("way: the kernel, at slot {port}"),
         None => format!("way: the ingress, because {}", way.reason),
     }));

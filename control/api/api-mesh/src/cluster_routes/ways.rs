@@ -6,6 +6,7 @@ use model::{HostPath, RoutingSnapshot};
 use nomad_api::routes::cluster::{Balancer, BalancerNode, BalancerRule, BalancerSlot, RouteKind, Way};
 use route_tags::Overrides;
 use slots::{Match, RouteTable};
+use traffic::api::TrafficMetrics;
 
 pub(super) struct Ways(RouteTable);
 
@@ -23,12 +24,17 @@ impl Ways {
         let slot = self.0.routing().slots.of_service(service);
         let slot = slot.filter(|slot| slot.assumed.routes.iter().any(|at| at.to_string() == route.name));
         let series = slot.map(|slot| format!("tcp://:{}", slot.port));
+        let of_series = |series: Option<&str>| measured.of_route(std::slice::from_ref(service), Some(series?));
+        let slot_traffic = of_series(series.as_deref());
+        let has_requests = |traffic: Option<&TrafficMetrics>| traffic.is_some_and(|traffic| traffic.rate > 0.0);
         let reason = slots::explain(&self.0, service, &route.name).err();
         Some(Way {
             kernel: reason.is_none(),
+            is_unused: has_requests(of_series(route.series.as_deref()).as_ref())
+                && !has_requests(slot_traffic.as_ref()),
             reason: reason.map(|reason| reason.to_string()).unwrap_or_default(),
             slot: slot.map(|slot| slot.port),
-            slot_traffic: series.and_then(|series| measured.of_route(std::slice::from_ref(service), Some(&series))),
+            slot_traffic,
         })
     }
 

@@ -56,7 +56,7 @@ const COLUMNS = [
     cell: (route) => html`
       <a class="id route-name" href=${routePath(route)}>${route.Name}</a>
       ${route.Overrides.length > 0 && html` <${Badge} tone="info">overridden<//>`}
-      ${route.Way?.Kernel && html` <${Badge} tone="info">kernel<//>`}
+      ${route.Way?.Kernel && !route.Way.IsUnused && html` <${Badge} tone="info">kernel<//>`}
       ${route.Cause && html`<div class="route-cause"><${Prose} text=${route.Cause} /></div>`}`,
   },
   { title: "Kind", shownFrom: "medium", value: (route) => KINDS[route.Kind] },

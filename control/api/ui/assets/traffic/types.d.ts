@@ -123,7 +123,7 @@ export interface Route {
   Traffic: Figures | null;
   Targets?: Target[];
   /** For an HTTP route, in a cluster with slots. */
-  Way?: { Kernel: boolean; Reason: string; Slot: number | null };
+  Way?: { Kernel: boolean; IsUnused: boolean; Reason: string; Slot: number | null };
 }
 
 export interface Target {

@@ -76,7 +76,10 @@ export function Route({ name: kind }) {
 }
 
 /** @param {NonNullable<Entry["Way"]>} way */
-function wayText({ Kernel, Slot, Reason }) {
+function wayText({ Kernel, IsUnused, Slot, Reason }) {
+  if (Kernel && IsUnused) {
+    return `The ingress, because no request reaches slot ${Slot}; update the load balancer's rules`;
+  }
   return Kernel ? `The kernel, at slot ${Slot}` : `The ingress, because ${Reason}`;
 }
 
