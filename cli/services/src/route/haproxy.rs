@@ -43,6 +43,10 @@ frontend meshctl
     mode http
     bind {}
     timeout http-keep-alive {}s
+    # The ingress and the instances take these for this proxy's word.
+    http-request del-header x-forwarded- -m beg
+    http-request del-header forwarded
+    http-request del-header x-real-ip
     http-request set-header X-Forwarded-For %[src]
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
     http-request set-header X-Forwarded-Port %[dst_port]

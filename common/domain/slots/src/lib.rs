@@ -29,6 +29,6 @@ pub use bypass::guard_bypass;
 pub use instances::{announced_idle_timeout, announced_ports};
 pub use planner::{BalancerState, ClusterState, Planner};
 pub use reason::ProxyReason;
-pub use rules::{Match, PRIORITIES, Rule, RuleChange, health_name, next_change, rules};
+pub use rules::{Match, PRIORITIES, Rule, RuleChange, health_names, next_change, rules};
 pub use shortcut::{Shortcut, explain, shortcut};
 pub use table::RouteTable;

@@ -1,7 +1,7 @@
 //! The load balancer's rules that follow from the slots, and the order in which they are changed.
 
 use crate::table::PATTERN_BYTES_MAX;
-use model::{HostPath, Slot, Slots};
+use model::{HostPath, RoutingSnapshot, Slot, Slots};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -97,11 +97,23 @@ pub fn next_change(existing: &BTreeMap<u16, Rule>, wanted: &[Rule]) -> Option<Ru
     existing.keys().rfind(|priority| !kept.contains(priority)).map(|&priority| RuleChange::Delete { priority })
 }
 
-/// The end of a slot's health check, `/health/NAME`, for a balancer whose configuration does not change by itself. The
-/// name changes with the slot's rules, so such a balancer stops using the slot as soon as it is out of date.
-pub fn health_name(slot: &Slot) -> String {
-    let Slot { port, service, wanted, .. } = slot;
+/// By the port of each slot in use: the end of its health check, `/health/NAME`, for a balancer whose configuration does not
+/// change by itself. The name changes with the slot's rules and with the nodes that the balancer has to know, so such a
+/// balancer stops using the slot as soon as it is out of date.
+pub fn health_names(routing: &RoutingSnapshot) -> BTreeMap<u16, String> {
+    let mut of_nodes = Sha256::new();
+    for node in routing.nodes.iter().filter(|node| node.meta.contains_key(Slots::PORTS_META_KEY)) {
+        of_nodes.update(format!("{} ", node.address));
+    }
+
     let list = |set: &BTreeSet<HostPath>| set.iter().map(|at| format!("{at} ")).collect::<String>();
-    let digest = Sha256::digest(format!("{service}\n{}\n{}", list(&wanted.routes), list(&wanted.exceptions)));
-    format!("slots/{port}/{}", hex::encode(&digest[..8]))
+    let mut names = BTreeMap::new();
+    for Slot { port, service, wanted, .. } in
+        routing.slots.assigned.iter().filter(|slot| !slot.wanted.routes.is_empty())
+    {
+        let rules = format!("{service}\n{}\n{}", list(&wanted.routes), list(&wanted.exceptions));
+        let digest = of_nodes.clone().chain_update(rules).finalize();
+        names.insert(*port, format!("slots/{port}/{}", hex::encode(&digest[..8])));
+    }
+    names
 }

@@ -408,6 +408,18 @@ fn a_route_with_an_escape_gets_its_requests() {
 }
 
 #[test]
+fn the_name_of_a_health_check_changes_with_the_nodes_but_not_with_the_instances() {
+    let mut world = World::new();
+    world.run("a", &["/"]);
+    world.settle(15);
+    let before = health_names(&world.routing)[&9990].clone();
+    world.change("a", |all| all.truncate(1));
+    assert_eq!(health_names(&world.routing)[&9990], before);
+    world.routing.nodes.insert(node(4));
+    assert_ne!(health_names(&world.routing)[&9990], before);
+}
+
+#[test]
 fn a_foreign_rule_closes_its_slot_until_it_has_been_gone_for_the_idle_timeout() {
     let mut world = World::new();
     world.run("a", &["/"]);

@@ -41,11 +41,9 @@ impl Ways {
     pub fn balancer(&self) -> Balancer {
         let routing = self.0.routing();
         let nodes = routing.named_nodes().filter(|node| has_slots(node));
-        let in_use = routing.slots.assigned.iter().filter(|slot| !slot.wanted.routes.is_empty());
-        let slots = in_use.map(|slot| BalancerSlot {
-            port: slot.port,
-            service: slot.service.clone(),
-            health_path: format!("/health/{}", slots::health_name(slot)),
+        let slots = slots::health_names(routing).into_iter().filter_map(|(port, name)| {
+            let service = routing.slots.at(port)?.service.clone();
+            Some(BalancerSlot { port, service, health_path: format!("/health/{name}") })
         });
         let rules = slots::rules(&routing.slots).into_iter().map(|rule| {
             let empty = BalancerRule { slot: rule.slot, ..BalancerRule::default() };

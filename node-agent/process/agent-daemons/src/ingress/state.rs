@@ -9,6 +9,7 @@ use model::node::topology::is_remote_endpoint;
 use model::{Families, Instance, InstanceNetwork, NodeChange, NodeId, RoutedNode, RoutingSnapshot};
 use ordered::CollectMap;
 use route_tags::{Overrides, ServiceTags};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -161,6 +162,7 @@ impl IngressState {
     /// with an instance: the ingress can serve a slot anywhere.
     fn slot_checks(&self) -> BTreeMap<String, ServiceHealth> {
         let own = self.routing.nodes.get(self.own.id);
+        let names = LazyCell::new(|| slots::health_names(&self.routing));
         let mut checks = BTreeMap::new();
         for port in own.into_iter().flat_map(|node| slots::announced_ports(&node.meta)) {
             let slot = self.routing.slots.at(port).filter(|slot| !slot.wanted.routes.is_empty());
@@ -171,7 +173,7 @@ impl IngressState {
             let instances = if is_elsewhere { SlotInstances::Elsewhere } else { SlotInstances::HereOrNowhere };
             let health =
                 ServiceHealth { has_healthy_instance: true, slot: Some(instances), ..ServiceHealth::default() };
-            checks.extend(slot.map(|slot| (slots::health_name(slot), health.clone())));
+            checks.extend(names.get(&port).map(|name| (name.clone(), health.clone())));
             // Only the rules that the leader itself writes may do without the name of the slot's rules.
             checks.insert(format!("slots/{port}/alb"), health);
         }
