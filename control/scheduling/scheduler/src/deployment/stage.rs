@@ -1,6 +1,5 @@
 //! The stage of a group's deployment: whether a deployment watches it, and which changes are allowed now.
 
-use crate::deployment::analysis::failed_analysis;
 use cluster_state::{Deployment, DeploymentGroup};
 use model::{DeploymentId, DeploymentStatus, Job, TaskGroup, Timestamp, UpdateOrder};
 use std::sync::Arc;
@@ -83,22 +82,16 @@ pub(crate) fn deployment_of(
         Some(known) => Some(known.clone()),
         // Its deployment has succeeded, and was lost with the servers.
         None if job.stable && latest.is_none_or(|latest| latest.job_version != job.version) && !has_outdated() => None,
-        None if job.deploys() => {
-            let is_revert = latest.is_some_and(|latest| is_auto_revert(job, versions, latest));
-            Some(new_deployment(job, is_revert, id, scope, now))
-        }
+        None if job.deploys() => Some(new_deployment(job, is_revert(job, versions), id, scope, now)),
         None => None,
     }
 }
 
-/// Whether a failed deployment registered this version: it directly follows that one and repeats the newest stable one.
-fn is_auto_revert(job: &Job, versions: &[Arc<Job>], previous: &Deployment) -> bool {
-    let stable = versions.iter().find(|stable| stable.stable && stable.version < previous.job_version);
-    let repeats = |stable: &Arc<Job>| Job { restarts: job.restarts, ..Job::clone(stable) }.same_specification(job);
-    previous.status == DeploymentStatus::Failed
-        && previous.job_version + 1 == job.version
-        && (previous.groups.values().any(|group| group.auto_revert) || failed_analysis(previous))
-        && stable.is_some_and(repeats)
+/// Whether the job goes back to a version that has served. A restart repeats the version before it, and is no revert.
+fn is_revert(job: &Job, versions: &[Arc<Job>]) -> bool {
+    let repeats = |other: &Arc<Job>| Job { restarts: job.restarts, ..Job::clone(other) }.same_specification(job);
+    let mut earlier = versions.iter().filter(|other| other.version < job.version);
+    earlier.next().is_some_and(|previous| !repeats(previous)) && earlier.any(|other| other.stable && repeats(other))
 }
 
 fn new_deployment(
@@ -114,7 +107,7 @@ fn new_deployment(
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         // For system jobs, `canary` is a percentage of the nodes.
         let canaries = if is_revert || has_one_writer {
-            // The stable version needs no trial, and waiting for a promotion would keep the failed one running.
+            // The stable version needs no trial, and waiting for a promotion would keep the bad one running.
             0
         } else if job.kind.is_system() {
             (outdated * policy.canary as usize).div_ceil(100)
