@@ -163,6 +163,17 @@ groups:
         annotations:
           summary: "The job {{ $labels.exported_job }} is degraded or has failed; `meshctl job status` names the cause."
 
+      # Also for runs that hang, find no node, or are skipped. Raise `for` if a run takes longer.
+      - alert: MeshctlPeriodicJobOverdue
+        expr: >-
+          max by (namespace, exported_job) (meshctl_periodic_job_last_due_timestamp_seconds)
+          > max by (namespace, exported_job) (meshctl_periodic_job_last_success_timestamp_seconds)
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The periodic job {{ $labels.exported_job }} has been due for six hours without a success."
+
       - alert: MeshctlPromotionPending
         expr: max by (namespace, exported_job) (meshctl_job_state{state="awaiting_promotion"})
         for: 1h

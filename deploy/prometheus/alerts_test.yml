@@ -341,6 +341,26 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: meshctl_periodic_job_last_due_timestamp_seconds{namespace="default",exported_job="report"}
+        values: 200x400
+      - series: meshctl_periodic_job_last_success_timestamp_seconds{namespace="default",exported_job="report"}
+        values: 100x370 300x29
+    alert_rule_test:
+      - eval_time: 5h
+        alertname: MeshctlPeriodicJobOverdue
+        exp_alerts: []
+      - eval_time: 365m
+        alertname: MeshctlPeriodicJobOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: default, exported_job: report}
+            exp_annotations:
+              summary: The periodic job report has been due for six hours without a success.
+      - eval_time: 380m
+        alertname: MeshctlPeriodicJobOverdue
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: meshctl_evaluations{instance="s1",status="blocked"}
         values: 1x20
     alert_rule_test:

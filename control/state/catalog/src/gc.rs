@@ -23,15 +23,16 @@ const RETAINED_MAX: RetainedMax = RetainedMax { jobs: 50_000, allocs: 250_000 };
 impl Catalog {
     /// Returns what may be removed at `now`, at most `limit` of each kind. Scans every record.
     pub fn garbage(&self, now: Timestamp, retention: Retention, limit: usize) -> Garbage {
+        let mut kept = if retention.job.is_zero() { BTreeSet::new() } else { self.reported_runs() };
         let retention = self.capped_retention(now, retention, RETAINED_MAX);
+        kept.extend(self.depended_on(now, retention));
 
         // Jobs come first. The records of a purged job are removed with it, so they need not be listed.
-        let dependencies = self.depended_on(now, retention);
         let jobs: Vec<JobId> = self
             .jobs
             .table()
             .iter()
-            .filter(|(id, stored)| !dependencies.contains(*id) && self.is_collectable_job(stored, now, retention))
+            .filter(|(id, stored)| !kept.contains(*id) && self.is_collectable_job(stored, now, retention))
             .map(|(id, _)| id.clone())
             .collect();
         let purged: BTreeSet<&JobId> = jobs.iter().take(limit).collect();
@@ -147,6 +148,16 @@ impl Catalog {
             return false;
         }
         is_older(self.last_activity(job), now, retention.job)
+    }
+
+    /// The newest run of each periodic job and its last success, from which its state and metrics are derived.
+    fn reported_runs(&self) -> BTreeSet<JobId> {
+        let mut runs = BTreeSet::new();
+        for (job, _) in self.jobs.periodic() {
+            runs.extend(self.jobs.children(&job.id).max_by_key(|run| run.submitted_at).map(|run| run.id.clone()));
+            runs.extend(self.last_success(&job.id).map(|(id, _)| id.clone()));
+        }
+        runs
     }
 
     /// The jobs that others name in `depends_on`, unless those are garbage themselves. A dependent job that starts

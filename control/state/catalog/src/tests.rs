@@ -1519,6 +1519,34 @@ fn a_periodic_job_is_launched_once_for_each_time() {
 }
 
 #[test]
+fn the_newest_run_of_a_periodic_job_and_its_last_success_outlast_the_retention() {
+    let mut log = Log::running();
+    log.register(periodic("cron"));
+    let parent = JobId::in_default("cron");
+    let results = [ClientStatus::Complete, ClientStatus::Complete, ClientStatus::Failed, ClientStatus::Failed];
+    for (number, result) in (1..).zip(results) {
+        log.now += 60;
+        let id = format!("cron/periodic-{number}");
+        let launch = Timestamp::from_secs(log.now);
+        let child = Some(Box::new(Job { submitted_at: launch, ..child_of("cron", &id, "") }));
+        let eval = log.new_eval(&id);
+        log.must(Command::LaunchPeriodic { parent: parent.clone(), launch, child, eval });
+        let placed = placement(&log, &id, 0, 50 + number);
+        log.apply_plan(&id, vec![placed], Vec::new());
+        log.report(50 + number, result);
+        let mut ended =
+            log.state.evals().of_job(&JobId::in_default(&id)).map(|eval| Evaluation::clone(eval)).collect::<Vec<_>>();
+        ended.iter_mut().for_each(|eval| eval.status = EvalStatus::Complete);
+        log.must(Command::UpsertEvals(ended));
+    }
+    assert_eq!(log.state.last_success(&parent).unwrap().0.name(), "cron/periodic-2");
+
+    let collected = |retention| log.state.garbage(Timestamp::from_secs(log.now + 100 * 3600), retention, 10).jobs;
+    assert_eq!(collected(Retention::DEFAULT), ["cron/periodic-1", "cron/periodic-3"].map(JobId::in_default));
+    assert_eq!(collected(Retention::NONE).len(), 4, "an operator asks for all of it");
+}
+
+#[test]
 fn a_restart_is_a_new_version_that_job_files_do_not_undo() {
     let mut log = Log::running();
     let eval = log.new_eval("web");

@@ -29,7 +29,7 @@ use server::stats::timings::Kind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
@@ -316,6 +316,7 @@ fn of_jobs(catalog: &Catalog, recent: &job_health::RecentRequests) -> Vec<Family
         .into_iter()
         .chain(of_statuses)
         .chain([blocked, allocations_by_status(&groups), job_states(catalog, recent)])
+        .chain(of_periodic_jobs(catalog))
         .collect()
 }
 
@@ -343,6 +344,27 @@ fn job_states(catalog: &Catalog, recent: &job_health::RecentRequests) -> Family 
     });
     Family::gauge("meshctl_job_state", "1 for the state that a job is in, such as `healthy` or `awaiting_promotion`.")
         .series(series)
+}
+
+fn of_periodic_jobs(catalog: &Catalog) -> [Family; 2] {
+    let sample = |job: &Job, at: Timestamp| {
+        let labels = vec![("job", job.id.name().to_owned()), ("namespace", job.id.namespace().to_owned())];
+        (labels, Duration::from_nanos(at.0).as_secs() as f64)
+    };
+    let last_success = |job: &Job| catalog.last_success(&job.id).map(|(_, at)| at).unwrap_or_default();
+    let jobs = || catalog.jobs().periodic();
+    [
+        Family::gauge(
+            "meshctl_periodic_job_last_due_timestamp_seconds",
+            "When a run was last due; 0 before the first.",
+        )
+        .series(jobs().map(|(job, due)| sample(job, due))),
+        Family::gauge(
+            "meshctl_periodic_job_last_success_timestamp_seconds",
+            "When a run last succeeded; 0 if none has.",
+        )
+        .series(jobs().map(|(job, _)| sample(job, last_success(job)))),
+    ]
 }
 
 fn groups_of(catalog: &Catalog, job: &Job) -> Vec<(Labels, TaskGroupSummary)> {
@@ -424,7 +446,10 @@ mod tests {
             let job = Job { groups: vec![TaskGroup::named("g")], parent, ..Job::named(id) };
             Arc::new(job_record(vec![Arc::new(job)]))
         });
-        let jobs = jobs.into_iter().chain([Arc::new(job_record(vec![Arc::new(Job::named("report"))]))]);
+        let crons = vec!["@daily".to_owned()];
+        let periodic = model::Periodic { enabled: true, crons, prohibit_overlap: false, time_zone: "UTC".to_owned() };
+        let parent = Job { periodic: Some(periodic), ..Job::named("report") };
+        let jobs = jobs.into_iter().chain([Arc::new(job_record(vec![Arc::new(parent)]))]);
         let catalog = Catalog::from_image(CatalogImage { jobs: jobs.collect(), ..CatalogImage::default() });
         (
             [

@@ -23,6 +23,20 @@ impl Catalog {
             && !self.evals.of_job(&job.id).any(open)
     }
 
+    /// The run of a periodic job that has succeeded last, and when it ended.
+    pub fn last_success(&self, parent: &JobId) -> Option<(&JobId, Timestamp)> {
+        let finished = self.jobs.children(parent).filter(|run| self.is_job_finished(run));
+        finished.filter_map(|run| Some((&run.id, self.completed_at(&run.id)?))).max_by_key(|(_, at)| *at)
+    }
+
+    /// `None` unless the job has allocations, and each has completed or was replaced.
+    fn completed_at(&self, id: &JobId) -> Option<Timestamp> {
+        let replaced: BTreeSet<_> = self.allocs.of_job(id).filter_map(|alloc| alloc.previous).collect();
+        let last = self.allocs.of_job(id).filter(|alloc| !replaced.contains(&alloc.id));
+        let ends: Option<Vec<_>> = last.map(|alloc| alloc.has_completed().then_some(alloc.modified_at)).collect();
+        ends?.into_iter().max()
+    }
+
     pub(crate) fn register_job(&mut self, at: ApplyContext, submitted: &Job, eval: &Evaluation) -> Result<(), Refusal> {
         // The source and the rollout are stored in the job's record, and are not part of any version.
         let mut requested = self.jobs.with_scaled_counts(submitted, self.feature_level());

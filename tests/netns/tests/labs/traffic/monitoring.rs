@@ -10,6 +10,16 @@ use std::path::PathBuf;
 use std::process::Command;
 
 const CERTIFICATE: &str = "api.pem";
+const PERIODIC_JOB: &str = r#"
+job "yearly" {
+  type = "batch"
+  periodic { crons = ["@yearly"] }
+  task "true" {
+    driver = "raw_exec"
+    config { command = "/bin/true" }
+  }
+}
+"#;
 
 /// Settings with which servers and agents serve their metrics to other machines.
 pub fn tls_settings(cluster: &Cluster) -> Result<String> {
@@ -65,6 +75,9 @@ pub fn promtool_accepts_all_metrics(shop: &Shop) -> Result<()> {
 pub fn dashboards_and_rules_find_their_data(shop: &Shop) -> Result<()> {
     // Debian's build lacks Consul's service discovery, with which the configuration finds the nodes.
     artifacts::prometheus().context("conda-forge's Prometheus is missing; `cargo xtask setup` installs it")?;
+    let periodic = shop.cluster.lab.dir().join("yearly.nomad.hcl");
+    fs::write(&periodic, PERIODIC_JOB)?;
+    shop.meshctl(&["job", "run", &periodic.to_string_lossy()])?;
     let config = write_config(shop)?;
     let prometheus = Prometheus::start(&shop.cluster.lab, &shop.cluster.nodes[0].machine, &config)?;
     wait_for("Prometheus to scrape the server and both nodes", TIMEOUT, || {
