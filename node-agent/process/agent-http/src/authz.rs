@@ -41,9 +41,9 @@ const READ_SERVICE: &str = "/v1/service/{name}";
 const WRITE_NODE: &str = "/v1/node/{id}/eligibility";
 const READ_NODE: &str = "/v1/node/{id}";
 /// The same for the allocations of a namespace.
-const LIST_ALLOCS: &str = "/v1/allocations";
+pub(crate) const LIST_ALLOCS: &str = "/v1/allocations";
 /// The same for the requests and flows of a namespace.
-const TAP: &str = "/v1/mesh/cluster/tap";
+pub(crate) const TAP: &str = "/v1/mesh/cluster/tap";
 /// An allocation may use this route for its own checks without a token.
 const UPDATE_CHECK: &str = "/v1/client/allocation/{id}/check/{service}/{check}";
 /// Open, except in compatibility mode.
@@ -336,34 +336,15 @@ impl Authorizer {
         }
     }
 
-    /// Those of the `requested` namespaces whose requests and flows the caller may follow. `None` stands for all.
-    pub async fn tappable(
-        &self,
-        caller: Option<&Caller>,
-        requested: Namespaces,
-        routing: &watch::Receiver<Option<RoutingSnapshot>>,
-    ) -> Result<Namespaces, HttpError> {
-        self.permitted_namespaces(caller, TAP, requested, routing).await
-    }
-
-    /// The same for the explanation of their HTTP routes.
-    pub async fn traceable(
-        &self,
-        caller: Option<&Caller>,
-        requested: Namespaces,
-        routing: &watch::Receiver<Option<RoutingSnapshot>>,
-    ) -> Result<Namespaces, HttpError> {
-        self.permitted_namespaces(caller, LIST_ALLOCS, requested, routing).await
-    }
-
     /// Whether the caller may do everything. There is none if a server asks, or if access control is off.
     pub async fn is_management(&self, caller: Option<&Caller>) -> bool {
         let Some(caller) = caller.filter(|caller| !caller.is_root) else { return true };
         self.authorize(&self.management_check(Api::Nomad, caller.secret())).await.is_ok()
     }
 
-    /// Fails with the servers' refusal if the caller may use `route` in none of the namespaces.
-    async fn permitted_namespaces(
+    /// Those of the `requested` namespaces in which the caller may use `route`; `None` stands for all. Fails with the
+    /// servers' refusal if there is none.
+    pub async fn permitted_namespaces(
         &self,
         caller: Option<&Caller>,
         route: &str,

@@ -101,11 +101,16 @@ async fn forward_to_servers(State(agent): State<ApiState>, request: Request) -> 
     if !agent.servers.has_servers() {
         return Err(HttpError::internal(format!("no servers: {}", agent.why_no_servers())));
     }
+    forward_below(&agent, "", request).await
+}
+
+async fn forward_below(agent: &ApiState, api_prefix: &str, request: Request) -> Result<Response, HttpError> {
     let (mut parts, body) = request.into_parts();
     agent.authorizer.prepare_forward(&mut parts);
-    let prefix = authz::caller_prefix(&agent, &parts).await?;
+    let caller = authz::caller_prefix(agent, &parts).await?;
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-    parts.uri = format!("{prefix}{path}").parse().map_err(|_| HttpError::bad_request("the path is too long"))?;
+    parts.uri =
+        format!("{caller}{api_prefix}{path}").parse().map_err(|_| HttpError::bad_request("the path is too long"))?;
     http_util::forward(agent.servers.open_http_stream().await?, Request::from_parts(parts, body)).await
 }
 

@@ -67,10 +67,15 @@ pub(crate) async fn follow(State(state): AppState, options: QueryOptions, Query(
     let catalog = options.wait_for_tables(&state, &[]).await?;
     let query = TapQuery { namespaces: permitted_namespaces(&catalog, &options, Capability::ReadLogs)?, ..query };
     let selection = Arc::new(query.parse().map_err(|error| HttpError::bad_request(error.to_string()))?);
-    let (nodes, coverage) = match options.get("node_id") {
+    let (nodes, mut coverage) = match options.get("node_id") {
         Some(id) => find_node(&catalog, id).map(|node| (vec![&**node], format!("following node {}", node.name)))?,
         None => choose_nodes(&catalog),
     };
+    // It is no error, because the service may be about to start.
+    let is_known = |key: &str| selection.covers(key) && catalog.services().instances_of(key).next().is_some();
+    if let Some(key) = query.service.as_deref().filter(|key| !is_known(key)) {
+        coverage += &format!("; the service `{key}` is unknown or has no instance, so check its name and namespace");
+    }
 
     let permit = TAPS.try_acquire().map_err(|_| {
         let message = format!("too many taps at this server (limit {TAPS_MAX}); end one and try again");

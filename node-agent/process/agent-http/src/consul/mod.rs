@@ -146,13 +146,7 @@ async fn try_forward(agent: &ApiState, request: Request) -> Result<Response, Htt
     if !agent.servers.has_servers() {
         return Err(HttpError::internal(format!("No known Consul servers: {}", agent.why_no_servers())));
     }
-    let (mut parts, body) = request.into_parts();
-    agent.authorizer.prepare_forward(&mut parts);
-    let caller = authz::caller_prefix(agent, &parts).await?;
-    let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-    parts.uri =
-        format!("{caller}{PREFIX}{path}").parse().map_err(|_| HttpError::bad_request("the path is too long"))?;
-    http_util::forward(agent.servers.open_http_stream().await?, Request::from_parts(parts, body)).await
+    crate::forward_below(agent, PREFIX, request).await
 }
 
 /// Consul reports temporary failures with status 500, and only then do its clients retry. After any other error, they

@@ -5,7 +5,7 @@
 use super::directory::Directory;
 use super::{NamespaceQuery, json_lines};
 use crate::ApiState;
-use crate::authz::Caller;
+use crate::authz::{Caller, TAP};
 use agent_core::util::clock::every;
 use agent_daemons::ingress::{Tap, TapError};
 use axum::Extension;
@@ -37,7 +37,8 @@ pub(crate) async fn follow(
     caller: Option<Extension<Caller>>,
 ) -> Result<Response, HttpError> {
     let mut selection = query.parse().map_err(|error| HttpError::bad_request(error.to_string()))?;
-    selection.namespaces = agent.authorizer.tappable(caller.as_deref(), scope.names(), &agent.routing).await?;
+    selection.namespaces =
+        agent.authorizer.permitted_namespaces(caller.as_deref(), TAP, scope.names(), &agent.routing).await?;
     let permit = TAPS.try_acquire().map_err(|_| {
         let message = format!("too many taps on this node (limit {TAPS_MAX}); end one and try again");
         HttpError::new(StatusCode::TOO_MANY_REQUESTS, message)
@@ -141,11 +142,18 @@ async fn flows(agent: ApiState, query: TapQuery, selection: TapSelection, node: 
         }
     };
     let lines = move |event: RouteEvent| {
+        let event = with_mesh_as_flow(event);
         let skipped = (event.missed > 0).then_some(TapLine::Skipped { count: event.missed });
         let flow = is_wanted(&event, &selection, query.failed).then(|| flow_line(event, &node));
         stream::iter(skipped.into_iter().chain(flow))
     };
     events.flat_map(lines).boxed()
+}
+
+/// The kernel notes each connection that it hands to the mesh's proxy, which then chooses the instance.
+fn with_mesh_as_flow(event: RouteEvent) -> RouteEvent {
+    let is_of_mesh = event.reason == Reason::MeshRedirected.name();
+    if is_of_mesh { RouteEvent { reason: String::new(), opens: true, ..event } } else { event }
 }
 
 /// New flows and failures; not the packets that were merely counted.
@@ -204,7 +212,7 @@ mod tests {
             opens: reason.is_empty(),
             missed: 0,
         };
-        is_wanted(&event, &query.parse().unwrap(), query.failed)
+        is_wanted(&with_mesh_as_flow(event), &query.parse().unwrap(), query.failed)
     }
 
     #[test]
@@ -214,6 +222,8 @@ mod tests {
         assert_eq!(all, [true, true, true, true, false, false]);
         let failed = reasons.map(|reason| wanted(TapQuery { failed: true, ..TapQuery::default() }, "web", reason));
         assert_eq!(failed, [false, true, true, true, false, false]);
+        let of_mesh = |failed| wanted(TapQuery { failed, ..TapQuery::default() }, "web", "mesh_steered");
+        assert_eq!([false, true].map(of_mesh), [true, false]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `/v1/mesh/trace-url`: what this node's ingress would do with a request.
 
 use super::NamespaceQuery;
-use crate::authz::Caller;
+use crate::authz::{Caller, LIST_ALLOCS};
 use crate::{ApiState, json_body};
 use agent_core::util::random::random_bits;
 use axum::Extension;
@@ -23,7 +23,8 @@ pub(crate) async fn explain(
     let mut request = UrlRequest::parse(&query.url).map_err(invalid)?;
     query.headers.lines().try_for_each(|line| request.add_header(line)).map_err(invalid)?;
     request.client = query.client;
-    let visible = agent.authorizer.traceable(caller.as_deref(), scope.names(), &agent.routing).await?;
+    let visible =
+        agent.authorizer.permitted_namespaces(caller.as_deref(), LIST_ALLOCS, scope.names(), &agent.routing).await?;
     let table = agent.ingress.table().ok_or_else(|| {
         let message = "this node has no HTTP routes yet, because no server has sent any; try again when one is up";
         HttpError::new(StatusCode::SERVICE_UNAVAILABLE, message)

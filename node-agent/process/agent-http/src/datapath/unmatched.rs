@@ -1,7 +1,7 @@
 //! `/v1/mesh/unmatched`: the recent calls on this node that have matched nothing.
 
 use super::NamespaceQuery;
-use crate::authz::Caller;
+use crate::authz::{Caller, LIST_ALLOCS, TAP};
 use crate::{ApiState, json_body};
 use axum::Extension;
 use axum::extract::{Query, State};
@@ -25,11 +25,15 @@ pub(crate) async fn list(
     Query(ReadableQuery { readable }): Query<ReadableQuery>,
     caller: Option<Extension<Caller>>,
 ) -> Result<Response, HttpError> {
-    let namespaces = agent.authorizer.tappable(caller.as_deref(), scope.names(), &agent.routing).await?;
+    let namespaces =
+        agent.authorizer.permitted_namespaces(caller.as_deref(), TAP, scope.names(), &agent.routing).await?;
     let readable = readable.map(|names| names.split(',').map(str::to_owned).collect());
     // A token may have the logs of a namespace without the right to read jobs anywhere.
-    let mut readable =
-        agent.authorizer.traceable(caller.as_deref(), readable, &agent.routing).await.unwrap_or(Some(BTreeSet::new()));
+    let mut readable = agent
+        .authorizer
+        .permitted_namespaces(caller.as_deref(), LIST_ALLOCS, readable, &agent.routing)
+        .await
+        .unwrap_or(Some(BTreeSet::new()));
     if let Some(readable) = &mut readable {
         readable.extend(namespaces.iter().flatten().cloned());
     }

@@ -51,6 +51,14 @@ fn follow_requests(shop: &Shop, session: &Session) -> Result<()> {
         Ok(rows.iter().any(|row| row.contains("/cart/<img/src=x>")).then_some(rows))
     })?;
     ensure!(rows.iter().all(|row| row.contains("/cart")), "the filter lets others pass: {rows:?}");
+    session.pause_taps()?;
+    session.select(".live tbody summary")?;
+    session.find(".live tbody details[open]", "Received")?;
+
+    session.visit("live?service=wbe&only=requests&servce=web")?;
+    session.find("main", "Unknown filter: servce")?;
+    session.browser.click("Resume")?;
+    session.find(".live-counts", "the service `wbe` is unknown")?;
     session.pause_taps()
 }
 
@@ -99,6 +107,9 @@ fn look_at_services_and_routes(shop: &Shop, session: &Session) -> Result<()> {
     session.find("table[aria-label=Overrides]", command)?;
     session.find("table[aria-label=Routes] td", "overridden")?;
     session.expect_whole_table("Routes")?;
+    session.browser.enter("input[name=url]", "any.test/cart")?;
+    session.browser.click("Trace")?;
+    session.find("section:has(input[name=url]) dl a", "storefront")?;
     session.browser.click("/")?;
     session.find("table[aria-label=Instances] tbody tr", "50%")?;
     session.find("[data-chart=Rate] .legend", "Requests")?;

@@ -1,10 +1,10 @@
 // Requests and flows as a table.
 
 import { html } from "../../preact.js";
-import { ServiceLink, counted, placeOf } from "../../look.js";
+import { Facts, ServiceLink, counted, placeOf } from "../../look.js";
 import { Badge } from "../../components/page.js";
 import { Table } from "../../components/table.js";
-import { NONE, latency } from "../format.js";
+import { NONE, latency, size } from "../format.js";
 
 /** @import { TapEvent, TapRequest } from "./types.js" */
 
@@ -32,8 +32,14 @@ function describe(event) {
   return text.length > REQUEST_LENGTH_MAX ? `${text.slice(0, REQUEST_LENGTH_MAX)}…` : text;
 }
 
-/** @param {TapEvent} event */
-const traceOf = (event) => event.Type === "request" && event.TraceID ? `Trace ${event.TraceID}` : "";
+/** A request's line, which opens to all that is known of it. @param {{ of: TapRequest }} props */
+function Request({ of }) {
+  const facts = [
+    ["URL", of.Host + of.Path], ["Protocol", of.Protocol], ["Route", of.Route || "none"], ["Client", of.Client],
+    ["Node", of.Node], ["Received", size(of.RequestBytes)], ["Sent", size(of.ResponseBytes)], ["Trace", of.TraceID],
+  ];
+  return html`<details><summary><code>${describe(of)}</code></summary><${Facts} of=${facts} /></details>`;
+}
 
 /** @param {{ of: TapRequest }} props */
 function RequestResult({ of: { Status, GrpcStatus, Retries, Cause } }) {
@@ -60,7 +66,9 @@ const COLUMNS = [
   { title: "To", cell: ({ Service, Instance }) => html`<${End} service=${Service} address=${Instance} />` },
   {
     title: "Request or flow", wrap: true,
-    cell: (event) => html`<code title=${traceOf(event)}>${describe(event)}</code>`,
+    cell: (event) => event.Type === "request"
+      ? html`<${Request} of=${event} />`
+      : html`<code>${describe(event)}</code>`,
   },
   {
     title: "Result", wrap: true,

@@ -33,6 +33,13 @@ export function filterOf(given) {
 }
 
 /**
+ * The parameters of an address that are neither fields nor the scope of all pages.
+ * @param {URLSearchParams} given
+ */
+export const unknownParameters = (given) =>
+  [...given.keys()].filter((name) => ![...FIELDS, "namespace", "region"].includes(name));
+
+/**
  * The tap's name of a service: `web` in the default namespace, and `web@team` in others.
  * @param {string} name
  * @param {string} namespace for a name that has none

@@ -21,6 +21,8 @@ export interface TapRequest extends Call {
   Status: number;
   GrpcStatus: number | null;
   DurationMs: number;
+  RequestBytes: number;
+  ResponseBytes: number;
   Retries: number;
   Cause: string;
   TraceID: string;

@@ -3,8 +3,8 @@
 import { html, useState } from "../../preact.js";
 import { at } from "../../api.js";
 import { currentNamespace, scoped } from "../../app/scope.js";
-import { PageHeader } from "../../components/page.js";
-import { filterOf } from "../live/filter.js";
+import { Notice, PageHeader } from "../../components/page.js";
+import { filterOf, unknownParameters } from "../live/filter.js";
 import { LiveView } from "../live/view.js";
 
 export function LiveTraffic() {
@@ -14,8 +14,11 @@ export function LiveTraffic() {
     history.replaceState(history.state, "", scoped(at("/ui/live", changed)));
     setFilter(changed);
   };
+  const unknown = unknownParameters(new URLSearchParams(location.search));
   return html`
     <${PageHeader} title="Live traffic"
       description="Requests that the ingress answers, and flows that the kernel balances or refuses." />
+    ${unknown.length > 0 && html`
+      <${Notice} tone="warn" title="Unknown filter: ${unknown.join(", ")}">It has no effect. Use the fields below.<//>`}
     <${LiveView} filter=${filter} setFilter=${change} namespace=${currentNamespace()} />`;
 }

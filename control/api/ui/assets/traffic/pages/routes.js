@@ -9,6 +9,7 @@ import { Table } from "../../components/table.js";
 import { Addresses } from "../addresses.js";
 import { useRouteList } from "../queries.js";
 import { RouteTable, RouteWarnings } from "../route-parts.js";
+import { UrlTrace } from "../url-trace.js";
 
 /** @import { ClusterRoutes, Route } from "../types.js" */
 
@@ -43,6 +44,7 @@ export function Routes() {
       <${RouteWarnings} of=${all} />
       <${RouteTable} routes=${all.Routes.filter(isWanted)}
         empty=${all.Routes.length > 0 ? "No matching routes." : none} />
+      <${UrlTrace} />
       <${Addresses} />
       ${all.Overrides.length > 0 && html`
         <${Section} title="Overrides" hint="applied in this order, after the services' tags">
