@@ -22,14 +22,21 @@ pub struct Options {
     /// The port of its health checks
     #[arg(long, default_value_t = 9998)]
     admin_port: u16,
+    /// Send all requests to the ingress, as a first step to removing the slots
+    #[arg(long)]
+    no_slots: bool,
 }
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     let routes = cluster::fetch(endpoint, &cluster::Query { omits_targets: true, ..cluster::Query::default() })?;
-    let balancer = routes
+    let mut balancer = routes
         .decode()?
         .balancer
         .context("no node has slots, or this is not a management token; set `slots` in the nodes' `ingress` block")?;
+    if options.no_slots {
+        balancer.rules.clear();
+        balancer.slots.clear();
+    }
     println!("{}", render(&balancer, options));
     Ok(())
 }
@@ -43,6 +50,7 @@ frontend meshctl
     mode http
     bind {}
     timeout http-keep-alive {}s
+    option idle-close-on-response
     # The ingress and the instances take these for this proxy's word.
     http-request del-header x-forwarded- -m beg
     http-request del-header forwarded

@@ -231,7 +231,10 @@ impl Coordinator {
         }
         let health = state.health.get(service).ok_or(Unhealthy::UnknownService)?;
         health.check_family(peer)?;
-        health.check(state.freshness())
+        let check = health.check(state.freshness())?;
+        // Nobody says whether a stale slot's instance lives. If not, the ingress gets its requests, and so has to work.
+        let is_stale_slot = health.slot.is_some() && state.freshness() == Freshness::Stale;
+        if is_stale_slot { HealthCheck::of_node(state.health.values(), Freshness::Stale) } else { Ok(check) }
     }
 
     /// Reports unhealthy from now on, but continues to serve. Returns whether a load balancer may have to notice that.

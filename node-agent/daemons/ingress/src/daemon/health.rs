@@ -98,8 +98,6 @@ pub enum Unhealthy {
     UnknownService,
     #[error("the slot's service has its instances on other nodes")]
     Elsewhere,
-    #[error("the slot may have changed, and this node has no agent or no server to learn of that")]
-    StaleSlot,
     #[error("the service has no healthy instance")]
     NoHealthyInstance,
     #[error("the service has healthy instances, but this node cannot reach them; check the network between the nodes")]
@@ -132,11 +130,8 @@ impl ServiceHealth {
         if let Some(port) = self.closed_port {
             return Err(Unhealthy::PortClosed(port));
         }
-        match self.slot {
-            Some(SlotInstances::Elsewhere) => return Err(Unhealthy::Elsewhere),
-            // Once the slot has changed, this node would be the only one to pass, and get all of its requests.
-            Some(_) if freshness == Freshness::Stale => return Err(Unhealthy::StaleSlot),
-            _ => {}
+        if self.slot == Some(SlotInstances::Elsewhere) {
+            return Err(Unhealthy::Elsewhere);
         }
         if self.is_closed {
             return Err(Unhealthy::RoutesClosed);
@@ -290,13 +285,15 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_passes_only_on_a_node_with_current_routes() {
+    fn a_slot_keeps_its_share_while_its_agent_is_away() {
         let slot = ServiceHealth {
             has_healthy_instance: true,
             slot: Some(SlotInstances::HereOrNowhere),
             ..Default::default()
         };
         assert_eq!(slot.check(Freshness::Current).err(), None);
-        assert_eq!(slot.check(Freshness::Stale).err(), Some(Unhealthy::StaleSlot));
+        assert_eq!(slot.check(Freshness::Stale).err(), None);
+        let elsewhere = ServiceHealth { slot: Some(SlotInstances::Elsewhere), ..slot };
+        assert_eq!(elsewhere.check(Freshness::Stale).err(), Some(Unhealthy::Elsewhere));
     }
 }
