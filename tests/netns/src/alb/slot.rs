@@ -27,9 +27,10 @@ impl Trial {
             ensure!(way["Kernel"] == true, "its way is {way}");
             Ok(Some(()))
         })?;
-        self.balancer.follow_tags(&self.cluster)?;
         let instances = app::instances(&self.cluster, job::NAME)?;
         wait_for("the balancer's connections to end at the instances", TIMEOUT, || {
+            // The leader may still have to remove the exception for a route that has gone.
+            self.balancer.follow_tags(&self.cluster)?;
             let counts = instances.iter().map(|one| one.network.sh("ss -Htn state established dst 10.77.0.100"));
             Ok(counts.collect::<Result<Vec<_>>>()?.iter().all(|sockets| !sockets.trim().is_empty()).then_some(()))
         })

@@ -670,8 +670,11 @@ fn replaced_uplink_forwards(lab: &Services) -> Result<()> {
     ensure!(lab.route(0, &["boxed"])?["services"][0]["backends"].is_array(), "the agent stopped working");
     lab.cluster.replace_uplink(0)?;
     let edge = SocketAddrV4::new(NODES[0], 7000);
+    // Each attempt has new flows. Those that began while the node still avoided its peers keep their instance.
+    let mut ports = (24_000..25_000).cycle();
     wait_for("the node to follow", TIMEOUT, || {
-        let reply: Result<Vec<EchoReply>> = (0..10).map(|port| by_udp(&lab.client(), 24_000 + port, edge)).collect();
+        let reply: Result<Vec<EchoReply>> =
+            ports.by_ref().take(10).map(|port| by_udp(&lab.client(), port, edge)).collect();
         Ok((served_by(&reply?) == names(&lab.plain)).then_some(()))
     })?;
     let forwarding = lab.node(0).sh("sysctl -n net.ipv4.conf.eth0.forwarding")?;
